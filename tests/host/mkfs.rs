@@ -122,13 +122,16 @@ fn assert_tables_are_zeroed(device: &LoopDevice) {
 }
 
 #[test]
-fn inode_tables_of_a_zeroed_device_are_not_written_again() {
+fn inode_tables_and_journal_of_a_zeroed_device_are_not_written_again() {
     let _lock = one_test_at_a_time();
     let device = LoopDevice::new(1024 * MIB);
-    let options = format::Options::plain(FsKind::Ext4);
+    let options = format::Options::Ext4(format::Ext4Options {
+        eager_journal: true,
+        ..format::Ext4Options::default()
+    });
     format::make_with(&options, &device.device, OldContent::Zeros, Uuid::new_v4()).unwrap();
     assert_tables_are_zeroed(&device);
-    // Writing the inode tables would allocate 16 MiB.
+    // Writing the inode tables would allocate 16 MiB, and the journal 32.
     let written = device.allocated();
     assert!(written < MIB, "{written} bytes");
 }

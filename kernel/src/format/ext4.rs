@@ -124,7 +124,9 @@ pub(super) fn make(
     if options.journal {
         // If the filesystem is too small for a journal, the library reports that itself.
         journal = fs.default_journal_blocks(blocks).unwrap_or(0);
-        fs.add_journal(journal, options.eager_journal)?;
+        // Only one thread writes zeros at a time, so a new zvol would wait for a pool that hangs.
+        let needs_zeros = options.eager_journal && old_content != OldContent::Zeros;
+        fs.add_journal(journal, needs_zeros)?;
     }
     // Stored here because the kernel would otherwise compute it at every mount, by reading every
     // group.
