@@ -120,6 +120,8 @@ pub(crate) fn require(tools: &[Tool]) -> Result<()> {
 fn apt_get(arguments: &[&str]) -> Result<()> {
     let mut command = root_command("env");
     command.args(["DEBIAN_FRONTEND=noninteractive", "apt-get"]);
+    // A machine that has just booted often installs its updates.
+    command.args(["-o", "DPkg::Lock::Timeout=600"]);
     run(command.args(arguments)).map(drop)
 }
 
