@@ -3,6 +3,7 @@
 
 use std::env;
 use std::sync::Mutex;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,8 @@ const SLOW_STARTS: usize = 10;
 /// The variable with the number of minutes after which no more pods are created.
 const MINUTES: &str = "ZVOLT_DENSITY_MINUTES";
 const DEFAULT_MINUTES: u64 = 15;
+/// The time between two lines about the machines.
+const REPORT: Duration = Duration::from_secs(120);
 /// How many starts a printed line summarizes.
 const GROUP: usize = 30;
 /// The calls of the driver between a claim and its running pod.
@@ -69,6 +72,16 @@ impl Starts {
         let numbered = starts.iter().enumerate();
         let pending = numbered.filter(|(_, start)| start.done.is_none());
         pending.map(|(number, _)| number).collect()
+    }
+
+    fn running(&self) -> usize {
+        let starts = self.0.lock().unwrap();
+        starts.iter().filter(|start| start.done.is_some()).count()
+    }
+
+    fn summary(&self) -> String {
+        let (running, pending, slow) = (self.running(), self.pending().len(), self.slow());
+        format!("{running} pods run, {pending} wait, {slow} are late")
     }
 
     fn slow(&self) -> usize {
@@ -128,44 +141,51 @@ pub(crate) fn fill(
     let minutes = env::var(MINUTES).map_or(DEFAULT_MINUTES, |text| text.parse().unwrap());
     let end = Instant::now() + Duration::from_secs(60 * minutes);
     let mut next = Instant::now();
-    let machines = [node, storage];
-    let before = machines.map(Processor::of);
-    while Instant::now() < end && starts.slow() < SLOW_STARTS {
-        create(starts.begin());
-        next += INTERVAL;
-        loop {
-            check(starts);
-            let left = next.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
+    thread::scope(|scope| {
+        let (_reporting, stop) = mpsc::channel();
+        // A busy machine answers late, which must not hold up the next pod.
+        scope.spawn(|| report([node, storage], starts, stop));
+        while Instant::now() < end && starts.slow() < SLOW_STARTS {
+            create(starts.begin());
+            next += INTERVAL;
+            loop {
+                check(starts);
+                let left = next.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    break;
+                }
+                thread::sleep(left.min(Duration::from_millis(250)));
             }
-            thread::sleep(left.min(Duration::from_millis(250)));
         }
-    }
-    let created = starts.0.lock().unwrap().len();
-    let running = created - starts.pending().len();
-    let reason = match starts.slow() {
-        slow if slow < SLOW_STARTS => format!("the end of its {minutes} minutes"),
-        slow => format!(
-            "{slow} pods that took longer than {} s",
-            SLOW_START.as_secs()
-        ),
-    };
-    print_uncaptured(&format!(
-        "{running} of {created} pods with a volume each ran on {} at the end, which was {reason}",
-        node.name()
-    ));
-    starts.print();
-    for (vm, before) in machines.iter().zip(before) {
-        let available = vm.ok("grep MemAvailable /proc/meminfo").unwrap();
         print_uncaptured(&format!(
-            "  {}: its processors were busy for {:.0} % of the time; {}",
-            vm.name(),
-            100.0 * Processor::of(vm).busy_since(&before),
-            available.trim()
+            "at the end, on {}: {}",
+            node.name(),
+            starts.summary()
         ));
+    });
+    starts.print();
+    starts.running()
+}
+
+/// Prints a line about the pods and the machines every [`REPORT`], until the sender is dropped. The last lines show what was
+/// exhausted at the end.
+fn report(machines: [&Vm; 2], starts: &Starts, stop: Receiver<()>) {
+    let mut before = machines.map(Processor::of);
+    while stop.recv_timeout(REPORT) == Err(RecvTimeoutError::Timeout) {
+        let mut line = format!("  {}", starts.summary());
+        for (vm, before) in machines.iter().zip(&mut before) {
+            let now = Processor::of(vm);
+            let available = vm.ok("awk '/MemAvailable/ { print int($2 / 1024) }' /proc/meminfo");
+            line.push_str(&format!(
+                "; {} {:.0} % busy, {} MiB available",
+                vm.name(),
+                100.0 * now.busy_since(before),
+                available.unwrap().trim()
+            ));
+            *before = now;
+        }
+        print_uncaptured(&line);
     }
-    running
 }
 
 /// The time that a machine's processors have spent, in ticks (proc_stat(5)).

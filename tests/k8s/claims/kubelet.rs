@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use zvolt_lab::fleet::{staging_path, target_path};
 use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
@@ -71,17 +72,17 @@ impl<'a> Pod<'a> {
 
     /// The publish context of ControllerPublishVolume, which external-attacher stores in the VolumeAttachment.
     pub(super) fn attachment(&self) -> HashMap<String, String> {
-        let is_own = |item: &&Value| {
-            item["spec"]["source"]["persistentVolumeName"] == self.volume.volume
-                && item["spec"]["nodeName"] == self.node
-                && item["status"]["attached"] == true
-        };
-        self.cluster
-            .objects
-            .wait_for(ATTACHMENTS, "attached", |listed| {
-                let found = listed["items"].as_array()?.iter().find(is_own)?;
-                Some(strings(&found["status"]["attachmentMetadata"]))
-            })
+        let objects = &self.cluster.objects;
+        objects.wait_for(&self.attachment_at(), "attached", |attachment| {
+            let status = &attachment["status"];
+            (status["attached"] == true).then(|| strings(&status["attachmentMetadata"]))
+        })
+    }
+
+    /// The path of the VolumeAttachment. kubelet computes its name, too: with many volumes, lists would keep the API server busy.
+    fn attachment_at(&self) -> String {
+        let digest = Sha256::digest(format!("{}{DRIVER}{}", self.volume.handle, self.node));
+        format!("{ATTACHMENTS}/csi-{digest:x}")
     }
 
     fn staging(&self) -> String {
@@ -179,13 +180,7 @@ impl<'a> Pod<'a> {
             .try_send("DELETE", &pod_at(&self.name), Some(&now))
             .unwrap();
         self.update_volumes_in_use(|all, name| all.retain(|other| *other != name));
-        objects.wait_for(ATTACHMENTS, "detached", |listed| {
-            let is_own = |item: &Value| {
-                item["spec"]["source"]["persistentVolumeName"] == self.volume.volume
-                    && item["spec"]["nodeName"] == self.node
-            };
-            (!listed["items"].as_array()?.iter().any(is_own)).then_some(())
-        });
+        objects.wait_until_gone(&self.attachment_at());
     }
 
     /// Changes `volumesInUse` of the node. The attach-detach controller detaches no volume that is listed there.
