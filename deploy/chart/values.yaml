@@ -97,7 +97,7 @@ agent:
       # The name of one of node.networkDomains, whose nodes reach these hosts. If empty, every node does.
       networkDomain: ""
       # The version of ZFS on these hosts: 2.1, 2.2, 2.3 or 2.4. The agents then load the libraries of ZFS from the hosts. If
-      # empty, they use those in the image, which are of 2.3.
+      # empty, they use those in the image, which has 2.3 and 2.4.
       zfs: ""
   # The folder with these libraries on the hosts.
   libraryDir: /usr/lib/x86_64-linux-gnu

@@ -183,14 +183,13 @@ impl Version {
 }
 
 fn same_release(one: &str, other: &str) -> bool {
-    let release = |version: &str| {
-        version
-            .splitn(3, '.')
-            .take(2)
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
-    };
-    release(one) == release(other)
+    series(one) == series(other)
+}
+
+/// The release series of a version: `2.3` of `2.3.9-1`.
+fn series(version: &str) -> &str {
+    let end = version.match_indices('.').nth(1);
+    end.map_or(version, |(end, _)| &version[..end])
 }
 
 /// Access to ZFS through the loaded libraries.

@@ -67,7 +67,7 @@ fn version_mismatch(version: &Version) -> Option<Finding> {
             "zfs.version",
             format!("the kernel module zfs has version {module}, the ZFS libraries {userland}"),
             "calls can fail in unexpected ways: both must be of the same release",
-            "reboot  # if ZFS was upgraded since the last boot\nin a container: an image with the module's version",
+            "reboot  # if ZFS was upgraded since the last boot\nin a pod: set the chart's agent.sets[].zfs to the module's release",
         )
     })
 }

@@ -16,6 +16,7 @@ mod faults;
 mod fences;
 mod fleet;
 mod hung;
+mod image;
 mod imports;
 mod input;
 mod lifecycle;

@@ -32,6 +32,8 @@ const POOLED: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs.pool:";
 pub struct Member<'a> {
     vm: &'a Vm,
     arguments: String,
+    /// More options of systemd-run.
+    unit_options: String,
 }
 
 /// A volume's staging path.
@@ -45,6 +47,14 @@ pub fn target_path(volume: &str, pod: &str) -> String {
 }
 
 impl<'a> Member<'a> {
+    fn new(vm: &'a Vm, arguments: String) -> Self {
+        Self {
+            vm,
+            arguments,
+            unit_options: String::new(),
+        }
+    }
+
     /// The driver on the storage host: controller, agent and node in one process.
     pub fn storage(lab: &'a Lab) -> Self {
         let vm = lab.vm(STORAGE);
@@ -54,7 +64,7 @@ impl<'a> Member<'a> {
             vm.ipv4(),
             vm.ipv6()
         );
-        Self { vm, arguments }
+        Self::new(vm, arguments)
     }
 
     /// The agent on a storage host of a cluster, with a kubeconfig file that is on the machine.
@@ -66,14 +76,14 @@ impl<'a> Member<'a> {
             vm.ipv4(),
             vm.ipv6()
         );
-        Self { vm, arguments }
+        Self::new(vm, arguments)
     }
 
     /// The driver on a node.
     pub fn node(lab: &'a Lab, name: &str) -> Self {
         let vm = lab.vm(name);
         let arguments = format!("node --kubelet-dir {KUBELET} --node-id {}", vm.name());
-        Self { vm, arguments }
+        Self::new(vm, arguments)
     }
 
     /// The same, which admits no node but this one and itself.
@@ -153,6 +163,16 @@ impl<'a> Member<'a> {
         self
     }
 
+    /// The same, with a read-only root in this folder. Of the machine it sees what the chart's pods see.
+    #[must_use]
+    pub fn in_root(mut self, folder: &str) -> Self {
+        self.unit_options = format!(
+            "-p RootDirectory={folder} -p MountAPIVFS=yes -p ReadOnlyPaths=+/usr -p ReadOnlyPaths=+/etc \
+             -p BindPaths='{DRIVER} /dev /sys /run/zvolt {STORE} {KUBELET}' "
+        );
+        self
+    }
+
     /// The machine.
     pub fn vm(&self) -> &'a Vm {
         self.vm
@@ -191,7 +211,8 @@ impl<'a> Member<'a> {
             .collect();
         format!(
             "systemd-run --quiet --collect --unit={UNIT} --service-type=notify --property=TimeoutStartSec=300 \
-             --property=KillMode=process --setenv=RUST_LOG=zvolt=debug {environment}{}",
+             --property=KillMode=process --setenv=RUST_LOG=zvolt=debug {environment}{}{}",
+            self.unit_options,
             self.command()
         )
     }

@@ -25,6 +25,10 @@ pub(super) use lzc::Refusal;
 const LIBZFS: [&str; 3] = ["libzfs.so.7", "libzfs.so.6", "libzfs.so.4"];
 const LIBZFS_CORE: &str = "libzfs_core.so.3";
 const LIBNVPAIR: &str = "libnvpair.so.3";
+const LIBUUTIL: &str = "libuutil.so.3";
+/// The container image has the libraries of further release series in folders such as `zfs-2.4`
+/// here. They cannot be beside its usual ones, because most have the same names.
+const BUNDLED: &str = "/usr/lib/zvolt";
 
 /// Declares a table of functions, each with the name of its symbol.
 macro_rules! functions {
@@ -132,7 +136,7 @@ fn load(module_version: Option<&str>) -> Result<Libraries, Error> {
     let mut first: Result<Libraries, Error> =
         Err(not_installed(LIBZFS[1], "no known soname was tried"));
     for soname in LIBZFS {
-        match load_one(soname) {
+        match load_one(soname, module_version) {
             Ok(libraries)
                 if module_version
                     .is_none_or(|module| super::same_release(&libraries.userland, module)) =>
@@ -148,8 +152,11 @@ fn load(module_version: Option<&str>) -> Result<Libraries, Error> {
     first
 }
 
-fn load_one(soname: &'static str) -> Result<Libraries, Error> {
-    let zfs = open(soname)?;
+fn load_one(soname: &'static str, module_version: Option<&str>) -> Result<Libraries, Error> {
+    let zfs = match (open(soname), module_version) {
+        (Err(error), Some(module)) => open_bundled(soname, module)?.ok_or(error)?,
+        (installed, _) => installed?,
+    };
     let core = open(LIBZFS_CORE)?;
     let nv = open(LIBNVPAIR)?;
     let lacks =
@@ -172,7 +179,22 @@ fn load_one(soname: &'static str) -> Result<Libraries, Error> {
     Ok(libraries)
 }
 
-fn open(soname: &'static str) -> Result<Library, Error> {
+/// Opens libzfs in [`BUNDLED`], if it is there for the version of the module.
+fn open_bundled(soname: &str, module_version: &str) -> Result<Option<Library>, Error> {
+    let path = |name: &str| format!("{BUNDLED}/zfs-{}/{name}", super::series(module_version));
+    if !Path::new(&path(soname)).exists() {
+        return Ok(None);
+    }
+    // The dynamic linker does not search for a soname that is loaded already. So libzfs gets these,
+    // and keeps them loaded.
+    let needed = [LIBNVPAIR, LIBUUTIL, LIBZFS_CORE].into_iter();
+    let _needed = needed
+        .map(|name| open(&path(name)))
+        .collect::<Result<Vec<_>, _>>()?;
+    open(&path(soname)).map(Some)
+}
+
+fn open(soname: &str) -> Result<Library, Error> {
     // SAFETY: the constructors of these libraries only fill tables of their own.
     unsafe { Library::new(soname) }.map_err(|e| not_installed(soname, &linker_message(&e)))
 }

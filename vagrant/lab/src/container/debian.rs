@@ -7,18 +7,19 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::{RECIPES, write};
+use super::{RECIPES, newer_zfs, write};
 use crate::cache::{self, key_of};
 use crate::command::run;
 use crate::debian::{NO_RECOMMENDS, SUITE, listed_packages, mmdebstrap};
 use crate::folders::{remove_folder, workspace};
+use crate::image::System;
 use crate::release::Architecture;
 use crate::{progress, quote};
 
 /// Raise this when the same inputs give another folder.
-const FORMAT: &str = "1";
+const FORMAT: &str = "2";
 /// Where scanners look for the packages of an image without a package manager.
-const STATUS: &str = "var/lib/dpkg/status.d";
+pub(super) const STATUS: &str = "var/lib/dpkg/status.d";
 
 /// A package that was fetched.
 #[derive(Debug)]
@@ -50,32 +51,53 @@ fn all_names() -> Result<Vec<String>> {
 /// The folder with all images' packages for an architecture, from the cache.
 pub(super) fn cached(architecture: Architecture) -> Result<PathBuf> {
     let prefix = format!("{}-debs-", architecture.name());
-    cached_as(&prefix, &all_names()?.join(","), architecture)
+    cached_by(&prefix, &all_names()?.join(","), |folder| {
+        fetch(folder, architecture)
+    })
 }
 
 /// A folder in the cache with packages and all that they depend on. `names` is separated by commas; the folder's name begins
 /// with `prefix`.
 pub(super) fn cached_as(prefix: &str, names: &str, architecture: Architecture) -> Result<PathBuf> {
+    cached_by(prefix, names, |folder| {
+        fetch_packages(folder, names, System::Debian13, architecture)
+    })
+}
+
+fn cached_by(
+    prefix: &str,
+    names: &str,
+    fetch: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
     cache::folder(prefix, &key_of(&[FORMAT, SUITE, names]), |_, folder| {
         progress::part("fetching Debian packages (once; half a minute)", || {
-            fetch_packages(folder, names, architecture)
+            fetch(folder)
         })
     })
 }
 
 /// Fetches all images' packages into an empty folder.
 pub(super) fn fetch(folder: &Path, architecture: Architecture) -> Result<()> {
-    fetch_packages(folder, &all_names()?.join(","), architecture)
+    let names = all_names()?.join(",");
+    fetch_packages(folder, &names, System::Debian13, architecture)?;
+    newer_zfs::fetch(folder, architecture)
 }
 
-fn fetch_packages(folder: &Path, names: &str, architecture: Architecture) -> Result<()> {
+/// Fetches packages as a system has them, and all that they depend on, into a folder.
+pub(super) fn fetch_packages(
+    folder: &Path,
+    names: &str,
+    system: System,
+    architecture: Architecture,
+) -> Result<()> {
     let keep = format!(
         "--extract-hook=cp \"$1\"/var/cache/apt/archives/*.deb {}",
         quote(&folder.to_string_lossy())
     );
     // Packages are only unpacked, so that they may be for another architecture.
     let architecture = format!("--architectures={}", architecture.name());
-    let options = [
+    let sources = system.sources();
+    let mut options = vec![
         "--variant=extract",
         &architecture,
         "--format=null",
@@ -83,6 +105,7 @@ fn fetch_packages(folder: &Path, names: &str, architecture: Architecture) -> Res
         NO_RECOMMENDS,
         &keep,
     ];
+    options.extend(sources.iter().map(String::as_str));
     mmdebstrap(&options, names, "-", &folder.join("log"))
 }
 
@@ -90,6 +113,17 @@ fn fetch_packages(folder: &Path, names: &str, architecture: Architecture) -> Res
 pub(crate) fn packages(list: &str, debs: &Path) -> Result<Vec<Package>> {
     let names = names(list)?;
     names.iter().map(|name| Package::find(name, debs)).collect()
+}
+
+/// The file of a package, if a folder has it.
+pub(super) fn file_of(name: &str, debs: &Path) -> Result<Option<PathBuf>> {
+    let prefix = format!("{name}_");
+    let files = fs::read_dir(debs).with_context(|| format!("read {}", debs.display()))?;
+    let mut files = files.filter_map(|entry| Some(entry.ok()?.path()));
+    Ok(files.find(|path| {
+        path.file_name()
+            .is_some_and(|file| file.to_string_lossy().starts_with(&prefix))
+    }))
 }
 
 impl PartialEq for Package {
@@ -102,14 +136,8 @@ impl PartialEq for Package {
 impl Package {
     /// Finds a package in a folder.
     pub(super) fn find(name: &str, debs: &Path) -> Result<Self> {
-        let prefix = format!("{name}_");
-        let files = fs::read_dir(debs).with_context(|| format!("read {}", debs.display()))?;
-        let mut files = files.filter_map(|entry| Some(entry.ok()?.path()));
-        let file = files.find(|path| {
-            path.file_name()
-                .is_some_and(|file| file.to_string_lossy().starts_with(&prefix))
-        });
-        let file = file.with_context(|| format!("{SUITE} has no package {name}"))?;
+        let file =
+            file_of(name, debs)?.with_context(|| format!("{SUITE} has no package {name}"))?;
         let fields = run(Command::new("dpkg-deb").arg("--field").arg(&file))?;
         let field = |key: &str| {
             let value = fields.lines().find_map(|line| line.strip_prefix(key));

@@ -5,6 +5,7 @@
 
 mod debian;
 mod layout;
+pub(crate) mod newer_zfs;
 mod sbom;
 mod small;
 
@@ -24,7 +25,7 @@ pub use small::{reference as small_image, suite_reference as suite_image};
 use crate::command::run;
 use crate::folders::TemporaryFolder;
 use crate::release::Architecture;
-use crate::{cargo, host, progress};
+use crate::{Vm, cargo, host, progress};
 
 /// The version of the images and of the driver in them.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -42,6 +43,24 @@ pub(crate) struct Recipe {
     pub(crate) name: &'static str,
     /// The file in `deploy/image` that lists its packages.
     pub(crate) list: &'static str,
+    /// Whether it also has [`newer_zfs`].
+    has_zfs: bool,
+}
+
+impl Recipe {
+    /// Writes all files of the image but the driver into a folder, and gives their packages.
+    fn unpack(&self, debs: &Path, architecture: Architecture, root: &Path) -> Result<Vec<Package>> {
+        fs::create_dir_all(root).with_context(|| format!("create {}", root.display()))?;
+        let mut packages = packages(self.list, debs)?;
+        for package in &packages {
+            package.unpack(root)?;
+        }
+        if self.has_zfs {
+            packages.extend(newer_zfs::unpack(debs, architecture, root)?);
+        }
+        write_users(root)?;
+        Ok(packages)
+    }
 }
 
 /// The image for storage hosts, and that for nodes.
@@ -49,10 +68,12 @@ pub(crate) const RECIPES: [Recipe; 2] = [
     Recipe {
         name: "zvolt",
         list: "full.txt",
+        has_zfs: true,
     },
     Recipe {
         name: "zvolt-node",
         list: "node.txt",
+        has_zfs: false,
     },
 ];
 
@@ -133,6 +154,25 @@ pub(crate) fn unpack_library(name: &str, architecture: Architecture) -> Result<T
     Ok(folder)
 }
 
+/// Writes all files of the agent's image but the driver into a folder of a machine.
+pub fn unpack_on(vm: &Vm, folder: &str) -> Result<()> {
+    host::require(host::CONTAINERS)?;
+    let scratch = TemporaryFolder::new("image-files")?;
+    let [root, archive] = ["root", "root.tar"].map(|name| scratch.path().join(name));
+    let architecture = Architecture::Amd64;
+    RECIPES[0].unpack(&debian::cached(architecture)?, architecture, &root)?;
+    run(Command::new("tar")
+        .current_dir(&root)
+        .arg("-cf")
+        .arg(&archive)
+        .arg("."))?;
+    vm.put(&archive, &format!("{folder}.tar"))?;
+    vm.ok(&format!(
+        "mkdir -p {folder} && tar -xf {folder}.tar -C {folder} && rm {folder}.tar"
+    ))
+    .map(drop)
+}
+
 /// Builds both images.
 pub(crate) fn build_from(inputs: &[Input], folder: &Path) -> Result<Vec<Built>> {
     let crates = sbom::crates()?;
@@ -157,13 +197,8 @@ fn build_one(
     for input in inputs {
         let architecture = input.architecture;
         let root = scratch.join(architecture.name());
-        fs::create_dir_all(&root).with_context(|| format!("create {}", root.display()))?;
-        let packages = packages(recipe.list, &input.debs)?;
-        for package in &packages {
-            package.unpack(&root)?;
-        }
+        let packages = recipe.unpack(&input.debs, architecture, &root)?;
         install(input, &root)?;
-        write_users(&root)?;
         for package in packages {
             // Those that fit all architectures are in each image, and are listed once.
             if !all_packages.contains(&package) {

@@ -223,6 +223,11 @@ fn agent_has_its_libraries(images: &Images) -> Result<()> {
         let needed = run_command(loader.arg(path))?;
         ensure!(!needed.contains("not found"), "{library}: {needed}");
     }
+    let folder = format!("/{}", container::newer_zfs::FOLDER);
+    let mut loader = in_root(root, Architecture::of_host()?.loader());
+    loader.args(["--library-path", &folder, "--list"]);
+    let needed = run_command(loader.arg(format!("{folder}/libzfs.so.7")))?;
+    ensure!(!needed.contains("not found"), "ZFS 2.4: {needed}");
     Ok(())
 }
 

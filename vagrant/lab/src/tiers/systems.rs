@@ -12,7 +12,8 @@ use crate::{Lab, cargo, progress};
 const SYSTEMS: [System; 2] = [System::Debian12, System::Debian13Backports];
 
 /// Parts of the names of the driver's tests whose outcome may depend on the versions of Linux and ZFS.
-const DRIVER: [&str; 11] = [
+const DRIVER: [&str; 12] = [
+    "image::",
     "lifecycle::a_volume_lives",
     "shares::two_nodes_write",
     "shares::rule_04_a_node_that_was_fenced",
