@@ -146,13 +146,23 @@ pub fn mount_namespaces(proc: &Path) -> Result<Vec<MountNamespace>, SysError> {
         let Some(inode) = number.and_then(|n| n.parse().ok()) else {
             continue;
         };
-        if found.iter().any(|namespace| namespace.inode == inode) {
+        // A process sees only the mounts below its root. A table without `/`, as of a process in a
+        // chroot or of a kernel thread, is replaced by a longer one.
+        let known = found.iter_mut().find(|namespace| namespace.inode == inode);
+        let mut known_mounts = known.iter().flat_map(|namespace| &namespace.mounts);
+        if known_mounts.any(|mount| mount.path == Path::new("/")) {
             continue;
         }
         // A process that is ending has no mount table; another process in the same namespace
         // provides it.
-        if let Ok(mounts) = mount::mounts(&process) {
-            found.push(MountNamespace { inode, pid, mounts });
+        let Ok(mounts) = mount::mounts(&process) else {
+            continue;
+        };
+        let seen = MountNamespace { inode, pid, mounts };
+        match known {
+            Some(known) if known.mounts.len() < seen.mounts.len() => *known = seen,
+            Some(_) => {}
+            None => found.push(seen),
         }
     }
     Ok(found)
@@ -358,6 +368,20 @@ mod tests {
             ("writer", "/pod1/x.scope")
         );
         assert_eq!(found[1].command, "fünfzehn-bytes\u{fffd}");
+    }
+
+    #[test]
+    fn a_process_with_another_root_hides_no_mounts() {
+        let proc = tempfile::tempdir().unwrap();
+        let whole = "20 1 8:1 / / rw - ext4 /dev/sda1 rw\n";
+        for (pid, table) in [("2", ""), ("3", whole), ("4", "")] {
+            fs::create_dir_all(proc.path().join(pid).join("ns")).unwrap();
+            put(proc.path(), pid, "ns/mnt", "mnt:[7]");
+            fs::write(proc.path().join(pid).join("mountinfo"), table).unwrap();
+        }
+        let found = mount_namespaces(proc.path()).unwrap();
+        let found: Vec<_> = found.iter().map(|n| (n.pid, n.mounts.len())).collect();
+        assert_eq!(found, [(3, 1)]);
     }
 
     #[test]
