@@ -163,7 +163,7 @@ impl<'a> Member<'a> {
         self
     }
 
-    /// The same, with a read-only root in this folder. Of the machine it sees what the chart's pods see.
+    /// The same, with this folder as its root, in which `/usr` and `/etc` are read-only.
     #[must_use]
     pub fn in_root(mut self, folder: &str) -> Self {
         self.unit_options = format!(
