@@ -18,7 +18,7 @@ pub(crate) const SLOW_START: Duration = Duration::from_secs(240);
 const SLOW_STARTS: usize = 10;
 /// The variable with the number of minutes after which no more pods are created.
 const MINUTES: &str = "ZVOLT_DENSITY_MINUTES";
-const DEFAULT_MINUTES: u64 = 15;
+const DEFAULT_MINUTES: u64 = 45;
 /// The time between two lines about the machines.
 const REPORT: Duration = Duration::from_secs(120);
 /// How many starts a printed line summarizes.
