@@ -19,7 +19,7 @@ use crate::folders::{cache_dir, private_run_dir};
 use crate::keeper::{Plan, plan_file};
 use crate::machine::{self, Spec};
 use crate::threads::lock;
-use crate::{BOOT, Lab, cleanup, host, image, progress};
+use crate::{BOOT, Lab, Vm, cleanup, host, image, progress};
 
 /// The longest path of a run folder. A Unix socket's path has at most 107 bytes; the rest is for the socket's name, and 17
 /// bytes that ssh adds for a while.
@@ -72,7 +72,7 @@ impl Started {
             let lab = Lab::attach_to(run_dir)?;
             let begin = Instant::now();
             for vm in lab.vms() {
-                vm.wait_ready(BOOT)?;
+                wait_for_first_boot(vm)?;
                 let time = progress::duration(begin.elapsed());
                 progress::note(format!("{} is ready after {time}", vm.name()));
             }
@@ -90,6 +90,20 @@ impl Started {
         control::ask(self.lab.run_dir(), &Request::Keep)?;
         self.keeper.guard.disarm();
         Ok(())
+    }
+}
+
+/// Waits until a machine is ready, and starts it a second time if its emulator has ended. QEMU 10.0 now and then aborts while a machine
+/// with two emulated processors boots (in `iotlb_to_section`). No test has run yet, so this hides no fault of the driver.
+fn wait_for_first_boot(vm: &Vm) -> Result<()> {
+    match vm.wait_ready(BOOT) {
+        Err(error) if vm.check_power().is_err() => {
+            cleanup::wait_if_interrupted();
+            progress::note(format!("starting {} again: {error}", vm.name()));
+            vm.start()?;
+            vm.wait_ready(BOOT)
+        }
+        outcome => outcome,
     }
 }
 

@@ -303,7 +303,7 @@ impl Vm {
     }
 
     /// Fails if the machine is off.
-    fn check_power(&self) -> Result<()> {
+    pub(crate) fn check_power(&self) -> Result<()> {
         let state = control::ask(&self.run_dir, &Request::State)?;
         let machine = state.machines.iter().find(|m| m.spec.name == self.name);
         let is_on = machine.is_some_and(|m| m.pid.is_some());
