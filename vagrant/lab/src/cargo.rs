@@ -71,7 +71,7 @@ pub(crate) fn release_for(name: &str, architecture: Architecture) -> Result<Path
     cargo.env(linker.to_uppercase(), format!("{toolchain}-gcc"));
     // The crate `udev` is linked to libudev, which the compiler's package does not have.
     let libraries = container::unpack_library("libudev1", architecture)?;
-    let folder = libraries.path().join("usr/lib").join(&toolchain);
+    let folder = libraries.join("usr/lib").join(&toolchain);
     let folder = format!("-Lnative={}", folder.display());
     // What that library itself needs is not there.
     let link = ["--", &folder, "-Clink-arg=-Wl,--allow-shlib-undefined"];

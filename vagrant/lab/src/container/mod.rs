@@ -22,6 +22,7 @@ pub(crate) use sbom::crates;
 pub(crate) use small::small;
 pub use small::{reference as small_image, suite_reference as suite_image};
 
+use crate::cache::{self, key_of};
 use crate::command::run;
 use crate::folders::TemporaryFolder;
 use crate::release::Architecture;
@@ -146,12 +147,14 @@ pub(crate) fn fetch(folder: &Path, architecture: Architecture) -> Result<()> {
     debian::fetch(folder, architecture)
 }
 
-/// Unpacks a package of the images, for programs that are linked to its library.
-pub(crate) fn unpack_library(name: &str, architecture: Architecture) -> Result<TemporaryFolder> {
-    let folder = TemporaryFolder::new(name)?;
+/// Unpacks a package of the images, for programs that are linked to its library. The folder is in the cache, because Cargo
+/// takes minutes to link the driver again whenever its path changes.
+pub(crate) fn unpack_library(name: &str, architecture: Architecture) -> Result<PathBuf> {
     let package = Package::find(name, &debian::cached(architecture)?)?;
-    package.unpack(folder.path())?;
-    Ok(folder)
+    let prefix = format!("{}-{name}-", architecture.name());
+    cache::folder(&prefix, &key_of(&[&package.version]), |_, folder| {
+        package.unpack(folder)
+    })
 }
 
 /// Writes all files of the agent's image but the driver into a folder of a machine.
