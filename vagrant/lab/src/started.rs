@@ -93,7 +93,7 @@ impl Started {
     }
 }
 
-/// Waits until a machine is ready, and starts it a second time if its emulator has ended. QEMU 10.0 now and then aborts while a machine
+/// Waits until a machine is ready, and starts it a second time if its emulator has ended. QEMU 10.0 can abort while a machine
 /// with two emulated processors boots (in `iotlb_to_section`). No test has run yet, so this hides no fault of the driver.
 fn wait_for_first_boot(vm: &Vm) -> Result<()> {
     match vm.wait_ready(BOOT) {
