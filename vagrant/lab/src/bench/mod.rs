@@ -98,11 +98,12 @@ pub fn write(report: &Report, folder: &Path) -> Result<()> {
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     };
     write("report.json", &serde_json::to_string_pretty(report)?)?;
-    write("report.md", &report.markdown())?;
-    for (name, svg) in plot::all(report)? {
-        write(&name, &svg)?;
+    let plots = plot::all(report)?;
+    for (name, svg) in &plots {
+        write(name, svg)?;
     }
-    Ok(())
+    let names = plots.iter().map(|(name, _)| name.as_str());
+    write("report.md", &report.markdown(names))
 }
 
 /// The versions of the machines' kernel and OpenZFS.

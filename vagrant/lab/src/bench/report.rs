@@ -12,6 +12,7 @@ use super::measure::Measured;
 use super::{Effort, versions};
 use crate::Lab;
 use crate::command::run;
+use crate::fleet::STORAGE;
 
 /// The report of a run.
 #[derive(Debug, Serialize)]
@@ -23,6 +24,8 @@ pub struct Report {
     pub machine: String,
     /// Whether the machines ran on KVM or were emulated.
     pub accelerator: String,
+    /// How many CPUs each of the machines has. The bars are for two.
+    pub cpus_per_machine: u32,
     /// The versions of the machines' kernel and OpenZFS.
     pub kernel: String,
     /// Rounds of stage and publish.
@@ -42,6 +45,7 @@ impl Report {
             date: date()?,
             machine: cpus()?,
             accelerator: lab.state().accelerator.to_string(),
+            cpus_per_machine: cpus_per_machine(lab)?,
             kernel: versions(lab)?,
             rounds: effort.rounds,
             failed: measured.failed.clone(),
@@ -72,13 +76,22 @@ impl Report {
         text
     }
 
-    /// Tables in Markdown.
-    pub fn markdown(&self) -> String {
+    /// Tables in Markdown, and the plots with these file names.
+    pub(super) fn markdown<'a>(&self, plots: impl Iterator<Item = &'a str>) -> String {
         let mut text = format!(
-            "{}; {}; {}; {}; {} rounds in turn. Ratios of medians within this run.\n",
-            self.date, self.kernel, self.machine, self.accelerator, self.rounds
+            "{}; {}; {}; {}; CPUs of each machine: {}; {} rounds in turn. Ratios of medians within this run.\n",
+            self.date,
+            self.kernel,
+            self.machine,
+            self.accelerator,
+            self.cpus_per_machine,
+            self.rounds
         );
         self.write_figures(&mut text);
+        for file in plots {
+            let title = file.trim_end_matches(".svg").replace('-', " ");
+            let _ = writeln!(text, "\n![{title}]({file})");
+        }
         self.write_distributions(&mut text);
         self.write_steps(&mut text);
         text
@@ -152,6 +165,13 @@ pub(super) fn name_of(side: Side) -> &'static str {
 fn date() -> Result<String> {
     let date = run(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"]))?;
     Ok(date.trim().to_owned())
+}
+
+/// Asks a machine, since those of Vagrant or of a running lab need not be as large as the benchmark would make them.
+fn cpus_per_machine(lab: &Lab) -> Result<u32> {
+    let text = lab.vm(STORAGE).ok("nproc")?;
+    let count = text.trim().parse();
+    count.with_context(|| format!("nproc printed {text:?}"))
 }
 
 /// The number and model of this host's CPUs (proc_cpuinfo(5)).

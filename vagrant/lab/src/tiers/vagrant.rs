@@ -122,6 +122,11 @@ fn bench(machines: &Machines) -> Result<()> {
         plot.contains("driver") && plot.contains("floor"),
         "a plot lacks one of its sides"
     );
+    let page = fs::read_to_string(folder.join("report.md")).context("read the report")?;
+    ensure!(
+        page.contains("](ext4-attach.svg)"),
+        "the report does not show its plots"
+    );
     Ok(())
 }
 
