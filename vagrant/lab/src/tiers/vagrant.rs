@@ -31,6 +31,8 @@ const TOOLS: &[Tool] = &[
 const POOL: &str = "pool default";
 /// The beginning of such lines for volumes.
 const VOLUME: &str = "volume ";
+/// Vagrant names the disks of machines after the folder of their Vagrantfile.
+const DISKS: [&str; 2] = ["vagrant_", "kubernetes_"];
 /// The rounds of the benchmark. Few are enough to see that all of it works.
 const ROUNDS: &str = "3";
 
@@ -222,7 +224,7 @@ fn command(source: &Path, folder: &Path, program: &str) -> Command {
     command
 }
 
-/// What libvirt has: machines, networks, storage pools and volumes, one line each.
+/// What libvirt has: machines, networks, storage pools and the volumes of Vagrant, one line each.
 #[derive(Clone)]
 struct Traces(BTreeSet<String>);
 
@@ -240,10 +242,7 @@ impl Traces {
         }
         if all.contains(POOL) {
             let volumes = virsh(&["vol-list", "--pool", "default"])?;
-            // Below a heading of two lines, each has its name and its path.
-            let names = volumes.lines().skip(2);
-            let names = names.filter_map(|line| line.split_whitespace().next());
-            all.extend(names.map(|name| format!("{VOLUME}{name}")));
+            all.extend(volumes_of_vagrant(&volumes).map(|name| format!("{VOLUME}{name}")));
         }
         Ok(Self(all))
     }
@@ -251,17 +250,31 @@ impl Traces {
     /// Removes what `vagrant destroy` keeps for the next time: the box's disk, and the pool that Vagrant has created for it.
     fn restore(&self) -> Result<()> {
         let now = Self::find()?;
-        for trace in now.0.difference(&self.0) {
-            if let Some(volume) = trace.strip_prefix(VOLUME) {
-                virsh(&["vol-delete", "--pool", "default", volume])?;
-            }
+        let new = now.0.difference(&self.0);
+        let volumes = new.filter_map(|trace| trace.strip_prefix(VOLUME));
+        let (boxes, disks): (Vec<_>, Vec<_>) = volumes.partition(|name| is_box(name));
+        for volume in boxes {
+            virsh(&["vol-delete", "--pool", "default", volume])?;
         }
-        if now.0.contains(POOL) && !self.0.contains(POOL) {
+        // Files outlive their pool, and without it nobody would notice them.
+        if disks.is_empty() && now.0.contains(POOL) && !self.0.contains(POOL) {
             virsh(&["pool-destroy", "default"])?;
             virsh(&["pool-undefine", "default"])?;
         }
         Ok(())
     }
+}
+
+/// The names of Vagrant's volumes in the output of `vol-list`. A new pool also lists the files that its folder had before.
+fn volumes_of_vagrant(list: &str) -> impl Iterator<Item = &str> {
+    let names = list
+        .lines()
+        .filter_map(|line| line.split_whitespace().next());
+    names.filter(|name| is_box(name) || DISKS.iter().any(|start| name.starts_with(start)))
+}
+
+fn is_box(volume: &str) -> bool {
+    volume.starts_with("zvolt-") && volume.contains("_vagrant_box_image_")
 }
 
 fn virsh(arguments: &[&str]) -> Result<String> {
@@ -321,5 +334,23 @@ impl Drop for Libvirt {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vagrants_volumes_are_found_from_the_first_line_on_and_no_others() {
+        let ours = [
+            "vagrant_node0.img",
+            "zvolt-f862c2d32d34_vagrant_box_image_0_1798180560_box.img",
+        ];
+        let others = ["windows.qcow2", "zvolt-notes.img"];
+        let lines = ours.iter().chain(&others);
+        let lines = lines.map(|name| format!(" {name}   /var/lib/libvirt/images/{name}"));
+        let list = lines.collect::<Vec<_>>().join("\n");
+        assert_eq!(volumes_of_vagrant(&list).collect::<Vec<_>>(), ours);
     }
 }
