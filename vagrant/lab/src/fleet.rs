@@ -231,19 +231,20 @@ impl<'a> Member<'a> {
         self.wait_dead()
     }
 
-    /// Waits for the driver's end. If that takes too long, the error has the tasks that hang in the kernel.
+    /// Waits for the driver's end. If that takes too long, the error has its threads, and the tasks that hang in the kernel.
     pub fn wait_dead(&self) -> Result<()> {
         // pidwait returns as soon as there is no such process.
         let waited = self.vm.run("timeout 60 pidwait -x zvolt || [ $? -eq 1 ]")?;
         if waited.status == 0 {
             return Ok(());
         }
-        let hanging = self.vm.ok("for task in /proc/[0-9]*/task/[0-9]*; do \
-               grep -q '^State:.D' $task/status 2>/dev/null || continue; \
-               echo \"$task $(cat $task/comm)\"; sed 's/^/  /' $task/stack; \
+        // A thread that loops, or has missed the signal, is not in state D, so those of the driver are shown in any state.
+        let hanging = self.vm.ok("driver=$(pgrep -xo zvolt); for task in /proc/[0-9]*/task/[0-9]*; do \
+               [[ $task == /proc/$driver/* ]] || grep -qs '^State:.D' $task/status || continue; \
+               echo $task $(grep -E '^(Name|State|SigPnd|SigBlk):' $task/status); sed 's/^/  /' $task/stack; \
              done; free -m; systemctl is-system-running || true; dmesg | tail -n 20")?;
         bail!(
-            "the driver on {} does not end; tasks that hang in the kernel, memory, state and kernel log:\n{hanging}",
+            "the driver on {} does not end; its threads, tasks that hang in the kernel, memory, state and kernel log:\n{hanging}",
             self.vm.name()
         )
     }
