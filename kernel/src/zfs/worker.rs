@@ -17,6 +17,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::sys::signal::{SigSet, SigmaskHow};
 
 use super::Error;
 use crate::error::SysError;
@@ -187,8 +188,12 @@ impl<H: 'static> Worker<H> {
         job: impl FnOnce(&ThreadHandle<H>) -> Result<T, Error> + Send + 'static,
     ) -> Result<PendingCall<T, H>, Error> {
         let (answer, answered) = mpsc::sync_channel(1);
-        // Sending fails when the caller has given up.
-        let job = Box::new(move |handle: &ThreadHandle<H>| drop(answer.send(job(handle))));
+        let job = Box::new(move |handle: &ThreadHandle<H>| {
+            let result = job(handle);
+            end_if_killed();
+            // Sending fails when the caller has given up.
+            drop(answer.send(result));
+        });
         let mut state = self.lock();
         if let Some(stuck) = state
             .given_up()
@@ -311,6 +316,19 @@ impl<T, H: 'static> PendingCall<T, H> {
                 time: Duration::ZERO,
             },
         })
+    }
+}
+
+/// Ends this thread if its process was killed during a call.
+///
+/// When ZFS starts kernel threads, as for a rename or an import, it clears the flag that says that
+/// the caller has a signal (`spl_kthread_create`). The caller would outlive all other threads, and
+/// keep the socket and the locks of the process from its successor. The signal itself is still
+/// pending, and the kernel finds it again when the signal mask changes.
+fn end_if_killed() {
+    // These calls fail only for an invalid argument.
+    if let Ok(mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) {
+        let _ = mask.thread_set_mask();
     }
 }
 

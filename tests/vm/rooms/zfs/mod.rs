@@ -10,6 +10,7 @@ mod clones;
 mod counters;
 mod datasets;
 mod keys;
+mod killed;
 mod pools;
 mod renames;
 mod snapshots;
