@@ -17,6 +17,8 @@ use crate::fleet::lab;
 
 /// How long a call is repeated before the test gives up.
 const PATIENCE: Duration = Duration::from_secs(240);
+/// The first open of a zvol fails with `ERESTARTSYS` when it has waited a second for the namespace lock of ZFS.
+const ZFS_IS_BUSY: &str = "Unknown error 512";
 const MIB: i64 = 1 << 20;
 
 /// The sockets, and the model that they are compared with.
@@ -386,27 +388,38 @@ impl Client<'_> {
                 "echo {token} | dd of={path} bs=4k count=1 conv=sync,fsync,notrunc oflag=direct iflag=fullblock status=none"
             ),
         };
-        let node = self.on(name).map_or("node0", |on| on.node);
-        lab()
-            .vm(node)
-            .ok(&command)
-            .expect("a published volume is written");
+        self.run_on_node(name, &command);
     }
 
     fn read(&self, name: &str) -> String {
         let path = self.any_target(name);
         let command = match self.world.volumes[name].form {
-            Form::Ext4 => format!("cat {path}/token 2>/dev/null || true"),
+            Form::Ext4 => format!("if [ -e {path}/token ]; then cat {path}/token; fi"),
             Form::Raw => {
                 format!("dd if={path} bs=4k count=1 iflag=direct status=none | tr -d '\\0'")
             }
         };
-        let node = self.on(name).map_or("node0", |on| on.node);
-        let out = lab()
-            .vm(node)
-            .ok(&command)
-            .expect("a published volume is read");
-        out.trim().to_owned()
+        self.run_on_node(name, &command)
+    }
+
+    /// Runs a command on the node of a volume, and gives its output. A read that fails must not look like lost data.
+    fn run_on_node(&self, name: &str, command: &str) -> String {
+        let vm = lab().vm(self.on(name).expect("attached").node);
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let output = vm
+                .run(&format!("set -o pipefail; {command}"))
+                .expect("the node answers");
+            if output.status == 0 {
+                return output.stdout.trim().to_owned();
+            }
+            let is_busy = output.stderr.contains(ZFS_IS_BUSY);
+            assert!(
+                is_busy && Instant::now() < deadline,
+                "{command}: {}",
+                output.stderr
+            );
+        }
     }
 
     fn any_target(&self, name: &str) -> String {
