@@ -11,7 +11,7 @@ use super::{TestPool, retry, zfs};
 /// The test starts itself as the process to be killed, with a dataset in this variable.
 const DATASET: &str = "ZVOLT_TEST_DATASET";
 const READY: &str = "renaming";
-/// One name of this length fits into that of a snapshot, and two do not.
+/// A snapshot's full name has at most 255 bytes, so only one side of its `@` can be this long.
 const LONG: usize = 150;
 
 #[test]
