@@ -174,7 +174,7 @@ spec:
                   maxLength: 16
                   pattern: ^(on|off|lz4|gzip|zstd|zstd-[1-9](-fast)?)$
                 sync:
-                  description: The ZFS property sync. If absent, it is inherited.
+                  description: The ZFS property sync. If absent, it is always for block volumes, and standard for filesystem volumes.
                   type: string
                   enum: [standard, always, disabled]
                 logbias:
@@ -322,7 +322,7 @@ spec:
               type: object
               properties:
                 conditions:
-                  description: The conditions Ready, Applied (ZFS has all changes since the creation) and Encrypted.
+                  description: The conditions Ready, Applied (ZFS has all changes since the creation), Encrypted, Durable and WritesLost.
                   type: array
                   maxItems: 16
                   x-kubernetes-list-type: map

@@ -27,6 +27,8 @@ pub fn plan(volume: &Volume, dataset: Option<Dataset>) {
         }),
         source: None,
         dependents: None,
+        must_check_write_cache: false,
+        new_namespace_ids: Vec::new(),
         now: String::new(),
     };
     drop(plan::plan(volume, &seen, &site(&volume.spec.owner_node)));

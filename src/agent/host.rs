@@ -12,7 +12,10 @@ use uuid::Uuid;
 use zvolt_kernel::mount::{self, Access, FsMount};
 use zvolt_kernel::net::OwnAddress;
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
-use zvolt_kernel::zfs::{self, DatasetProperties, FilesystemSpec, PoolEvent, Zfs, ZvolSpec};
+use zvolt_kernel::zfs::{
+    self, DatasetProperties, FilesystemSpec, FlushDefect, PoolEvent, Zfs, ZvolSpec,
+};
+use zvolt_kernel::{SysError, attr};
 
 use super::export::nfs::{self, NfsServer, ObservedShares};
 use super::export::nvme::{self, DEVICE_TIMEOUT, NvmeTarget};
@@ -22,6 +25,7 @@ use super::observe::{
     Dataset, Failure, Host, HostEvent, HostEventSender, Reserved, Storage, Target, property_name,
 };
 use super::port_group::PortGroup;
+use super::shutdown::{self, AgentLock};
 use super::snapshots::observe::Snapshots as _;
 use super::steps::ZvolAct;
 use super::zvols::{self, Opened, Zvols};
@@ -40,6 +44,8 @@ pub struct KernelHost {
     pub(super) nfs: NfsServer,
     pub(super) sys: PathBuf,
     pub(super) pool_addresses: BTreeMap<String, Vec<OwnAddress>>,
+    boot_id: String,
+    _shutdown_lock: Option<AgentLock>,
     namespace_ids: Arc<NamespaceIds>,
     host_events: Arc<HostEventSender>,
     /// The pools that have the parent datasets of zvols, by name, with the GUID that the pool had then.
@@ -67,12 +73,17 @@ impl KernelHost {
     /// Loads ZFS and subscribes to the kernel's events.
     pub fn new(config: &AgentConfig) -> Result<Self, Failure> {
         let Roots { sys, dev, .. } = &config.roots;
+        // First, because it waits while the host's nodes are being cut off.
+        let shutdown_lock = shutdown::install();
+        let boot_id = attr::read("/proc/sys/kernel/random/boot_id".as_ref());
         let host_events = Arc::new(HostEventSender::default());
         let zvols = zvols::start(sys, dev, host_events.clone()).map_err(Failure::kernel)?;
         let nvme = NvmeTarget::start(config, zvols.clone(), host_events.clone())?;
         let zfs = Arc::new(Zfs::load().map_err(Failure::kernel)?);
         forward_pool_events(&zfs, host_events.clone()).map_err(Failure::kernel)?;
         Ok(Self {
+            boot_id: boot_id.map_err(Failure::kernel)?,
+            _shutdown_lock: shutdown_lock,
             namespace_ids: NamespaceIds::new(zfs.clone()),
             zvols,
             zfs,
@@ -141,14 +152,31 @@ impl KernelHost {
     /// Makes the parent datasets of filesystem volumes, unless they exist. Nothing below them is mounted by ZFS itself.
     pub(super) fn ensure_filesystem_parent(&self, pool: &str) -> Result<(), Failure> {
         let parent = names::filesystem_parent(pool);
-        if self.zfs.exists(&parent).map_err(zfs_failure)? {
-            return Ok(());
+        self.ensure_parent(&parent, &[("snapdir", "hidden")])
+    }
+
+    /// Makes a parent dataset of volumes, and gives it these properties for them to inherit. Its volumes are writable whatever
+    /// the pool says, unless an administrator has set that on the parent itself.
+    fn ensure_parent(&self, parent: &str, inherited: &[(&str, &str)]) -> Result<(), Failure> {
+        let found = match self.zfs.properties_and_sources(parent) {
+            Err(zfs::Error::NotFound { .. }) => {
+                let made = self.zfs.ensure_parent_filesystem(parent);
+                made.and_then(|()| self.zfs.properties_and_sources(parent))
+            }
+            found => found,
+        };
+        let found = found.map_err(zfs_failure)?;
+        let differs = |(property, value): &&(&str, &str)| {
+            found.properties.get(*property).is_none_or(|v| v != value)
+        };
+        let defaults = [NO_AUTO_SNAPSHOTS, ("readonly", "off")];
+        let is_unset = |(property, _): &&(&str, &str)| !found.own.contains_key(*property);
+        let wrong = inherited.iter().filter(differs);
+        for (property, value) in wrong.chain(defaults.iter().filter(is_unset)) {
+            let set = self.zfs.set_property(parent, property, value);
+            set.map_err(zfs_failure)?;
         }
-        let (property, value) = NO_AUTO_SNAPSHOTS;
-        self.zfs
-            .ensure_parent_filesystem(&parent)
-            .and_then(|()| self.zfs.set_property(&parent, property, value))
-            .map_err(zfs_failure)
+        Ok(())
     }
 
     /// Destroys the filesystem with this GUID, if it exists.
@@ -185,7 +213,7 @@ impl KernelHost {
         let is_new = match origin {
             Some(origin) => found.get("origin").is_some_and(|found| found == origin),
             None if names::is_filesystem(dataset) => {
-                let tree = mount_dataset(dataset)?;
+                let tree = mount_dataset(dataset).map_err(Failure::kernel)?;
                 mount::is_empty(&tree).map_err(Failure::kernel)?
             }
             None => {
@@ -245,32 +273,8 @@ impl KernelHost {
         if self.parent_datasets().get(pool) == Some(&guid) {
             return Ok(());
         }
-        let parent = names::block_parent(pool);
-        self.zfs
-            .ensure_parent_filesystem(&parent)
-            .map_err(zfs_failure)?;
-        let found = self
-            .zfs
-            .properties_and_sources(&parent)
-            .map_err(zfs_failure)?;
-        let differs = |(property, value): (&str, &str)| {
-            found
-                .properties
-                .get(property)
-                .is_none_or(|found| found != value)
-        };
         let devices = [("volmode", "dev"), ("snapdev", "hidden")];
-        let snapshots =
-            Some(NO_AUTO_SNAPSHOTS).filter(|(property, _)| !found.own.contains_key(*property));
-        for (property, value) in devices
-            .into_iter()
-            .filter(|pair| differs(*pair))
-            .chain(snapshots)
-        {
-            self.zfs
-                .set_property(&parent, property, value)
-                .map_err(zfs_failure)?;
-        }
+        self.ensure_parent(&names::block_parent(pool), &devices)?;
         self.parent_datasets().insert(pool.to_owned(), guid);
         self.namespace_ids.reserve_ahead(pool, guid);
         Ok(())
@@ -438,6 +442,14 @@ impl Host for KernelHost {
         self.host_events.send_to(receiver);
     }
 
+    fn boot_id(&self) -> String {
+        self.boot_id.clone()
+    }
+
+    fn flush_defect(&self) -> Option<FlushDefect> {
+        FlushDefect::find(&self.sys)
+    }
+
     fn is_linked(&self, dataset: &str) -> bool {
         self.zvols.is_linked(dataset)
     }
@@ -517,7 +529,7 @@ impl Host for KernelHost {
                 outcome => outcome,
             },
             ZvolAct::SetRoot { dataset, root } => {
-                let tree = mount_dataset(dataset)?;
+                let tree = mount_dataset(dataset).map_err(Failure::kernel)?;
                 mount::set_root(&tree, (root.uid, root.gid), root.mode).map_err(Failure::kernel)
             }
             ZvolAct::Set {
@@ -598,14 +610,14 @@ const NO_AUTO_SNAPSHOTS: (&str, &str) = ("com.sun:auto-snapshot", "false");
 const ROOM_TO_FORMAT: u64 = 1 << 20;
 
 /// Mounts a filesystem of ZFS where nobody sees it, for as long as the result is kept.
-fn mount_dataset(dataset: &str) -> Result<OwnedFd, Failure> {
+pub(super) fn mount_dataset(dataset: &str) -> Result<OwnedFd, SysError> {
     let filesystem = FsMount {
         fs_type: "zfs",
         source: Path::new(dataset),
         access: Access::ReadWrite,
         options: &[],
     };
-    mount::mount_detached(&filesystem, String::new).map_err(Failure::kernel)
+    mount::mount_detached(&filesystem, String::new)
 }
 
 /// Writes user properties of a zvol. The handle comes last, since the agent recognises the zvol by it.

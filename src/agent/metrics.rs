@@ -1,5 +1,6 @@
 //! Metrics of this host's pools. They are those of the last report, so that a scrape does not wait for ZFS.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use prometheus_client::collector::Collector;
@@ -8,22 +9,51 @@ use prometheus_client::registry::Unit;
 use tokio::sync::watch;
 
 use crate::model::storage_node::PoolStatus;
+use crate::model::volume::Volume;
+use crate::model::write_cache;
 use crate::store::time;
 use crate::telemetry::metrics::encode_gauges;
 
 /// The pools of this host, as they were last reported.
 #[derive(Debug, Clone)]
-pub struct Pools(watch::Receiver<Vec<PoolStatus>>);
+pub struct Pools {
+    pub(super) pools: watch::Receiver<Vec<PoolStatus>>,
+    pub(super) cache_modes: watch::Receiver<CacheModes>,
+}
 
+/// How many volumes have each reason of the condition `Durable`.
+pub(super) type CacheModes = BTreeMap<String, i64>;
+
+pub(super) fn count_cache_modes<'a>(volumes: impl Iterator<Item = &'a Volume>) -> CacheModes {
+    let mut counts = CacheModes::new();
+    for condition in volumes.filter_map(|volume| volume.condition(write_cache::CONDITION)) {
+        *counts.entry(condition.reason.clone()).or_default() += 1;
+    }
+    counts
+}
+
+#[cfg(test)]
 impl From<watch::Receiver<Vec<PoolStatus>>> for Pools {
     fn from(pools: watch::Receiver<Vec<PoolStatus>>) -> Self {
-        Self(pools)
+        let cache_modes = watch::Sender::default().subscribe();
+        Self { pools, cache_modes }
     }
 }
 
 impl Collector for Pools {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let pools = self.0.borrow().clone();
+        let modes = (
+            "cache_mode_volumes",
+            "Volumes of this host by the reason of their condition Durable, at the last report of its pools",
+            None,
+        );
+        let counts = self.cache_modes.borrow().clone().into_iter();
+        encode_gauges(
+            &mut encoder,
+            modes,
+            counts.map(|(mode, count)| ([("mode", mode)], count)),
+        )?;
+        let pools = self.pools.borrow().clone();
         let bytes = |of: fn(&PoolStatus) -> u64| {
             let each = pools.iter().map(move |pool| {
                 let value = i64::try_from(of(pool)).unwrap_or(i64::MAX);

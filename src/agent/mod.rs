@@ -31,6 +31,7 @@ mod reconcile;
 mod report;
 mod report_schedule;
 mod running_operation;
+pub mod shutdown;
 #[cfg(test)]
 mod sim;
 mod snapshot_moves;
@@ -45,6 +46,7 @@ mod sweep;
 mod tests;
 mod tracker;
 mod volumes;
+mod write_caches;
 mod zvols;
 
 use std::collections::BTreeSet;
@@ -72,8 +74,10 @@ pub use export::nfs::is_server_taken as is_nfs_server_taken;
 use export::nvme::Namespaces;
 use host::KernelHost;
 pub use metrics::Pools;
+use metrics::{CacheModes, count_cache_modes};
 use observe::{Failure, Host, HostEvent};
 use plan::Site;
+pub use plan::write_cache::LOST_AT as CACHE_LOST_AT;
 use pools::{MovablePools, PoolOutcome};
 pub use pools::{SeenPool, seen_pools};
 use port_group::{PortGroup, PortKind};
@@ -113,6 +117,7 @@ pub struct Agent<S, H = KernelHost> {
     journal: Journal,
     host: H,
     pools: watch::Sender<Vec<PoolStatus>>,
+    cache_modes: watch::Sender<CacheModes>,
 }
 
 impl<S: Store> Agent<S> {
@@ -159,12 +164,16 @@ impl<S: Store, H: Host> Agent<S, H> {
             journal,
             host,
             pools: watch::Sender::default(),
+            cache_modes: watch::Sender::default(),
         })
     }
 
     /// This host's pools as they were last reported, for `/metrics`.
     pub fn pools(&self) -> Pools {
-        self.pools.subscribe().into()
+        Pools {
+            pools: self.pools.subscribe(),
+            cache_modes: self.cache_modes.subscribe(),
+        }
     }
 
     /// Restores every export, sends `ready`, and serves until `stop` turns true or its sender is gone. Running
@@ -202,6 +211,8 @@ impl<S: Store, H: Host> Agent<S, H> {
             loop_port: self.host.loop_port(),
             network_domain: self.config.network_domain.clone(),
             controller_range,
+            boot_id: self.host.boot_id(),
+            flush_defect: self.host.flush_defect(),
         };
         let namespaces = Namespaces::new(self.config.namespaces);
         let reconciler = Reconciler::new(
@@ -228,6 +239,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             background: JoinSet::new(),
             report_schedule: ReportSchedule::new(Instant::now()),
             pools: self.pools,
+            cache_modes: self.cache_modes,
             collected_pools: CollectedPools::default(),
             port_holds: PortHolds::default(),
             next_key_try: None,
@@ -287,6 +299,7 @@ struct AgentLoop<S, H> {
     report_schedule: ReportSchedule,
     /// The pools as they were last reported, for `/metrics`.
     pools: watch::Sender<Vec<PoolStatus>>,
+    cache_modes: watch::Sender<CacheModes>,
     collected_pools: CollectedPools,
     port_holds: PortHolds,
     /// When volumes that lack their key are tried again.
@@ -495,6 +508,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     fn finish_report(&mut self, pools: Result<Vec<PoolStatus>, ReconcileError>) {
         self.report_schedule
             .finish(Instant::now(), pools.as_deref().ok());
+        self.cache_modes
+            .send_replace(count_cache_modes(self.volumes.all()));
         let usable: Vec<String> = match pools {
             Ok(pools) => {
                 self.pools.send_replace(pools.clone());

@@ -8,7 +8,7 @@ use std::time::Instant;
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
-use zvolt_kernel::zfs::{PoolState, Properties, locked_by};
+use zvolt_kernel::zfs::{FlushDefect, PoolState, Properties, locked_by};
 
 use super::export::{nfs, nvme};
 use super::keys;
@@ -22,6 +22,7 @@ use crate::model::authentication::{Authentication, Method};
 use crate::model::names::PROPERTY_PREFIX;
 use crate::model::reason::is_declared;
 use crate::model::volume::{FsType, Volume, reason};
+use crate::model::write_cache::CacheMode;
 
 /// Whether a failure may pass by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +122,10 @@ pub struct ObservedVolume {
     pub source: Option<Source>,
     /// Its zvol's snapshots; `None` when they were not observed, since only a deletion needs them.
     pub dependents: Option<Dependents>,
+    /// Whether its dataset must be observed although all looks fine, because the write cache may not be as the status says.
+    pub must_check_write_cache: bool,
+    /// Namespace IDs that were never used; empty unless the plan has asked for some.
+    pub new_namespace_ids: Vec<u32>,
     /// The time of the observation, RFC 3339.
     pub now: String,
 }
@@ -205,6 +210,8 @@ pub struct Dataset {
     pub refquota: Option<u64>,
     /// How much of its space is reserved.
     pub reserved: Reserved,
+    /// When it puts writes on disk.
+    pub cache: CacheMode,
     /// The properties that are set on the dataset itself, not those that are inherited or received.
     pub own: Properties,
     /// The snapshot that it is a clone of.
@@ -259,6 +266,7 @@ impl Dataset {
             volblocksize,
             refquota,
             reserved,
+            cache: CacheMode::of(properties.get("sync").map(String::as_str)),
             own,
             origin: properties
                 .get("origin")
@@ -339,6 +347,10 @@ pub trait Target {
 pub trait Host: Target + Snapshots + PoolHost {
     /// Sends all further events of the host to `receiver`.
     fn send_events_to(&self, receiver: UnboundedSender<HostEvent>);
+    /// Tells this boot of this host from all others.
+    fn boot_id(&self) -> String;
+    /// Why this host's ZFS ignores the flushes of zvols; `None` if it does not.
+    fn flush_defect(&self) -> Option<FlushDefect>;
     /// Whether udev has linked the zvol's device.
     fn is_linked(&self, dataset: &str) -> bool;
     /// Opens a zvol; `None` when its device is not where it was last or where its link points.

@@ -177,6 +177,11 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.trackers.get(name)?.latest()
     }
 
+    /// The newest known states of all objects.
+    pub(super) fn all(&self) -> impl Iterator<Item = &T> {
+        self.trackers.values().filter_map(Tracker::latest)
+    }
+
     /// Whether the object matches, as far as is known: one whose state could not be read may match.
     pub(super) fn may_match(&self, name: &str, matches: impl Fn(&T) -> bool) -> bool {
         let tracker = self.trackers.get(name);

@@ -16,6 +16,7 @@ use super::report::LastReport;
 use super::running_operation::RunningOperation;
 use super::snapshot_moves::SnapshotMoves;
 use super::steps::{Finalize, SnapshotAct, Step, VolumeAct, Work, ZvolAct};
+use super::write_caches::UncheckedRecords;
 use super::zvols::Opened;
 use crate::model::event::Event;
 use crate::model::names;
@@ -158,6 +159,7 @@ pub(super) struct Reconciler<S, H> {
     pub(super) store_identity: OnceLock<String>,
     pub(super) snapshot_moves: SnapshotMoves,
     pub(super) namespaces: Namespaces,
+    pub(super) unchecked_records: UncheckedRecords,
     pub(super) last_report: LastReport,
     /// Whether the zvol of a deleted volume was left that has to be collected later.
     pub(super) full_collection_requested: AtomicBool,
@@ -183,6 +185,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             store_identity: OnceLock::new(),
             snapshot_moves: SnapshotMoves::default(),
             namespaces,
+            unchecked_records: UncheckedRecords::default(),
             last_report: LastReport::default(),
             full_collection_requested: AtomicBool::new(false),
         }

@@ -7,6 +7,7 @@ use super::observe::{Class, Dataset, Failure};
 use super::plan::Site;
 use crate::model::object::{Verdict, set_condition};
 use crate::model::volume::{Admission, State, Volume, VolumeStatus, WriteProtect, reason};
+use crate::model::write_cache::{self, CacheMode};
 
 const READY: &str = "Ready";
 const APPLIED: &str = "Applied";
@@ -78,6 +79,57 @@ pub fn ready(volume: &Volume, exported: Exported<'_>, site: &Site, now: &str) ->
     }
     let verdict = ("True", reason::RECONCILED, "the volume is exported");
     set(&mut status, READY, verdict, reached, now);
+    // Until a volume has this condition, every reconcile compares its properties with the spec.
+    if exported.changes == Changes::Applied || volume.condition(write_cache::CONDITION).is_some() {
+        let (truth, reason, message) = describe_cache(volume, exported.dataset.cache, site);
+        let verdict = (truth, reason, message.as_str());
+        set(&mut status, write_cache::CONDITION, verdict, reached, now);
+    }
+    status
+}
+
+/// The status, the reason and the message of the condition `Durable`.
+fn describe_cache(
+    volume: &Volume,
+    mode: CacheMode,
+    site: &Site,
+) -> (&'static str, &'static str, String) {
+    match (mode, &site.flush_defect) {
+        (CacheMode::SyncDisabled, _) => ("False", mode.reason(), mode.describe().into()),
+        (CacheMode::WriteBack, _) if volume.is_shared_filesystem() => {
+            let message =
+                "write-back: if the storage host loses power, nodes send their writes again";
+            ("True", mode.reason(), message.into())
+        }
+        (CacheMode::WriteBack, Some(defect)) => {
+            let message = format!(
+                "the volume is write-back, and on {} {defect}: a power cut loses writes that fsync has confirmed; upgrade \
+                 ZFS, or change sync to always",
+                site.node
+            );
+            ("False", reason::FLUSH_IGNORED, message)
+        }
+        _ => ("True", mode.reason(), mode.describe().into()),
+    }
+}
+
+/// The status of a volume that has lost its write cache, with the admissions that its nodes get instead of their old ones.
+pub fn cache_lost(volume: &Volume, admissions: Vec<Admission>, now: &str) -> VolumeStatus {
+    let published = volume.status.published_initiators.clone();
+    let mut status = admitted(volume, published, admissions);
+    let message = format!(
+        "the storage host stopped without flushing this write-back volume, which was found at {now}: pods that had it then \
+         get I/O errors; delete them, so that they start again"
+    );
+    let verdict = ("True", reason::WRITE_CACHE_LOST, message.as_str());
+    let generation = volume.metadata.generation;
+    set(
+        &mut status,
+        write_cache::LOST_CONDITION,
+        verdict,
+        generation,
+        now,
+    );
     status
 }
 
@@ -100,7 +152,10 @@ pub fn admitted(
         }
         first => (first.map(|a| a.target_nqn.clone()), None),
     };
+    let mut conditions = volume.status.conditions.clone();
+    conditions.retain(|c| c.kind != write_cache::LOST_CONDITION || !admissions.is_empty());
     VolumeStatus {
+        conditions,
         target_nqn,
         export_path,
         write_protect: match all_read_only && !admissions.is_empty() {

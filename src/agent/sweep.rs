@@ -373,7 +373,7 @@ fn crash_sweep_rule_09_expand_and_tune_while_published() {
             sim.modify(|spec| {
                 spec.capacity *= 2;
                 spec.tuning.provisioning = provisioning;
-                spec.tuning.sync = "always".into();
+                spec.tuning.sync = "standard".into();
             });
             sim
         });

@@ -19,7 +19,7 @@ use super::steps::{VolumeAct, Work};
 use crate::model::event::{self, Event};
 use crate::model::snapshot::{self, Snapshot};
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus, reason};
-use crate::model::{names, object::Object};
+use crate::model::{names, object::Object, write_cache};
 use crate::ops::{self, Step as _, Timeline};
 use crate::store::{Objects, Store, time};
 
@@ -80,7 +80,10 @@ impl Reconciled for Volume {
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for _ in 0..MAX_OBSERVATIONS {
             match plan::plan(self, &seen, &reconciler.site)? {
-                Plan::Nothing => return Ok(None),
+                Plan::Nothing => {
+                    reconciler.unchecked_records.remove(self);
+                    return Ok(None);
+                }
                 Plan::Run(operation, steps) => return Ok(Some(Work::Run(operation, steps))),
                 Plan::Finish(acts) => {
                     return Ok(Some(Work::Finish(plan::operation::DELETE, acts)));
@@ -105,6 +108,12 @@ impl Reconciled for Volume {
                     {
                         pass.admitted_zvol = reconciler.host.open_admitted_zvol(&self.dataset());
                     }
+                }
+                Plan::AllocateNamespaceIds(count) => {
+                    let pool = seen.storage.as_ref().and_then(|s| s.pool.as_ref());
+                    let pool = pool.ok_or_else(|| Failure::kernel("the plan has no pool"))?;
+                    let allocate = |_| reconciler.host.allocate_namespace_id(&pool.name, pool.guid);
+                    seen.new_namespace_ids = (0..count).map(allocate).collect::<Result<_, _>>()?;
                 }
                 Plan::ObserveSource => seen.source = Some(pass.observe_source(self, &seen)?),
                 Plan::ObserveSnapshots => {
@@ -139,6 +148,10 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             storage: None,
             source: None,
             dependents: None,
+            // A volume without the condition is from a release that left `sync` to the pool.
+            must_check_write_cache: volume.condition(write_cache::CONDITION).is_none()
+                || self.unchecked_records.has(volume),
+            new_namespace_ids: Vec::new(),
             now: time::now(),
         })
     }
@@ -411,8 +424,12 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         self.operation
             .switch_to(plan::operation::CONVERGE, &reconciler.journal);
         let (timeline, deadline) = (&mut self.operation.timeline, self.deadline);
-        let built = ops::run(timeline, deadline, &prepared.build, |act| {
-            reconciler.host.act_on_target(act, deadline)
+        let record = prepared.record.into_iter().map(VolumeAct::from);
+        let acts: Vec<_> = record
+            .chain(prepared.build.into_iter().map(Into::into))
+            .collect();
+        let built = ops::run(timeline, deadline, &acts, |act| {
+            reconciler.act(act, deadline, &mut self.effects)
         });
         // The target keeps the zvol open from here on.
         drop(opened);
@@ -432,6 +449,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     pub(super) fn prepare(&self, volume: Arc<Volume>, pools: &StartupPools) -> Prepared {
         let mut pass = Pass::start(self, &volume.metadata.name);
         pass.versions.push(volume.metadata.resource_version.clone());
+        self.unchecked_records.add(&volume);
         let links = pass.build_export(&volume, pools);
         let may_pass =
             matches!(&links, Err(ReconcileError::Failure(f)) if self.may_pass_soon(&volume, f));

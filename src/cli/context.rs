@@ -146,6 +146,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         // A volume on its own host needs no connection.
         portal: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         other_portals: Vec::new(),
+        has_write_cache: false,
         namespace_uuid: status.device_uuid?,
         size_bytes: spec.capacity,
         content: match spec.volume_mode {

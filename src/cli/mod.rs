@@ -24,6 +24,7 @@ mod subject;
 mod trace;
 mod volumes;
 mod waterfall;
+mod write_cache;
 
 use std::io;
 use std::process::ExitCode;

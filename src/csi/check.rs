@@ -560,6 +560,7 @@ mod tests {
                 nqn: crate::model::subsystem::format1("pvc-1"),
                 portal: "10.0.0.1:4420".parse().unwrap(),
                 other_portals: Vec::new(),
+                has_write_cache: false,
                 namespace_uuid: Uuid::nil(),
                 nguid: [1; 16],
                 size_bytes: 1 << 30,

@@ -16,8 +16,9 @@ use super::object::{Condition, Object};
 use super::pool::Pool;
 use super::snapshot::Snapshot;
 use super::storage_node::{PoolStatus, StorageNode};
-use super::volume::Volume;
+use super::volume::{self, Volume};
 use super::volume_import::VolumeImport;
+use super::write_cache;
 
 /// Reasons that only Events have. Others are the reason of a condition.
 pub mod reason {
@@ -33,6 +34,9 @@ pub mod reason {
         /// ZFS has rejected a change of a property. The volume continues unchanged.
         MODIFICATION_FAILED = "ModificationFailed", on "Volume",
             remedy "see the note; external-resizer reports it on the claim";
+        /// The volume has another [write cache mode](outages.md#write-caches), after a change of `sync` or an upgrade.
+        WRITE_CACHE_CHANGED = "WriteCacheChanged", on "Volume",
+            remedy "nothing";
         /// A node was refused, because another node has the volume. The controller reports it.
         HELD = "HeldByAnotherNode", on "Volume",
             remedy "release the volume on the other node: look for its VolumeAttachment";
@@ -177,6 +181,7 @@ pub fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
         events.push(event);
     }
     events.extend(rejection_event(was("Applied"), after));
+    events.extend(write_cache_events(before, after));
     let admitted = &after.status.published_initiators;
     let fenced = before.status.published_initiators.iter();
     for host in fenced.filter(|host| !admitted.contains(host)) {
@@ -191,6 +196,32 @@ pub fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
             node: Some(node.to_owned()),
             ..event
         });
+    }
+    events
+}
+
+/// The Events for a write cache that was lost, is not safe, or has another mode.
+fn write_cache_events(before: &Volume, after: &Volume) -> Vec<Event> {
+    const ACTION: &str = "Flush";
+    let mut events = Vec::new();
+    for kind in [write_cache::CONDITION, write_cache::LOST_CONDITION] {
+        let was = before.condition(kind).map(|c| &c.message);
+        let Some(now) = after.condition(kind).filter(|c| was != Some(&c.message)) else {
+            continue;
+        };
+        let (note, subject) = (now.message.clone(), Subject::of(Kind::Volume, after));
+        if kind == write_cache::LOST_CONDITION || now.reason == volume::reason::FLUSH_IGNORED {
+            let event = Event::warning(ACTION, &now.reason, note, subject);
+            events.extend(claim_event(after, &event));
+            events.push(event);
+        } else if before.status.was_ready {
+            events.push(Event::normal(
+                ACTION,
+                reason::WRITE_CACHE_CHANGED,
+                note,
+                subject,
+            ));
+        }
     }
     events
 }

@@ -95,7 +95,7 @@ impl Metadata {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
-    /// `Ready`, `Applied` or `Encrypted`.
+    /// The type, such as `Ready`.
     #[serde(rename = "type")]
     pub kind: String,
     /// `True`, `False` or `Unknown`.
@@ -114,7 +114,7 @@ pub struct Condition {
 /// The new value of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict<'a> {
-    /// `Ready`, `Applied` or `Encrypted`.
+    /// The type, such as `Ready`.
     pub kind: &'a str,
     /// `True`, `False` or `Unknown`.
     pub status: &'a str,

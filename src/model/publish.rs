@@ -31,6 +31,8 @@ pub struct Target {
     pub content: Content,
     /// Whether the node may only read.
     pub read_only: ReadOnly,
+    /// Whether it is a raw volume that is not write-through.
+    pub has_write_cache: bool,
     /// CSI node ID of the storage host that has the zvol. That host uses the zvol directly.
     pub owner_node: String,
     /// Full dataset name of the zvol.
@@ -136,6 +138,7 @@ const FS_TYPE: &str = "fsType";
 const FILESYSTEM_UUID: &str = "filesystemUUID";
 const VOLUME_MODE: &str = "volumeMode";
 const READ_ONLY: &str = "readOnly";
+const WRITE_CACHE: &str = "writeCache";
 const OWNER_NODE: &str = "ownerNode";
 const DATASET: &str = "dataset";
 const AUTHENTICATION: &str = "authentication";
@@ -162,6 +165,9 @@ impl Target {
         ]);
         if let Some(authentication) = &self.authentication {
             context.insert(AUTHENTICATION.into(), authentication.to_string());
+        }
+        if self.has_write_cache {
+            context.insert(WRITE_CACHE.into(), true.to_string());
         }
         if !self.other_portals.is_empty() {
             let portals = self.other_portals.iter().map(ToString::to_string);
@@ -221,6 +227,7 @@ impl Target {
             size_bytes: parse_entry(context, SIZE_BYTES, "a number of bytes", |v| v.parse().ok())?,
             content,
             read_only: parse_entry(context, READ_ONLY, "true or false", parse_read_only)?,
+            has_write_cache: context.contains_key(WRITE_CACHE),
             owner_node: parse_entry(context, OWNER_NODE, "a node ID", |v| {
                 is_node_id(v).then(|| v.to_owned())
             })?,
@@ -280,6 +287,7 @@ mod tests {
             nqn: crate::model::subsystem::format1("pvc-1"),
             portal: "[fd00::1]:4420".parse().unwrap(),
             other_portals: Vec::new(),
+            has_write_cache: false,
             namespace_uuid: Uuid::from_u128(1),
             nguid: [7; 16],
             size_bytes: 1 << 30,
@@ -298,6 +306,7 @@ mod tests {
     fn a_context_is_parsed_as_it_is_written() {
         let raw = Target {
             content: Content::Raw,
+            has_write_cache: true,
             read_only: ReadOnly::Yes,
             other_portals: vec![
                 "10.1.0.1:4420".parse().unwrap(),

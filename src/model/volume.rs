@@ -11,6 +11,7 @@ use super::names::{self, Identity};
 pub use super::object::{Condition, Metadata};
 use super::object::{Object, object_parts};
 use super::subsystem::Subsystem;
+use super::write_cache::{self, CacheMode};
 
 mod admission;
 pub mod reason;
@@ -95,7 +96,8 @@ pub enum WriteProtect {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeStatus {
-    /// Conditions `Ready`, `Applied` (changes made after creation have reached ZFS) and `Encrypted`.
+    /// Conditions `Ready`, `Applied` (changes made after creation have reached ZFS), `Encrypted`, `Durable` and
+    /// `WritesLost`.
     pub conditions: Vec<Condition>,
     /// The stage in the life of the volume.
     pub state: State,
@@ -208,6 +210,12 @@ impl Volume {
     /// Whether the volume is a zvol or dataset that zvolt has not made. Its properties stay as they are.
     pub fn is_imported(&self) -> bool {
         self.spec.provenance == Provenance::Imported
+    }
+
+    /// Whether the agent has reported that the volume is not write-through.
+    pub fn has_write_cache(&self) -> bool {
+        let mode = self.condition(write_cache::CONDITION);
+        mode.is_some_and(|c| c.reason != CacheMode::WriteThrough.reason())
     }
 
     /// The full name of the volume's dataset.

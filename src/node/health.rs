@@ -158,8 +158,8 @@ fn find_problems(volume: &str, state: &VolumeState) -> Option<Vec<HealthProblem>
             Inaccessible,
             "DeviceGone",
             format!(
-                "the device of volume {volume} is gone: its target refused this node, or its controller was deleted. \
-                 What is mounted from it never works again: stop the pods that use it. The next stage connects the volume \
+                "the device of volume {volume} is gone: its target refused this node or lost its write cache, or its \
+                 controller was deleted. What is mounted from it never works again: stop the pods that use it. The next stage connects the volume \
                  anew"
             ),
         )]);

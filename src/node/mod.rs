@@ -19,6 +19,7 @@ mod observe;
 pub mod orphans;
 mod owner;
 mod paths;
+mod pins;
 mod plan;
 mod portals;
 mod refused;
@@ -57,8 +58,9 @@ pub use stats::Stats;
 pub use udev::RULES_DIR;
 
 use devices::Devices;
-use observe::{Observer, PathState};
+use observe::{DeviceKind, Observer, PathState};
 use paths::{MountPoint, PathResolver};
+use pins::Pins;
 use steps::Runner;
 
 /// Configuration of the node side.
@@ -219,6 +221,7 @@ pub struct Node {
     host: HostIdentity,
     paths: PathResolver,
     devices: Arc<Devices>,
+    pins: Pins,
     /// Volumes with a `statfs` that has not returned yet.
     usage_queries: Locks,
     /// The portals of storage hosts whose portals are all used.
@@ -245,6 +248,7 @@ impl Node {
         }
         let devices = Devices::start(&config.roots.sys, &config.roots.dev, &host.nqn)?;
         Ok(Arc::new(Self {
+            pins: Pins::default(),
             config,
             host,
             paths,
@@ -355,9 +359,13 @@ impl Node {
             let plan = plan::publish(request, &observed)?;
             let found = (observed.device_kind, observed.device);
             let mut runner = Runner::publish(self, request, (&staging, &target), found, deadline);
-            Ok(ops::run(timeline, deadline, &plan, |step| {
-                runner.run(step)
-            })?)
+            ops::run(timeline, deadline, &plan, |step| runner.run(step))?;
+            let can_lose_cache =
+                request.stage.target.has_write_cache && observed.device_kind == DeviceKind::Nvme;
+            if let Some(device) = observed.device.filter(|_| can_lose_cache) {
+                self.pins.hold(&self.config.roots, device, &request.target_path)?;
+            }
+            Ok(())
         })
     }
 
@@ -378,7 +386,8 @@ impl Node {
             Ok(ops::run(timeline, deadline, &plan, |step| {
                 runner.run(step)
             })?)
-        })
+        })?;
+        Ok(self.pins.release(target_path, deadline)?)
     }
 
     /// Waits until the device has its new size and grows the filesystem to it. Returns the device's size in bytes.

@@ -21,7 +21,7 @@ use super::owner::Owner;
 use super::paths::MountPoint;
 use super::{Error, PublishRequest, StageRequest};
 
-/// How long the device of a staged zvol may take to be found when it has no udev link.
+/// How long the device of a staged volume may take to be found: a zvol without a udev link, or a namespace that needs a scan.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What is at a staging or target path.
@@ -535,11 +535,31 @@ impl Observer<'_> {
                 let zvol = zvols.wait_for(&target.dataset, Instant::now() + DEVICE_TIMEOUT)?;
                 Ok(zvol.map(|zvol| zvol.id))
             }
-            DeviceKind::Nvme => match self.devices.namespace(target.namespace_uuid)? {
+            DeviceKind::Nvme => match self.find_namespace(target)? {
                 Some(namespace) => Ok(block::number(self.sys, &namespace.block)?),
                 None => Ok(None),
             },
         }
+    }
+
+    /// The namespace of a publish context. One that replaces another after a lost write cache has the same UUID, and the kernel
+    /// passes it over in a scan that still finds the old one. So it is asked to scan again.
+    fn find_namespace(&self, target: &Target) -> Result<Option<nvme::Namespace>, Error> {
+        let events = self.devices.watch_namespace(target.namespace_uuid);
+        let mut found = self.devices.namespace(target.namespace_uuid)?;
+        if found.is_some() {
+            return Ok(found);
+        }
+        let mut controllers = self.devices.controllers(&target.nqn)?;
+        controllers.retain(|c| c.state == "live");
+        for controller in &controllers {
+            nvme::rescan(self.sys, &controller.name)?;
+        }
+        let end = Instant::now() + DEVICE_TIMEOUT;
+        while found.is_none() && !controllers.is_empty() && events.wait(end) {
+            found = self.devices.namespace(target.namespace_uuid)?;
+        }
+        Ok(found)
     }
 
     /// The volume's zvol if its pool is on this machine, and whether it accepts writes. Fails while that pool is suspended, and

@@ -21,6 +21,14 @@ groups:
           runbook: >-
             On the storage host: zpool status -x names the device. DEGRADED serves on, with less or no redundancy: replace the
             device (zpool replace). A SUSPENDED pool serves no I/O until its devices are back: then run zpool clear.
+      - alert: ZvoltFlushIgnored
+        expr: zvolt_cache_mode_volumes{mode="FlushIgnored"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A power cut of {{ $labels.instance }} would lose data that fsync has confirmed"
+          runbook: >-
+            Its release of ZFS ignores the flushes of write-back volumes. On the storage host, zvolt doctor names these volumes,
+            and the release to upgrade to. Until then, change their parameter sync to always.
       - alert: ZvoltPoolMoved
         expr: >-
           max by (pool) (zvolt_pool_since_timestamp_seconds)

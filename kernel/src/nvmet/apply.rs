@@ -176,17 +176,14 @@ impl Target {
         }
     }
 
-    /// Disables and removes a namespace. Does nothing when it does not exist. This holds the global
-    /// lock of the target until all requests to the device have ended (`nvmet_ns_enable_store`), so
-    /// the caller must ensure that none hangs.
+    /// Disables and removes a namespace, and waits until all its requests have ended. Does nothing
+    /// when it does not exist.
+    ///
+    /// The kernel disables it when it frees it (`nvmet_ns_free`). A write to `enable` would hold the
+    /// global lock of the target during the wait (`nvmet_ns_enable_store`), and so a host that sends
+    /// the data of a write slowly would hold up all others.
     pub fn remove_namespace(&self, nqn: &str, nsid: u32) -> Result<Outcome, Error> {
-        let dir = self.namespace_dir(nqn, nsid)?;
-        match attr::read_if_present(&dir.join("enable"))? {
-            None => return Ok(Outcome::Unchanged),
-            Some(enabled) if enabled == "1" => write_and_read_back(&dir.join("enable"), "0")?,
-            Some(_) => {}
-        }
-        Ok(remove_dir(&dir)?)
+        Ok(remove_dir(&self.namespace_dir(nqn, nsid)?)?)
     }
 
     /// Links a subsystem to a port.

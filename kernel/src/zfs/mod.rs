@@ -31,6 +31,7 @@ mod dataset;
 mod error;
 mod event;
 mod ffi;
+mod flush_defect;
 mod import;
 mod keys;
 mod name;
@@ -57,6 +58,7 @@ pub use dataset::{
     DatasetLookup, DatasetProperties, FilesystemSpec, Properties, ZvolSpec, locked_by,
 };
 pub use event::PoolEvent;
+pub use flush_defect::FlushDefect;
 pub use import::Label;
 pub use keys::{Encryption, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};

@@ -68,6 +68,8 @@ pub struct Vdev {
     pub write_errors: u64,
     /// Number of reads that returned wrong data.
     pub checksum_errors: u64,
+    /// Whether it is a separate device for the intent log.
+    pub is_log: bool,
     /// The members of a group.
     pub children: Vec<Vdev>,
 }
@@ -312,6 +314,7 @@ pub(super) fn describe(vdev: NvRef<'_>, libraries: &Libraries) -> Vdev {
         read_errors: stat(stats::READ_ERRORS).unwrap_or_default(),
         write_errors: stat(stats::WRITE_ERRORS).unwrap_or_default(),
         checksum_errors: stat(stats::CHECKSUM_ERRORS).unwrap_or_default(),
+        is_log: number(vdev, "is_log").is_some_and(|is_log| is_log != 0),
         children: children(vdev, libraries),
     }
 }

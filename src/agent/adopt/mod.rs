@@ -178,6 +178,8 @@ pub(super) fn site(node: &str, network_domain: Option<&str>) -> Site {
         has_node_secrets: true,
         loop_port: 0,
         controller_range: 0,
+        boot_id: String::new(),
+        flush_defect: None,
     }
 }
 
@@ -372,6 +374,8 @@ mod tests {
             has_node_secrets: true,
             loop_port: 0,
             controller_range: 0,
+            boot_id: String::new(),
+            flush_defect: None,
         }
     }
 

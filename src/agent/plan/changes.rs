@@ -7,11 +7,26 @@ use super::{bad_property, sharing};
 use crate::model::parameters::block_bytes;
 use crate::model::volume::{Provisioning, Tuning, Volume};
 
+/// The value of `sync` that a volume should have. It is never inherited: the pool must not decide whether writes are safe.
+fn sync(volume: &Volume) -> &str {
+    match volume.spec.tuning.sync.as_str() {
+        "" if volume.is_shared_filesystem() => "standard",
+        "" => "always",
+        given => given,
+    }
+}
+
+/// Whether the volume is to be write-through. An import keeps the mode that it has.
+pub(super) fn wants_write_through(volume: &Volume) -> bool {
+    !volume.is_imported() && sync(volume) == "always"
+}
+
 /// The ZFS properties that a Volume's tuning sets. An empty value means that the property is inherited.
-pub(super) fn zfs_properties(tuning: &Tuning) -> [(&'static str, String); 4] {
+pub(super) fn zfs_properties(volume: &Volume) -> [(&'static str, String); 4] {
+    let tuning = &volume.spec.tuning;
     [
         ("compression", zfs_compression(&tuning.compression)),
-        ("sync", tuning.sync.clone()),
+        ("sync", sync(volume).to_owned()),
         ("logbias", tuning.logbias.clone()),
         ("primarycache", tuning.primarycache.clone()),
     ]
@@ -59,7 +74,7 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep
         );
         return Ok(steps);
     }
-    for (property, wanted) in zfs_properties(&volume.spec.tuning) {
+    for (property, wanted) in zfs_properties(volume) {
         let found = dataset.own.get(property).map_or("", String::as_str);
         if found != wanted {
             steps.push(set(property, wanted));

@@ -8,14 +8,23 @@ use super::super::steps::ZvolAct;
 use super::{changes, mkfs, sharing};
 use crate::model::volume::{Provisioning, Volume, VolumeMode};
 
+/// File names are bytes, as on any filesystem of Linux, whatever the pool does with its own. A clone has these from its origin.
+const FILE_NAMES: [(&str, &str); 3] = [
+    ("casesensitivity", "sensitive"),
+    ("normalization", "none"),
+    ("utf8only", "off"),
+];
+
 /// The act that creates the dataset.
 pub(super) fn act(volume: &Volume) -> Result<ZvolAct, Failure> {
     let spec = &volume.spec;
     let key = spec.encryption_key_ref.clone();
     if volume.is_shared_filesystem() {
+        let mut properties = filesystem_properties(volume);
+        properties.extend(FILE_NAMES.map(|(property, value)| (property.into(), value.into())));
         let spec = Box::new(FilesystemSpec {
             dataset: volume.dataset(),
-            properties: filesystem_properties(volume),
+            properties,
             user_properties: user_properties(volume, Format::PENDING.to_owned()),
         });
         return Ok(ZvolAct::CreateFilesystem { spec, key });
@@ -79,7 +88,7 @@ pub(super) fn filesystem_properties(volume: &Volume) -> Vec<(String, String)> {
 /// The native ZFS properties, without sizes and reservation. `volmode` and `snapdev` are inherited from the parent dataset: set
 /// on the zvol, each would wait for a transaction group of its own.
 pub(super) fn native_properties(volume: &Volume) -> Vec<(String, String)> {
-    changes::zfs_properties(&volume.spec.tuning)
+    changes::zfs_properties(volume)
         .into_iter()
         .filter(|(_, value)| !value.is_empty())
         .map(|(property, value)| (property.to_owned(), value))

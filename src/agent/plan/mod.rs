@@ -12,9 +12,12 @@ pub(super) mod sharing;
 pub mod source;
 #[cfg(test)]
 mod tests;
+pub(super) mod write_cache;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+
+use zvolt_kernel::zfs::FlushDefect;
 
 use super::export::nfs::NfsExport;
 use super::export::nvme::{self, NvmeExport};
@@ -46,6 +49,10 @@ pub struct Site {
     pub network_domain: Option<String>,
     /// Which range of NVMe controller IDs this host's target gives out.
     pub controller_range: u16,
+    /// Tells this boot of this host from all others.
+    pub boot_id: String,
+    /// Why this host's ZFS ignores the flushes of zvols; `None` if it does not.
+    pub flush_defect: Option<FlushDefect>,
 }
 
 impl Site {
@@ -111,6 +118,8 @@ pub enum Plan {
     ObserveSource,
     /// Observe the dataset's snapshots, and plan again: clones may depend on them.
     ObserveSnapshots,
+    /// Get so many namespace IDs that were never used, and plan again.
+    AllocateNamespaceIds(usize),
     /// Run these steps, which belong to this [`operation`].
     Run(&'static str, Vec<VolumeStep>),
     /// Carry out these last acts for a deleted volume, and remove the finalizer of its object.
@@ -203,7 +212,8 @@ fn plan_with(
     if volume.is_imported() && !volume.status.was_ready {
         return Ok(Plan::Nothing);
     }
-    if status::is_ready(volume) && status::is_current(volume) && export.is_converged() {
+    let is_settled = status::is_ready(volume) && status::is_current(volume);
+    if is_settled && export.is_converged() && !seen.must_check_write_cache {
         return Ok(admit_local_consumer(volume));
     }
     let Some(storage) = &seen.storage else {
@@ -218,8 +228,10 @@ fn plan_with(
         let steps = vec![VolumeStep::of(ZvolAct::LoadKey { dataset })];
         return Ok(Plan::Run(likely_operation(volume), steps));
     }
+    let flushes_work = write_cache::check_flushes_work(volume, dataset, site);
     let Some(dataset) = dataset else {
         preconditions::check_node_secrets(volume, site)?;
+        flushes_work?;
         let act = match (source::has_source(volume), &seen.source) {
             (false, _) => create::act(volume)?.into(),
             (true, None) => return Ok(Plan::ObserveSource),
@@ -227,7 +239,10 @@ fn plan_with(
         };
         return Ok(Plan::Run(operation::CREATE, vec![VolumeStep::Act(act)]));
     };
-    let changes = changes::steps(volume, dataset);
+    if let Some(plan) = write_cache::plan(volume, dataset, seen, site) {
+        return Ok(plan);
+    }
+    let changes = flushes_work.and_then(|()| changes::steps(volume, dataset));
     if !volume.status.was_ready {
         // The volume becomes Ready only with the properties and the size that the spec asks for.
         let steps = changes.clone()?;
@@ -383,6 +398,8 @@ fn admit_local_consumer(volume: &Volume) -> Plan {
 /// The acts that restore a volume's export at start, with the hosts that were admitted before.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Restoration {
+    /// Records that this host has the zvol's write cache. It comes first.
+    pub record: Option<ZvolAct>,
     /// Builds the export without linking it.
     pub build: Vec<nvme::Act>,
     /// Links it, once the exports of all volumes are built.
@@ -406,6 +423,7 @@ pub fn plan_restoration(
     preconditions::check_supported(volume)?;
     let export = NvmeExport::new(volume, &seen.export, site);
     let (mut build, links) = (Vec::new(), export.link(HostPhase::Admitted));
+    let mut record = None;
     // A subsystem that is not linked may have a new namespace that does not refuse writes yet (rule 5).
     if !export.is_built() || !links.is_empty() {
         let Some(storage) = &seen.storage else {
@@ -419,8 +437,21 @@ pub fn plan_restoration(
             return Ok(Some(Restoration::default()));
         }
         build = export.build(HostPhase::Admitted);
+        // The nodes keep their connections, and the reconcile that follows gives them new namespaces.
+        let lost = write_cache::lost_namespaces(dataset, &export, site);
+        build.retain(|act| match act {
+            nvme::Act::Namespace(n) => !lost.contains(&(n.nqn.clone(), n.nsid)),
+            _ => true,
+        });
+        if lost.is_empty() {
+            record = write_cache::update_record(volume, dataset, site);
+        }
     }
-    Ok(Some(Restoration { build, links }))
+    Ok(Some(Restoration {
+        record,
+        build,
+        links,
+    }))
 }
 
 /// Checks, before the first host is admitted, that the zvol is not mounted on the storage host. Someone may have mounted it by

@@ -56,6 +56,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             timeline.step("exports.remove", || {
                 self.host.remove_exports(pool, guid, deadline)
             })?;
+            timeline.step("zvols.flush", || self.flush_write_caches(pool, deadline))?;
             timeline.step("zpool.export", || self.host.export_pool(pool, deadline))
         };
         let outcome: Result<(), Failure> = run();

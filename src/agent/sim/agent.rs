@@ -8,6 +8,8 @@ use tokio::runtime::{Builder, Runtime};
 use super::store::MemoryStore;
 use super::{SimHost, site};
 use crate::agent::export::nvme::Namespaces;
+use crate::agent::observe::Host as _;
+use crate::agent::plan::Site;
 use crate::agent::port_group::{PortGroup, PortKind};
 use crate::agent::reconcile::{Outcome, Reconciled, Reconciler, StartFrom};
 use crate::agent::startup_pools::StartupPools;
@@ -30,7 +32,11 @@ fn new_reconciler(
 ) -> Arc<Reconciler<MemoryStore, SimHost>> {
     let _entered = RUNTIME.enter();
     let (journal, namespaces) = (Journal::new(1), Namespaces::new(4));
-    let reconciler = Reconciler::new(store.clone(), host.clone(), site(), journal, namespaces);
+    let site = Site {
+        boot_id: host.boot_id(),
+        ..site()
+    };
+    let reconciler = Reconciler::new(store.clone(), host.clone(), site, journal, namespaces);
     Arc::new(reconciler)
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tokio::sync::mpsc::UnboundedSender;
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
-use zvolt_kernel::zfs::PoolState;
+use zvolt_kernel::zfs::{FlushDefect, PoolState};
 
 use super::{Content, ENCRYPTED_PORT, LOOP_PORT, NODE, SimHost, device, full};
 use crate::agent::export::{nfs, nvme};
@@ -206,6 +206,14 @@ impl Host for SimHost {
 
     fn send_events_to(&self, receiver: UnboundedSender<HostEvent>) {
         *self.event_receiver.lock().unwrap() = Some(receiver);
+    }
+
+    fn boot_id(&self) -> String {
+        format!("boot-{}", self.reboots.lock().unwrap())
+    }
+
+    fn flush_defect(&self) -> Option<FlushDefect> {
+        None
     }
 
     fn is_linked(&self, _: &str) -> bool {

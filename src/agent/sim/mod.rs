@@ -137,6 +137,8 @@ pub(super) struct HostState {
     pub(super) check: Mutex<Option<Box<dyn Fn() + Send>>>,
     /// The elementary acts that were carried out.
     pub(super) done: Mutex<Vec<String>>,
+    /// How often the host was rebooted.
+    pub(super) reboots: Mutex<usize>,
     /// How often a pool and dataset were observed.
     pub(super) storage_looks: Mutex<usize>,
     /// Ports whose address no interface has.
@@ -181,6 +183,8 @@ pub(super) fn site() -> Site {
         loop_port: LOOP_PORT,
         network_domain: None,
         controller_range: 0,
+        boot_id: "boot-0".into(),
+        flush_defect: None,
     }
 }
 
@@ -195,7 +199,9 @@ impl SimHost {
         host
     }
 
+    /// A power cut, and the next boot.
     pub(super) fn reboot(&self) {
+        *self.reboots.lock().unwrap() += 1;
         let mut world = self.world.lock().unwrap();
         world.subsystems.clear();
         world.sizes_seen_by_hosts.clear();

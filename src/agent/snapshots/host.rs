@@ -69,6 +69,9 @@ impl Snapshots for KernelHost {
     fn act_on_snapshots(&self, act: &SnapshotAct) -> Result<(), Failure> {
         match act {
             SnapshotAct::Take { names, properties } => {
+                for snapshot in names {
+                    self.replay_intent_log(names::split_snapshot(snapshot).0)?;
+                }
                 self.zfs.snapshot(names, properties).map_err(zfs_failure)
             }
             SnapshotAct::Destroy { snapshot, when } => {

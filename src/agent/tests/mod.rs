@@ -8,6 +8,7 @@ mod ports;
 mod rig;
 mod snapshots;
 mod unreadable;
+mod write_caches;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

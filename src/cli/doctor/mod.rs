@@ -9,6 +9,7 @@ mod node;
 mod portals;
 mod report;
 mod storage;
+mod write_caches;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -67,14 +68,17 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     findings.extend(kernels::findings(&machine));
     findings.extend(auto_assembled::findings(&machine));
     findings.extend(unsynchronised_clock());
+    let mut cached = Vec::new();
     if roles.contains(&Role::Agent) {
         findings.extend(storage::findings(&machine));
+        cached = write_caches::cached_zvols(&machine);
+        findings.extend(write_caches::findings(&machine, &cached));
     }
     if roles.contains(&Role::Node) {
         findings.extend(node::findings(&machine));
     }
     findings.extend(probes.iter().filter_map(portals::PortalProbe::finding));
-    let report = Report::new(&machine, roles, probes, findings);
+    let report = Report::new(&machine, roles, probes, cached, findings);
     match options.output {
         Output::Table => print(&report.table())?,
         Output::Json => print_json(&report)?,

@@ -12,6 +12,7 @@ use super::portals::{PortalProbe, ReachablePortal};
 use crate::agent::{SeenPool, seen_pools};
 use crate::cli::options::host_name;
 use crate::cli::output::wrap;
+use crate::cli::write_cache::WriteCache;
 
 /// The result for a machine.
 #[derive(Debug, Serialize)]
@@ -28,6 +29,9 @@ pub(super) struct Report {
     /// The pools on the disks of this machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pools: Vec<SeenPool>,
+    /// The zvols that are not write-through.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    write_caches: Vec<WriteCache>,
     findings: Vec<ReportedFinding>,
 }
 
@@ -79,6 +83,7 @@ impl Report {
         machine: &Machine,
         roles: Vec<Role>,
         probes: Vec<PortalProbe>,
+        write_caches: Vec<WriteCache>,
         mut findings: Vec<Finding>,
     ) -> Self {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -96,6 +101,7 @@ impl Report {
                 _ => Vec::new(),
             },
             portals: probes.iter().filter_map(PortalProbe::reachable).collect(),
+            write_caches,
             findings: findings.into_iter().map(ReportedFinding::from).collect(),
         }
     }
@@ -139,6 +145,10 @@ impl Report {
             }
         }
         text.push_str(&describe_elsewhere(&self.pools));
+        for cache in &self.write_caches {
+            let _ = writeln!(text, "{}", cache.dataset);
+            text.push_str(&wrap("    ", &cache.describe()));
+        }
         let counts = match counts.is_empty() {
             true => "no faults".to_owned(),
             false => counts.join(", "),
@@ -217,6 +227,7 @@ mod tests {
             zfs: None,
             portals: Vec::new(),
             pools: Vec::new(),
+            write_caches: Vec::new(),
             findings: findings.into_iter().map(ReportedFinding::from).collect(),
         }
     }

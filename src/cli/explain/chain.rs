@@ -316,8 +316,8 @@ pub(in crate::cli) fn check_node(
     chain
 }
 
-const DEVICE_GONE: &str = "there is none any more: the target refused this node, or the controller was deleted. Existing mounts \
-                           will not work again: stop the pods, and the volume works when it is staged again";
+const DEVICE_GONE: &str = "there is none any more: the target refused this node or lost its write cache, or the controller was \
+                           deleted. Existing mounts will not work again: stop the pods, and the volume works when it is staged again";
 
 fn device_links(
     handle: &str,

@@ -8,6 +8,7 @@ mod portal;
 mod tests;
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
@@ -21,6 +22,7 @@ use super::machine::{FoundVolume, Kubelet, Machine, inspect};
 use super::options::host_name;
 use super::output::{Output, print, print_json, wrap};
 use super::subject::{Subject, SubjectArgs};
+use super::write_cache::WriteCache;
 use crate::agent::seen_pools;
 use crate::model::names;
 use crate::node::survey::Connection;
@@ -68,9 +70,13 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     let machine = inspect(&options.kubelet, Some(&subject))?;
     let mut explanations = Vec::new();
     for volume in &machine.find(&subject) {
-        let chain = check_volume(&machine, volume, probe_portal);
+        let mut chain = check_volume(&machine, volume, probe_portal);
         if chain.is_empty() {
             continue;
+        }
+        // It is a property of the zvol, whose link comes first.
+        if let Some(cache) = find_write_cache(volume) {
+            chain[0].found.push_str(&format!("; {}", cache.describe()));
         }
         explanations.push(Explanation {
             volume: volume.handle,
@@ -121,6 +127,13 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         true => Exit::Success,
         false => Exit::Failed,
     })
+}
+
+/// The write cache of a volume whose zvol is on this machine, if ZFS tells in time.
+fn find_write_cache(volume: &FoundVolume<'_>) -> Option<WriteCache> {
+    let zvol = volume.export?.zvol.as_ref()?;
+    let deadline = Instant::now() + Duration::from_secs(2);
+    WriteCache::of(&Zfs::load().ok()?.with_deadline(deadline), &zvol.dataset)
 }
 
 /// Asks ZFS for the dataset of a volume: the kernel shows only zvols that have a device, and filesystems that a node has.

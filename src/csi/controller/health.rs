@@ -5,6 +5,7 @@
 //! | the dataset is missing, with the right pool imported | DATA_LOSS |
 //! | the pool is missing, replaced, or suspended; any other final error | INACCESSIBLE |
 //! | the pool is degraded, or full below a thin volume; the agent's last try failed; a change is not in ZFS | DEGRADED |
+//! | a write cache was lost while nodes had the volume, or ZFS ignores its flushes | DEGRADED |
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,6 +21,7 @@ use super::wait::within;
 use crate::csi::status::Refusal;
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::{Condition, Provisioning, State, Volume, reason};
+use crate::model::write_cache;
 use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
@@ -90,7 +92,13 @@ fn add_conditions(volume: &Volume, problems: &mut Problems) {
         }
         None => {}
     }
-    if let Some(condition) = volume.refusal() {
+    let unsafe_cache = volume.condition(write_cache::CONDITION);
+    let unsafe_cache = unsafe_cache.filter(|c| c.reason == reason::FLUSH_IGNORED);
+    let lost_cache = volume.condition(write_cache::LOST_CONDITION);
+    for condition in [volume.refusal(), unsafe_cache, lost_cache]
+        .into_iter()
+        .flatten()
+    {
         add(problems, Health::Degraded, condition);
     }
 }

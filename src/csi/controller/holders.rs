@@ -301,6 +301,8 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Refusa
             size_bytes: size_of(volume),
             content: content()?,
             read_only: consumer.read_only,
+            has_write_cache: volume.spec.volume_mode == VolumeMode::Block
+                && volume.has_write_cache(),
             owner_node: volume.spec.owner_node.clone(),
             dataset: status.dataset_path.clone()?,
             authentication: admission.authentication,

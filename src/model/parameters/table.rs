@@ -155,9 +155,10 @@ pub const TABLE: [Known; 27] = [
     Known {
         key: SYNC,
         values: "standard, always or disabled",
-        meaning: "ZFS sync; inherited from the pool when not given",
+        meaning: "ZFS sync; by default always for block, and standard for filesystem",
         given: Given::AnyTime,
-        note: "`disabled` loses acknowledged writes in a power cut. It is available because ZFS has it.",
+        note: "`standard` gives a block volume a [write cache](outages.md#write-caches), so that its pods get I/O errors when the \
+               storage host loses power. `disabled` also loses writes that fsync has confirmed. It is available because ZFS has it.",
     },
     Known {
         key: LOGBIAS,

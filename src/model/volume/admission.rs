@@ -11,7 +11,8 @@ use crate::model::share::Share;
 ///
 /// A host never gets the same namespace again after it was fenced. Its kernel may still hold old writes, and sends them
 /// to a namespace with the same number as soon as it reaches the target, even if another host has written to the volume
-/// since. When a target is rebuilt, every host gets back the namespace that it had.
+/// since. When a target is rebuilt, every host gets back the namespace that it had; if a write cache was
+/// lost meanwhile, with another number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Admission {

@@ -1,4 +1,4 @@
-//! The reasons of the conditions `Ready` and `Applied`, and of the Events that report a change of them.
+//! The reasons of the conditions that say what is wrong with a volume, and of the Events that report a change of them.
 //! Unless it says that the agent tries again, somebody has to act first.
 
 use crate::model::reason::reasons;
@@ -40,6 +40,12 @@ reasons! {
     /// The storage host has not the secret with which nodes authenticate.
     NODE_SECRET = "NodeSecretMissing", on "Volume, claim",
         remedy "put it back: [encryption](encryption.md#on-the-network)";
+    /// The storage host stopped without flushing a [write-back volume](outages.md#write-caches). Its pods get I/O errors.
+    WRITE_CACHE_LOST = "WriteCacheLost", on "Volume, claim",
+        remedy "delete the pods, so that they start again";
+    /// The volume is write-back, and this release of ZFS ignores its flushes. A power cut loses what fsync has confirmed.
+    FLUSH_IGNORED = "FlushIgnored", on "Volume, claim",
+        remedy "upgrade ZFS to the release that the note names, or change `sync` to `always`";
     /// Something uses the zvol or dataset. The agent tries again.
     BUSY = "Busy", on "Volume, claim",
         remedy "see the note, if no `Recovered` follows";

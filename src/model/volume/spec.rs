@@ -100,7 +100,8 @@ pub struct Tuning {
     /// ZFS `compression`, by its name in the Volume API.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub compression: String,
-    /// ZFS `sync`: `standard`, `always` or `disabled`.
+    /// ZFS `sync`: `standard`, `always` or `disabled`. It is never inherited: if it is empty, a zvol has `always`, and a
+    /// filesystem `standard`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sync: String,
     /// ZFS `logbias`: `latency` or `throughput`.

@@ -31,6 +31,7 @@ fn target(content: Content) -> Target {
         nqn: crate::model::subsystem::format1("pvc-1"),
         portal: "10.0.0.1:4420".parse().expect("a portal"),
         other_portals: Vec::new(),
+        has_write_cache: false,
         namespace_uuid: Uuid::from_u128(1),
         nguid: [1; 16],
         size_bytes: 1 << 30,

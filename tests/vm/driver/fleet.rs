@@ -91,6 +91,13 @@ impl Fleet {
         self
     }
 
+    /// Starts the driver of the storage host again, also after a reboot.
+    pub(crate) fn start_storage(&mut self) {
+        self.storage.start().unwrap();
+        self.controller = self.storage.csi().unwrap();
+        self.nodes.insert("storage0", self.controller.clone());
+    }
+
     /// The machine of this name.
     pub(crate) fn vm(&self, name: &str) -> &'static Vm {
         lab().vm(name)

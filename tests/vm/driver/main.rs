@@ -10,6 +10,7 @@ mod authentication;
 mod by_hand;
 mod crash;
 mod doctor;
+mod durability;
 mod encryption;
 mod explain;
 mod faults;

@@ -3,10 +3,13 @@
 use std::time::{Duration, Instant};
 
 use tonic::{Code, Status};
+use zvolt_bench::job::RAW;
+use zvolt_lab::durability::Case;
 use zvolt_lab::fleet::REMOVE_EXPORTS;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::{Running, Vm};
 
+use crate::durability::{Outage, check_and_delete, write_without_syncing};
 use crate::fleet::{Fleet, TestVolume, assert_refused, retry_while_busy};
 
 /// A process that writes like a pod: it appends numbers to a file, each synced before the next, and records the last
@@ -88,43 +91,49 @@ fn unmount_and_delete(volume: &TestVolume<'_>) {
     volume.fleet.assert_clean();
 }
 
-/// The power of the storage host is cut during writes. They wait, and continue after the boot, although the agent starts before
-/// the pool is imported. A target that listens before all its subsystems are exported refuses the hosts of the missing ones,
-/// which then give up for good: with many volumes, some would lose their mounts.
+/// The power of the storage host is cut between writes and their fsync. Programs wait, and continue after the boot, although the
+/// agent starts before the pool is imported; those with a write-back volume get an error. A target that listens before all its
+/// subsystems are exported refuses the hosts of the missing ones, which then give up for good: with many volumes, some would lose
+/// their mounts.
 #[test]
 fn outage_storage_power_cut_under_io_and_outage_of_many_volumes_loses_no_controller() {
-    const MANY: usize = 10;
-    let fleet = Fleet::fresh();
-    let volumes: Vec<TestVolume<'_>> = (0..MANY)
-        .map(|n| {
-            let wanted = Wanted::named(&format!("pvc-many-{n}")).size(64 << 20);
-            fleet.create(&wanted.parameter("attach", ["pooled", "per-volume"][n % 2]))
-        })
-        .collect();
-    for volume in &volumes {
+    const MORE: usize = 7;
+    let mut fleet = Fleet::fresh();
+    let mount = |n: usize| {
+        let wanted = Wanted::named(&format!("pvc-many-{n}")).size(64 << 20);
+        let volume = fleet.create(&wanted.parameter("attach", ["per-volume", "pooled"][n % 2]));
         volume.attach_and_mount("node0");
-    }
-    let writer = Writer::start(&volumes[0], "node0");
+        volume.id
+    };
+    let ids: Vec<String> = (0..MORE).map(mount).collect();
+    let cases = [
+        Case::new("ext4", "", "pooled"),
+        Case::new("ext4", "standard", "pooled"),
+        Case::new(RAW, "standard", "per-volume"),
+    ];
+    let used = write_without_syncing(&fleet, &cases);
     let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
     let controllers = || node.ok("ls /sys/class/nvme").unwrap();
     let before = controllers();
-    storage.reboot_hard().unwrap();
-    storage.wait_ready(Duration::from_secs(300)).unwrap();
+    Outage::PowerCut.happen(storage);
     // The machine imports its pool at boot, and here the agent must be there first.
     storage
         .ok("systemctl start zvolt-lab-pool && udevadm settle && zpool export tank")
         .unwrap();
-    let acknowledged = writer.acknowledged();
-    fleet.storage.start().unwrap();
+    fleet.start_storage();
     let rules = || storage.ok("ip rule; ip -6 rule").unwrap();
     let held = rules();
     assert!(held.contains("blackhole"), "no portal answers yet: {held}");
     storage.ok("zpool import -f tank").unwrap();
-    writer.wait_for_progress_after(acknowledged);
-    writer.finish();
+    let volume = |id| TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type: "ext4".into(),
+    };
+    let volumes: Vec<TestVolume<'_>> = ids.into_iter().map(volume).collect();
     for volume in &volumes {
         node.ok(&format!(
-            "timeout 120 sh -c 'echo on > {0}/after && sync {0}/after'",
+            "timeout 180 sh -c 'echo on > {0}/after && sync {0}/after'",
             volume.target()
         ))
         .unwrap_or_else(|e| panic!("{} does not go on: {e:#}", volume.id));
@@ -132,10 +141,10 @@ fn outage_storage_power_cut_under_io_and_outage_of_many_volumes_loses_no_control
     assert_eq!(controllers(), before, "the same controllers");
     let rules = rules();
     assert!(!rules.contains("blackhole"), "{rules}");
-    // The connection to the old process ended with the reboot.
-    let controller = fleet.storage.csi().unwrap();
+    check_and_delete(&fleet, used, Outage::PowerCut);
     for volume in &volumes {
-        volume.unmount_and_delete_by(&controller, "node0");
+        volume.unmount_and_detach("node0");
+        volume.delete();
     }
     fleet.assert_clean();
 }

@@ -22,6 +22,8 @@ pub mod control;
 pub mod control_plane;
 mod debian;
 pub mod demo;
+pub mod durability;
+pub mod earlier;
 mod emulator;
 pub mod fleet;
 pub mod folders;

@@ -114,6 +114,9 @@ enum Verb {
     Bench {
         #[command(flatten)]
         size: BenchSize,
+        /// Measure instead how fast a write-through volume writes, compared with a write-back one; takes five minutes
+        #[arg(long, conflicts_with_all = ["quick", "many", "rounds"])]
+        write_cache: bool,
         /// Folder for the report
         #[arg(long, value_name = "DIR", default_value = "target/bench")]
         folder: PathBuf,
@@ -245,9 +248,18 @@ fn run(verb: Verb) -> Result<ExitCode> {
             tier, name_filter, ..
         } => return Ok(exit_code(tiers::run(tier, name_filter.as_deref())?)),
         Verb::Bench {
+            write_cache: true,
+            output,
+            ..
+        } => {
+            let costs = bench::write_cache::measure()?;
+            print(&costs, output.output, || bench::write_cache::table(&costs))?;
+        }
+        Verb::Bench {
             size,
             folder,
             output,
+            ..
         } => return Ok(exit_code(run_bench(&size, &folder, output.output)?)),
         Verb::Image { folder, output } => {
             let images = container::build(&folder)?;

@@ -1,7 +1,7 @@
 //! Whether a pool has finished the requests that the target accepted for a namespace before it became inaccessible.
 //!
-//! Disabling a namespace holds the target's one global lock until the last request of the namespace has ended
-//! (`nvmet_ns_enable_store`), and with it every connect of every host. So a namespace is disabled only when that is near.
+//! Removing a namespace waits in the kernel until its last request has ended, and nothing ends that wait. So a namespace is
+//! removed only when its pool answers.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

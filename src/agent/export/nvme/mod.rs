@@ -6,7 +6,7 @@
 //!
 //! A fence bars the namespace, which ends new requests at once and touches nothing else, and then records that the host is
 //! gone. Only afterwards does the agent wait for the requests that the target had already accepted, and remove the namespace.
-//! To disable it earlier would hold the target's one global lock for as long as the pool's disks take.
+//! To remove it earlier would block a thread, and the node's subsystem, for as long as the pool's disks take.
 
 mod acts;
 mod drain;
@@ -22,7 +22,9 @@ pub use acts::Act;
 pub use acts::ZvolNamespace;
 #[cfg(test)]
 pub use namespaces::BackingDevice;
-pub use namespaces::{Namespaces, ObservedExport, plan_startup_cleanup};
+pub use namespaces::{
+    NamespaceKey, Namespaces, ObservedExport, namespace_key, plan_startup_cleanup,
+};
 pub use node_secrets::NO_NODE_SECRETS;
 pub use plan::NvmeExport;
 pub(in super::super) use target::DEVICE_TIMEOUT;

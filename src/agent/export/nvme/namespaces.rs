@@ -143,9 +143,12 @@ impl Namespaces {
         let mut namespaces = BTreeMap::new();
         for key in keys {
             let subsystem = target.observe_subsystem(&key.0, key.1)?;
-            let mut admissions = recorded.iter().chain(&pending);
-            let is_wanted = admissions.any(|a| namespace_key(a) == key);
-            if !is_wanted && !has_remains(subsystem.as_ref()) {
+            let admissions = || recorded.iter().chain(&pending);
+            let is_wanted = admissions().any(|a| namespace_key(a) == key);
+            // After a lost write cache, a volume's own subsystem has another namespace than the one that it was made for.
+            let is_replaced = admissions().any(|a| a.target_nqn == key.0)
+                && subsystem.as_ref().is_none_or(|s| s.namespaces.is_empty());
+            if !is_wanted && (is_replaced || !has_remains(subsystem.as_ref())) {
                 self.lock().remove(tag, &key);
                 continue;
             }
@@ -306,7 +309,7 @@ impl Index {
 }
 
 /// The namespace that an admission is for.
-pub(super) fn namespace_key(admission: &Admission) -> NamespaceKey {
+pub fn namespace_key(admission: &Admission) -> NamespaceKey {
     (admission.target_nqn.clone(), admission.nsid)
 }
 

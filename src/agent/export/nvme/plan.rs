@@ -201,6 +201,14 @@ impl<'a> NvmeExport<'a> {
         })
     }
 
+    /// The namespaces that hosts were given to write to, and that the target does not have.
+    pub fn missing_writable_namespaces(&self) -> Vec<NamespaceKey> {
+        let is_writer = |a: &&Admission| self.wanted.get(a.initiator_id.as_str()) == Some(&false);
+        let writers = self.remaining().filter(is_writer);
+        let missing = writers.filter(|a| !self.has_namespace(a));
+        Self::by_namespace(missing.collect()).into_keys().collect()
+    }
+
     /// Whether the host also reaches the right zvol there, as far as that was observed.
     fn is_backed(&self, admission: &Admission) -> bool {
         self.has_namespace(admission)

@@ -42,10 +42,9 @@ fn owning(pairs: &[(&str, &str)]) -> Dataset {
     let own = pairs
         .iter()
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
-    Dataset {
-        own: own.collect(),
-        ..dataset()
-    }
+    let mut found = dataset();
+    found.own.extend(own);
+    found
 }
 
 #[test]
@@ -219,7 +218,7 @@ fn an_impossible_size_is_refused_without_touching_the_volume() {
 
 #[test]
 fn an_export_is_repaired_before_a_change_is_made() {
-    let volume = changed(&["node0"], |v| v.spec.tuning.sync = "always".into());
+    let volume = changed(&["node0"], |v| v.spec.tuning.logbias = "latency".into());
     let mut export = exported(&["node0"]);
     for found in export.namespaces.values_mut() {
         found.subsystem.as_mut().unwrap().ports.clear();
@@ -269,4 +268,45 @@ fn a_value_that_zfs_reports_under_another_name_is_set_only_once() {
     assert_eq!(sets(&volume, dataset()), [pair("compression", "zstd-fast")]);
     let now = observed(owning(&[("compression", "zstd-fast")]));
     assert_eq!(run(&volume, &now), ("agent.modify", vec!["store.status"]));
+}
+
+#[test]
+fn rule_14_no_volume_becomes_write_back_where_zfs_ignores_flushes() {
+    let defect = zvolt_kernel::zfs::FlushDefect {
+        version: "2.3.1".into(),
+        mended_in: "2.3.2",
+        is_of_blk_mq: false,
+    };
+    let site = Site {
+        flush_defect: Some(defect),
+        ..site()
+    };
+    let mut new = new_volume();
+    let nothing = seen(None, Some(storage(None)));
+    assert!(plan(&new, &nothing, &site).is_ok());
+    new.spec.tuning.sync = "standard".into();
+    let refused = plan(&new, &nothing, &site).unwrap_err();
+    assert!(refused.message.contains("2.3.2"), "{refused}");
+
+    let volume = changed(&[], |v| v.spec.tuning.sync = "standard".into());
+    let record = property_name(write_cache::RECORD);
+    let write_through = observed(owning(&[(&record, &site.boot_id)]));
+    assert_eq!(
+        plan(&volume, &write_through, &site),
+        Ok(Plan::Refuse(refused))
+    );
+    let write_back = Dataset {
+        cache: CacheMode::WriteBack,
+        ..owning(&[("sync", "standard"), (&record, &site.boot_id)])
+    };
+    let Ok(Plan::Run(_, steps)) = plan(&volume, &observed(write_back), &site) else {
+        panic!("one that is write-back already is served")
+    };
+    let [VolumeStep::Status(status)] = &steps[..] else {
+        panic!("{steps:?}")
+    };
+    let mut after = volume.clone();
+    after.status = (**status).clone();
+    let events = crate::model::event::of_volume(&volume, &after);
+    assert_eq!(events[0].reason, reason::FLUSH_IGNORED);
 }

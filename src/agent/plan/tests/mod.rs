@@ -20,6 +20,7 @@ use crate::model::subsystem::Subsystem;
 use crate::model::volume::{
     Admission, Claim, DeletionPolicy, FsType, Provisioning, State, Tuning, VolumeMode, VolumeStatus,
 };
+use crate::model::write_cache::CacheMode;
 use crate::ops::Step as _;
 use crate::store::conformance::{initiator, volume};
 
@@ -56,7 +57,8 @@ fn dataset() -> Dataset {
         volblocksize: Some(16 << 10),
         refquota: None,
         reserved: Reserved::Nothing,
-        own: Properties::new(),
+        cache: CacheMode::WriteThrough,
+        own: Properties::from([("sync".into(), "always".into())]),
         origin: None,
         handle: Some("v".into()),
         uid: Some("uid-1".into()),
@@ -145,6 +147,8 @@ fn seen(export: Option<nvme::ObservedExport>, storage: Option<Storage>) -> Obser
         storage,
         source: None,
         dependents: Some(Default::default()),
+        must_check_write_cache: false,
+        new_namespace_ids: Vec::new(),
         now: NOW.into(),
     }
 }

@@ -10,6 +10,7 @@ mod measure;
 mod plot;
 mod report;
 mod scale;
+pub mod write_cache;
 
 use std::fs;
 use std::path::Path;

@@ -159,11 +159,29 @@ pub(crate) fn unpack_library(name: &str, architecture: Architecture) -> Result<P
 
 /// Writes all files of the agent's image but the driver into a folder of a machine.
 pub fn unpack_on(vm: &Vm, folder: &str) -> Result<()> {
+    let architecture = Architecture::Amd64;
+    copy_tree_to(vm, folder, |root| {
+        let debs = debian::cached(architecture)?;
+        RECIPES[0].unpack(&debs, architecture, root).map(drop)
+    })
+}
+
+/// Writes the files of Debian's packages into a folder of a machine, without what they depend on. `name` names them in the cache.
+pub fn unpack_packages_on(vm: &Vm, name: &str, packages: &[&str], folder: &str) -> Result<()> {
+    copy_tree_to(vm, folder, |root| {
+        let prefix = format!("{name}-debs-");
+        let debs = debian::cached_as(&prefix, &packages.join(","), Architecture::Amd64)?;
+        let mut packages = packages.iter();
+        packages.try_for_each(|package| Package::find(package, &debs)?.unpack(root))
+    })
+}
+
+/// Copies the files that `fill` writes to a folder of a machine.
+fn copy_tree_to(vm: &Vm, folder: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     host::require(host::CONTAINERS)?;
     let scratch = TemporaryFolder::new("image-files")?;
     let [root, archive] = ["root", "root.tar"].map(|name| scratch.path().join(name));
-    let architecture = Architecture::Amd64;
-    RECIPES[0].unpack(&debian::cached(architecture)?, architecture, &root)?;
+    fill(&root)?;
     run(Command::new("tar")
         .current_dir(&root)
         .arg("-cf")

@@ -194,8 +194,9 @@ fn chosen<'a>(tier: Option<Tier>, names: &'a [&'a str]) -> Vec<(Tier, &'a [&'a s
 }
 
 /// What a whole run leaves out, and why.
-fn not_in_a_whole_run() -> [&'static str; 2] {
+fn not_in_a_whole_run() -> [&'static str; 3] {
     [
+        "the slowest tests of tier vm are not part of this run: `cargo lab test vm slow_` runs them",
         match k8s::is_prepared() {
             true => {
                 "most tests of tier k8s are not part of this run: `cargo lab test k8s` runs all"

@@ -19,6 +19,9 @@ const ROOMS: &str = "/usr/local/bin/zvolt-rooms";
 /// The tier's test programs.
 pub(super) const PROGRAMS: [&str; 3] = ["lab", "rooms", "vm"];
 
+/// Marks the tests that run only when they are asked for by name, because a whole run would take too long with them.
+const BY_NAME: &str = "::slow_";
+
 /// Tests that take minutes. They start early, because a lab would wait for one that started last. The second compares times, so
 /// it runs beside the first, which mostly waits.
 const LONG: [&str; 7] = [
@@ -53,7 +56,7 @@ pub(super) struct Selection<'a> {
 pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     let selection = Selection {
         prefix: "",
-        has: &|name| is_wanted(name, filter),
+        has: &|name| is_wanted(name, filter) && (filter.is_some() || !name.contains(BY_NAME)),
     };
     run_selected(&selection, running_lab, counts)
 }

@@ -1,0 +1,66 @@
+#!/bin/sh
+# Written by zvolt's agent, and run by zvolt-shutdown.service.
+#
+#   check   fails if this host lacks a tool that `flush` needs
+#   flush   cuts all nodes off, and then flushes the zvols that have a write cache
+#
+# Nodes get no answer until an agent starts, and their pods wait. A zvol that is not flushed counts as having lost its cache.
+set -u
+record=@RECORD@
+lock=/run/zvolt/agent.lock
+read -r boot < /proc/sys/kernel/random/boot_id
+
+# The zvols of a pool that have a write cache in this host's memory.
+cached_zvols() {
+  zfs get -H -r -t volume -s local -o value,name "$record" "$1" | sed -n "s/^${boot}[[:space:]]//p"
+}
+
+# An agent would link the subsystems again. It is safe to kill at any moment, and does nothing more once it has the signal.
+end_agent() {
+  flock -n 9 && return
+  read -r pid descriptor < "$lock"
+  [ "/proc/$pid/fd/$descriptor" -ef "$lock" ] && kill -KILL "$pid"
+  flock -w 10 9
+}
+
+# Ends all connections. A node that asked a port for a subsystem that is not linked would be refused for good, so the answers
+# of the port are dropped first, by the rule that the agent removes when it has linked all subsystems.
+cut_off_nodes() {
+  for port in /sys/kernel/config/nvmet/ports/*; do
+    set -- "$port"/subsystems/@NQN_PREFIX@*
+    [ -L "$1" ] && [ "$(cat "$port/addr_trtype")" = tcp ] || continue
+    address=$(cat "$port/addr_traddr")
+    case $address in *:*) family=-6 ;; *) family=-4 ;; esac
+    number=$(cat "$port/addr_trsvcid")
+    answer=$(LC_ALL=C ip $family rule add priority 1 from "${address%\%*}" ipproto tcp sport "$number" blackhole 2>&1) ||
+      case $answer in *'File exists') ;; *) echo "$answer" >&2; return 1 ;; esac
+    rm -f "$@" || return
+  done
+}
+
+flush_pool() {
+  [ -n "$(cached_zvols "$1")" ] || return 0
+  end_agent
+  flock /run/zvolt-shutdown sh "$0" cut-off || return
+  # ZFS writes the property together with all that it has accepted before.
+  cached_zvols "$1" | xargs -r -n 1 -P 32 zfs set "$record=@FLUSHED@" && echo "flushed the write-back volumes of pool $1"
+}
+
+case ${1:-} in
+  check)
+    for tool in zfs ip flock xargs sed; do
+      command -v $tool > /dev/null || { echo "$tool is missing" >&2; exit 1; }
+    done
+    ;;
+  cut-off) cut_off_nodes ;;
+  flush)
+    exec 9>> "$lock"
+    # All pools at once, because one may hang.
+    for state in /proc/spl/kstat/zfs/*/state; do
+      pool=${state%/state}
+      case $(cat "$state" 2> /dev/null) in ONLINE | DEGRADED) flush_pool "${pool##*/}" & ;; esac
+    done
+    wait
+    ;;
+  *) echo "usage: $0 check | flush" >&2; exit 2 ;;
+esac

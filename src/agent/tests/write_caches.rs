@@ -1,0 +1,223 @@
+//! Rule 14: no node goes on with a zvol whose write cache may be lost.
+
+use std::time::Instant;
+
+use super::*;
+use crate::agent::observe::property_name;
+use crate::agent::plan::write_cache::RECORD;
+use crate::agent::sim::agent::SimAgent;
+use crate::model::volume::{Admission, AttachMode};
+use crate::model::write_cache::{CONDITION, LOST_CONDITION};
+
+const ZVOL: &str = "tank/csi/block/v";
+
+/// An agent with one volume that node0 has.
+fn published(sync: &str, attach: AttachMode) -> SimAgent {
+    let agent = SimAgent::on(SimHost::with_pool());
+    let mut wanted = volume("v");
+    (wanted.spec.tuning.sync, wanted.spec.attach) = (sync.into(), attach);
+    agent.store.volumes.put(wanted);
+    agent.reconcile::<Volume>("v");
+    agent.store.volumes.change("v", |volume| {
+        volume.status.mapped_initiators = vec![initiator("node0")];
+    });
+    agent.reconcile::<Volume>("v");
+    agent
+}
+
+fn current(agent: &SimAgent) -> Volume {
+    agent.store.volumes.find("v").unwrap()
+}
+
+fn admission(agent: &SimAgent) -> Admission {
+    current(agent).admissions().remove(0)
+}
+
+fn property(agent: &SimAgent, name: &str) -> Option<String> {
+    let world = agent.host.world.lock().unwrap();
+    world.zvols[ZVOL].properties.get(name).cloned()
+}
+
+/// The IDs of all namespaces of the target.
+fn exported(host: &SimHost) -> Vec<u32> {
+    let world = host.world.lock().unwrap();
+    let namespaces = world.subsystems.values().flat_map(|s| &s.namespaces);
+    namespaces.map(|namespace| namespace.nsid).collect()
+}
+
+fn start_again(agent: &mut SimAgent) {
+    agent.restart();
+    agent.restore_exports();
+    agent.reconcile::<Volume>("v");
+}
+
+/// What happens at an orderly end, once the nodes are cut off.
+fn flush(agent: &SimAgent) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    agent
+        .reconciler
+        .flush_write_caches("tank", deadline)
+        .unwrap();
+}
+
+/// Runs `scene` with the agent killed before its first act, then before its second one, and so on. `scene` returns whether the
+/// agent was killed.
+fn with_each_kill(scene: impl Fn(usize) -> bool) {
+    let kills = (0..).take_while(|acts| scene(*acts)).count();
+    assert!(kills > 2, "{kills}");
+}
+
+/// Starts an agent that is killed after so many acts, and then another one. Returns whether the first was killed.
+fn start_with_a_kill(agent: &mut SimAgent, acts: usize) -> bool {
+    agent.kill_after(acts);
+    start_again(agent);
+    let was_killed = agent.is_dead();
+    agent.stop_killing();
+    start_again(agent);
+    was_killed
+}
+
+#[test]
+fn rule_14_a_node_never_reaches_its_old_namespace_after_a_power_cut() {
+    for (sync, attach) in [
+        ("standard", AttachMode::Pooled),
+        ("standard", AttachMode::PerVolume),
+        ("disabled", AttachMode::Pooled),
+    ] {
+        with_each_kill(|acts| {
+            let mut agent = published(sync, attach);
+            let old = admission(&agent);
+            agent.host.reboot();
+            let host = agent.host.clone();
+            let check = move || assert!(!exported(&host).contains(&old.nsid));
+            *agent.host.check.lock().unwrap() = Some(Box::new(check));
+            let was_killed = start_with_a_kill(&mut agent, acts);
+            *agent.host.check.lock().unwrap() = None;
+            let new = admission(&agent);
+            assert_ne!(new.nsid, old.nsid);
+            assert_eq!(exported(&agent.host), [new.nsid]);
+            let nsid = old.nsid;
+            assert_eq!(
+                Admission {
+                    nsid,
+                    ..new.clone()
+                },
+                old,
+                "its publish context stays valid"
+            );
+            assert!(current(&agent).condition(LOST_CONDITION).is_some());
+
+            start_again(&mut agent);
+            assert_eq!(exported(&agent.host), [new.nsid], "the new one stays");
+            agent
+                .store
+                .volumes
+                .change("v", |volume| volume.status.mapped_initiators.clear());
+            agent.reconcile::<Volume>("v");
+            assert_eq!(exported(&agent.host), [0; 0]);
+            assert!(current(&agent).condition(LOST_CONDITION).is_none());
+            was_killed
+        });
+    }
+}
+
+#[test]
+fn rule_14_a_flush_counts_for_one_reboot_only() {
+    with_each_kill(|acts| {
+        let mut agent = published("standard", AttachMode::Pooled);
+        let old = admission(&agent);
+        flush(&agent);
+        agent.host.reboot();
+        let was_killed = start_with_a_kill(&mut agent, acts);
+        assert_eq!(exported(&agent.host), [old.nsid], "the node goes on");
+        agent.host.reboot();
+        start_again(&mut agent);
+        assert_ne!(exported(&agent.host), [old.nsid]);
+        was_killed
+    });
+}
+
+#[test]
+fn rule_14_an_orderly_reboot_does_not_hide_the_power_cut_before_it() {
+    let mut agent = published("standard", AttachMode::Pooled);
+    let old = admission(&agent);
+    agent.host.reboot();
+    agent.restart();
+    flush(&agent);
+    agent.host.reboot();
+    start_again(&mut agent);
+    assert_ne!(admission(&agent).nsid, old.nsid);
+}
+
+#[test]
+fn rule_14_a_volume_is_write_through_by_default_and_outlives_a_power_cut() {
+    let mut agent = published("", AttachMode::Pooled);
+    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
+    assert_eq!(
+        current(&agent).condition(CONDITION).unwrap().reason,
+        "WriteThrough"
+    );
+    let old = admission(&agent);
+    agent.host.reboot();
+    start_again(&mut agent);
+    assert_eq!(exported(&agent.host), [old.nsid]);
+}
+
+/// Until the change is flushed, the zvol may have writes in memory from before it.
+#[test]
+fn rule_14_a_volume_of_an_earlier_release_counts_as_write_back_until_its_change_is_on_disk() {
+    with_each_kill(|acts| {
+        let mut agent = published("", AttachMode::Pooled);
+        let old = admission(&agent);
+        agent.store.volumes.change("v", |volume| {
+            volume.status.conditions.retain(|c| c.kind != CONDITION);
+        });
+        let mut world = agent.host.world.lock().unwrap();
+        world.zvols.get_mut(ZVOL).unwrap().properties.remove("sync");
+        drop(world);
+        agent.host.done.lock().unwrap().clear();
+        agent.kill_after(acts);
+        start_again(&mut agent);
+        let was_killed = agent.is_dead();
+        agent.stop_killing();
+        assert_eq!(admission(&agent), old, "an upgrade ends no admission");
+        let done = agent.host.done.lock().unwrap().clone();
+        // The record, the property `sync`, and the write that follows it.
+        let is_flushed = done.iter().filter(|act| *act == "zfs.set").count() >= 3;
+        agent.host.reboot();
+        start_again(&mut agent);
+        assert_eq!(admission(&agent) == old, is_flushed, "{done:?}");
+        assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
+        assert_eq!(property(&agent, &property_name(RECORD)), None);
+        was_killed
+    });
+}
+
+#[test]
+fn rule_14_a_zvol_has_its_record_before_it_gets_a_cache() {
+    let agent = published("", AttachMode::Pooled);
+    agent.store.volumes.change("v", |volume| {
+        volume.spec.tuning.sync = "standard".into();
+        volume.metadata.generation += 1;
+    });
+    agent.kill_after(1);
+    agent.reconcile::<Volume>("v");
+    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
+    assert!(property(&agent, &property_name(RECORD)).is_some());
+}
+
+#[test]
+fn a_publish_after_a_boot_does_not_wait_for_the_record() {
+    let mut agent = published("standard", AttachMode::Pooled);
+    agent
+        .store
+        .volumes
+        .change("v", |volume| volume.status.mapped_initiators.clear());
+    agent.reconcile::<Volume>("v");
+    agent.host.reboot();
+    start_again(&mut agent);
+    assert_eq!(
+        property(&agent, &property_name(RECORD)).as_deref(),
+        Some("boot-1")
+    );
+}

@@ -1,0 +1,206 @@
+//! Debian's PostgreSQL under pgbench, while its storage host reboots and loses power.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use zvolt_lab::durability::{Case, keep_caches};
+use zvolt_lab::{Running, Vm, container};
+
+use super::{Outage, volume_of};
+use crate::fleet::{Fleet, retry_while_busy};
+
+const ROOT: &str = "/var/tmp/postgres";
+
+/// PostgreSQL, and those of its libraries that the machines lack.
+const PACKAGES: [&str; 9] = [
+    "postgresql-17",
+    "postgresql-client-17",
+    "libpq5",
+    "libicu76",
+    "libldap2",
+    "libsasl2-2",
+    "libreadline8t64",
+    "libxml2",
+    "libxslt1.1",
+];
+
+/// Few buffers and frequent checkpoints, so that data pages are written long before their fsync.
+const SETTINGS: &str =
+    "-c shared_buffers=2MB -c checkpoint_timeout=30 -c jit=off -c listen_addresses= -k /tmp";
+
+/// A server with its data on a volume.
+struct Database {
+    vm: &'static Vm,
+    data: String,
+    port: u16,
+}
+
+impl Database {
+    /// The shell command that runs a program of PostgreSQL, which refuses to run as root.
+    fn command(&self, words: &str) -> String {
+        format!(
+            "cd /; exec setpriv --reuid=nobody --regid=nogroup --clear-groups env LANG=C PGHOST=/tmp PGPORT={} PGDATA={} \
+             PGDATABASE=postgres LD_LIBRARY_PATH={ROOT}/usr/lib/x86_64-linux-gnu {ROOT}/usr/lib/postgresql/17/bin/{words}",
+            self.port, self.data
+        )
+    }
+
+    fn ok(&self, words: &str) -> String {
+        let outcome = self.vm.ok(&format!("({})", self.command(words)));
+        outcome.unwrap_or_else(|error| panic!("{error:#}\n{}", self.log()))
+    }
+
+    fn log(&self) -> String {
+        let log = self.vm.run(&format!("cat /tmp/postgres-{}.log", self.port));
+        log.unwrap().stdout
+    }
+
+    fn create(&self) {
+        let data = &self.data;
+        let prepare = format!(
+            "rm -f /tmp/postgres-{}.log; install -d -o nobody -m 700 {data}",
+            self.port
+        );
+        self.vm.ok(&prepare).unwrap();
+        self.ok("initdb --data-checksums --no-instructions");
+        self.start();
+        self.ok("pgbench --initialize --quiet");
+    }
+
+    fn start(&self) {
+        let port = self.port;
+        self.ok(&format!(
+            "pg_ctl start -t 600 -l /tmp/postgres-{port}.log -o '{SETTINGS}'"
+        ));
+    }
+
+    /// Kills all its processes, as the end of a container does.
+    fn kill(&self) {
+        let (data, port) = (&self.data, self.port);
+        let kill = format!(
+            "for p in $(pgrep -x postgres); do grep -qsxz PGPORT={port} /proc/$p/environ || [ /proc/$p/cwd -ef {data} ] && \
+             kill -KILL $p; done; rm -f /tmp/.s.PGSQL.{port}*; true"
+        );
+        self.vm.ok(&kill).unwrap();
+    }
+
+    fn number(&self, query: &str) -> u64 {
+        self.ok(&format!("psql -Atc '{query}'"))
+            .trim()
+            .parse()
+            .unwrap()
+    }
+
+    fn commits(&self) -> u64 {
+        self.number("select count(*) from pgbench_history")
+    }
+
+    fn start_load(&self) -> Running<'static> {
+        let load = self.command("pgbench --no-vacuum --client=2 --rate=4 --time=3600");
+        self.vm.spawn(&load).unwrap()
+    }
+
+    fn wait_for_commits(&self) {
+        let (wanted, end) = (
+            self.commits() + 20,
+            Instant::now() + Duration::from_secs(300),
+        );
+        while self.commits() < wanted {
+            assert!(Instant::now() < end, "nothing is committed: {}", self.log());
+            #[allow(clippy::disallowed_methods, reason = "the load needs the processor")]
+            thread::sleep(Duration::from_secs(3));
+        }
+    }
+
+    /// Recovers from a crash, and checks all data. `seen` is the number of commits that clients have seen.
+    fn recover_and_check(&self, seen: u64) {
+        self.vm
+            .ok(&format!("rm -f {}/postmaster.pid", self.data))
+            .unwrap();
+        self.start();
+        let found = self.commits();
+        eprintln!("clients saw {seen} commits, and {found} are there");
+        assert!(seen > 0 && found >= seen);
+        let difference = "select abs(sum(abalance) - (select sum(delta) from pgbench_history)) from pgbench_accounts";
+        assert_eq!(self.number(difference), 0);
+        self.ok("pg_amcheck --install-missing --heapallindexed");
+        self.ok("pg_ctl stop -t 600");
+        self.ok("pg_checksums --check");
+    }
+}
+
+/// How many commits pgbench has seen, by its report.
+fn commits_seen(report: &str) -> u64 {
+    let label = "number of transactions actually processed: ";
+    let line = report.lines().find_map(|line| line.strip_prefix(label));
+    line.unwrap_or_else(|| panic!("{report}")).parse().unwrap()
+}
+
+#[test]
+fn slow_postgres_survives_power_cuts_and_reboots_of_its_storage_host() {
+    use Outage::{PowerCut, Reboot};
+    let mut fleet = Fleet::fresh();
+    let [storage, node0, node1] = ["storage0", "node0", "node1"].map(|name| fleet.vm(name));
+    for node in [node0, node1] {
+        container::unpack_packages_on(node, "postgres", &PACKAGES, ROOT).unwrap();
+    }
+    let cases = ["", "standard"].map(|sync| Case::new("ext4", sync, "pooled"));
+    let [default, write_back] = [0, 1].map(|number| {
+        let volume = fleet.create(&cases[number].wanted());
+        volume.attach_and_mount("node0");
+        let database = Database {
+            vm: node0,
+            data: format!("{}/data", volume.target()),
+            port: [5432, 5433][number],
+        };
+        database.create();
+        database
+    });
+    let (load, write_back_load) = (default.start_load(), write_back.start_load());
+    let mut outage = |outage: Outage, survivors: &[&Database]| {
+        keep_caches(storage).unwrap();
+        survivors.iter().for_each(|d| d.wait_for_commits());
+        outage.happen(storage);
+        fleet.start_storage();
+    };
+    outage(Reboot, &[&default, &write_back]);
+    outage(PowerCut, &[&default, &write_back]);
+    let failed = write_back_load.wait().unwrap();
+    assert_ne!(failed.status, 0, "{}", failed.stdout);
+    let log = write_back.log();
+    assert!(
+        log.contains("Input/output error") || log.contains("Read-only file system"),
+        "{log}"
+    );
+    for next in [PowerCut, Reboot, PowerCut] {
+        outage(next, &[&default]);
+    }
+    default.wait_for_commits();
+    // pgbench takes this signal for the end of its time.
+    node0.ok("pkill -ALRM -x pgbench").unwrap();
+    let ended = load.wait().unwrap();
+    assert_eq!(ended.status, 0, "{}{}", ended.stdout, ended.stderr);
+    let log = default.log();
+    let errors = ["ERROR", "FATAL", "PANIC", "WARNING"];
+    assert!(!errors.iter().any(|word| log.contains(word)), "{log}");
+
+    let reports = [ended.stdout, failed.stdout];
+    for ((case, database), report) in cases.into_iter().zip([default, write_back]).zip(reports) {
+        let volume = volume_of(&fleet, case, &case.wanted().name);
+        // The fence comes first, so that what node0 has only in its memory is lost.
+        volume.detach("node0").unwrap();
+        database.kill();
+        retry_while_busy(|| volume.unpublish("node0"));
+        retry_while_busy(|| volume.unstage("node0"));
+        volume.attach_and_mount("node1");
+        Database {
+            vm: node1,
+            ..database
+        }
+        .recover_and_check(commits_seen(&report));
+        volume.unmount_and_detach("node1");
+        case.check_filesystem(storage, "tank").unwrap();
+        volume.delete();
+    }
+    fleet.assert_clean();
+}

@@ -1,0 +1,62 @@
+//! The driver of an earlier commit, for tests of upgrades.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::command::run;
+use crate::folders::{TemporaryFolder, workspace};
+use crate::install::{DRIVER, install_everywhere};
+use crate::{Lab, cache, cargo, progress};
+
+/// The earlier driver's place on every machine.
+const EARLIER: &str = "/usr/local/bin/zvolt-earlier";
+
+/// While this exists, the lab's machines start the earlier driver instead of this one.
+#[derive(Debug)]
+pub struct EarlierDriver<'a>(&'a Lab);
+
+impl<'a> EarlierDriver<'a> {
+    /// Builds the driver of this commit, which Git must have, and puts it on all machines.
+    pub fn install(lab: &'a Lab, commit: &str) -> Result<Self> {
+        let folder = cache::folder("driver-", commit, |_, folder| {
+            let part = format!("building the driver of {commit} (once; some 8 minutes)");
+            progress::part(&part, || build(commit, folder))
+        })?;
+        install_everywhere(lab, &folder.join("zvolt"), EARLIER)?;
+        let installed = Self(lab);
+        for vm in lab.vms() {
+            vm.ok(&format!("mount --bind {EARLIER} {DRIVER}"))?;
+        }
+        Ok(installed)
+    }
+}
+
+impl Drop for EarlierDriver<'_> {
+    fn drop(&mut self) {
+        for vm in self.0.vms() {
+            // Lazily, because the earlier driver may still run. A machine that is off has lost the mount.
+            let _ = vm.run(&format!("umount --lazy {DRIVER}"));
+        }
+    }
+}
+
+fn build(commit: &str, folder: &Path) -> Result<()> {
+    let scratch = TemporaryFolder::new("earlier-driver")?;
+    let archive = scratch.path().join("source.tar");
+    let mut git = Command::new("git");
+    git.current_dir(workspace()).args(["archive", commit, "-o"]);
+    run(git.arg(&archive)).context("a shallow clone needs `git fetch --unshallow` first")?;
+    let mut tar = Command::new("tar");
+    run(tar.current_dir(scratch.path()).arg("-xf").arg(&archive))?;
+    let mut build = cargo::command();
+    build
+        .current_dir(scratch.path())
+        .env_remove("CARGO_TARGET_DIR");
+    run(build.args(["build", "--locked", "--bin", "zvolt"]))?;
+    let built = scratch.path().join("target/debug/zvolt");
+    fs::copy(&built, folder.join("zvolt")).with_context(|| format!("copy {}", built.display()))?;
+    Ok(())
+}
