@@ -54,6 +54,7 @@ pub fn dataset(data: &[u8]) {
     if let Some(claim) = properties.get(&property_name("owner")) {
         pools::fuzz_claim(claim);
     }
+    drop(super::snapshots::record::Record::read(&properties));
     let full = |size: u64, _| Ok(size.saturating_add(size / 8));
     let found = Dataset::from_properties(&name, &properties, properties.clone(), full);
     let Ok(dataset) = found else { return };
@@ -63,7 +64,7 @@ pub fn dataset(data: &[u8]) {
         health: "ONLINE".to_owned(),
     };
     let rebuilt = adopt::rebuild_volume(&pool, &site("node"), &name, &dataset, &properties);
-    if let Ok(volume) = rebuilt {
+    if let Ok((volume, _)) = rebuilt {
         assert!(names::is_handle(&volume.metadata.name), "{volume:?}");
         plan(&volume, Some(dataset));
     }

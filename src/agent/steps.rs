@@ -59,6 +59,15 @@ pub enum SnapshotAct {
         /// The user properties that each of them gets.
         properties: Vec<(String, String)>,
     },
+    /// Set a user property of a snapshot.
+    Record {
+        /// `dataset@component`.
+        snapshot: String,
+        /// The full name of the property.
+        property: String,
+        /// Its value.
+        value: String,
+    },
     /// Destroy a snapshot, if it exists.
     Destroy {
         /// `dataset@component`.
@@ -274,6 +283,7 @@ impl ops::Step for SnapshotAct {
     fn name(&self) -> &'static str {
         match self {
             Self::Take { .. } => "zfs.snapshot",
+            Self::Record { .. } => "zfs.record-snapshot",
             Self::Destroy { .. } => "zfs.destroy-snapshot",
         }
     }

@@ -8,7 +8,7 @@ use crate::model::placement::Reach;
 use crate::model::{names, quote};
 
 /// The key of the segment. kubelet makes it a label of the Node.
-pub(super) const KEY: &str = "topology.zfs.csi.randomvariable.co.uk/network";
+pub(super) const KEY: &str = crate::model::persistent_volume::NETWORK_DOMAIN_LABEL;
 
 const FIELD: &str = "accessibility_requirements";
 

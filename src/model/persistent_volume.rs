@@ -5,8 +5,11 @@ use serde_json::{Value, json};
 use super::DRIVER_NAME as DRIVER;
 use super::volume::{Volume, VolumeMode};
 
+/// The label of a Node that has its network domain.
+pub const NETWORK_DOMAIN_LABEL: &str = "topology.zfs.csi.randomvariable.co.uk/network";
+
 /// A PersistentVolume that is reserved for the claim that the volume was made for, and is retained when the claim is
-/// deleted.
+/// deleted. It keeps pods on the nodes that reach the volume.
 pub fn persistent_volume(volume: &Volume, class: &str) -> Value {
     let spec = &volume.spec;
     let mut csi = json!({"driver": DRIVER, "volumeHandle": spec.volume_id});
@@ -38,7 +41,25 @@ pub fn persistent_volume(volume: &Volume, class: &str) -> Value {
             "name": claim.name,
         });
     }
+    if let Some(domain) = &spec.network_domain {
+        let is_in_domain =
+            json!({"key": NETWORK_DOMAIN_LABEL, "operator": "In", "values": [domain]});
+        object["spec"]["nodeAffinity"] =
+            json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [is_in_domain]}]}});
+    }
     object
+}
+
+/// Whether nodes need a Secret to stage the volume. Clients of NFS have certificates instead.
+pub fn needs_node_secret(volume: &Volume) -> bool {
+    volume.spec.authentication.is_some() && !volume.is_shared_filesystem()
+}
+
+/// Names the Secret with which nodes authenticate in a PersistentVolume.
+pub fn set_node_secret(object: &mut Value, namespace: &str, name: &str) {
+    for field in ["nodeStageSecretRef", "nodePublishSecretRef"] {
+        object["spec"]["csi"][field] = json!({"namespace": namespace, "name": name});
+    }
 }
 
 #[cfg(test)]
@@ -64,5 +85,19 @@ mod tests {
         let raw = persistent_volume(&volume, "");
         assert_eq!(raw["spec"]["volumeMode"], "Block");
         assert!(raw["spec"]["csi"].get("fsType").is_none());
+    }
+
+    #[test]
+    fn a_persistent_volume_keeps_pods_in_the_network_domain_of_its_volume() {
+        let mut volume = conformance::volume("pvc-1");
+        volume.spec.network_domain = None;
+        assert!(persistent_volume(&volume, "")["spec"]["nodeAffinity"].is_null());
+        volume.spec.network_domain = Some("rack1".into());
+        let object = persistent_volume(&volume, "");
+        let terms = &object["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+        assert_eq!(
+            terms[0]["matchExpressions"][0],
+            json!({"key": NETWORK_DOMAIN_LABEL, "operator": "In", "values": ["rack1"]})
+        );
     }
 }

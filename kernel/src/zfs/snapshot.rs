@@ -104,6 +104,24 @@ impl Zfs {
         })
     }
 
+    /// Sets a user property of a snapshot (`zfs_prop_set`).
+    pub fn set_snapshot_property(
+        &self,
+        snapshot: &str,
+        property: &str,
+        value: &str,
+    ) -> Result<(), Error> {
+        let name = name::snapshot(snapshot)?;
+        let (property_c, value_c) = name::user_property(snapshot, property, value)?;
+        let (own, property, value) = (snapshot.to_owned(), property.to_owned(), value.to_owned());
+        self.with_handle("zfs_prop_set", snapshot, move |handle| {
+            let mut open = open_dataset(handle, &name, &own)?;
+            open.set(&property_c, &value_c).map_err(|failure| {
+                error::set_property_failed("zfs_prop_set", &own, &property, &value, failure)
+            })
+        })
+    }
+
     /// The snapshots of a dataset, without those of its children, oldest first. [`Error::NotFound`]
     /// when the dataset does not exist.
     pub fn snapshots(&self, dataset: &str) -> Result<Vec<SnapshotAndClones>, Error> {

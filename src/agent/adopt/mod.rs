@@ -7,9 +7,12 @@ use zvolt_kernel::mount;
 use zvolt_kernel::nvmet::Target;
 use zvolt_kernel::zfs::{self, PoolState, Properties, Zfs};
 
+mod recorded;
 mod snapshots;
+#[cfg(test)]
+mod tests;
 
-pub use snapshots::snapshots;
+pub use snapshots::{FoundSnapshot, snapshots};
 
 use super::export::nfs;
 use super::host::write_user_properties;
@@ -44,6 +47,16 @@ pub struct BackingDataset {
     pub received: Properties,
     /// The Volume as the agent of this host would serve it, or why it cannot be rebuilt.
     pub volume: Result<Volume, String>,
+    /// What the dataset does not say of its Volume, and what was assumed instead.
+    pub notes: Vec<String>,
+}
+
+impl BackingDataset {
+    /// Whether its volume was deleted, and it is only kept for its snapshots.
+    pub fn is_deleted(&self) -> bool {
+        let pool = self.dataset.split('/').next().unwrap_or_default();
+        names::is_below(&self.dataset, &names::deleted_parent(pool))
+    }
 }
 
 /// The datasets of volumes in these pools, sorted by name; in all imported pools when `pools` is empty. Their Volumes will
@@ -53,8 +66,21 @@ pub fn survey(
     network_domain: Option<&str>,
     pools: &[String],
 ) -> Result<Vec<BackingDataset>, Failure> {
+    let parents = [names::block_parent, names::filesystem_parent];
+    survey_below(&parents, &site(node, network_domain), pools)
+}
+
+/// The same for the datasets that are left of deleted volumes, because they have snapshots. Blocks.
+pub fn survey_deleted(node: &str, pools: &[String]) -> Result<Vec<BackingDataset>, Failure> {
+    survey_below(&[names::deleted_parent], &site(node, None), pools)
+}
+
+fn survey_below(
+    parents: &[fn(&str) -> String],
+    site: &Site,
+    pools: &[String],
+) -> Result<Vec<BackingDataset>, Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
-    let site = site(node, network_domain);
     let names = match pools {
         [] => imported_pools(&zfs)?,
         named => named.to_vec(),
@@ -62,12 +88,12 @@ pub fn survey(
     let mut all = Vec::new();
     for name in names {
         let state = zfs.pool_state(&name).map_err(Failure::kernel)?;
-        let pool = preconditions::usable(&name, None, state.as_ref(), &site)?;
-        for parent in [names::block_parent(&name), names::filesystem_parent(&name)] {
-            let mut datasets = zfs.children(&parent).map_err(Failure::kernel)?;
+        let pool = preconditions::usable(&name, None, state.as_ref(), site)?;
+        for parent in parents {
+            let mut datasets = zfs.children(&parent(&name)).map_err(Failure::kernel)?;
             datasets.sort();
             for dataset in datasets {
-                all.push(inspect(&zfs, pool, &site, dataset)?);
+                all.push(inspect(&zfs, pool, site, dataset)?);
             }
         }
     }
@@ -206,7 +232,11 @@ fn inspect(
         let full = zfs.reservation_for(&pool.name, size, block);
         full.map_err(Failure::kernel)
     })?;
-    let volume = rebuild_volume(pool, site, &name, &dataset, &found.properties);
+    let former = former_name(&pool.name, &name, &dataset);
+    let (volume, notes) = match rebuild_volume(pool, site, &former, &dataset, &found.properties) {
+        Ok((volume, notes)) => (Ok(volume), notes),
+        Err(why) => (Err(why), Vec::new()),
+    };
     let createtxg = found.properties.get("createtxg");
     Ok(BackingDataset {
         dataset: name,
@@ -216,18 +246,29 @@ fn inspect(
         uid: dataset.uid,
         received,
         volume,
+        notes,
     })
 }
 
+/// The name that the dataset had as a volume. That of a deleted volume has been moved since.
+fn former_name(pool: &str, name: &str, dataset: &Dataset) -> String {
+    let is_deleted = names::is_below(name, &names::deleted_parent(pool));
+    match (&dataset.handle, dataset.volsize) {
+        (Some(handle), Some(_)) if is_deleted => names::zvol(pool, handle),
+        (Some(handle), None) if is_deleted => names::filesystem(pool, handle),
+        _ => name.to_owned(),
+    }
+}
+
 /// Rebuilds the Volume of a dataset. It is marked as having been Ready, so that the agent recognises the dataset by its
-/// identity, and neither creates nor formats it again (rules 1 and 2).
+/// identity, and neither creates nor formats it again (rules 1 and 2). The notes say what had to be assumed.
 pub(super) fn rebuild_volume(
     pool: &PoolState,
     site: &Site,
     name: &str,
     dataset: &Dataset,
     properties: &Properties,
-) -> Result<Volume, String> {
+) -> Result<(Volume, Vec<String>), String> {
     let ours = |key: &str| properties.get(&property_name(key)).map(String::as_str);
     let handle = name.rsplit('/').next().unwrap_or_default();
     let is_filesystem = names::is_filesystem(name);
@@ -323,6 +364,7 @@ pub(super) fn rebuild_volume(
     if is_filesystem {
         sharing::read(properties, &mut spec)?;
     }
+    let notes = recorded::complete(&mut spec, properties);
     let metadata = Metadata {
         name: handle.to_owned(),
         finalizers: vec![FINALIZER.to_owned()],
@@ -343,138 +385,5 @@ pub(super) fn rebuild_volume(
         was_ready: true,
         ..VolumeStatus::default()
     };
-    Ok(volume)
-}
-
-#[cfg(test)]
-mod tests {
-    use uuid::Uuid;
-
-    use super::super::plan::preconditions::is_ours;
-    use super::*;
-    use crate::model::volume::{Provisioning, Tuning};
-
-    const NAME: &str = "tank/csi/block/pvc-1";
-
-    fn pool() -> PoolState {
-        PoolState {
-            name: "tank".into(),
-            guid: 7,
-            health: "ONLINE".into(),
-        }
-    }
-
-    fn site() -> Site {
-        Site {
-            node: "s0".into(),
-            network_domain: Some("rack1".into()),
-            portals: Default::default(),
-            pool_addresses: Default::default(),
-            has_multipath: false,
-            has_node_secrets: true,
-            loop_port: 0,
-            controller_range: 0,
-            boot_id: String::new(),
-            flush_defect: None,
-        }
-    }
-
-    fn adopted(changes: &[(&str, &str)]) -> Result<Volume, String> {
-        let mut properties: Properties = [
-            ("guid", "9"),
-            ("volsize", "1073741824"),
-            ("volblocksize", "16384"),
-            ("compression", "zstd-fast-3"),
-        ]
-        .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .into();
-        let record = Format::record(FsType::Xfs, Uuid::from_u128(5));
-        let ours = [
-            ("handle", "pvc-1"),
-            ("name", "pvc-1"),
-            ("uid", "of-a-cluster-that-is-lost"),
-            ("format", &record),
-            ("attach", "pooled"),
-            ("claim", "shop/db"),
-        ];
-        for (key, value) in ours.iter().chain(changes) {
-            match *value {
-                "" => properties.remove(&property_name(key)),
-                value => properties.insert(property_name(key), value.to_owned()),
-            };
-        }
-        let own = properties.clone();
-        let full = |size: u64, _| Ok(size);
-        let dataset = Dataset::from_properties(NAME, &properties, own, full).unwrap();
-        let volume = rebuild_volume(&pool(), &site(), NAME, &dataset, &properties)?;
-        assert!(
-            is_ours(&volume, &pool(), &dataset),
-            "the agent recognises the dataset"
-        );
-        Ok(volume)
-    }
-
-    #[test]
-    fn a_volume_is_rebuilt_from_the_properties_of_its_zvol() {
-        let volume = adopted(&[]).unwrap();
-        assert_eq!(volume.metadata.name, "pvc-1");
-        assert_eq!(volume.metadata.finalizers, [FINALIZER]);
-        let spec = &volume.spec;
-        assert_eq!(
-            (spec.pool.as_str(), spec.owner_node.as_str()),
-            ("tank", "s0")
-        );
-        assert_eq!(
-            (spec.capacity, spec.vol_block_size.as_str()),
-            (1 << 30, "16k")
-        );
-        assert_eq!(
-            (spec.fs_type, spec.attach),
-            (FsType::Xfs, AttachMode::Pooled)
-        );
-        assert_eq!(spec.network_domain.as_deref(), Some("rack1"));
-        let claim = spec.claim.as_ref().unwrap();
-        assert_eq!(
-            (claim.namespace.as_str(), claim.name.as_str()),
-            ("shop", "db")
-        );
-        let tuning = Tuning {
-            compression: "zstd-3-fast".into(),
-            provisioning: Provisioning::Thin,
-            ..Tuning::default()
-        };
-        assert_eq!(spec.tuning, tuning);
-        assert_eq!(volume.status.filesystem_uuid, Some(Uuid::from_u128(5)));
-        assert!(volume.status.was_ready && volume.status.mapped_initiators.is_empty());
-    }
-
-    #[test]
-    fn raw_volumes_and_volumes_of_older_versions_are_adopted() {
-        let raw = adopted(&[("format", Format::RAW)]).unwrap();
-        assert_eq!(raw.spec.volume_mode, VolumeMode::Block);
-        assert_eq!(raw.status.filesystem_uuid, None);
-        let old = adopted(&[("attach", ""), ("claim", ""), ("name", "")]).unwrap();
-        assert_eq!(old.spec.attach, AttachMode::PerVolume);
-        assert_eq!(
-            (old.spec.claim, old.spec.vol_name.as_str()),
-            (None, "pvc-1")
-        );
-    }
-
-    #[test]
-    fn rule_01_a_zvol_that_is_not_known_to_be_complete_is_not_adopted() {
-        for (key, value, reason) in [
-            ("format", Format::PENDING, "never finished"),
-            ("format", "", "not known"),
-            ("format", "ntfs:1", "does not know"),
-            ("handle", "", "zvolt has not made it"),
-            ("handle", "pvc-2", "rename it back"),
-            ("name", "another", "do not fit together"),
-            ("attach", "by-pigeon", "does not know"),
-            ("authentication", "a-nod", "does not know"),
-        ] {
-            let refused = adopted(&[(key, value)]).unwrap_err();
-            assert!(refused.contains(reason), "{key}={value}: {refused}");
-        }
-    }
+    Ok((volume, notes))
 }

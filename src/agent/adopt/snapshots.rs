@@ -1,4 +1,5 @@
-//! Rebuilds Snapshot objects from ZFS snapshots: each snapshot has the name and uid of its object in user properties.
+//! Rebuilds Snapshot objects from ZFS snapshots: each snapshot has the name and uid of its object in user properties,
+//! and a record of the volume that it was taken of.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +7,7 @@ use zvolt_kernel::zfs;
 
 use super::super::observe::property_name;
 use super::super::snapshots::observe::{Owner, owner};
+use super::super::snapshots::record::Record;
 use super::BackingDataset;
 use crate::model::names;
 use crate::model::object::Metadata;
@@ -15,62 +17,84 @@ use crate::model::snapshot::{
 };
 use crate::model::volume::Volume;
 
-/// The Snapshot objects of all snapshots that these datasets have, sorted by name. A snapshot that a promotion has moved
-/// here from a deleted volume is left out, because nothing says which volume that was.
-pub fn snapshots(datasets: &[BackingDataset]) -> Vec<Snapshot> {
-    let mut found: BTreeMap<(String, &str), Snapshot> = BTreeMap::new();
+/// A Snapshot object, as the pools have it.
+#[derive(Debug)]
+pub struct FoundSnapshot {
+    /// The object, with the members that were found.
+    pub snapshot: Snapshot,
+    /// How many members it had, as far as their records say.
+    pub group_size: usize,
+}
+
+/// The Snapshot objects of all snapshots that these datasets have, sorted by name. A snapshot without a record that a promotion
+/// has moved here from a deleted volume is left out, because nothing says which volume that was.
+pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
+    let mut found: BTreeMap<(&str, &str), FoundSnapshot> = BTreeMap::new();
     for backing in datasets {
         let Ok(volume) = &backing.volume else {
             continue;
         };
-        let own = |s: &&zfs::Snapshot| {
-            owner(s) == Owner::Object && !s.is_deferred && s.createtxg >= backing.createtxg
-        };
-        for taken in backing.snapshots.iter().filter(own) {
+        let has_object = |s: &&zfs::Snapshot| owner(s) == Owner::Object && !s.is_deferred;
+        for taken in backing.snapshots.iter().filter(has_object) {
             let written = |key: &str| {
                 taken
                     .user_properties
                     .get(&property_name(key))
                     .map(String::as_str)
             };
-            let (Some(handle), Some(uid), Some(size)) =
-                (written("handle"), written("uid"), size_of(taken))
-            else {
+            let (Some(handle), Some(uid), Some(size), Some(record)) = (
+                written("handle").filter(|handle| names::is_handle(handle)),
+                written("uid"),
+                size_of(taken, volume),
+                record_of(taken, backing, volume),
+            ) else {
                 continue;
             };
-            if !names::is_handle(handle) {
-                continue;
-            }
             let kind = match written("kind") {
                 Some("group") => SnapshotKind::Group,
                 _ => SnapshotKind::Single,
             };
-            let snapshot = found.entry((handle.to_owned(), uid)).or_insert_with(|| {
-                snapshot_object(
-                    (handle, uid),
-                    written("name").unwrap_or(handle),
-                    kind,
-                    volume,
-                )
+            let name = written("name").unwrap_or(handle);
+            let entry = found.entry((handle, uid)).or_insert_with(|| FoundSnapshot {
+                snapshot: snapshot_object((handle, uid), name, kind, volume),
+                group_size: 0,
             });
-            snapshot.spec.members.push(source_of(backing, volume));
-            snapshot.status.members.push(MemberStatus {
-                volume_id: volume.metadata.name.clone(),
+            entry.group_size = entry.group_size.max(record.group_size);
+            entry.snapshot.status.members.push(MemberStatus {
+                volume_id: record.member.volume_id.clone(),
                 snapshot_path: taken.name.clone(),
                 guid: taken.guid.to_string(),
                 created: taken.creation,
                 size,
             });
+            entry.snapshot.spec.members.push(record.member);
         }
     }
     found.into_values().collect()
 }
 
 /// The space that a restored volume needs: without a zvol's size, that of the data.
-fn size_of(taken: &zfs::Snapshot) -> Option<u64> {
-    let dataset = taken.name.split('@').next().unwrap_or_default();
-    let data = names::is_filesystem(dataset).then_some(taken.referenced);
+fn size_of(taken: &zfs::Snapshot, volume: &Volume) -> Option<u64> {
+    let data = volume.is_shared_filesystem().then_some(taken.referenced);
     taken.volsize.or(data)
+}
+
+/// The member that a snapshot in the dataset of `volume` is; `None` if that is not known.
+fn record_of(taken: &zfs::Snapshot, backing: &BackingDataset, volume: &Volume) -> Option<Record> {
+    let written = Record::read(&taken.user_properties);
+    let Some(mut record) = written.filter(|r| names::is_handle(&r.member.volume_id)) else {
+        return (taken.createtxg >= backing.createtxg).then(|| Record {
+            member: source_of(backing, volume),
+            group_size: 1,
+        });
+    };
+    // The pool may have another name by now.
+    let (pool, handle) = (&volume.spec.pool, &record.member.volume_id);
+    record.member.dataset_path = match volume.is_shared_filesystem() {
+        true => names::filesystem(pool, handle),
+        false => names::zvol(pool, handle),
+    };
+    Some(record)
 }
 
 fn snapshot_object(
@@ -106,7 +130,7 @@ fn source_of(backing: &BackingDataset, volume: &Volume) -> MemberSpec {
     MemberSpec {
         volume_id: volume.metadata.name.clone(),
         volume_uid: backing.uid.clone().unwrap_or_default(),
-        dataset_path: backing.dataset.clone(),
+        dataset_path: volume.dataset(),
         volume_mode: volume.spec.volume_mode,
         fs_type: volume.spec.fs_type,
         filesystem_uuid: volume.status.filesystem_uuid,
@@ -117,8 +141,9 @@ fn source_of(backing: &BackingDataset, volume: &Volume) -> MemberSpec {
 
 #[cfg(test)]
 mod tests {
+    use super::super::super::snapshots::record;
     use super::*;
-    use crate::store::conformance;
+    use crate::store::{conformance, full};
 
     fn backing(handle: &str, snapshots: Vec<zfs::Snapshot>) -> BackingDataset {
         let mut volume = conformance::volume(handle);
@@ -131,6 +156,7 @@ mod tests {
             uid: Some("u".into()),
             received: Default::default(),
             volume: Ok(volume),
+            notes: Vec::new(),
         }
     }
 
@@ -174,7 +200,7 @@ mod tests {
         ];
         let found = snapshots(&datasets);
         assert_eq!(found.len(), 1, "{found:?}");
-        let snapshot = &found[0];
+        let snapshot = &found[0].snapshot;
         assert_eq!(snapshot.metadata.name, "group-1");
         assert_eq!(snapshot.spec.snap_name, "Group 1");
         assert_eq!(snapshot.spec.kind, SnapshotKind::Group);
@@ -187,5 +213,23 @@ mod tests {
                 .member("b")
                 .is_some_and(|(_, taken)| taken.is_some())
         );
+    }
+
+    #[test]
+    fn a_snapshot_that_has_moved_to_a_clone_is_adopted_as_one_of_its_own_volume() {
+        let mut before = full::snapshot("s");
+        let mut member = before.spec.members[0].clone();
+        member.volume_id = "gone".into();
+        member.dataset_path = "former/csi/block/gone".into();
+        before.spec.members = vec![member.clone(); 2];
+        let mut moved = taken("tank/csi/block/b@s", 50, &[("handle", "s"), ("uid", "1")]);
+        let property = record::property(&before, &member);
+        moved.user_properties.extend([property]);
+        let found = snapshots(&[backing("b", vec![moved])]);
+        member.dataset_path = "tank/csi/block/gone".into();
+        assert_eq!(found[0].snapshot.spec.members, [member]);
+        assert_eq!(found[0].group_size, 2);
+        let (_, taken) = found[0].snapshot.member("gone").unwrap();
+        assert_eq!(taken.unwrap().snapshot_path, "tank/csi/block/b@s");
     }
 }

@@ -3,7 +3,7 @@
 use super::super::keys;
 use super::super::observe::{Dataset, Failure, Reserved, property_name};
 use super::super::steps::{VolumeStep, ZvolAct};
-use super::{bad_property, sharing};
+use super::{bad_property, record};
 use crate::model::parameters::block_bytes;
 use crate::model::volume::{Provisioning, Tuning, Volume};
 
@@ -74,6 +74,8 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep
         );
         return Ok(steps);
     }
+    // First, so that a change that ZFS refuses does not keep a new deletion policy from being recorded.
+    steps.extend(record::steps(volume, dataset));
     for (property, wanted) in zfs_properties(volume) {
         let found = dataset.own.get(property).map_or("", String::as_str);
         if found != wanted {
@@ -104,17 +106,6 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep
             steps.push(set("refreservation", all));
         }
         (Provisioning::Thin, Reserved::Nothing) | (Provisioning::Thick, Reserved::All) => {}
-    }
-    if volume.is_shared_filesystem() {
-        let recorded = sharing::properties(volume);
-        let changed =
-            |(property, value): &(String, String)| dataset.own.get(property) != Some(value);
-        steps.extend(
-            recorded
-                .into_iter()
-                .filter(changed)
-                .map(|(p, v)| set(&p, v)),
-        );
     }
     steps
         .extend(growth(volume, dataset)?.map(|(property, bytes)| set(property, bytes.to_string())));

@@ -5,7 +5,7 @@ use zvolt_kernel::zfs::{FilesystemSpec, ZvolSpec};
 use super::super::keys;
 use super::super::observe::{Failure, Format, property_name};
 use super::super::steps::ZvolAct;
-use super::{changes, mkfs, sharing};
+use super::{changes, mkfs};
 use crate::model::volume::{Provisioning, Volume, VolumeMode};
 
 /// File names are bytes, as on any filesystem of Linux, whatever the pool does with its own. A clone has these from its origin.
@@ -105,31 +105,17 @@ pub(super) fn user_properties(volume: &Volume, record: String) -> Vec<(String, S
     };
     let mut properties = vec![
         (property_name("handle"), volume.metadata.name.clone()),
-        (property_name("uid"), volume.metadata.uid.clone()),
-        (property_name("name"), spec.vol_name.clone()),
         (property_name("fstype"), fs_type.to_owned()),
         (
             property_name("version"),
             env!("CARGO_PKG_VERSION").to_owned(),
         ),
         (property_name("format"), record),
-        (property_name("attach"), spec.attach.as_str().to_owned()),
     ];
-    if let Some(method) = spec.authentication {
-        properties.push((property_name("authentication"), method.as_str().to_owned()));
-    }
+    properties.extend(super::record::properties(volume));
     if !spec.tuning.key_rotation.is_empty() {
         let label = spec.tuning.key_rotation.clone();
         properties.push((property_name(keys::KEY_ROTATION), label));
-    }
-    if volume.is_shared_filesystem() {
-        properties.extend(sharing::properties(volume));
-    }
-    if let Some(claim) = &spec.claim {
-        properties.push((
-            property_name("claim"),
-            format!("{}/{}", claim.namespace, claim.name),
-        ));
     }
     properties
 }

@@ -8,6 +8,7 @@ mod create;
 pub(super) mod delete;
 mod mkfs;
 pub(super) mod preconditions;
+pub(super) mod record;
 pub(super) mod sharing;
 pub mod source;
 #[cfg(test)]
@@ -154,7 +155,7 @@ pub mod operation {
     pub const SNAPSHOT: &str = "agent.snapshot";
     /// A snapshot, or a group of them, is deleted.
     pub const DELETE_SNAPSHOT: &str = "agent.delete-snapshot";
-    /// The status of a snapshot gets the path that a promotion or a rename has given it.
+    /// The status of a snapshot gets the path that a promotion or a rename has given it, or the snapshot its record.
     pub const FOLLOW_SNAPSHOT: &str = "agent.follow-snapshot";
     /// The zvols of deleted volumes are destroyed once no snapshot needs them.
     pub const COLLECT: &str = "agent.collect";
@@ -205,6 +206,9 @@ fn plan_with(
         return Ok(Plan::Run(operation::FENCE, steps));
     }
     if volume.is_deleting() {
+        if let Some(plan) = record::before_deletion(volume, seen, site) {
+            return Ok(plan);
+        }
         return delete::plan(volume, seen, site);
     }
     preconditions::check_supported(volume)?;

@@ -307,6 +307,19 @@ impl Snapshots for SimHost {
         let mut world = self.world.lock().unwrap();
         match act {
             SnapshotAct::Take { names, properties } => world.take_snapshots(names, properties),
+            SnapshotAct::Record {
+                snapshot,
+                property,
+                value,
+            } => {
+                let (dataset, component) = names::split_snapshot(snapshot);
+                let zvol = world.zvols.get_mut(dataset).into_iter();
+                let mut snapshots = zvol.flat_map(|zvol| &mut zvol.snapshots);
+                let found = snapshots.find(|s| s.component == component);
+                let found = found.ok_or_else(|| gone(snapshot))?;
+                found.properties.insert(property.clone(), value.clone());
+                Ok(())
+            }
             SnapshotAct::Destroy { snapshot, when } => world.destroy_snapshot(snapshot, *when),
         }
     }

@@ -74,6 +74,14 @@ impl Snapshots for KernelHost {
                 }
                 self.zfs.snapshot(names, properties).map_err(zfs_failure)
             }
+            SnapshotAct::Record {
+                snapshot,
+                property,
+                value,
+            } => self
+                .zfs
+                .set_snapshot_property(snapshot, property, value)
+                .map_err(zfs_failure),
             SnapshotAct::Destroy { snapshot, when } => {
                 let destroyed = self.zfs.destroy_snapshot(snapshot, *when);
                 succeed_if_gone(snapshot, destroyed).map_err(zfs_failure)

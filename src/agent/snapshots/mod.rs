@@ -3,6 +3,7 @@
 pub mod host;
 pub mod observe;
 pub mod plan;
+pub mod record;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +46,15 @@ impl Reconciled for Snapshot {
 
     fn failed_status(&self, failure: &Failure, now: &str) -> SnapshotStatus {
         plan::failed_status(self, failure, now)
+    }
+
+    /// A snapshot whose record cannot be written, in a full pool for example, can still be restored.
+    fn refused_status(&self, _: &Failure, _: &str) -> SnapshotStatus {
+        self.status.clone()
+    }
+
+    fn is_modification(operation: &str) -> bool {
+        operation == operation::FOLLOW_SNAPSHOT
     }
 
     fn events(&self, before: &Self) -> Vec<Event> {

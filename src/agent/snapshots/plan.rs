@@ -6,6 +6,7 @@ use super::super::observe::{Class, Dataset, Failure, property_name};
 use super::super::plan::{Site, operation, preconditions};
 use super::super::steps::{SnapshotAct, SnapshotStep, Work};
 use super::observe::is_taken_for;
+use super::record;
 use crate::model::names;
 use crate::model::object::{Verdict, set_condition};
 use crate::model::snapshot::{
@@ -46,8 +47,11 @@ pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result
     let pool = usable_pool(snapshot, seen, site)?;
     let found: Vec<_> = seen.members.iter().map(|m| m.found.as_ref()).collect();
     let all: Option<Vec<&zfs::Snapshot>> = found.iter().copied().collect();
-    let status = match all {
-        Some(all) => ready_status(snapshot, &all, &seen.now)?,
+    let (status, records) = match all {
+        Some(all) => (
+            ready_status(snapshot, &all, &seen.now)?,
+            record::acts(snapshot, &all),
+        ),
         None if snapshot.status.was_ready => {
             return Err(missing_members(snapshot, &found, pool, site));
         }
@@ -58,7 +62,8 @@ pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result
         }
     };
     if status == snapshot.status {
-        return Ok(None);
+        let steps: Vec<_> = records.into_iter().map(SnapshotStep::Act).collect();
+        return Ok((!steps.is_empty()).then_some(Work::Run(operation::FOLLOW_SNAPSHOT, steps)));
     }
     let operation = match snapshot.status.was_ready {
         true => operation::FOLLOW_SNAPSHOT,
@@ -103,14 +108,16 @@ fn take_snapshots(
             SnapshotKind::Group => "group",
         };
         let names = spec.members.iter().map(|m| initial_path(snapshot, m));
+        let mut properties = vec![
+            (property_name("handle"), snapshot.metadata.name.clone()),
+            (property_name("uid"), snapshot.metadata.uid.clone()),
+            (property_name("name"), spec.snap_name.clone()),
+            (property_name("kind"), kind.to_owned()),
+        ];
+        properties.extend(record::initial_property(snapshot));
         acts.push(SnapshotAct::Take {
             names: names.collect(),
-            properties: vec![
-                (property_name("handle"), snapshot.metadata.name.clone()),
-                (property_name("uid"), snapshot.metadata.uid.clone()),
-                (property_name("name"), spec.snap_name.clone()),
-                (property_name("kind"), kind.to_owned()),
-            ],
+            properties,
         });
     }
     Ok(acts)

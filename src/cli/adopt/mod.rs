@@ -9,18 +9,18 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-use serde_json::json;
 
 use super::options::{host_name, parse_network_domain, parse_node_id, parse_storage_class};
 use super::output::{print, print_json};
 use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
 use crate::agent::adopt::{
-    BackingDataset, claim_pools, foreign_pools, is_served, keep, snapshots, survey,
+    BackingDataset, FoundSnapshot, claim_pools, foreign_pools, is_served, keep, snapshots, survey,
+    survey_deleted,
 };
-use crate::model::persistent_volume::persistent_volume;
-use crate::model::volume::Volume;
-use crate::store::Store;
+use crate::model::names;
+use crate::model::volume::{Volume, VolumeSpec};
+use crate::store::{Objects, Store};
 use objects::{Adopter, Outcome};
 
 /// Options of `zvolt adopt`.
@@ -47,6 +47,10 @@ pub(super) struct Options {
     /// StorageClass of the printed PersistentVolumes. Default: none. A claim binds only to a volume of its own class
     #[arg(long, value_name = "NAME", default_value = "", value_parser = parse_storage_class)]
     storage_class: String,
+    /// Secret with which nodes authenticate, for the printed PersistentVolumes of volumes that need it: the chart's
+    /// authentication.secret
+    #[arg(long, value_name = "NAMESPACE/NAME", value_parser = parse_secret)]
+    node_secret: Option<(String, String)>,
     /// Output format
     #[arg(long, short, value_enum, default_value = "table")]
     output: Output,
@@ -73,6 +77,13 @@ pub(super) fn parse_pool(text: &str) -> Result<String, &'static str> {
     }
 }
 
+fn parse_secret(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('/')
+        .filter(|(namespace, name)| names::is_handle(namespace) && names::is_object_name(name))
+        .map(|(namespace, name)| (namespace.to_owned(), name.to_owned()))
+        .ok_or("expected a Secret as NAMESPACE/NAME")
+}
+
 /// The state of the object of a dataset or a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -85,6 +96,8 @@ enum State {
     Adopted,
     /// The dataset or snapshot cannot be adopted.
     Refused,
+    /// The volume was deleted, and gets no object. Its dataset is kept for its snapshots.
+    Deleted,
 }
 
 /// The result for one dataset.
@@ -95,6 +108,9 @@ struct DatasetReport {
     state: State,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    /// What the pool does not say, and what was assumed instead.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
     snapshots: usize,
     /// The state of each Snapshot object of this dataset, by name. A snapshot of several volumes is listed with each of
     /// them.
@@ -106,7 +122,8 @@ struct DatasetReport {
 
 pub(super) fn run(options: &Options) -> Result<Exit> {
     let domain = options.network_domain.as_deref();
-    let datasets = survey(&options.node_id, domain, &options.pools)?;
+    let mut datasets = survey(&options.node_id, domain, &options.pools)?;
+    datasets.extend(survey_deleted(&options.node_id, &options.pools)?);
     let adopter = Adopter {
         may_write: options.yes,
         may_use_replicas: options.replica,
@@ -123,15 +140,13 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         Output::Table => print(&output::table(&reports, options.yes))?,
         Output::Json => print_json(&reports)?,
         Output::PersistentVolumes => {
-            let volumes = reports
-                .iter()
-                .filter(|report| matches!(report.state, State::Known | State::Adopted))
-                .filter_map(|report| report.volume.as_ref());
-            let class = &options.storage_class;
-            let items: Vec<_> = volumes
-                .map(|volume| persistent_volume(volume, class))
-                .collect();
-            print_json(&json!({"apiVersion": "v1", "kind": "List", "items": items}))?;
+            let secret = options.node_secret.as_ref();
+            let (list, warnings) =
+                output::persistent_volumes(&reports, &options.storage_class, secret);
+            for warning in warnings {
+                eprintln!("zvolt: {warning}");
+            }
+            print_json(&list)?;
         }
     }
     let is_any_refused = reports.iter().any(|report| report.state == State::Refused);
@@ -159,52 +174,97 @@ async fn adopt_all<S: Store>(
     let found = snapshots(&datasets);
     let mut reports = Vec::new();
     for backing in datasets {
-        let outcome = match &backing.volume {
-            Err(reason) => Outcome::refused(reason.clone()),
-            Ok(volume) => adopter
-                .adopt_volume(store.volumes(), &backing, volume)
-                .await
-                .with_context(|| format!("adopt {}", backing.dataset))?,
-        };
-        if adopter.may_write && outcome.state != State::Refused && !backing.received.is_empty() {
-            keep(&backing)?;
-        }
-        let pool = backing.dataset.split('/').next().unwrap_or_default();
+        let name = backing.dataset.clone();
+        let report = adopt_dataset(store, backing, adopter).await;
+        let mut report = report.with_context(|| format!("adopt {name}"))?;
+        let pool = name.split('/').next().unwrap_or_default();
         let owner = foreign.get(pool).filter(|_| !adopter.may_write);
         let taken = owner.map(|owner| {
             format!("pool {pool} belongs to another cluster ({owner}), which must be gone: with --yes, this one takes it")
         });
-        reports.push(DatasetReport {
-            dataset: backing.dataset,
-            state: outcome.state,
-            reason: outcome.reason.or(taken),
-            snapshots: backing.snapshots.len(),
-            snapshot_states: BTreeMap::new(),
-            volume: backing.volume.ok(),
-        });
+        report.reason = report.reason.or(taken);
+        reports.push(report);
     }
-    for snapshot in found {
-        let name = &snapshot.metadata.name;
-        let is_refused = |path: &str| {
-            let mut reports = reports.iter();
-            reports.any(|report: &DatasetReport| {
-                report.dataset == path && report.state == State::Refused
-            })
-        };
-        let mut members = snapshot.spec.members.iter();
-        if members.any(|member| is_refused(&member.dataset_path)) {
-            continue;
-        }
-        let outcome = adopter
-            .adopt_snapshot(store.snapshots(), &snapshot)
-            .await
-            .with_context(|| format!("adopt snapshot {name}"))?;
-        for member in &snapshot.spec.members {
-            let mut reports = reports.iter_mut();
-            if let Some(report) = reports.find(|report| report.dataset == member.dataset_path) {
-                report.snapshot_states.insert(name.clone(), outcome.state);
-            }
-        }
+    for found in found {
+        let adopted = adopt_snapshot(store, &found, adopter, &mut reports).await;
+        adopted.with_context(|| format!("adopt snapshot {}", found.snapshot.metadata.name))?;
     }
     Ok(reports)
+}
+
+async fn adopt_dataset<S: Store>(
+    store: &S,
+    backing: BackingDataset,
+    adopter: Adopter,
+) -> Result<DatasetReport> {
+    let mut report = DatasetReport {
+        dataset: backing.dataset.clone(),
+        state: State::Deleted,
+        reason: backing.volume.as_ref().err().cloned(),
+        notes: Vec::new(),
+        snapshots: backing.snapshots.len(),
+        snapshot_states: BTreeMap::new(),
+        volume: None,
+    };
+    if backing.is_deleted() {
+        return Ok(report);
+    }
+    let Ok(volume) = &backing.volume else {
+        report.state = State::Refused;
+        return Ok(report);
+    };
+    let stored = store.volumes().get(&volume.metadata.name).await?;
+    let outcome = adopter.adopt_volume(store.volumes(), &backing, volume);
+    let Outcome { state, reason } = outcome.await?;
+    (report.state, report.reason) = (state, reason);
+    let mut volume = volume.clone();
+    match (state, stored) {
+        (State::Refused, _) => {}
+        // An object that exists keeps its spec, so nothing is assumed for it.
+        (State::Known, Some(stored)) => volume.spec = stored.spec,
+        (_, Some(stored)) if stored.status.was_ready => {
+            volume.spec = VolumeSpec {
+                owner_node: volume.spec.owner_node,
+                network_domain: volume.spec.network_domain,
+                ..stored.spec
+            };
+        }
+        _ => report.notes.clone_from(&backing.notes),
+    }
+    report.volume = Some(volume);
+    if adopter.may_write && state != State::Refused && !backing.received.is_empty() {
+        keep(&backing)?;
+    }
+    Ok(report)
+}
+
+/// Adopts a snapshot, unless a dataset that has a member of it was refused, and adds it to the reports of those datasets.
+async fn adopt_snapshot<S: Store>(
+    store: &S,
+    found: &FoundSnapshot,
+    adopter: Adopter,
+    reports: &mut [DatasetReport],
+) -> Result<()> {
+    let (snapshot, members) = (&found.snapshot, &found.snapshot.status.members);
+    let has_member = |report: &&mut DatasetReport| {
+        let mut members = members.iter();
+        members.any(|member| names::split_snapshot(&member.snapshot_path).0 == report.dataset)
+    };
+    let reports: Vec<_> = reports.iter_mut().filter(has_member).collect();
+    if reports.iter().any(|report| report.state == State::Refused) {
+        return Ok(());
+    }
+    let outcome = adopter.adopt_snapshot(store.snapshots(), snapshot).await?;
+    let name = &snapshot.metadata.name;
+    for report in reports {
+        report.snapshot_states.insert(name.clone(), outcome.state);
+        if members.len() < found.group_size {
+            report.notes.push(format!(
+                "snapshot {name} was taken of {} volumes, and the pool has it of only {}",
+                found.group_size,
+                members.len()
+            ));
+        }
+    }
+    Ok(())
 }

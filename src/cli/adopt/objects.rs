@@ -29,7 +29,7 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn refused(reason: String) -> Self {
+    fn refused(reason: String) -> Self {
         Self {
             state: State::Refused,
             reason: Some(reason),
@@ -299,6 +299,7 @@ mod tests {
             uid: Some("lost".into()),
             received: Default::default(),
             volume: Ok(volume),
+            notes: Vec::new(),
         }
     }
 

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use serde_json::{Value, json};
+
 use super::super::output::format_size;
 use super::{DatasetReport, State};
+use crate::model::persistent_volume::{needs_node_secret, persistent_volume, set_node_secret};
 use crate::model::volume::{Volume, VolumeMode};
 
 /// Fits 80 columns when handles have the form that Kubernetes gives them.
@@ -24,6 +27,7 @@ pub(super) fn table(datasets: &[DatasetReport], has_written: bool) -> String {
             State::Adoptable => "adoptable",
             State::Adopted => "adopted",
             State::Refused => "refused",
+            State::Deleted => "deleted",
         };
         let (name, size, fs, claim) = match &report.volume {
             None => (
@@ -47,21 +51,49 @@ pub(super) fn table(datasets: &[DatasetReport], has_written: bool) -> String {
         };
         let row = format!("{name:<42} {size:>9} {fs:<4} {state:<9} {claim}");
         let _ = writeln!(text, "{}", row.trim_end());
-        if let Some(reason) = &report.reason {
+        for reason in report.reason.iter().chain(&report.notes) {
             let _ = writeln!(text, "  ! {reason}");
         }
     }
     text.push_str(&snapshot_summary(datasets));
-    if !has_written
-        && datasets
-            .iter()
-            .any(|report| report.state == State::Adoptable)
-    {
+    let is_adoptable = |report: &DatasetReport| {
+        let mut states = report.snapshot_states.values().chain([&report.state]);
+        states.any(|state| *state == State::Adoptable)
+    };
+    if !has_written && datasets.iter().any(is_adoptable) {
         text.push_str(
             "\nNothing was written. Run the same command with --yes to write the objects.\n",
         );
     }
     text
+}
+
+/// The List of the PersistentVolumes of all Volumes that exist, and what its reader has to know. `secret` is the namespace and the
+/// name of the Secret with which nodes authenticate.
+pub(super) fn persistent_volumes(
+    datasets: &[DatasetReport],
+    class: &str,
+    secret: Option<&(String, String)>,
+) -> (Value, Vec<String>) {
+    let (mut items, mut warnings) = (Vec::new(), Vec::new());
+    for report in datasets {
+        let (State::Known | State::Adopted, Some(volume)) = (report.state, &report.volume) else {
+            continue;
+        };
+        let handle = &volume.metadata.name;
+        warnings.extend(report.notes.iter().map(|note| format!("{handle}: {note}")));
+        let mut object = persistent_volume(volume, class);
+        match (needs_node_secret(volume), secret) {
+            (false, _) => {}
+            (true, Some((namespace, name))) => set_node_secret(&mut object, namespace, name),
+            (true, None) => warnings.push(format!(
+                "{handle}: nodes must authenticate, and cannot stage it with this PersistentVolume: pass --node-secret"
+            )),
+        }
+        items.push(object);
+    }
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
+    (list, warnings)
 }
 
 /// Counts the snapshots by state.
@@ -122,6 +154,7 @@ mod tests {
             dataset: "tank/csi/block/x".into(),
             state,
             reason: reason.map(str::to_owned),
+            notes: vec!["it has no record".into()],
             snapshots: 2,
             snapshot_states: [("snap-1".to_owned(), State::Adoptable)].into(),
             volume,
@@ -138,10 +171,35 @@ mod tests {
         for words in [
             "1 GiB",
             "! it has no handle",
+            "! it has no record",
             "Snapshots: 1 adoptable, 2 without a Snapshot object",
             "--yes",
         ] {
             assert!(text.contains(words), "{words}: {text}");
+        }
+    }
+
+    #[test]
+    fn the_persistent_volume_of_an_authenticated_volume_names_the_secret() {
+        let mut volume = volume();
+        volume.spec.authentication = Some(crate::model::authentication::Method::MutualChap);
+        let datasets = [DatasetReport {
+            dataset: volume.dataset(),
+            state: State::Known,
+            reason: None,
+            notes: Vec::new(),
+            snapshots: 0,
+            snapshot_states: BTreeMap::new(),
+            volume: Some(volume),
+        }];
+        let (_, warnings) = persistent_volumes(&datasets, "", None);
+        assert!(warnings.concat().contains("--node-secret"), "{warnings:?}");
+        let secret = ("zvolt-system".to_owned(), "nodes".to_owned());
+        let (list, warnings) = persistent_volumes(&datasets, "", Some(&secret));
+        assert!(warnings.is_empty(), "{warnings:?}");
+        for field in ["nodeStageSecretRef", "nodePublishSecretRef"] {
+            let wanted = json!({"namespace": "zvolt-system", "name": "nodes"});
+            assert_eq!(list["items"][0]["spec"]["csi"][field], wanted);
         }
     }
 }

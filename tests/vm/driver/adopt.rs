@@ -3,9 +3,10 @@
 use serde_json::Value;
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::{Output, Vm};
 
-use crate::fleet::Fleet;
+use crate::fleet::{Fleet, retry_while_busy};
 use crate::shares;
 
 fn adopt(vm: &Vm, options: &str) -> Output {
@@ -59,13 +60,7 @@ fn volumes_are_adopted_with_their_data_when_the_store_is_lost() {
         volume.unmount_and_detach("node0");
         sum
     });
-    fleet.storage.stop().unwrap();
-    vm.ok(&format!(
-        "rm -r {STORE}; {}",
-        zvolt_lab::fleet::REMOVE_EXPORTS
-    ))
-    .unwrap();
-    fleet.storage.start().unwrap();
+    lose_the_store(&fleet);
 
     let looked = adopt(vm, "--output json");
     assert_eq!(looked.status, 0, "{}", looked.stderr);
@@ -119,6 +114,102 @@ fn volumes_are_adopted_with_their_data_when_the_store_is_lost() {
         volume.unmount_and_delete_by(&controller, "node1");
     }
     controller.delete(&volumes[2].id).unwrap();
+    fleet.assert_clean();
+}
+
+/// The beginning of the names of zvolt's user properties.
+const PREFIX: &str = "zfs.csi.randomvariable.co.uk";
+
+/// Starts the driver of the storage host anew, without any object.
+fn lose_the_store(fleet: &Fleet) {
+    fleet.storage.stop().unwrap();
+    let command = format!("rm -r {STORE}; {}", zvolt_lab::fleet::REMOVE_EXPORTS);
+    fleet.storage.vm().ok(&command).unwrap();
+    fleet.storage.start().unwrap();
+}
+
+#[test]
+fn an_adopted_volume_is_destroyed_only_if_its_dataset_says_so() {
+    let fleet = Fleet::fresh();
+    let vm = fleet.storage.vm();
+    let raw = |name| Wanted::named(name).fs("raw");
+    let retained = raw("pvc-retained").parameter("reclaimPolicy", "Retain");
+    fleet.create(&retained).delete();
+    fleet.create(&raw("pvc-plain"));
+    fleet.create(&raw("pvc-old"));
+    // As an earlier version has left it.
+    vm.ok(&format!("zfs inherit {PREFIX}:spec tank/csi/block/pvc-old"))
+        .unwrap();
+    lose_the_store(&fleet);
+
+    let adopted = adopt(vm, "--yes");
+    assert_eq!(adopted.status, 0, "{}", adopted.stderr);
+    let notes = adopted.stdout.matches("gets the deletionPolicy Retain");
+    assert_eq!(notes.count(), 1, "{}", adopted.stdout);
+    let controller = fleet.storage.csi().unwrap();
+    // CreateVolume waits until the volume is ready, and compares the policy.
+    let old = raw("pvc-old").parameter("reclaimPolicy", "Retain");
+    for wanted in [&retained, &raw("pvc-plain"), &old] {
+        let volume = controller.create(wanted).unwrap();
+        controller.delete(&volume.volume_id).unwrap();
+    }
+    let left = vm.ok(&format!(
+        "zfs list -H -r -t volume -o name,{PREFIX}:spec tank/csi/block"
+    ));
+    let left = left.unwrap();
+    let is_retained = |line: &&str| line.contains(r#""deletionPolicy":"Retain""#);
+    assert_eq!(left.lines().filter(is_retained).count(), 2, "{left}");
+    assert!(!left.contains("pvc-plain"), "{left}");
+    vm.ok("zfs destroy tank/csi/block/pvc-retained && zfs destroy tank/csi/block/pvc-old")
+        .unwrap();
+    fleet.assert_clean();
+}
+
+/// One member of a group has moved to a clone, and the other is in the dataset that is left of its volume.
+#[test]
+fn snapshots_of_deleted_volumes_are_adopted_and_adopted_volumes_get_new_ones() {
+    let fleet = Fleet::fresh();
+    let vm = fleet.storage.vm();
+    let raw = |name| Wanted::named(name).fs("raw");
+    let sources = ["pvc-cloned", "pvc-kept"].map(|name| fleet.create(&raw(name)));
+    let group = fleet
+        .controller
+        .create_group("group", &["pvc-cloned", "pvc-kept"])
+        .unwrap();
+    let clone = raw("pvc-clone");
+    let origin = ContentSource::Snapshot(&group.snapshots[0].snapshot_id);
+    fleet.controller.create_from(&clone, origin).unwrap();
+    // The members of a group get their records just after the group is ready.
+    vm.ok(&format!(
+        "for _ in $(seq 40); do [ $(zfs list -H -r -t snapshot -o {PREFIX}:member tank/csi | grep -c volumeID) = 2 ] && exit; \
+         sleep 0.5; done; false"
+    ))
+    .unwrap();
+    for source in &sources {
+        source.delete();
+    }
+    lose_the_store(&fleet);
+
+    let adopted = adopt(vm, "--yes");
+    assert_eq!(adopted.status, 0, "{}", adopted.stderr);
+    assert!(
+        adopted.stdout.contains("Snapshots: 1 adopted\n"),
+        "{}",
+        adopted.stdout
+    );
+    let controller = fleet.storage.csi().unwrap();
+    // It is the same volume only if it has the same source.
+    controller.create_from(&clone, origin).unwrap();
+    for member in &group.snapshots {
+        let source = ContentSource::Snapshot(&member.snapshot_id);
+        // The pool counts as another cluster's until its agent has reported it again.
+        retry_while_busy(|| controller.create_from(&raw("pvc-back"), source).map(drop));
+        controller.delete("pvc-back").unwrap();
+    }
+    let new = controller.create_snapshot("new", "pvc-clone").unwrap();
+    controller.delete_snapshot(&new.snapshot_id).unwrap();
+    controller.delete_group(&group).unwrap();
+    controller.delete("pvc-clone").unwrap();
     fleet.assert_clean();
 }
 

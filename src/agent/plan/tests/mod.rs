@@ -5,6 +5,7 @@ mod delete;
 mod encryption;
 mod export;
 mod format1;
+mod record;
 mod source;
 
 use uuid::Uuid;
@@ -37,6 +38,16 @@ const ADMISSION: [&str; 7] = [
     "nvmet.link",
     "store.status",
 ];
+
+/// Plans as if the dataset had the record of the volume already. The tests in [`record`] are about those that have not.
+fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Result<Plan, Failure> {
+    let mut seen = seen.clone();
+    let dataset = seen.storage.as_mut().and_then(|s| s.dataset.as_mut());
+    if let Some(dataset) = dataset.filter(|dataset| dataset.handle.is_some()) {
+        dataset.own.extend(super::record::properties(volume));
+    }
+    super::plan(volume, &seen, site)
+}
 
 fn identity() -> names::Identity {
     names::Identity::new(POOL, GUID)

@@ -158,7 +158,17 @@ fn the_status_of_a_taken_snapshot_is_what_zfs_says() {
     assert_eq!(taken.snapshot_path, "tank/csi/block/v@s.0f9d2c1e");
     assert_eq!((taken.guid.as_str(), taken.created), ("5", 1_790_000_000));
     assert_eq!(taken.size, 1 << 30);
-    let again = seen(vec![found("tank/csi/block/v", 5)]);
+}
+
+#[test]
+fn a_snapshot_without_the_record_of_its_member_gets_it_once() {
+    let snapshot = ready();
+    let record = crate::agent::snapshots::record::property(&snapshot, &snapshot.spec.members[0]);
+    let mut again = seen(vec![found("tank/csi/block/v", 5)]);
+    let planned = plan(&snapshot, &again, &site()).unwrap();
+    assert_eq!(names(planned), ["zfs.record-snapshot"]);
+    let taken = again.members[0].found.as_mut().unwrap();
+    taken.user_properties.extend([record]);
     assert_eq!(plan(&snapshot, &again, &site()), Ok(None));
 }
 
