@@ -5,6 +5,7 @@
 //! flush. Nothing here changes the data on a device.
 
 mod closings;
+mod exports;
 mod holders;
 mod ioctl;
 mod requests;
@@ -20,6 +21,7 @@ use nix::errno::Errno;
 use nix::libc;
 
 pub use closings::CloseWatch;
+pub use exports::{Backing, Export, exports};
 pub use holders::{Holder, holders, loops, swaps};
 pub use requests::{Requests, flush_write_cache, requests};
 pub use stacked::{Stacked, stacked};

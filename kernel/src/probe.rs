@@ -5,6 +5,7 @@
 //! of blkid is ambiguous, so neither is used.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -294,6 +295,46 @@ pub fn is_blank(device: &File, path: &Path) -> Result<bool, SysError> {
         }
     }
     Ok(true)
+}
+
+/// How much of the start of an area [`find_data`] reads. DRBD's metadata takes 32 MiB for each TiB and peer.
+const SEARCHED_BYTES: u64 = 256 << 20;
+
+/// The offset of a byte that is not zero in the last MiB of `area`. md, DRBD, GPT and ZFS all have a superblock or label that close
+/// to the end of their device.
+pub fn find_data_at_end(
+    device: &File,
+    path: &Path,
+    area: Range<u64>,
+) -> Result<Option<u64>, SysError> {
+    let start = area.start.max(area.end.saturating_sub(EDGE_BYTES));
+    first_data(device, path, start..area.end)
+}
+
+/// The offset of a byte that is not zero in the first 256 MiB of `area`, or in its last MiB. If the area is what lies behind a
+/// filesystem, the former has what was at the end of the device before that was enlarged.
+pub fn find_data(device: &File, path: &Path, area: Range<u64>) -> Result<Option<u64>, SysError> {
+    let end = area.end.min(area.start.saturating_add(SEARCHED_BYTES));
+    match first_data(device, path, area.start..end)? {
+        None => find_data_at_end(device, path, end..area.end),
+        found => Ok(found),
+    }
+}
+
+fn first_data(device: &File, path: &Path, area: Range<u64>) -> Result<Option<u64>, SysError> {
+    let zeros = vec![0_u8; EDGE_BYTES as usize];
+    let mut buffer = zeros.clone();
+    for offset in area.clone().step_by(zeros.len()) {
+        let part = &mut buffer[..(area.end - offset).min(EDGE_BYTES) as usize];
+        device
+            .read_exact_at(part, offset)
+            .map_err(|e| SysError::io("pread", path, &e))?;
+        if *part != zeros[..part.len()] {
+            let index = part.iter().position(|&byte| byte != 0);
+            return Ok(index.map(|index| offset + index as u64));
+        }
+    }
+    Ok(None)
 }
 
 fn has_bytes(head: &[u8; 4096], offset: usize, bytes: &[u8]) -> bool {

@@ -29,7 +29,7 @@ use super::shutdown::{self, AgentLock};
 use super::snapshots::observe::Snapshots as _;
 use super::steps::ZvolAct;
 use super::zvols::{self, Opened, Zvols};
-use super::{AgentConfig, Roots, format, local_use};
+use super::{AgentConfig, Roots, format, imports, local_use};
 use crate::model::authentication::{Authentication, Method};
 use crate::model::names;
 use crate::model::volume::{Provisioning, Volume, reason};
@@ -559,6 +559,8 @@ impl Host for KernelHost {
             ZvolAct::ReplayJournal { dataset, uuid } => {
                 format::replay_journal(&self.zvols.device_of(dataset)?, dataset, *uuid)
             }
+            ZvolAct::CheckImportable { dataset } => imports::users::check(self, dataset),
+            ZvolAct::CheckEnd { dataset } => imports::growth::check_end(&self.zvols, dataset),
             ZvolAct::CheckUnused { dataset, mode } => {
                 local_use::check_unused(&self.zvols, dataset, *mode)
             }

@@ -1,6 +1,9 @@
 //! Imports: makes a Volume of a zvol or dataset that exists already. Nothing is written to it. It is never formatted or destroyed, and
 //! its properties stay as they are.
 
+pub(super) mod growth;
+pub(super) mod users;
+
 use std::cmp::Reverse;
 use std::fs::File;
 
@@ -12,7 +15,7 @@ use super::observe::{Class, Dataset, Failure, Host, Storage};
 use super::plan::{Site, changes, operation, preconditions};
 use super::reconcile::{Pass, Planned, ReconcileError, Reconciled};
 use super::status::{Changes, Exported, ready};
-use super::steps::{Step, VolumeAct, Work};
+use super::steps::{Step, VolumeAct, Work, ZvolAct};
 use crate::model::event::{self, Event};
 use crate::model::names;
 use crate::model::network::Network;
@@ -25,6 +28,7 @@ use crate::model::volume::{
 use crate::model::volume_import::{
     ImportState, VolumeImport, VolumeImportSpec, VolumeImportStatus, reason,
 };
+use crate::ops::Step as _;
 use crate::store::{Objects, Store, time};
 
 impl Reconciled for VolumeImport {
@@ -161,9 +165,15 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             }
             _ => {}
         }
-        let timeline = &mut self.operation.timeline;
+        let (timeline, deadline) = (&mut self.operation.timeline, self.deadline);
         let storage = timeline.step("zfs.observe", || reconciler.host.storage(path))?;
         let (pool, dataset) = check_backend(import, &storage, &reconciler.site)?;
+        let check = ZvolAct::CheckImportable {
+            dataset: path.clone(),
+        };
+        timeline.step(check.name(), || {
+            reconciler.host.act_on_zvol(&check, deadline)
+        })?;
         let filesystem = match (dataset.volsize, import.spec.volume_mode) {
             (Some(_), VolumeMode::Filesystem) => {
                 let probe = || find_filesystem(&reconciler.host, &import.spec);

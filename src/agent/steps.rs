@@ -174,6 +174,16 @@ pub enum ZvolAct {
         /// How the volume is used.
         mode: VolumeMode,
     },
+    /// Fail while somebody else exports, mounts or uses a zvol or dataset that is to be imported.
+    CheckImportable {
+        /// Full dataset name.
+        dataset: String,
+    },
+    /// Fail if an imported zvol ends with data that is not its filesystem's.
+    CheckEnd {
+        /// Full dataset name.
+        dataset: String,
+    },
     /// Repair the ext4 of a volume that nobody uses, if its superblock says that it has errors.
     RepairFilesystem {
         /// Full dataset name.
@@ -303,6 +313,8 @@ impl ops::Step for ZvolAct {
             Self::RecordFormat { .. } => "zfs.record-format",
             Self::ReplayJournal { .. } => "zvol.replay",
             Self::CheckUnused { .. } => "zvol.released",
+            Self::CheckImportable { .. } => "import.check-users",
+            Self::CheckEnd { .. } => "import.check-end",
             Self::RepairFilesystem { .. } => "zvol.mend",
             Self::Destroy { .. } => "zfs.destroy",
             Self::Clone { .. } => "zfs.clone",

@@ -24,9 +24,9 @@ use crate::store::{Change, Objects, Store, Watch};
 Example:
     zvolt import tank/k8s/pvc-1234 --claim shop/db --storage-class zvolt --namespace zvolt-system
 
-Nothing is written to the zvol or dataset: it is never formatted or destroyed, and its properties stay. Stop
-what uses it first. In a cluster, a PersistentVolume is made for it. docs/import.md leads through a switch from
-another driver, and back.")]
+Nothing is written to the zvol or dataset: it is never formatted or destroyed, and its properties stay. It is
+refused while somebody else uses it. In a cluster, a PersistentVolume is made for it. docs/import.md leads
+through a switch from another driver, and back.")]
 pub(super) struct Options {
     /// Full ZFS name of the zvol or dataset
     path: String,

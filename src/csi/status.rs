@@ -91,6 +91,7 @@ impl Kind {
             volume::reason::POOL_REPLACED
             | volume::reason::DATASET_MISSING
             | volume::reason::DATASET_FOREIGN
+            | volume::reason::FOREIGN_DATA
             | volume::reason::KEY_REFUSED
             | volume::reason::NODE_SECRET => Self::FailedPrecondition,
             _ => Self::Internal,

@@ -136,6 +136,9 @@ pub mod reason {
         /// Another import has the zvol or dataset already.
         BACKEND_CONFLICT = "BackendConflict", on "VolumeImport",
             remedy "nothing: it is imported";
+        /// Somebody else exports, shares, mounts or uses it on the storage host.
+        BACKEND_IN_USE = "BackendInUse", on "VolumeImport",
+            remedy "[end the use](import.md#nobody-else-may-use-it) that the message names, and import it again";
         /// It is a zvol and a filesystem was wanted, or the reverse.
         WRONG_KIND = "WrongKind", on "VolumeImport",
             remedy "correct `type`, or leave it out";

@@ -139,7 +139,7 @@ fn answer(questions: &Questions, question: &Question) {
 /// Attributes of block devices, NVMe controllers and the NVMe target.
 pub fn sysfs(data: &[u8]) {
     const NQN: &str = "nqn.2026-11.example:subsystem";
-    const FILES: [&str; 25] = [
+    const FILES: [&str; 27] = [
         "block/nvme0n1/nsid",
         "block/nvme0n1/uuid",
         "block/nvme0n1/nguid",
@@ -165,6 +165,8 @@ pub fn sysfs(data: &[u8]) {
         "nvmet/ports/1/addr_trtype",
         "nvmet/ports/1/addr_traddr",
         "nvmet/ports/1/addr_trsvcid",
+        "target/core/iblock_0/a/enable",
+        "target/core/iblock_0/a/info",
     ];
     with_folder(|sys| {
         write_parts(sys, &FILES, data);
@@ -181,7 +183,7 @@ pub fn sysfs(data: &[u8]) {
             assert_eq!(block::number(sys, "nvme0n1"), Ok(Some(id)));
         }
         let target = Target::at(sys.join("nvmet"));
-        let _ = (target.observe(NQN), target.tcp_ports());
+        let _ = (target.observe(NQN), target.tcp_ports(), block::exports(sys));
     });
 }
 

@@ -238,3 +238,25 @@ fn a_device_that_cannot_be_read_is_never_blank() {
         Errno::EBADF
     );
 }
+
+#[test]
+fn data_behind_a_filesystem_is_found_near_it_and_at_the_end() {
+    const MIB: u64 = 1 << 20;
+    let (start, end) = (3 * MIB + 512, 300 * MIB);
+    let search = |at: u64| {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(end).unwrap();
+        file.write_all_at(&[1], at).unwrap();
+        let path = Path::new("zd0");
+        let anywhere = find_data(&file, path, start..end).unwrap();
+        (anywhere, find_data_at_end(&file, path, start..end).unwrap())
+    };
+    assert_eq!(search(start - 1), (None, None), "it is the filesystem's");
+    assert_eq!(search(start), (Some(start), None));
+    assert_eq!(search(35 * MIB), (Some(35 * MIB), None));
+    assert_eq!(search(end - 1), (Some(end - 1), Some(end - 1)));
+
+    let (empty, path) = (tempfile::tempfile().unwrap(), Path::new("zd0"));
+    assert_eq!(find_data(&empty, path, end..end), Ok(None));
+    assert!(find_data(&empty, path, start..end).is_err(), "unreadable");
+}

@@ -69,10 +69,11 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep
     };
     let mut steps = Vec::new();
     if volume.is_imported() {
-        steps.extend(
-            growth(volume, dataset)?.map(|(property, bytes)| set(property, bytes.to_string())),
-        );
-        return Ok(steps);
+        let resize =
+            growth(volume, dataset)?.map(|(property, bytes)| set(property, bytes.to_string()));
+        return Ok(super::super::imports::growth::steps(
+            volume, dataset, resize,
+        ));
     }
     // First, so that a change that ZFS refuses does not keep a new deletion policy from being recorded.
     steps.extend(record::steps(volume, dataset));

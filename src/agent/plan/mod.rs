@@ -369,13 +369,14 @@ fn fence(volume: &Volume, export: &impl Export) -> Option<Vec<VolumeStep>> {
 
 /// Repairs an ext4 filesystem that has recorded errors, once no host has the volume: the cause, such as a full pool, may be
 /// gone, and the next user should find it intact. It runs after the status is written, so that the fence does not wait for it.
+/// An import is left as it is.
 fn repair_filesystem(volume: &Volume) -> Option<VolumeStep> {
     let spec = &volume.spec;
     let is_mounted = spec.volume_mode == VolumeMode::Filesystem && !volume.is_shared_filesystem();
     let is_ext4 = is_mounted && spec.fs_type == FsType::Ext4;
     let is_unused = volume.status.mapped_initiators.is_empty() && !volume.is_deleting();
     let uuid = volume.status.filesystem_uuid;
-    let uuid = uuid.filter(|_| is_ext4 && is_unused)?;
+    let uuid = uuid.filter(|_| is_ext4 && is_unused && !volume.is_imported())?;
     let dataset = volume.dataset();
     Some(VolumeStep::of(ZvolAct::RepairFilesystem { dataset, uuid }))
 }

@@ -350,7 +350,8 @@ impl Host for SimHost {
             ZvolAct::CreateFilesystem { .. } | ZvolAct::SetRoot { .. } => {
                 panic!("no filesystem volume is simulated: {act:?}")
             }
-            ZvolAct::CheckUnused { dataset, .. } => {
+            ZvolAct::CheckEnd { .. } => {}
+            ZvolAct::CheckUnused { dataset, .. } | ZvolAct::CheckImportable { dataset } => {
                 let world = self.world.lock().unwrap();
                 if world.held_here.contains(dataset) {
                     let message = format!("{dataset} is mounted on this host: unmount it");

@@ -28,6 +28,9 @@ reasons! {
     /// Another dataset has the name of the volume's zvol or dataset.
     DATASET_FOREIGN = "DatasetForeign", on "Volume, claim",
         remedy "rename that dataset";
+    /// An imported zvol has data behind its filesystem, so it is not expanded.
+    FOREIGN_DATA = "ForeignData", on "Volume, claim",
+        remedy "[remove that data](import.md#expansion), if nothing needs it";
     /// The pool or the volume is encrypted, and its key is not loaded.
     KEY_NOT_LOADED = "KeyNotLoaded", on "Volume, claim",
         remedy "`zfs load-key`; its volumes come back by themselves";

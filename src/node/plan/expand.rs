@@ -2,12 +2,14 @@
 
 use zvolt_kernel::mount::Access;
 
+use crate::model::names;
+
 use super::super::observe::{ExpandState, PathState, Source};
 use super::super::{Error, ErrorKind, ExpandRequest, not_found_at};
 use super::{Step, failed_precondition};
 
 /// Waits for the device's new size in any case. A filesystem that is mounted read-only cannot grow: the next stage for
-/// writing grows it.
+/// writing grows it. No stage grows an import, so its caller is told to ask again.
 pub(in super::super) fn expand(
     request: &ExpandRequest,
     observed: &ExpandState,
@@ -36,8 +38,18 @@ pub(in super::super) fn expand(
     }
     let mut plan = vec![Step::AwaitSize];
     let is_filesystem = matches!(observed.path_state, PathState::Mount(_));
-    if is_filesystem && observed.access == Access::ReadWrite {
-        plan.push(Step::Grow);
+    match (observed.access, names::is_import_handle(&request.volume)) {
+        _ if !is_filesystem => {}
+        (Access::ReadWrite, false) => plan.push(Step::Grow),
+        (Access::ReadWrite, true) => plan.extend([Step::CheckRoom, Step::Grow]),
+        (Access::ReadOnly, false) => {}
+        (Access::ReadOnly, true) => {
+            return Err(failed_precondition(format!(
+                "the filesystem of the imported volume {} is mounted read-only, and cannot grow: expand it where it is mounted \
+                 for writing",
+                request.volume
+            )));
+        }
     }
     Ok(plan)
 }

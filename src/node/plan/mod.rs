@@ -54,6 +54,8 @@ pub(super) enum Step {
     BindNode(Access),
     /// Waits until the device has the requested size.
     AwaitSize,
+    /// Checks that growing the filesystem of an import would overwrite nothing.
+    CheckRoom,
     /// Grows the filesystem to the size of its device.
     Grow,
     /// Unmounts within the deadline.
@@ -88,6 +90,7 @@ impl Named for Step {
             Self::Mount => "mount.attach",
             Self::Bind(_) | Self::BindNode(_) => "mount.bind",
             Self::AwaitSize => "size.await",
+            Self::CheckRoom => "filesystem.check-room",
             Self::Grow => "filesystem.grow",
             Self::Unmount => "mount.detach",
             Self::CheckUnused(_) => "device.released",
@@ -128,6 +131,14 @@ fn check_context(volume: &str, target: &Target) -> Result<(), Error> {
 /// Whether the volume shares its subsystem with others. Its controller then serves them too, and must stay.
 pub(super) fn is_pooled(target: &Target) -> bool {
     Subsystem::parse(&target.nqn).is_some_and(|s| s.has_many_volumes())
+}
+
+/// What becomes of an ext4 with errors once its pods are stopped, for a message.
+pub(super) fn how_it_is_repaired(volume: &str) -> &'static str {
+    match names::is_import_handle(volume) {
+        true => "run e2fsck on its zvol on the storage host once no node has the volume any more",
+        false => "it is repaired once no node has the volume any more",
+    }
 }
 
 /// Whether the mount is the volume's, or has lost its device. In that case nothing says which volume it was, but it lies on

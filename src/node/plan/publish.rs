@@ -62,8 +62,10 @@ fn publish_mount(request: &PublishRequest, observed: &PublishState) -> Result<Ve
     if observed.errors > 0 {
         return Err(failed_precondition(format!(
             "the ext4 of volume {} has met {} errors, so it is not published to another pod: stop the pods that use it, and \
-             it is repaired once no node has the volume any more (dmesg | grep EXT4-fs)",
-            request.stage.volume, observed.errors
+             {} (dmesg | grep EXT4-fs)",
+            request.stage.volume,
+            observed.errors,
+            super::how_it_is_repaired(&request.stage.volume)
         )));
     }
     plan.push(Step::Bind(request.access));

@@ -2,6 +2,7 @@
 
 use zvolt_kernel::mount::Access;
 
+use crate::model::names;
 use crate::model::publish::Content;
 
 use super::super::observe::{
@@ -61,10 +62,17 @@ pub(in super::super) fn stage(
         plan.push(Step::Unmount);
     }
     plan.push(Step::Mount);
-    if request.access == Access::ReadWrite {
+    if may_grow(request) {
         plan.push(Step::Grow);
     }
     Ok(plan)
+}
+
+/// Whether the stage grows a filesystem that is smaller than its device. That of an import may be so on purpose, and only
+/// NodeExpandVolume grows it.
+fn may_grow(request: &StageRequest) -> bool {
+    let is_import = names::handle_of_zvol(&request.target.dataset).is_none();
+    request.access == Access::ReadWrite && !is_import
 }
 
 fn add_nvme_steps(request: &StageRequest, observed: &StageState, plan: &mut Vec<Step>) {
@@ -124,7 +132,7 @@ fn plan_repeated_stage(
         ));
     }
     // With a device that does not answer, growing the filesystem would only block this call.
-    let grows = request.access == Access::ReadWrite && found.is_live();
+    let grows = may_grow(request) && found.is_live();
     Ok(if grows { vec![Step::Grow] } else { Vec::new() })
 }
 

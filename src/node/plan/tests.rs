@@ -1,5 +1,6 @@
 //! Tests of single plans. [`sweep`] interrupts plans after every step.
 
+mod imports;
 mod pooled;
 mod publish;
 mod sweep;

@@ -3,10 +3,11 @@
 use std::os::fd::AsFd;
 use std::time::Instant;
 
-use zvolt_kernel::{block, format, mount, nvme};
+use zvolt_kernel::{block, format, mount, nvme, probe};
 
 use super::super::observe::{AttachedVolume, Attachment};
 use super::super::paths::MountPoint;
+use super::super::plan::how_it_is_repaired;
 use super::super::waiters::Waiter;
 use super::super::{Error, ErrorKind, ExpandRequest, Node};
 
@@ -71,6 +72,36 @@ impl<'a> ExpandRun<'a> {
         }
     }
 
+    /// Refuses to grow a filesystem over data that lies behind it. Only an import can have any.
+    pub(super) fn check_room(&self, node: &Node, mount_point: &MountPoint) -> Result<(), Error> {
+        let roots = &node.config.roots;
+        let Some(id) = block::number(&roots.sys, &self.volume.block)? else {
+            return Err(mount_gone_error(mount_point));
+        };
+        let device = block::node(&roots.sys, &roots.dev, id)?;
+        let root = mount::open_root(mount_point.parent.as_fd(), &mount_point.name)?;
+        let kind = format::mounted_kind(root.as_fd(), &mount_point.path)?;
+        // Asked for no size, this only reads the one that the filesystem has. The superblock of XFS may still have an older one.
+        let size = format::grow(kind, root.as_fd(), &device.path, 0)
+            .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
+        let Some(at) = probe::find_data(&device.open()?, &device.path, size..self.capacity)? else {
+            return Ok(());
+        };
+        Err(Error::new(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "the {} of volume {} is not grown: it ends at byte {size}, and there is other data at byte {at}, such as the \
+                 metadata of md or DRBD: see \"Expansion\" in docs/import.md",
+                kind.name(),
+                self.request.volume
+            ),
+        ))
+    }
+
+    pub(super) fn grow(&self, node: &Node, mount_point: &MountPoint) -> Result<(), Error> {
+        grow(node, &self.request.volume, mount_point, None)
+    }
+
     fn rescan(&self, node: &Node) -> Result<(), Error> {
         let Attachment::Nvme { controllers, .. } = &self.volume.attachment else {
             return Ok(()); // ZFS sets the size of its own device.
@@ -99,6 +130,7 @@ impl<'a> ExpandRun<'a> {
 /// superblock, if that was read already. Never shrinks a filesystem, and does nothing to one that is large enough.
 pub(super) fn grow(
     node: &Node,
+    volume: &str,
     mount_point: &MountPoint,
     known_size: Option<u64>,
 ) -> Result<(), Error> {
@@ -123,8 +155,9 @@ pub(super) fn grow(
             ErrorKind::FailedPrecondition,
             format!(
                 "{error}; the ext4 on {} has met {errors} errors and cannot grow before it is repaired: stop the pods that \
-                 use the volume, and it is repaired once no node has the volume any more",
-                mount_point.path.display()
+                 use the volume, and {}",
+                mount_point.path.display(),
+                how_it_is_repaired(volume)
             ),
         ),
         _ => Error::new(ErrorKind::Internal, error.to_string()),

@@ -139,9 +139,10 @@ impl<'a> Runner<'a> {
                 p.bind_node(target, *access)
             }
             (Call::Expand(e), Step::AwaitSize, _) => e.await_size(node, deadline),
-            (Call::Expand(_), Step::Grow, Some(mount_point)) => {
-                expand::grow(node, mount_point, None)
+            (Call::Expand(e), Step::CheckRoom, Some(mount_point)) => {
+                e.check_room(node, mount_point)
             }
+            (Call::Expand(e), Step::Grow, Some(mount_point)) => e.grow(node, mount_point),
             (Call::Teardown { zvol: Some(zvol) }, Step::SetAccess(access), _) => {
                 set_access(node, *zvol, *access)
             }

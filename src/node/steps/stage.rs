@@ -435,6 +435,7 @@ impl<'a> StageRun<'a> {
     /// Grows the filesystem, because that of a restored or expanded volume may be smaller than its device.
     pub(super) fn grow(&self, node: &Node) -> Result<(), Error> {
         let superblock = self.verified.as_ref().and_then(|v| v.superblock);
-        expand::grow(node, self.mount_point, superblock.map(|s| s.size_bytes))
+        let size = superblock.map(|s| s.size_bytes);
+        expand::grow(node, &self.request.volume, self.mount_point, size)
     }
 }

@@ -76,6 +76,15 @@ fn properties(vm: &Vm, path: &str) -> String {
     .unwrap()
 }
 
+/// Destroys what was given back. The agent closes a zvol in the background, so it may be busy for a moment.
+fn destroy(vm: &Vm, path: &str) {
+    let destroy = format!("zfs destroy -r {path}");
+    vm.ok(&format!(
+        "for _ in $(seq 20); do {destroy} && exit; sleep 0.5; done; false"
+    ))
+    .unwrap();
+}
+
 #[test]
 fn rule_01_volumes_of_other_drivers_are_imported_as_they_are_and_given_back() {
     let fleet = Fleet::fresh();
@@ -141,7 +150,7 @@ fn rule_01_volumes_of_other_drivers_are_imported_as_they_are_and_given_back() {
         assert_eq!(volume.read("node1"), sum);
         volume.unmount_and_detach("node1");
         volume.delete();
-        vm.ok(&format!("zfs destroy {}", backend.path)).unwrap();
+        destroy(vm, backend.path);
     }
     vm.ok("zfs destroy -r tank/k8s").unwrap();
     fleet.assert_clean();
@@ -182,14 +191,7 @@ fn what_cannot_be_imported_is_refused_with_the_reason_and_left_as_it_is() {
     assert_eq!(head.unwrap().trim(), "0", "nothing was written");
 
     // A raw device may hold anything, but nothing is exported while somebody uses it here.
-    let imported = import(vm, "tank/odd/used", "");
-    assert_eq!(imported.status, 0, "{}", imported.stderr);
-    let object: Value = serde_json::from_str(&imported.stdout).unwrap();
-    let volume = TestVolume {
-        fleet: &fleet,
-        id: object["status"]["volumeHandle"].as_str().unwrap().into(),
-        fs_type: "ext4".into(),
-    };
+    let volume = import_zvol(&fleet, "tank/odd/used", "ext4");
     vm.ok("mount /dev/zvol/tank/odd/used /mnt").unwrap();
     let attached = fleet.controller.within(std::time::Duration::from_secs(5));
     let attached = attached.controller_publish(&volume.id, "node0", "ext4");
@@ -202,6 +204,172 @@ fn what_cannot_be_imported_is_refused_with_the_reason_and_left_as_it_is() {
     volume.attach_and_mount("node0");
     volume.unmount_and_detach("node0");
     volume.delete();
-    vm.ok("zfs destroy -r tank/odd").unwrap();
+    destroy(vm, "tank/odd");
+    fleet.assert_clean();
+}
+
+/// Imports a zvol with this filesystem.
+fn import_zvol<'a>(fleet: &'a Fleet, path: &str, fs_type: &str) -> TestVolume<'a> {
+    let imported = import(fleet.vm("storage0"), path, "");
+    assert_eq!(imported.status, 0, "{}{}", imported.stdout, imported.stderr);
+    let object: Value = serde_json::from_str(&imported.stdout).unwrap();
+    TestVolume {
+        fleet,
+        id: object["status"]["volumeHandle"].as_str().unwrap().into(),
+        fs_type: fs_type.into(),
+    }
+}
+
+#[test]
+fn an_import_is_not_grown_over_foreign_metadata_and_not_repaired() {
+    const DEVICE: &str = "/dev/zvol/tank/member";
+    let fleet = Fleet::fresh();
+    let vm = fleet.vm("storage0");
+    let run = |command: &str| vm.ok(command).unwrap().trim().to_owned();
+    // md has a superblock of version 1.0 in the last 8 KiB.
+    let superblock = format!("of={DEVICE} bs=4k seek=16382 count=1 conv=fsync status=none");
+    run(&format!(
+        "zfs destroy tank/member 2>/dev/null; zfs create -s -V 64M tank/member && udevadm settle && \
+         mkfs.ext4 -q -b 4096 {DEVICE} 48M && dd if=/dev/urandom {superblock}"
+    ));
+    let behind = format!("dd if={DEVICE} bs=1M skip=48 count=16 iflag=direct status=none | cksum");
+    let field = |name: &str| {
+        let line = run(&format!(
+            "blockdev --flushbufs {DEVICE}; dumpe2fs -h {DEVICE} 2>/dev/null | grep '^{name}:'"
+        ));
+        line.split_once(':').unwrap().1.trim().to_owned()
+    };
+    let before = run(&behind);
+
+    let volume = import_zvol(&fleet, "tank/member", "ext4");
+    volume.attach_and_mount("node0");
+    let words = ["other data at byte"];
+    assert_refused(volume.expand(96 * MIB), Code::FailedPrecondition, &words);
+    assert_eq!(run("zfs get -Ho value volsize tank/member"), "64M");
+    let grown = volume.expand_on_node("node0", 64 * MIB);
+    assert_refused(grown, Code::FailedPrecondition, &words);
+    volume.unmount_and_detach("node0");
+    assert_eq!(field("Block count"), "12288");
+    assert_eq!(run(&behind), before);
+
+    run(&format!("dd if=/dev/zero {superblock}"));
+    assert_eq!(volume.expand(96 * MIB).unwrap(), 96 * MIB);
+    volume.attach_and_mount("node0");
+    volume.expand_on_node("node0", 96 * MIB).unwrap();
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+    assert_eq!(field("Block count"), "24576");
+
+    // The agent repairs a volume of its own after the fence, and before it goes on to the deletion.
+    run(&format!(
+        "debugfs -w -R 'ssv state 3' {DEVICE} && sync {DEVICE}"
+    ));
+    volume.detach("node0").unwrap();
+    volume.delete();
+    assert_eq!(field("Filesystem state"), "clean with errors");
+    destroy(vm, "tank/member");
+    fleet.assert_clean();
+}
+
+/// The superblock still has the first size then, and what XFS has written behind that is no foreign data.
+#[test]
+fn an_imported_xfs_is_expanded_twice_in_a_row() {
+    let fleet = Fleet::fresh();
+    let vm = fleet.vm("storage0");
+    vm.ok("zfs destroy tank/xfs 2>/dev/null; zfs create -s -V 320M tank/xfs && udevadm settle && mkfs.xfs -q /dev/zvol/tank/xfs")
+        .unwrap();
+    let volume = import_zvol(&fleet, "tank/xfs", "xfs");
+    volume.attach_and_mount("node0");
+    for bytes in [340 * MIB, 360 * MIB] {
+        assert_eq!(volume.expand(bytes).unwrap(), bytes);
+        volume.expand_on_node("node0", bytes).unwrap();
+    }
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    let blocks = vm.ok("xfs_db -r -c 'sb 0' -c 'print dblocks' /dev/zvol/tank/xfs");
+    assert_eq!(blocks.unwrap().trim(), "dblocks = 92160");
+    destroy(vm, "tank/xfs");
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_04_what_somebody_else_exports_or_mounts_is_not_imported() {
+    const NAMESPACE: &str =
+        "/sys/kernel/config/nvmet/subsystems/nqn.2026-01.example:other/namespaces/1";
+    const DEVICE: &str = "/dev/zvol/tank/taken/disk";
+    let fleet = Fleet::fresh();
+    let vm = fleet.vm("storage0");
+    vm.ok(&format!(
+        "zfs destroy -r tank/taken 2>/dev/null; zfs create -o mountpoint=none tank/taken && \
+         zfs create -o refquota=16M -o mountpoint=legacy tank/taken/files && \
+         zfs create -s -V 16M tank/taken/disk && udevadm settle && mkfs.ext4 -q {DEVICE}"
+    ))
+    .unwrap();
+    let nvmet = format!(
+        "mkdir -p {NAMESPACE} && printf {DEVICE} > {NAMESPACE}/device_path && echo 1 > {NAMESPACE}/enable"
+    );
+    let no_nvmet = format!("rmdir {NAMESPACE} $(dirname $(dirname {NAMESPACE}))");
+    let lio = |kind: &str, key: &str| {
+        let store = format!("/sys/kernel/config/target/core/{kind}_0/other");
+        let begin = format!(
+            "modprobe -a target_core_iblock target_core_file && mkdir -p {store} && \
+             printf {key}={DEVICE} > {store}/control && echo 1 > {store}/enable"
+        );
+        (begin, format!("rmdir {store} $(dirname {store})"))
+    };
+    let rename =
+        |from, to| format!("zfs rename tank/taken/{from} tank/taken/{to} && udevadm settle");
+    let renamed = (
+        format!("{nvmet} && {}", rename("disk", "moved")),
+        format!("{no_nvmet} && {}", rename("moved", "disk")),
+    );
+    let mount = |source: &str| (format!("mount {source} /mnt"), "umount /mnt".to_owned());
+    let network = "--nfs-network 10.77.0.0/24";
+    for (name, options, (begin, end), words) in [
+        ("disk", "", (nvmet, no_nvmet), "is still exported by nvmet"),
+        ("moved", "", renamed, "has another name now"),
+        (
+            "disk",
+            "--raw",
+            lio("iblock", "udev_path"),
+            "exported by LIO",
+        ),
+        ("disk", "", lio("fileio", "fd_dev_name"), "exported by LIO"),
+        (
+            "disk",
+            "--raw",
+            mount(DEVICE),
+            "is mounted on the storage host",
+        ),
+        (
+            "files",
+            network,
+            mount("-t zfs tank/taken/files"),
+            "is mounted on",
+        ),
+    ] {
+        vm.ok(&begin).unwrap();
+        let refused = import(vm, &format!("tank/taken/{name}"), options);
+        vm.ok(&end).unwrap();
+        let text = refused.stdout + &refused.stderr;
+        assert_ne!(refused.status, 0, "{begin}: {text}");
+        assert!(
+            text.contains("BackendInUse") && text.contains(words),
+            "{begin}: {text}"
+        );
+    }
+    let reader = format!(
+        "systemd-run --quiet --collect --unit=reader -p StandardInput=file:{DEVICE} -p Type=exec sleep 600"
+    );
+    vm.ok(&reader).unwrap();
+    let waiting = import(vm, "tank/taken/disk", "--timeout 5");
+    vm.ok("systemctl stop reader").unwrap();
+    assert!(
+        waiting.stdout.contains("is used by process"),
+        "{}",
+        waiting.stdout
+    );
+    import_zvol(&fleet, "tank/taken/disk", "ext4").delete();
+    destroy(vm, "tank/taken");
     fleet.assert_clean();
 }

@@ -5,6 +5,7 @@ mod delete;
 mod encryption;
 mod export;
 mod format1;
+mod imports;
 mod record;
 mod source;
 
