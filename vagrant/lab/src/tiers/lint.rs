@@ -1,4 +1,4 @@
-//! Tier `lint`: format, lints, and the rules for dependencies in `deny.toml`.
+//! Tier `lint`: format, lints, a build without `libudev-dev`, and the rules for dependencies in `deny.toml`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,7 +20,7 @@ const TESTS_OF_THE_LAB: [&str; 5] = [
     "--test=lab",
 ];
 
-const CHECKS: [(&str, Check); 5] = [
+const CHECKS: [(&str, Check); 6] = [
     ("cargo fmt --check", || {
         let mut command = cargo::command();
         command.args(["fmt", "--all", "--check"]);
@@ -38,6 +38,26 @@ const CHECKS: [(&str, Check); 5] = [
             &[[cargo::FEATURES].as_slice(), &TESTS_OF_THE_LAB].concat(),
         ))
     }),
+    (
+        "cargo check outside the checkout, without libudev-dev",
+        || {
+            // As in `cargo install --git`, Cargo finds no configuration of this repository. Nor does pkg-config find a library.
+            let mut command = cargo::command();
+            command
+                .current_dir("/")
+                .env("PKG_CONFIG_LIBDIR", "/nonexistent")
+                .env_remove("PKG_CONFIG_PATH");
+            command.args([
+                "check",
+                "--locked",
+                "--quiet",
+                "--package=udev",
+                "--manifest-path",
+            ]);
+            command.arg(workspace().join("Cargo.toml"));
+            Ok(command)
+        },
+    ),
     ("cargo deny check bans licenses sources", || {
         let deny = cargo_deny()?;
         let mut command = Command::new(deny);
