@@ -1,22 +1,41 @@
 //! The calls of the API.
 
-use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use axum::http::{Method, StatusCode};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use super::{Call, Data, POD_TOKEN, ROOT_TOKEN, TransitKey};
+use super::{Call, Data, Engine, Fault, POD_TOKEN, ROOT_TOKEN};
 
-type Answer = Result<Value, (StatusCode, String)>;
+/// After how many wrong secrets a role is locked.
+const LOCKOUT_THRESHOLD: u32 = 5;
+/// For how long, and after how long without a further one the wrong secrets are forgotten.
+const LOCKOUT: Duration = Duration::from_secs(15 * 60);
 
-fn refuse(status: StatusCode, text: impl Into<String>) -> Answer {
-    Err((status, text.into()))
+/// The body of a success, which is `Null` for an empty one, or the status and body of an error.
+pub(super) type Answer = Result<Value, (StatusCode, Value)>;
+
+pub(super) fn refuse(status: StatusCode, text: impl Into<String>) -> Answer {
+    Err((status, json!({"errors": [text.into()]})))
 }
 
-fn random() -> String {
+/// What an engine answers to a read of something that it has not.
+pub(super) fn missing() -> Answer {
+    Err((StatusCode::NOT_FOUND, json!({"errors": []})))
+}
+
+pub(super) fn random() -> String {
     BASE64_STANDARD.encode(rand::random::<[u8; 32]>())
+}
+
+impl Call {
+    /// Whether a standby server can answer it by itself.
+    fn changes_nothing(&self) -> bool {
+        let mut parts = self.path.split('/');
+        self.method == Method::GET || parts.any(|part| matches!(part, "datakey" | "decrypt"))
+    }
 }
 
 impl Data {
@@ -42,24 +61,34 @@ impl Data {
                 ""
             };
             let kind = call.body["type"].as_str().unwrap_or_default();
-            self.mounts
-                .insert(format!("{namespace}{prefix}{mount}"), kind.to_owned());
+            self.mount(&format!("{namespace}{prefix}{mount}"), kind);
             return Ok(Value::Null);
         }
-        let mount = self
-            .mounts
-            .iter()
-            .find(|(mount, _)| path.starts_with(&format!("{mount}/")));
-        let Some((mount, kind)) = mount.map(|(mount, kind)| (mount.clone(), kind.clone())) else {
+        let mounts = match self.fault {
+            Fault::ReadsOldData if call.changes_nothing() => &mut self.old_mounts,
+            _ => &mut self.mounts,
+        };
+        let mount = mounts.iter_mut().find_map(|(mount, engine)| {
+            Some((
+                path.strip_prefix(mount.as_str())?.strip_prefix('/')?,
+                engine,
+            ))
+        });
+        let Some((rest, engine)) = mount else {
             return refuse(
                 StatusCode::NOT_FOUND,
                 format!("no handler for route {path:?}. route entry not found."),
             );
         };
-        let rest = &path[mount.len() + 1..];
-        match kind.as_str() {
-            "transit" => self.transit(&mount, rest, call),
-            "kv" | "kv-v2" => self.kv(&mount, rest, call),
+        match engine {
+            Engine::Transit(transit) => {
+                let answer = transit.call(rest, call)?;
+                let data_key = answer["data"]["plaintext"].as_str();
+                let data_key = data_key.filter(|_| rest.starts_with("datakey/"));
+                self.data_keys.extend(data_key.map(str::to_owned));
+                Ok(answer)
+            }
+            Engine::Kv(store) => store.call(rest, call),
             // Roles are accepted as they are. Their IDs are their names.
             _ if rest.ends_with("/role-id") => Ok(json!({"data": {"role_id": rest}})),
             _ if rest.ends_with("/secret-id") => Ok(json!({"data": {"secret_id": "secret"}})),
@@ -67,18 +96,41 @@ impl Data {
         }
     }
 
+    /// Enables an engine or a login method, unless there is one at this path.
+    pub(super) fn mount(&mut self, path: &str, kind: &str) {
+        self.mounts.entry(path.to_owned()).or_insert(match kind {
+            "transit" => Engine::Transit(Default::default()),
+            "kv" | "kv-v2" => Engine::Kv(Default::default()),
+            "approle" => Engine::AppRole,
+            _ => Engine::Kubernetes,
+        });
+    }
+
     fn log_in(&mut self, mount: &str, body: &Value) -> Answer {
-        let is_allowed = match self.mounts.get(mount).map(String::as_str) {
-            Some("kubernetes") => body["jwt"] == POD_TOKEN && body["role"].is_string(),
-            Some("approle") => body["secret_id"] == "secret" && body["role_id"].is_string(),
+        match self.mounts.get(mount) {
+            Some(Engine::Kubernetes) if body["jwt"] == POD_TOKEN && body["role"].is_string() => {}
+            Some(Engine::AppRole) => drop(self.check_secret(body)?),
             _ => return refuse(StatusCode::FORBIDDEN, "permission denied"),
-        };
-        if !is_allowed {
-            return refuse(StatusCode::BAD_REQUEST, "invalid role or secret ID");
         }
         let token = random();
         self.tokens.push(token.clone());
         Ok(json!({"auth": {"client_token": token, "lease_duration": 3600, "renewable": true}}))
+    }
+
+    fn check_secret(&mut self, body: &Value) -> Answer {
+        let role = body["role_id"].to_string();
+        let failures = self.wrong_secrets.get(&role);
+        let recent = failures.filter(|(_, last)| last.elapsed() < LOCKOUT);
+        let count = recent.map_or(0, |(count, _)| *count);
+        if count >= LOCKOUT_THRESHOLD {
+            return refuse(StatusCode::FORBIDDEN, "permission denied");
+        }
+        if body["secret_id"] != "secret" || !body["role_id"].is_string() {
+            self.wrong_secrets.insert(role, (count + 1, Instant::now()));
+            return refuse(StatusCode::BAD_REQUEST, "invalid role or secret ID");
+        }
+        self.wrong_secrets.remove(&role);
+        Ok(Value::Null)
     }
 
     fn use_token(&mut self, own: &str, token: &str) -> Answer {
@@ -90,123 +142,5 @@ impl Data {
             }
             _ => Ok(json!({"auth": {"client_token": token, "lease_duration": 3600}})),
         }
-    }
-
-    fn transit(&mut self, mount: &str, rest: &str, call: &Call) -> Answer {
-        let parts: Vec<&str> = rest.split('/').collect();
-        let (what, name) = match parts.as_slice() {
-            ["keys", name] => ("keys", name),
-            ["keys", name, what] => (*what, name),
-            ["datakey", "plaintext", name] => ("datakey", name),
-            ["decrypt", name] => ("decrypt", name),
-            _ => return refuse(StatusCode::NOT_FOUND, "unsupported path"),
-        };
-        let path = format!("{mount}/{name}");
-        if (what, &call.method) == ("keys", &Method::POST) {
-            self.keys.entry(path).or_insert_with(|| TransitKey {
-                latest: 1,
-                min_decryption: 1,
-                is_deletion_allowed: false,
-                data_keys: HashMap::new(),
-            });
-            return Ok(Value::Null);
-        }
-        let Some(key) = self.keys.get_mut(&path) else {
-            return match call.method {
-                Method::GET => refuse(StatusCode::NOT_FOUND, ""),
-                _ => refuse(StatusCode::BAD_REQUEST, "encryption key not found"),
-            };
-        };
-        let number = |field: &str| call.body[field].as_u64();
-        match what {
-            "keys" if call.method == Method::GET => {
-                return Ok(json!({"data": {"latest_version": key.latest}}));
-            }
-            "keys" if !key.is_deletion_allowed => {
-                return refuse(
-                    StatusCode::BAD_REQUEST,
-                    "deletion is not allowed for this key",
-                );
-            }
-            "keys" => drop(self.keys.remove(&path)),
-            "rotate" => key.latest += 1,
-            "config" => {
-                key.min_decryption = number("min_decryption_version").unwrap_or(key.min_decryption);
-                let allowed = call.body["deletion_allowed"].as_bool();
-                key.is_deletion_allowed = allowed.unwrap_or(key.is_deletion_allowed);
-            }
-            "trim" => {
-                let least = number("min_available_version").unwrap_or(0);
-                if least > key.min_decryption {
-                    return refuse(
-                        StatusCode::BAD_REQUEST,
-                        "min_available_version is above min_decryption_version",
-                    );
-                }
-                key.data_keys.retain(|_, (version, _)| *version >= least);
-            }
-            "datakey" => {
-                let (ciphertext, plaintext) =
-                    (format!("vault:v{}:{}", key.latest, random()), random());
-                let entry = (key.latest, plaintext.clone());
-                key.data_keys.insert(ciphertext.clone(), entry);
-                self.data_keys.push(plaintext.clone());
-                return Ok(json!({"data": {"ciphertext": ciphertext, "plaintext": plaintext}}));
-            }
-            _ => {
-                let ciphertext = call.body["ciphertext"].as_str().unwrap_or_default();
-                return match key.data_keys.get(ciphertext) {
-                    Some((version, _)) if *version < key.min_decryption => refuse(
-                        StatusCode::BAD_REQUEST,
-                        "ciphertext or signature version is disallowed by policy (too old)",
-                    ),
-                    Some((_, plaintext)) => Ok(json!({"data": {"plaintext": plaintext}})),
-                    None => refuse(
-                        StatusCode::BAD_REQUEST,
-                        "cipher: message authentication failed",
-                    ),
-                };
-            }
-        }
-        Ok(Value::Null)
-    }
-
-    fn kv(&mut self, mount: &str, rest: &str, call: &Call) -> Answer {
-        let (what, secret) = rest.split_once('/').unwrap_or_default();
-        let path = format!("{mount}/{secret}");
-        match (what, &call.method) {
-            ("data", &Method::POST) => {
-                let versions = self.secrets.entry(path).or_default();
-                versions.push(Some(call.body["data"].clone()));
-                return Ok(json!({"data": {"version": versions.len()}}));
-            }
-            ("data", _) => {
-                let versions = self.secrets.get(&path).map_or(&[][..], Vec::as_slice);
-                let asked = call
-                    .query
-                    .strip_prefix("version=")
-                    .and_then(|v| v.parse::<usize>().ok());
-                let found = asked.unwrap_or(versions.len()).checked_sub(1);
-                let found = found.and_then(|at| versions.get(at)?.as_ref());
-                return match found {
-                    Some(data) => Ok(json!({"data": {"data": data}})),
-                    None => refuse(StatusCode::NOT_FOUND, ""),
-                };
-            }
-            ("destroy", _) => {
-                let versions = self.secrets.entry(path).or_default();
-                for version in call.body["versions"].as_array().into_iter().flatten() {
-                    let at = version
-                        .as_u64()
-                        .and_then(|v| usize::try_from(v).ok()?.checked_sub(1));
-                    if let Some(version) = at.and_then(|at| versions.get_mut(at)) {
-                        *version = None;
-                    }
-                }
-            }
-            ("metadata", &Method::DELETE) => drop(self.secrets.remove(&path)),
-            _ => return refuse(StatusCode::NOT_FOUND, "unsupported path"),
-        }
-        Ok(Value::Null)
     }
 }

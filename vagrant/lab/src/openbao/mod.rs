@@ -1,11 +1,15 @@
-//! A server with the part of OpenBao's HTTP API that the driver uses, as its documentation describes it: the transit engine, the KV
-//! store of version 2, three ways to log in, namespaces, and what a sealed or standby server answers. It keeps all in memory.
+//! A server with the part of OpenBao's HTTP API that the driver uses: the transit engine, the KV store of version 2, three ways to log
+//! in, namespaces, and what a sealed or standby server answers. It has the limits of the real one: secrets lose old versions, and a
+//! role is locked after five wrong secrets. It keeps all in memory.
 
 mod api;
+mod kv;
+mod transit;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use axum::Router;
@@ -37,6 +41,22 @@ pub enum Mode {
     Standby(String),
     /// It accepts connections and says nothing.
     Silent,
+    /// It refuses everybody, as it does with pods while it cannot reach the API server.
+    Refusing,
+}
+
+/// What goes wrong although the server works. A text is the beginning of a request: its method and path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Fault {
+    /// Nothing.
+    #[default]
+    None,
+    /// It carries out such requests, and a proxy answers them with 504.
+    LosesAnswers(&'static str),
+    /// It carries out the next such request at once, and answers so much later.
+    AnswersLate(&'static str, Duration),
+    /// It answers requests that change nothing from the data that it has now, as a standby server that lags.
+    ReadsOldData,
 }
 
 /// A running server. It ends when this is dropped.
@@ -53,27 +73,28 @@ pub struct OpenBao {
 #[derive(Debug, Default)]
 struct Data {
     mode: Mode,
-    /// The type of each engine and login method, by path.
-    mounts: HashMap<String, String>,
+    fault: Fault,
+    /// The engines and login methods, by path.
+    mounts: BTreeMap<String, Engine>,
+    /// The same when the fault began.
+    old_mounts: BTreeMap<String, Engine>,
     /// Tokens besides the root token.
     tokens: Vec<String>,
-    keys: BTreeMap<String, TransitKey>,
-    /// The versions of each secret, from 1. A destroyed one is `None`.
-    secrets: BTreeMap<String, Vec<Option<Value>>>,
+    /// How many wrong secrets each role has had in a row, and when the last.
+    wrong_secrets: HashMap<String, (u32, Instant)>,
     /// All data keys that the transit engine has given away.
     data_keys: Vec<String>,
     /// The method and path of each request.
     requests: Vec<String>,
 }
 
-/// A key of the transit engine.
-#[derive(Debug)]
-struct TransitKey {
-    latest: u64,
-    min_decryption: u64,
-    is_deletion_allowed: bool,
-    /// What each ciphertext stands for: the version of the key, and the plaintext.
-    data_keys: HashMap<String, (u64, String)>,
+/// An engine or a login method.
+#[derive(Debug, Clone)]
+enum Engine {
+    Transit(transit::Transit),
+    Kv(kv::Store),
+    AppRole,
+    Kubernetes,
 }
 
 impl OpenBao {
@@ -148,8 +169,21 @@ impl OpenBao {
 
     /// Enables an engine or a login method at a path.
     pub fn mount(&self, path: &str, kind: &str) {
+        lock(&self.data).mount(path, kind);
+    }
+
+    /// Moves an engine to another path.
+    pub fn remount(&self, from: &str, to: &str) {
         let mounts = &mut lock(&self.data).mounts;
-        mounts.insert(path.to_owned(), kind.to_owned());
+        if let Some(engine) = mounts.remove(from) {
+            mounts.insert(to.to_owned(), engine);
+        }
+    }
+
+    /// Changes what goes wrong from now on.
+    pub fn set_fault(&self, fault: Fault) {
+        let mut data = lock(&self.data);
+        (data.fault, data.old_mounts) = (fault, data.mounts.clone());
     }
 
     /// All data keys that the transit engine has ever given away, in base64.
@@ -164,12 +198,16 @@ impl OpenBao {
 
     /// The paths of all transit keys and secrets that exist.
     pub fn keys(&self) -> Vec<String> {
-        let data = lock(&self.data);
-        data.keys
-            .keys()
-            .chain(data.secrets.keys())
-            .cloned()
-            .collect()
+        let mut all = Vec::new();
+        for (mount, engine) in &lock(&self.data).mounts {
+            let path = |name: &String| format!("{mount}/{name}");
+            match engine {
+                Engine::Transit(transit) => all.extend(transit.keys.keys().map(path)),
+                Engine::Kv(store) => all.extend(store.secrets.keys().map(path)),
+                Engine::AppRole | Engine::Kubernetes => {}
+            }
+        }
+        all
     }
 
     /// The method and path of each request since the last call.
@@ -208,6 +246,7 @@ async fn answer(
         Mode::Active => {}
         Mode::Silent => return std::future::pending().await,
         Mode::Sealed => return error(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
+        Mode::Refusing => return error(StatusCode::FORBIDDEN, "permission denied"),
         Mode::Standby(active) => {
             let location = format!("{active}{uri}");
             return (
@@ -228,12 +267,31 @@ async fn answer(
         body: serde_json::from_str(&body).unwrap_or_default(),
         method,
     };
-    let mut data = lock(&data);
-    data.requests.push(format!("{} {}", call.method, call.path));
-    match data.call(&call) {
+    let (answer, delay) = carry_out(&mut lock(&data), &call);
+    if let Some(delay) = delay {
+        tokio::time::sleep_until((Instant::now() + delay).into()).await;
+    }
+    match answer {
         Ok(Value::Null) => StatusCode::NO_CONTENT.into_response(),
         Ok(answer) => answer.to_string().into_response(),
-        Err((status, text)) => error(status, &text),
+        Err((status, answer)) => (status, answer.to_string()).into_response(),
+    }
+}
+
+/// Returns the answer, and by how much it is late.
+fn carry_out(data: &mut Data, call: &Call) -> (api::Answer, Option<Duration>) {
+    let request = format!("{} {}", call.method, call.path);
+    data.requests.push(request.clone());
+    let answer = data.call(call);
+    match data.fault {
+        Fault::LosesAnswers(which) if request.starts_with(which) => {
+            (Err((StatusCode::GATEWAY_TIMEOUT, Value::Null)), None)
+        }
+        Fault::AnswersLate(which, delay) if request.starts_with(which) => {
+            data.fault = Fault::None;
+            (answer, Some(delay))
+        }
+        _ => (answer, None),
     }
 }
 
