@@ -194,6 +194,11 @@ spec:
                   description: Any text. An encrypted volume gets a new key whenever it changes.
                   type: string
                   maxLength: 63
+                keyRetention:
+                  description: For how long a key stays usable after it was replaced, in hours or days.
+                  type: string
+                  maxLength: 5
+                  pattern: ^[0-9]{1,4}[hd]$
                 tuningBefore:
                   description: The values of the properties before the change that is in progress.
                   type: object
@@ -217,6 +222,9 @@ spec:
                     keyRotation:
                       type: string
                       maxLength: 63
+                    keyRetention:
+                      type: string
+                      maxLength: 5
                 mkfsOptions:
                   description: The options of mkfs, one word in each item.
                   type: array

@@ -970,6 +970,12 @@ spec:
                 - ext4
                 - xfs
                 type: string
+              keyRetention:
+                description: For how long a key stays usable after it was replaced,
+                  in hours or days.
+                maxLength: 5
+                pattern: ^[0-9]{1,4}[hd]$
+                type: string
               keyRotation:
                 description: Any text. An encrypted volume gets a new key whenever
                   it changes.
@@ -1096,6 +1102,9 @@ spec:
                   compression:
                     maxLength: 16
                     pattern: ^(on|off|lz4|gzip|zstd|zstd-[1-9](-fast)?)$
+                    type: string
+                  keyRetention:
+                    maxLength: 5
                     type: string
                   keyRotation:
                     maxLength: 63

@@ -3,17 +3,20 @@
 //!
 //! Whoever deletes a snapshot, or a volume that was made from one, also collects the zvol that was kept for it. A crash
 //! in between leaves the zvol. So the agent searches each pool once when it starts, and again after a collection that
-//! was not finished.
+//! was not finished. The same search finishes what is left to do about keys.
 
 use std::sync::atomic::Ordering;
 
+use zvolt_kernel::zfs::PoolState;
+
+use super::keys::{Notes, OwnKey};
 use super::observe::{Dataset, Failure, Host};
 use super::plan::delete::{self, Next};
 use super::plan::operation;
 use super::reconcile::{Pass, Reconciler};
-use super::snapshots::observe::{Dependents, is_ours};
-use super::steps::{VolumeAct, ZvolAct};
-use crate::model::encryption::KeyRef;
+use super::snapshots::observe::Dependents;
+use super::steps::VolumeAct;
+use crate::model::names;
 use crate::ops::Step as _;
 use crate::store::Store;
 
@@ -33,12 +36,17 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 
     fn collect_zvol(&mut self, dataset: &str) -> Result<(), Failure> {
-        self.lock_pool(dataset.split('/').next().unwrap_or_default())?;
+        let pool = dataset.split('/').next().unwrap_or_default();
+        self.lock_pool(pool)?;
         let host = &self.reconciler.host;
+        let Some(pool) = host.pool(pool)? else {
+            self.reconciler.request_full_collection();
+            return Ok(());
+        };
         for _ in 0..MAX_ACTS {
             let look = || {
                 let found = host.dataset(dataset)?;
-                match found.filter(|found| is_ours(dataset, Some(found))) {
+                match found.filter(|found| was_kept(dataset, found)) {
                     Some(found) => Dependents::observe(host, dataset).map(|all| Some((found, all))),
                     None => Ok(None),
                 }
@@ -49,14 +57,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             };
             match delete::next(dataset, &dependents) {
                 Next::Act(act) => self.act(&act)?,
-                Next::Destroy => {
-                    // The key goes first: nothing but the dataset says that there is one.
-                    if let Some(shredding) = shred_key(dataset, &found) {
-                        self.act(&shredding.into())?;
-                    }
-                    let (dataset, guid) = (dataset.to_owned(), found.guid);
-                    return self.act(&ZvolAct::Destroy { dataset, guid }.into());
-                }
+                Next::Destroy => return self.destroy(&pool, dataset, &found),
                 Next::Keep(_) => return Ok(()),
                 Next::Wait(why) => {
                     tracing::debug!(dataset, why, "the zvol of a deleted volume stays for now");
@@ -68,6 +69,14 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         Ok(())
     }
 
+    /// Destroys the zvol, and then its key.
+    fn destroy(&mut self, pool: &PoolState, dataset: &str, found: &Dataset) -> Result<(), Failure> {
+        let key = found.key_reference();
+        let key = key.and_then(|key| OwnKey::new(pool, key, &found.guid.to_string()));
+        let acts = delete::destroy(dataset, found, key);
+        acts.iter().try_for_each(|act| self.act(act))
+    }
+
     fn act(&mut self, act: &VolumeAct) -> Result<(), Failure> {
         let (reconciler, deadline) = (self.reconciler, self.deadline);
         self.operation.name_if_unnamed(operation::COLLECT);
@@ -76,16 +85,12 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 }
 
-/// Deletes the key that was made for the volume of this dataset, unless another one needs it.
-fn shred_key(dataset: &str, found: &Dataset) -> Option<ZvolAct> {
-    let key = found.key_reference()?;
-    let is_own = KeyRef::parse(key).is_some_and(KeyRef::is_of_one_volume);
-    is_own.then(|| ZvolAct::ShredKey {
-        pool: dataset.split('/').next().unwrap_or_default().to_owned(),
-        key: key.to_owned(),
-        last: Some(dataset.to_owned()),
-        had_data: true,
-    })
+/// Whether the dataset has the name that the deletion of its volume gives it (rule 15). Somebody may have put another one there.
+fn was_kept(dataset: &str, found: &Dataset) -> bool {
+    let pool = dataset.split('/').next().unwrap_or_default();
+    let uid = dataset.rsplit_once('.').map_or("", |(_, uid)| uid);
+    let is_named = |handle: &String| names::deleted_zvol(pool, handle, uid) == dataset;
+    uid.len() == 8 && found.handle.as_ref().is_some_and(is_named)
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
@@ -109,12 +114,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 moved_from.append(&mut pass.effects.moved_from);
                 pass.operation.finish(Ok(()), &self.journal);
             }
+            if self.collect_keys(pool) == Notes::Left {
+                self.request_full_collection();
+            }
         }
         moved_from
     }
 
-    /// Has all pools searched after the next report: a zvol was left that has to be collected later.
-    fn request_full_collection(&self) {
+    /// Has all pools searched after the next report: a zvol or a key was left that has to be collected later.
+    pub(super) fn request_full_collection(&self) {
         self.full_collection_requested
             .store(true, Ordering::Relaxed);
     }

@@ -5,7 +5,7 @@ use zvolt_kernel::zfs::{PoolState, Properties};
 use super::export::{nfs, nvme};
 use super::observe::{Dataset, ObservedVolume, Storage, property_name};
 use super::plan::{self, Site};
-use super::{adopt, pools};
+use super::{adopt, keys, pools};
 use crate::model::names;
 use crate::model::volume::Volume;
 
@@ -55,6 +55,9 @@ pub fn dataset(data: &[u8]) {
         pools::fuzz_claim(claim);
     }
     drop(super::snapshots::record::Record::read(&properties));
+    if let Some(text) = properties.get(&property_name(keys::KEY)) {
+        keys::fuzz(text);
+    }
     let full = |size: u64, _| Ok(size.saturating_add(size / 8));
     let found = Dataset::from_properties(&name, &properties, properties.clone(), full);
     let Ok(dataset) = found else { return };

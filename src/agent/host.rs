@@ -511,23 +511,6 @@ impl Host for KernelHost {
                 self.create_filesystem(spec, key.as_deref(), deadline)
             }
             ZvolAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline),
-            ZvolAct::ChangeKey { dataset, label } => self.change_key(dataset, label, deadline),
-            ZvolAct::ShredKey {
-                pool,
-                key,
-                last,
-                had_data,
-            } => match self.shred_key(pool, key, last.as_deref(), deadline) {
-                Err(failure) if !had_data && failure.reason == reason::KEY_REFUSED => {
-                    tracing::warn!(
-                        error = failure.message,
-                        key,
-                        "the key of a volume that was never ready is not deleted"
-                    );
-                    Ok(())
-                }
-                outcome => outcome,
-            },
             ZvolAct::SetRoot { dataset, root } => {
                 let tree = mount_dataset(dataset).map_err(Failure::kernel)?;
                 mount::set_root(&tree, (root.uid, root.gid), root.mode).map_err(Failure::kernel)

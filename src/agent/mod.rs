@@ -353,7 +353,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             () = wait_until(self.port_holds.deadline()) => self.open_overdue_ports().await?,
             () = wait_until(self.next_key_try) => {
                 self.next_key_try = None;
-                self.volumes.reconcile_where(lacks_key);
+                self.volumes.reconcile_where(keys::lacks_key);
             }
             () = wait_until(self.movable.next_look) => self.look_at_pools(),
             () = wait_until(self.report_schedule.due()) => {
@@ -422,8 +422,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         Ok(())
     }
 
-    /// Opens held ports at their deadline, whatever is missing but the source of keys: it comes back, and until then the ports
-    /// would only answer for volumes that nobody can read.
+    /// Opens held ports at their deadline, whatever is missing, unless they go on waiting for keys.
     async fn open_overdue_ports(&mut self) -> Result<(), Error> {
         let now = Instant::now();
         for group in self.port_holds.groups() {
@@ -432,18 +431,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 continue;
             }
             let volumes = hold.awaited_volumes().to_vec();
-            if volumes
-                .iter()
-                .any(|name| self.volumes.may_match(name, lacks_key))
-            {
-                tracing::warn!(
-                    ?volumes,
-                    "the portals of encrypted volumes stay silent until these have their keys"
-                );
-                let deadline = now + self.await_pools;
-                self.port_holds
-                    .of(&group)
-                    .hold_for_volumes(volumes, deadline);
+            if self.prolong_hold_for_keys(&group) {
                 continue;
             }
             if !volumes.is_empty() {
@@ -544,7 +532,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             while self.snapshots.next_finished().await?.is_some() {}
             while self.imports.next_finished().await?.is_some() {}
             for group in self.port_holds.groups() {
-                if *self.port_holds.of(&group) != PortHold::Open {
+                // The next agent goes on waiting for keys: it may have been restarted to get them.
+                if *self.port_holds.of(&group) != PortHold::Open && !self.is_held_for_keys(&group) {
                     self.open_ports(&group).await?;
                 }
             }
@@ -569,18 +558,10 @@ fn is_awaited(volume: &Volume) -> bool {
         reason::POOL_NOT_FOUND,
         reason::KERNEL,
         reason::KEY_SOURCE,
+        reason::KEY_REFUSED,
         reason::NODE_SECRET,
     ];
     ready.is_some_and(|c| awaited.contains(&c.reason.as_str()))
-}
-
-/// Whether the source of the volume's key did not answer at its last reconcile.
-fn lacks_key(volume: &Volume) -> bool {
-    let conditions = ["Ready", "Applied"].map(|kind| volume.condition(kind));
-    conditions
-        .into_iter()
-        .flatten()
-        .any(|c| c.reason == reason::KEY_SOURCE)
 }
 
 /// Whether the snapshot's status says that it is in one of these datasets.

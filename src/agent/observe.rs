@@ -11,7 +11,7 @@ use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
 use zvolt_kernel::zfs::{FlushDefect, PoolState, Properties, locked_by};
 
 use super::export::{nfs, nvme};
-use super::keys;
+use super::keys::{self, KeyHost};
 use super::plan::source::Source;
 use super::pools::PoolHost;
 use super::port_group::PortGroup;
@@ -344,7 +344,7 @@ pub trait Target {
 }
 
 /// The storage host's kernel. All calls block.
-pub trait Host: Target + Snapshots + PoolHost {
+pub trait Host: Target + Snapshots + PoolHost + KeyHost {
     /// Sends all further events of the host to `receiver`.
     fn send_events_to(&self, receiver: UnboundedSender<HostEvent>);
     /// Tells this boot of this host from all others.

@@ -12,7 +12,7 @@ use crate::model::volume::reason;
 
 /// The locks of all pools.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PoolLocks(Arc<Shared>);
+pub struct PoolLocks(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {

@@ -24,6 +24,8 @@ pub(super) enum PortHold {
     Held {
         deadline: Instant,
         awaited_volumes: Vec<String>,
+        /// Whether the deadline was put off for the last time.
+        is_last: bool,
     },
 }
 
@@ -33,7 +35,21 @@ impl PortHold {
         *self = Self::Held {
             deadline,
             awaited_volumes,
+            is_last: false,
         };
+    }
+
+    /// Puts the deadline off, unless that was done before. Returns whether the ports stay held.
+    pub(super) fn prolong_once(&mut self, until: Instant) -> bool {
+        match self {
+            Self::Held {
+                deadline, is_last, ..
+            } if !*is_last => {
+                (*deadline, *is_last) = (until, true);
+                true
+            }
+            _ => false,
+        }
     }
 
     /// The address of a port has appeared, and the port is held already. A hold that lasts longer stays as it is.

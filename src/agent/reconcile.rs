@@ -60,7 +60,7 @@ pub(super) struct Effects {
     pub(super) moved_from: Vec<String>,
     /// Whether the space of a pool may have changed.
     pub(super) has_changed_space: bool,
-    /// Whether a source of keys does not answer.
+    /// Whether a source of keys does not answer, or refuses.
     pub(super) lacks_key: bool,
 }
 
@@ -232,6 +232,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             VolumeAct::Nfs(act) => self.host.act_on_shares(act)?,
             VolumeAct::Zvol(act) => self.host.act_on_zvol(act, deadline)?,
             VolumeAct::Snapshot(act) => self.host.act_on_snapshots(act)?,
+            VolumeAct::Key(act) => self.act_on_key(act, deadline)?,
         }
         effects.has_changed_space |= act.name().starts_with("zfs.");
         if let VolumeAct::Zvol(
@@ -418,7 +419,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             ReconcileError::Conflict => return Err(ReconcileError::Conflict),
             ReconcileError::Vanished => return Err(ReconcileError::Vanished),
         };
-        self.effects.lacks_key |= failure.reason == reason::KEY_SOURCE;
+        self.effects.lacks_key |=
+            [reason::KEY_SOURCE, reason::KEY_REFUSED].contains(&failure.reason);
         let reconciler = self.reconciler;
         let mut wanted = T::clone(object);
         *wanted.status_mut() = status;

@@ -5,6 +5,7 @@ use zvolt_kernel::format::Options;
 use zvolt_kernel::zfs::{CloneSpec, Destroy, FilesystemSpec, ZvolSpec};
 
 use super::export::{nfs, nvme};
+use super::keys::KeyAct;
 use crate::model::snapshot::SnapshotStatus;
 use crate::model::volume::{Provisioning, RootDirectory, VolumeMode, VolumeStatus};
 use crate::ops;
@@ -47,6 +48,8 @@ pub enum VolumeAct {
     Zvol(ZvolAct),
     /// Take or destroy snapshots: a volume is cloned by way of one.
     Snapshot(SnapshotAct),
+    /// Change or delete a key.
+    Key(KeyAct),
 }
 
 /// What a snapshot's plan can change in the kernel.
@@ -100,25 +103,6 @@ pub enum ZvolAct {
     LoadKey {
         /// Full dataset name.
         dataset: String,
-    },
-    /// Give the dataset's encryption root a new key.
-    ChangeKey {
-        /// Full dataset name.
-        dataset: String,
-        /// The text by which the user asked for it. It is recorded with the dataset.
-        label: String,
-    },
-    /// Delete a key that belongs to one volume, unless another dataset needs it.
-    ShredKey {
-        /// The pool whose datasets may need it.
-        pool: String,
-        /// Its `encryptionKeyRef`.
-        key: String,
-        /// A dataset that is about to be destroyed, and needs it no more.
-        last: Option<String>,
-        /// Whether somebody may have written data with the key. Else it may stay if its source refuses to delete it: the source has
-        /// most likely refused to make it, too.
-        had_data: bool,
     },
     /// Give the root directory of a new filesystem its owner and mode.
     SetRoot {
@@ -257,6 +241,12 @@ impl From<ZvolAct> for VolumeAct {
     }
 }
 
+impl From<KeyAct> for VolumeAct {
+    fn from(act: KeyAct) -> Self {
+        Self::Key(act)
+    }
+}
+
 impl From<SnapshotAct> for VolumeAct {
     fn from(act: SnapshotAct) -> Self {
         Self::Snapshot(act)
@@ -285,6 +275,7 @@ impl ops::Step for VolumeAct {
             Self::Nfs(act) => act.name(),
             Self::Zvol(act) => act.name(),
             Self::Snapshot(act) => act.name(),
+            Self::Key(act) => act.name(),
         }
     }
 }
@@ -304,8 +295,6 @@ impl ops::Step for ZvolAct {
         match self {
             Self::Create { .. } | Self::CreateFilesystem { .. } => "zfs.create",
             Self::LoadKey { .. } => "zfs.load-key",
-            Self::ChangeKey { .. } => "zfs.change-key",
-            Self::ShredKey { .. } => "key.shred",
             Self::SetRoot { .. } => "zfs.set-root",
             Self::Set { .. } => "zfs.set",
             Self::WaitForDevice { .. } => "zvol.appear",

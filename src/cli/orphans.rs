@@ -3,7 +3,7 @@
 use std::io::{BufRead, Write};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use super::Exit;
@@ -58,9 +58,11 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     };
     let node_leftovers = node.iter().flat_map(|node| {
         let orphans = on_node.iter();
-        orphans.map(|orphan| node_leftover(node, orphan))
+        orphans.map(|orphan| node_leftover(node, orphan, &options.kubelet))
     });
-    let export_leftovers = exports.into_iter().map(export_leftover);
+    let export_leftovers = exports
+        .into_iter()
+        .map(|volume| export_leftover(volume, &options.kubelet));
     let leftovers: Vec<_> = node_leftovers.chain(export_leftovers).collect();
     let mut removed = 0;
     for leftover in &leftovers {
@@ -90,7 +92,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     })
 }
 
-fn node_leftover<'a>(node: &'a Node, orphan: &'a Orphan) -> Leftover<'a> {
+fn node_leftover<'a>(node: &'a Node, orphan: &'a Orphan, kubelet: &'a Kubelet) -> Leftover<'a> {
     let call = match orphan.call {
         Call::Unpublish => "NodeUnpublishVolume",
         Call::Unstage => "NodeUnstageVolume",
@@ -102,21 +104,37 @@ fn node_leftover<'a>(node: &'a Node, orphan: &'a Orphan) -> Leftover<'a> {
     let found = format!("{} {}", orphan.found, orphan.path.display());
     Leftover {
         description: describe(&orphan.volume, &found, &steps),
-        remove: Box::new(|| Ok(node.remove_orphan(orphan, Instant::now() + TIMEOUT)?)),
+        remove: Box::new(|| {
+            let now = orphans(&node::Roots::default(), &inspect(kubelet, None)?.node);
+            check_unchanged(&orphan.volume, orphan, &now)?;
+            Ok(node.remove_orphan(orphan, Instant::now() + TIMEOUT)?)
+        }),
     }
 }
 
-fn export_leftover(volume: &exports::Volume) -> Leftover<'_> {
+fn export_leftover<'a>(volume: &'a exports::Volume, kubelet: &'a Kubelet) -> Leftover<'a> {
     let handle = volume.volume.as_deref().unwrap_or("?");
     let found = "its NVMe subsystem: the zvol is gone, and no node may connect to it";
     let steps = "removed in this order: port links, namespaces, subsystem";
     Leftover {
         description: describe(handle, found, steps),
-        remove: Box::new(|| {
+        remove: Box::new(move || {
+            check_unchanged(handle, volume, &inspect(kubelet, None)?.exports)?;
             let mut exports = volume.exports.iter();
             Ok(exports.try_for_each(|e| withdraw(&agent::Roots::default(), &e.nqn))?)
         }),
     }
+}
+
+/// Fails unless a leftover is still as it was found. The answer to the question may come long after, when the volume is in use again
+/// (rule 15).
+fn check_unchanged<T: PartialEq>(volume: &str, found: &T, now: &[T]) -> Result<()> {
+    if !now.contains(found) {
+        bail!(
+            "what was left of {volume} has changed meanwhile, and stays: run zvolt orphans again"
+        );
+    }
+    Ok(())
 }
 
 fn describe(volume: &str, found: &str, steps: &str) -> String {

@@ -104,6 +104,17 @@ impl<'a> KeyRef<'a> {
     }
 }
 
+/// Parses `keyRetention` into seconds: up to four digits, and `h` or `d`.
+pub fn retention_seconds(text: &str) -> Option<u64> {
+    let (digits, unit) = match text.strip_suffix('h') {
+        Some(hours) => (hours, 3600),
+        None => (text.strip_suffix('d')?, 86_400),
+    };
+    let is_number = digits.len() <= 4 && digits.bytes().all(|b| b.is_ascii_digit());
+    let number: u64 = digits.parse().ok().filter(|_| is_number)?;
+    Some(number * unit)
+}
+
 /// Whether the text can be one part of a path: of a URL, of a file, and of a ZFS property.
 fn is_name(text: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
@@ -137,6 +148,18 @@ mod tests {
         assert!(!class("transit/a").admits("transit/b"));
         assert!(!class("kv/a").admits("kv/b/pvc-1-0"));
         assert!(!class("file/a").admits("transit/a"));
+    }
+
+    #[test]
+    fn a_retention_is_in_hours_or_days() {
+        for (text, seconds) in [("0d", 0), ("36h", 129_600), ("9999d", 863_913_600)] {
+            assert_eq!(retention_seconds(text), Some(seconds), "{text}");
+        }
+        for bad in [
+            "", "d", "30", "30m", "+1d", "-1h", "1.5d", "10000d", "1dd", "1 d",
+        ] {
+            assert_eq!(retention_seconds(bad), None, "{bad:?}");
+        }
     }
 
     #[test]

@@ -50,6 +50,9 @@ pub mod reason {
         /// skipped, and all others are served.
         UNREADABLE = "Unreadable", on "all but claims",
             remedy "run the newer version again, or correct the field that the note names";
+        /// A key, or its old versions, were not deleted, because something may still need them.
+        KEY_KEPT = "KeyKept", on "StorageNode",
+            remedy "see the note, and [when a key is deleted](encryption.md#when-a-key-is-deleted)";
         /// A pool is not imported any more.
         POOL_MISSING = "PoolMissing", on "StorageNode",
             remedy "import it: `zpool import`";

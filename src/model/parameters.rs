@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use self::table::*;
 pub use self::table::{Given, Known, TABLE, help};
 use super::authentication;
-use super::encryption::Encryption;
+use super::encryption::{Encryption, retention_seconds};
 use super::values::{
     Suffixes, one_of, parse_block_size, parse_compression, parse_label, parse_mode, parse_networks,
     parse_number, parse_object_name, parse_pools,
@@ -106,6 +106,7 @@ pub struct Changes {
     primarycache: Option<String>,
     provisioning: Option<Provisioning>,
     key_rotation: Option<String>,
+    key_retention: Option<String>,
 }
 
 impl Changes {
@@ -133,6 +134,9 @@ impl Changes {
             primarycache: values.parse(PRIMARYCACHE, one_of(&["all", "metadata", "none"]))?,
             provisioning: None,
             key_rotation: None,
+            key_retention: values.parse(KEY_RETENTION, |text| {
+                retention_seconds(text).map(|_| text.to_owned())
+            })?,
         })
     }
 
@@ -157,6 +161,7 @@ impl Changes {
             primarycache: self.primarycache.unwrap_or(old.primarycache),
             provisioning: self.provisioning.unwrap_or(old.provisioning),
             key_rotation: self.key_rotation.unwrap_or(old.key_rotation),
+            key_retention: self.key_retention.unwrap_or(old.key_retention),
         }
     }
 }

@@ -142,7 +142,7 @@ pub struct VolumeStatus {
     /// `volsize` or `refquota` in bytes, as read from ZFS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub actual_capacity: Option<u64>,
-    /// GUID of the pool at creation. Another pool may later have the same name.
+    /// GUID of the pool, written before anything is made in it. Another pool may later have the same name.
     #[serde(rename = "poolGUID", skip_serializing_if = "Option::is_none")]
     pub pool_guid: Option<String>,
     /// The filesystem's UUID.
@@ -160,13 +160,17 @@ impl Object for Volume {
 
     object_parts!();
 
-    /// After a power cut, a fenced node must not be admitted again, and a promised size must not be forgotten.
+    /// After a power cut, a fenced node must not be admitted again, and a promised size must not be forgotten. Nor may the
+    /// volume seem never to have been made or used, since what its deletion destroys depends on that (rule 15).
     fn must_be_durable(&self, next: &Self) -> bool {
         let is_kept = |old: &MappedInitiator| {
             let same = |new: &MappedInitiator| new.initiator_id == old.initiator_id;
             next.status.mapped_initiators.iter().any(same)
         };
-        !self.status.mapped_initiators.iter().all(is_kept) || self.spec != next.spec
+        !self.status.mapped_initiators.iter().all(is_kept)
+            || self.spec != next.spec
+            || self.status.was_ready != next.status.was_ready
+            || self.status.pool_guid != next.status.pool_guid
     }
 }
 

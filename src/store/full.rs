@@ -51,6 +51,7 @@ fn tuning() -> Tuning {
         primarycache: "metadata".into(),
         provisioning: Provisioning::Thick,
         key_rotation: "2026-12".into(),
+        key_retention: "30d".into(),
     }
 }
 

@@ -2,14 +2,18 @@
 //! clones and its children with a master key, and that with a wrapping key, which has to be loaded
 //! before any of them can be read. ZFS forgets it when the pool is exported.
 
+use std::ffi::{CStr, CString};
 use std::fmt;
 
+use nix::errno::Errno;
 use nix::libc;
 use zeroize::Zeroizing;
 
 use super::ffi::Kind;
-use super::props::{self, Creation, PropertyList};
+use super::ffi::nvlist::{NvRef, Value};
+use super::props::{Creation, PropertyList};
 use super::{Error, Zfs, error, name};
+use crate::error::SysError;
 
 /// The cipher of new datasets.
 pub(super) const CIPHER: &str = "aes-256-gcm";
@@ -58,6 +62,19 @@ pub struct Encryption {
     pub location: String,
 }
 
+/// A dataset that names a key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyMention {
+    /// Full dataset name.
+    pub dataset: String,
+    /// `keylocation`, which is `none` for a dataset that is no encryption root.
+    pub location: String,
+    /// The value of the user property, also when it is inherited or received.
+    pub value: Option<String>,
+    /// Whether the user property is set on the dataset itself.
+    pub is_local: bool,
+}
+
 impl Zfs {
     /// Loads the wrapping key of an encryption root (`lzc_load_key`). Does nothing when one is
     /// loaded.
@@ -87,18 +104,80 @@ impl Zfs {
         .map_err(|code| error::create_failed("lzc_change_key", root, &names, code))
     }
 
-    /// The datasets directly below `parent` that have this user property, with its value.
-    pub fn children_with(
+    /// All datasets of a pool that have `text` in their `keylocation` or in this user property.
+    ///
+    /// The answer is whole and of one moment, or an error. libzfs cannot give that: its walk ends
+    /// without an error when a dataset is renamed or the pool is exported. While a channel program
+    /// runs, no dataset is made, renamed, promoted or destroyed.
+    pub fn key_mentions(
         &self,
-        parent: &str,
+        pool: &str,
         property: &str,
-    ) -> Result<Vec<(String, String)>, Error> {
-        let property = property.to_owned();
-        let values = self.read_children(parent, move |child| {
-            Some((child.name(), props::effective_user_value(child, &property)?))
+        text: &str,
+    ) -> Result<Vec<KeyMention>, Error> {
+        const CALL: &str = "lzc_channel_program_nosync";
+        let root = name::dataset(pool)?;
+        let (property, _) = name::user_property(pool, property, "")?;
+        let text = CString::new(text).map_err(|_| SysError::new(CALL, pool, Errno::EINVAL))?;
+        let mut arguments = self.new_list(pool)?;
+        for (key, value) in [(c"pool", &root), (c"property", &property), (c"text", &text)] {
+            arguments
+                .add_string(key, value)
+                .map_err(|errno| SysError::new("nvlist_add_string", pool, errno))?;
+        }
+        let answer = self.with_core(CALL, pool, move |zfs| {
+            let answer = zfs.read_by_program(&root, MENTIONS, &mut arguments)?;
+            let found = match answer.as_ref().get("return") {
+                Some(Value::List(found)) => found.pairs().map(mention).collect(),
+                _ => None,
+            };
+            found.ok_or((libc::EBADMSG, "the program returned no list".to_owned()))
         })?;
-        Ok(values.into_iter().flatten().collect())
+        answer.map_err(|(code, message)| match code {
+            libc::ENOENT => Error::NotFound {
+                name: pool.to_owned(),
+            },
+            code => error::read_snapshot_failed(pool, code, &message),
+        })
     }
+}
+
+/// Returns `location`, `value` and `source` for the name of each dataset that mentions the text.
+const MENTIONS: &CStr = c"
+    local arg = ...
+    local found, open = {}, {arg['pool']}
+    local function mentions(value)
+        return value ~= nil and string.find(value, arg['text'], 1, true) ~= nil
+    end
+    while #open > 0 do
+        local name = open[#open]
+        open[#open] = nil
+        local location = zfs.get_prop(name, 'keylocation')
+        local value, source = zfs.get_prop(name, arg['property'])
+        if mentions(location) or mentions(value) then
+            found[name] = {location = location, value = value, source = source}
+        end
+        for child in zfs.list.children(name) do
+            open[#open + 1] = child
+        end
+    end
+    return found
+";
+
+fn mention((dataset, entry): (String, Value<NvRef<'_>>)) -> Option<KeyMention> {
+    let Value::List(entry) = entry else {
+        return None;
+    };
+    let text = |field: &str| match entry.get(field) {
+        Some(Value::Text(text)) => Some(text),
+        _ => None,
+    };
+    Some(KeyMention {
+        location: text("location")?,
+        value: text("value"),
+        is_local: text("source").as_ref() == Some(&dataset),
+        dataset,
+    })
 }
 
 #[cfg(test)]

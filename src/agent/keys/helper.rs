@@ -1,18 +1,18 @@
 //! The helper process. It alone has data keys in its memory: between their source and ZFS.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::helper::protect_memory;
-use zvolt_kernel::zfs::{self, Encryption, FilesystemSpec, Properties, Zfs, ZvolSpec};
+use zvolt_kernel::zfs::{self, Encryption, FilesystemSpec, Properties, WrappingKey, Zfs, ZvolSpec};
 
 use super::super::observe::property_name;
 use super::KEY;
 use super::job::{Job, NewDataset, Order, Outcomes, Problem, ProblemKind};
 use super::record::KeyRecord;
-use super::source::{Sources, refused};
+use super::source::{KeySource, Sources, refused};
 
 /// What a dataset without content refers to at most, in bytes. With a filesystem or data it is more.
 const MAX_BLANK: u64 = 128 << 10;
@@ -56,6 +56,7 @@ fn do_job(order: Order) -> Outcomes {
     };
     match order.job {
         Job::Shred(reference) => vec![sources.find(&reference).and_then(|key| key.shred())],
+        Job::Retire { record, kept } => vec![retire(&mut sources, &record, &kept)],
         Job::RenewToken => vec![sources.renew_token()],
         Job::Create { reference, dataset } => {
             vec![zfs().and_then(|zfs| create(&zfs, &mut sources, &reference, &dataset))]
@@ -74,7 +75,9 @@ fn create(
     reference: &str,
     dataset: &NewDataset,
 ) -> Result<(), Problem> {
-    let (key, wrapped) = sources.find(reference)?.generate()?;
+    let source = sources.find(reference)?;
+    let (key, wrapped) = source.generate()?;
+    read_back(&*source, &key, &wrapped)?;
     let record = KeyRecord {
         reference: reference.to_owned(),
         wrapped,
@@ -94,11 +97,24 @@ fn create(
             if found.keys().any(|property| property.contains(':')) {
                 return Ok(()); // The agent's next observation decides whose it is.
             }
-            check_blank(&dataset.name, &found)?;
+            let received = zfs.received_properties(&dataset.name)?;
+            check_blank(&dataset.name, reference, &found, &received)?;
             zfs.destroy(&dataset.name)?;
             Ok(create_dataset(zfs, &dataset, &encryption)?)
         }
         created => Ok(created?),
+    }
+}
+
+/// Asks the source for a new key again before ZFS gets it. ZFS keeps a loaded key, so one that the source does not give back would be
+/// missed only after the next boot.
+fn read_back(source: &dyn KeySource, key: &WrappingKey, wrapped: &str) -> Result<(), Problem> {
+    let found = source.find(wrapped).map_err(Problem::after_write)?;
+    match found.bytes() == key.bytes() {
+        true => Ok(()),
+        false => Err(refused(
+            "the source of keys gives another key back than it has made".into(),
+        )),
     }
 }
 
@@ -136,8 +152,14 @@ fn create_dataset(
 }
 
 /// Fails unless this is the rest of a creation that a power cut has ended before its properties were written. The key of such a
-/// dataset is lost, and nobody can have written to it.
-fn check_blank(name: &str, found: &Properties) -> Result<(), Problem> {
+/// dataset is lost, and nobody can have written to it. One that `zfs create` or `zfs receive` has made always has a `keylocation`
+/// or received properties (rule 15).
+fn check_blank(
+    name: &str,
+    reference: &str,
+    found: &Properties,
+    received: &Properties,
+) -> Result<(), Problem> {
     let number = |property: &str| {
         found
             .get(property)
@@ -145,7 +167,9 @@ fn check_blank(name: &str, found: &Properties) -> Result<(), Problem> {
     };
     let is_blank = number("logicalreferenced").is_some_and(|bytes| bytes <= MAX_BLANK);
     let is_encrypted = found.get("encryptionroot").is_some_and(|root| root == name);
-    match is_blank && is_encrypted {
+    let location = found.get("keylocation").filter(|text| *text != "none");
+    let is_ours = |text: &String| KeyRecord::parse(text).is_some_and(|r| r.reference == reference);
+    match is_blank && is_encrypted && location.is_none_or(is_ours) && received.is_empty() {
         true => Ok(()),
         false => Err(Problem {
             kind: ProblemKind::Foreign,
@@ -175,21 +199,20 @@ fn load_all(zfs: &Zfs, sources: &mut Sources, datasets: &[String]) -> Outcomes {
 fn load_root(zfs: &Zfs, sources: &mut Sources, root: &str) -> Result<(), Problem> {
     let found = zfs.properties(root)?;
     let mut records = find_records(&found, &zfs.received_properties(root)?);
-    if records.is_empty() {
+    let Some(likeliest) = records.pop() else {
         return Err(refused(format!(
             "zvolt has not made the key of {root}: zfs load-key {root}"
         )));
+    };
+    let mut load = |record: &KeyRecord| {
+        let key = sources.find(&record.reference)?.find(&record.wrapped)?;
+        Ok::<_, Problem>(zfs.load_key(root, key)?)
+    };
+    match load(&likeliest) {
+        Err(problem) if problem.kind.concerns_all_keys() => Err(problem),
+        Err(_) if records.iter().rev().any(|record| load(record).is_ok()) => Ok(()),
+        outcome => outcome,
     }
-    let last = records.pop();
-    for record in records {
-        let key = sources.find(&record.reference)?.find(&record.wrapped);
-        if key.is_ok_and(|key| zfs.load_key(root, key).is_ok()) {
-            return Ok(());
-        }
-    }
-    let Some(record) = last else { return Ok(()) };
-    let key = sources.find(&record.reference)?.find(&record.wrapped)?;
-    Ok(zfs.load_key(root, key)?)
 }
 
 /// The records of a root's key, the likeliest last. They differ when a change of the key was cut short, and a replica has only the
@@ -221,15 +244,24 @@ fn change(zfs: &Zfs, sources: &mut Sources, dataset: &str) -> Result<(), Problem
         ))
     })?;
     let source = sources.find(&old.reference)?;
-    let (key, wrapped) = source.rotate()?;
+    let (key, wrapped) = source.rotate(&old.wrapped)?;
+    read_back(&*source, &key, &wrapped)?;
     let record = KeyRecord { wrapped, ..old };
     let encryption = Encryption {
         key,
         location: record.location(),
     };
     zfs.change_key(root, &encryption)?;
-    zfs.set_property(root, &property_name(KEY), &record.to_string())?;
-    source.retire_before(&record.wrapped)
+    Ok(zfs.set_property(root, &property_name(KEY), &record.to_string())?)
+}
+
+fn retire(sources: &mut Sources, record: &str, kept: &BTreeSet<u64>) -> Result<(), Problem> {
+    let parsed = KeyRecord::parse(record).and_then(|r| Some((r.version()?, r)));
+    let (newest, record) = parsed.ok_or_else(|| refused(format!("{record:?} has no version")))?;
+    let source = sources.find(&record.reference)?;
+    // Nothing is destroyed unless the version that replaces it is there.
+    source.find(&record.wrapped).map_err(Problem::after_write)?;
+    source.retire(newest, kept)
 }
 
 impl From<zfs::Error> for Problem {
@@ -256,7 +288,12 @@ mod tests {
         let check = |bytes: &str, root: &str| {
             let found = [("logicalreferenced", bytes), ("encryptionroot", root)];
             let found = found.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            check_blank("tank/csi/block/v", &found.into())
+            check_blank(
+                "tank/csi/block/v",
+                "kv/a",
+                &found.into(),
+                &Properties::new(),
+            )
         };
         check("12288", "tank/csi/block/v").unwrap();
         for (bytes, root) in [
@@ -270,7 +307,29 @@ mod tests {
     }
 
     #[test]
-    fn the_record_that_zfs_changes_with_the_key_is_tried_last() {
+    fn rule_15_a_small_dataset_of_somebody_else_is_not_made_again() {
+        const NAME: &str = "tank/csi/fs/v";
+        let check = |location: &str, received: &Properties| {
+            let found = [
+                ("logicalreferenced", "65536"),
+                ("encryptionroot", NAME),
+                ("keylocation", location),
+            ];
+            let found = found.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            check_blank(NAME, "kv/a", &found.into(), received)
+        };
+        let (ours, nothing) = ("file:///zvolt/1/kv/a#1", Properties::new());
+        check("none", &nothing).unwrap();
+        check(ours, &nothing).unwrap();
+        for other in ["prompt", "file:///root/key", "file:///zvolt/1/kv/b#1"] {
+            assert!(check(other, &nothing).is_err(), "{other}");
+        }
+        let received = Properties::from([(property_name(KEY), "kv/a#1".to_owned())]);
+        assert!(check(ours, &received).is_err(), "a replica");
+    }
+
+    #[test]
+    fn the_record_that_zfs_changes_with_the_key_is_the_likeliest() {
         let record = |wrapped: &str| format!("file/a#{wrapped}");
         let found = Properties::from([
             (

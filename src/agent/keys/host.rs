@@ -1,15 +1,143 @@
 //! What the agent does with the keys of its host's datasets.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use zvolt_kernel::zfs::{self, CloneSpec};
+use zvolt_kernel::zfs::{self, CloneSpec, KeyMention, Properties};
 
 use super::super::host::{KernelHost, zfs_failure};
 use super::super::observe::{Failure, property_name};
+use super::super::pool_locks::{PoolLock, PoolLocks};
+use super::super::reconcile::DEADLINE;
+use super::super::snapshots::observe::Snapshots as _;
 use super::job::{Job, NewDataset};
 use super::record::{KeyRecord, reference_in};
-use super::{KEY, KEY_ROTATION};
+use super::{KEY, KEY_ROTATION, Source, notes};
 use crate::model::names;
+
+/// The part of the interface to the storage host that is about keys. All calls block.
+pub trait KeyHost {
+    /// The locks of keys, by `encryptionKeyRef`.
+    fn key_locks(&self) -> &PoolLocks;
+    /// All datasets of the pool that name this key, wherever they are and whoever has made them.
+    fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure>;
+    /// The pool's notes, by name.
+    fn key_notes(&self, pool: &str) -> Result<Properties, Failure>;
+    /// Writes a note; `None` removes it, if it exists.
+    fn write_key_note(&self, pool: &str, name: &str, text: Option<&str>) -> Result<(), Failure>;
+    /// Gives the dataset's encryption root a new data key, and all datasets of that root its record. The caller has the key's lock.
+    fn rotate_key(&self, dataset: &str, reference: &str, deadline: Instant) -> Result<(), Failure>;
+    /// Records the text by which the user has asked for the dataset's present key.
+    fn label_key(&self, dataset: &str, label: &str) -> Result<(), Failure>;
+    /// Destroys the versions of a key that are older than the one in this record, except for those that are `kept`.
+    fn retire_key(
+        &self,
+        record: &str,
+        kept: BTreeSet<u64>,
+        deadline: Instant,
+    ) -> Result<(), Failure>;
+    /// Deletes a key at its source.
+    fn shred_key(&self, reference: &str, deadline: Instant) -> Result<(), Failure>;
+    /// Gives each dataset of the pool the record of its encryption root, where a crash or an older version has left another.
+    fn complete_key_records(&self, pool: &str) -> Result<(), Failure>;
+}
+
+impl KeyHost for KernelHost {
+    fn key_locks(&self) -> &PoolLocks {
+        &self.keys.locks
+    }
+
+    fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure> {
+        let found = self.zfs.key_mentions(pool, &property_name(KEY), reference);
+        found.map_err(zfs_failure)
+    }
+
+    fn key_notes(&self, pool: &str) -> Result<Properties, Failure> {
+        let found = self.dataset(&notes::dataset(pool))?;
+        Ok(found.map(|found| found.own).unwrap_or_default())
+    }
+
+    fn write_key_note(&self, pool: &str, name: &str, text: Option<&str>) -> Result<(), Failure> {
+        let dataset = notes::dataset(pool);
+        let found = self.dataset(&dataset)?;
+        if found.as_ref().and_then(|f| f.own.get(name)).map(|t| &**t) == text {
+            return Ok(());
+        }
+        if found.is_none() {
+            let made = self.zfs.ensure_parent_filesystem(&dataset);
+            made.map_err(zfs_failure)?;
+        }
+        match text {
+            Some(text) => self.zfs.set_property(&dataset, name, text),
+            None => self.zfs.inherit_property(&dataset, name),
+        }
+        .map_err(zfs_failure)
+    }
+
+    fn rotate_key(&self, dataset: &str, reference: &str, deadline: Instant) -> Result<(), Failure> {
+        let change = Job::Change(dataset.to_owned());
+        self.keys.run(Source::of(reference), change, deadline)?;
+        let pool = dataset.split('/').next().unwrap_or_default();
+        let found = self.key_mentions(pool, reference)?;
+        outdated(&found).try_for_each(|found| self.record_key(&found.dataset))
+    }
+
+    fn label_key(&self, dataset: &str, label: &str) -> Result<(), Failure> {
+        let property = property_name(KEY_ROTATION);
+        let set = self.zfs.set_property(dataset, &property, label);
+        set.map_err(zfs_failure)
+    }
+
+    fn retire_key(
+        &self,
+        record: &str,
+        kept: BTreeSet<u64>,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let (source, record) = (Source::of(reference_in(record)), record.to_owned());
+        self.keys
+            .run(source, Job::Retire { record, kept }, deadline)
+    }
+
+    fn shred_key(&self, reference: &str, deadline: Instant) -> Result<(), Failure> {
+        let shred = Job::Shred(reference.to_owned());
+        self.keys.run(Source::of(reference), shred, deadline)
+    }
+
+    fn complete_key_records(&self, pool: &str) -> Result<(), Failure> {
+        if !self.keys.has_source() {
+            return Ok(());
+        }
+        let guid = self.pool(pool)?.map(|pool| pool.guid);
+        let Some(guid) = guid.filter(|guid| !self.keys.completed_pools().contains(guid)) else {
+            return Ok(());
+        };
+        // Every reference has a slash.
+        for found in outdated(&self.key_mentions(pool, "/")?) {
+            let _lock = self.lock_key_of(&found.dataset)?;
+            self.record_key(&found.dataset)?;
+        }
+        self.keys.completed_pools().insert(guid);
+        Ok(())
+    }
+}
+
+/// The datasets whose own record may not be that of their encryption root.
+fn outdated(found: &[KeyMention]) -> impl Iterator<Item = &KeyMention> {
+    let is_root = |found: &KeyMention| found.location != "none";
+    // A replica in the same pool has the same reference, and can have the record that the clones of its source had before.
+    let mut of_roots: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+    for value in found.iter().filter(|f| is_root(f)).flat_map(|f| &f.value) {
+        of_roots.entry(reference_in(value)).or_default().push(value);
+    }
+    found.iter().filter(move |found| {
+        let Some(value) = found.value.as_ref().filter(|_| found.is_local) else {
+            return false;
+        };
+        let is_of_only_root = of_roots.get(reference_in(value)) == Some(&vec![value]);
+        KeyRecord::parse(value).is_none() || !(is_root(found) || is_of_only_root)
+    })
+}
 
 impl KernelHost {
     /// Creates an encrypted dataset.
@@ -19,102 +147,127 @@ impl KernelHost {
         dataset: NewDataset,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let reference = reference.to_owned();
-        self.keys.run(Job::Create { reference, dataset }, deadline)
+        let (source, reference) = (Source::of(reference), reference.to_owned());
+        self.keys
+            .run(source, Job::Create { reference, dataset }, deadline)
     }
 
-    /// Loads the keys of these datasets.
+    /// Loads the keys of these datasets, with a job for each source, so that one that fails delays no other.
     pub(in super::super) fn load_keys_of(
         &self,
         datasets: Vec<String>,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let loaded = self.keys.run_all(Job::Load(datasets), deadline)?;
-        loaded.into_iter().collect()
+        let mut jobs: BTreeMap<Source, Vec<String>> = BTreeMap::new();
+        for dataset in datasets {
+            // The job says what is wrong with a dataset that cannot be read.
+            let reference = self.reference_of(&dataset).ok().flatten();
+            let source = Source::of(&reference.unwrap_or_default());
+            jobs.entry(source).or_default().push(dataset);
+        }
+        let load = |(source, datasets)| self.keys.run(source, Job::Load(datasets), deadline);
+        let outcomes: Vec<_> = jobs.into_iter().map(load).collect();
+        outcomes.into_iter().collect()
     }
 
-    /// Loads the key that a clone is going to have, unless it is loaded: ZFS makes no clone without. That of a deleted volume is not
-    /// loaded at start.
-    pub(in super::super) fn load_key_of_origin(
+    /// Gives a clone that is about to be made the whole record of its key, so that a replica of the clone alone can be opened. Loads
+    /// the key, unless it is loaded: ZFS makes no clone without, and that of a deleted volume is not loaded at start.
+    pub(in super::super) fn prepare_key_of_clone(
         &self,
-        clone: &CloneSpec,
+        clone: &mut CloneSpec,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let key = property_name(KEY);
-        if !clone
-            .user_properties
-            .iter()
-            .any(|(property, _)| *property == key)
-        {
-            return Ok(());
-        }
-        let (origin, _) = names::split_snapshot(&clone.origin);
-        let found = self.zfs.properties(origin).map_err(zfs_failure)?;
-        match zfs::locked_by(&found) {
-            Some(_) => self.load_keys_of(vec![origin.to_owned()], deadline),
-            None => Ok(()),
-        }
-    }
-
-    /// Gives a dataset's encryption root a new key, and records the label of this change with the dataset.
-    pub(in super::super) fn change_key(
-        &self,
-        dataset: &str,
-        label: &str,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        self.keys.run(Job::Change(dataset.to_owned()), deadline)?;
-        let property = property_name(KEY_ROTATION);
-        self.zfs
-            .set_property(dataset, &property, label)
-            .map_err(zfs_failure)
-    }
-
-    /// Records the key that a promotion has given to a clone. ZFS keeps it in `keylocation`, but sends only user properties to a
-    /// replica.
-    pub(in super::super) fn record_key(&self, clone: &str) -> Result<(), Failure> {
-        let found = self.zfs.properties(clone).map_err(zfs_failure)?;
-        let location = found.get("keylocation").map(String::as_str);
-        let Some(record) = location.and_then(KeyRecord::parse) else {
+        let mut properties = clone.user_properties.iter_mut();
+        let Some((_, value)) = properties.find(|(name, _)| *name == property_name(KEY)) else {
             return Ok(());
         };
-        let set = self
-            .zfs
-            .set_property(clone, &property_name(KEY), &record.to_string());
-        set.map_err(zfs_failure)
+        let (origin, _) = names::split_snapshot(&clone.origin);
+        let found = self.zfs.properties(origin).map_err(zfs_failure)?;
+        if zfs::locked_by(&found).is_some() {
+            self.load_keys_of(vec![origin.to_owned()], deadline)?;
+        }
+        if let Some(record) = self.record_of_root(&found)? {
+            *value = record.to_string();
+        }
+        Ok(())
     }
 
-    /// Deletes the key of one volume, unless another dataset of the pool needs it: a clone has the key of its origin.
-    pub(in super::super) fn shred_key(
-        &self,
-        pool: &str,
-        reference: &str,
-        last: Option<&str>,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let parents = [
-            names::block_parent(pool),
-            names::filesystem_parent(pool),
-            names::deleted_parent(pool),
-        ];
-        for parent in parents {
-            let keys = self.zfs.children_with(&parent, &property_name(KEY));
-            let needs_it = |(dataset, key): &(String, String)| {
-                reference_in(key) == reference && Some(dataset.as_str()) != last
-            };
-            if let Some((dataset, _)) = keys
-                .map_err(zfs_failure)?
-                .iter()
-                .find(|pair| needs_it(pair))
-            {
-                tracing::info!(
-                    reference,
-                    dataset,
-                    "the key stays, since this dataset needs it"
-                );
-                return Ok(());
-            }
+    /// Corrects the record of a new clone if its key was changed while it was made.
+    pub(in super::super) fn confirm_key_of_clone(&self, clone: &CloneSpec) {
+        let mut properties = clone.user_properties.iter();
+        if !properties.any(|(name, _)| *name == property_name(KEY)) {
+            return;
         }
-        self.keys.run(Job::Shred(reference.to_owned()), deadline)
+        let lock = self.lock_key_of(&clone.dataset);
+        if let Err(error) = lock.and_then(|_lock| self.record_key(&clone.dataset)) {
+            tracing::warn!(%error, dataset = clone.dataset, "the record of its key is checked at the next start");
+        }
+    }
+
+    /// Locks the key of a dataset; `None` for one without a key of zvolt.
+    pub(in super::super) fn lock_key_of(&self, dataset: &str) -> Result<Option<PoolLock>, Failure> {
+        let lock = |reference: String| super::lock(self, &reference, Instant::now() + DEADLINE);
+        self.reference_of(dataset)?.map(lock).transpose()
+    }
+
+    /// Gives a dataset that has a key of zvolt the record of its encryption root. ZFS keeps that in the root's `keylocation`, but a
+    /// replica can rely only on user properties. The caller has the key's lock.
+    pub(in super::super) fn record_key(&self, dataset: &str) -> Result<(), Failure> {
+        let found = match self.zfs.properties(dataset) {
+            Err(zfs::Error::NotFound { .. }) => return Ok(()),
+            found => found.map_err(zfs_failure)?,
+        };
+        let property = property_name(KEY);
+        let Some(now) = found.get(&property) else {
+            return Ok(());
+        };
+        match self.record_of_root(&found)?.map(|r| r.to_string()) {
+            Some(record) if record != *now => {
+                let set = self.zfs.set_property(dataset, &property, &record);
+                set.map_err(zfs_failure)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The record of the encryption root of the dataset with these properties. Where the root's property and its `keylocation` differ,
+    /// either may be the right one. A promotion hands on only the `keylocation`, so it is the property that clones get.
+    fn record_of_root(&self, found: &Properties) -> Result<Option<KeyRecord>, Failure> {
+        let Some(root) = found.get("encryptionroot").filter(|root| !root.is_empty()) else {
+            return Ok(None);
+        };
+        let root = self.zfs.properties(root).map_err(zfs_failure)?;
+        let record = |property: &str| KeyRecord::parse(root.get(property)?);
+        Ok(record(&property_name(KEY)).or_else(|| record("keylocation")))
+    }
+
+    fn reference_of(&self, dataset: &str) -> Result<Option<String>, Failure> {
+        let found = self.dataset(dataset)?;
+        Ok(found.and_then(|found| found.key_reference().map(str::to_owned)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dataset_is_looked_at_unless_it_has_the_record_of_its_only_root() {
+        let outdated = |all: &[(&str, &str, &str)]| -> Vec<String> {
+            let mention = |(dataset, location, value): &(&str, &str, &str)| KeyMention {
+                dataset: (*dataset).to_owned(),
+                location: (*location).to_owned(),
+                value: Some((*value).to_owned()),
+                is_local: !dataset.starts_with("replica"),
+            };
+            let found: Vec<_> = all.iter().map(mention).collect();
+            outdated(&found).map(|f| f.dataset.clone()).collect()
+        };
+        let root = ("root", "file:///zvolt/1/kv/a#2", "kv/a#2");
+        let (current, old) = (("current", "none", "kv/a#2"), ("old", "none", "kv/a#1"));
+        let bare = ("bare", "none", "kv/a");
+        assert_eq!(outdated(&[root, current, old, bare]), ["old", "bare"]);
+        let replica = ("replica", "prompt", "kv/a#1");
+        assert_eq!(outdated(&[root, replica, old]), ["old"]);
     }
 }

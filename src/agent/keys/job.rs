@@ -1,5 +1,6 @@
 //! What the agent asks the helper process to do. Nothing here is secret.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -75,8 +76,15 @@ pub(super) enum Job {
     },
     /// Load the keys of these datasets' encryption roots.
     Load(Vec<String>),
-    /// Give a dataset's encryption root a new data key, and make the old one useless.
+    /// Give a dataset's encryption root a new data key. The old one still works.
     Change(String),
+    /// Destroy the versions of a key that are older than the one in a record.
+    Retire {
+        /// The newest record that ZFS has.
+        record: String,
+        /// The versions that stay.
+        kept: BTreeSet<u64>,
+    },
     /// Delete a key that belongs to one volume.
     Shred(String),
     /// Renew the token in a file, unless it is not renewable.
@@ -126,8 +134,16 @@ pub(super) struct Problem {
 pub(super) enum ProblemKind {
     /// The source of keys does not answer. Others will have the same problem.
     Away,
+    /// The source has not this key yet, or not the newest state of it.
+    NotYet,
     /// The source of keys refuses.
     Refused,
+    /// The source has not the key or the version, or calls the request wrong for another reason.
+    Rejected,
+    /// The source refuses the login.
+    Login,
+    /// The source calls the secret of an AppRole wrong, and counts how often.
+    WrongSecret,
     /// There is no space.
     NoSpace,
     /// ZFS does not accept a property.
@@ -136,6 +152,26 @@ pub(super) enum ProblemKind {
     Foreign,
     /// Anything else.
     Kernel,
+}
+
+impl ProblemKind {
+    /// Whether a job on another key of the source would have the same problem.
+    pub(super) fn concerns_all_keys(self) -> bool {
+        matches!(self, Self::Away | Self::Login | Self::WrongSecret)
+    }
+}
+
+impl Problem {
+    /// The problem of a request about something that was written just before. A standby server may answer from older data.
+    pub(super) fn after_write(self) -> Self {
+        match self.kind {
+            ProblemKind::Rejected => Self {
+                kind: ProblemKind::NotYet,
+                ..self
+            },
+            _ => self,
+        }
+    }
 }
 
 /// The outcome of each part of a job: of each dataset, or of the whole.

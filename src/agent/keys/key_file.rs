@@ -37,7 +37,7 @@ impl KeyFile {
         let content = std::fs::read(&self.path).map_err(|error| match error.kind() {
             // The key may come later, as when a Secret is changed.
             ErrorKind::NotFound => Problem {
-                kind: ProblemKind::Away,
+                kind: ProblemKind::NotYet,
                 message: format!("key file {path} does not exist: put it back; without it, its volumes cannot be read"),
             },
             _ => refused(format!("read {path}: {error}")),
@@ -141,6 +141,7 @@ mod tests {
             let problem = KeyFile::new(folder.path(), name).generate().err().unwrap();
             assert!(problem.message.contains(reason), "{}", problem.message);
             assert!(problem.message.contains(name));
+            assert!(!problem.kind.concerns_all_keys());
             assert!(!problem.message.contains("secret"), "rule 11");
         }
     }

@@ -4,25 +4,41 @@
 //! `keylocation` how to ask for it ([`record`]). The agent never has a data key: a [helper process](helper) takes it from the source
 //! to ZFS and ends, and its memory is gone with it (rule 11).
 
+mod acts;
 mod helper;
 mod host;
 mod job;
 mod key_file;
+mod notes;
 mod openbao;
+mod pause;
+mod ports;
+mod proof;
 mod record;
 mod source;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+pub(super) use acts::{KeyAct, Notes, OwnKey, Proof};
 pub use helper::run as run_helper;
+pub(super) use host::KeyHost;
 pub(super) use job::NewDataset;
 use job::{Job, Order, Outcomes, Problem, ProblemKind};
 pub use job::{KeySettings, Login, OpenBao};
+#[cfg(debug_assertions)]
+pub(super) use notes::fuzz;
+use pause::Pause;
+pub(super) use ports::lacks_key;
 pub(super) use record::reference_in;
 use zvolt_kernel::helper as process;
 
 use super::observe::Failure;
+use super::pool_locks::{PoolLock, PoolLocks};
+use crate::model::encryption::KeyRef;
 use crate::model::volume::reason;
 
 /// The argument that makes this program the helper process.
@@ -31,11 +47,13 @@ pub const HELPER: &str = "key-helper";
 pub const KEY: &str = "key";
 /// The user property with the label of the last change of the key.
 pub(super) const KEY_ROTATION: &str = "key-rotation";
+/// The user property with the time for which old versions of the key are kept.
+pub(super) const KEY_RETENTION: &str = "key-retention";
 
 /// How long a job may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// For how long a source that did not answer is not asked again.
-const PAUSE: Duration = Duration::from_secs(3);
+/// How much longer its process may take to end.
+const GRACE: Duration = Duration::from_secs(3);
 /// When volumes that lack their key are tried again.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the token in a file is renewed.
@@ -45,17 +63,35 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(super) struct Keys {
     settings: KeySettings,
-    outage: Mutex<Option<Outage>>,
+    pause: Pause,
+    locks: PoolLocks,
+    /// The GUIDs of the pools in which all datasets have the records of their keys.
+    completed_pools: Mutex<BTreeSet<u64>>,
 }
 
-/// A source that does not answer.
-#[derive(Debug)]
-struct Outage {
-    /// When it was last asked.
-    asked_at: Instant,
-    failure: Failure,
-    /// Whether a job is finding out if it is back.
-    is_probed: bool,
+/// Where a key is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    File,
+    OpenBao,
+}
+
+impl Source {
+    fn of(reference: &str) -> Self {
+        match KeyRef::parse(reference) {
+            Some(KeyRef::File(_)) => Self::File,
+            _ => Self::OpenBao,
+        }
+    }
+}
+
+/// Locks a key. Whoever changes it, destroys versions of it, writes its record or promotes one of its datasets has this lock. A lock
+/// of the pool is taken before it.
+fn lock(host: &impl KeyHost, reference: &str, deadline: Instant) -> Result<PoolLock, Failure> {
+    host.key_locks().lock(reference, deadline).map_err(|_| {
+        let message = format!("the key {reference} is still being changed: it is tried again");
+        Failure::transient(reason::BUSY, message)
+    })
 }
 
 impl Keys {
@@ -65,7 +101,9 @@ impl Keys {
         let has_token_file = openbao.is_some_and(|o| matches!(o.login, Login::TokenFile(_)));
         let keys = Arc::new(Self {
             settings,
-            outage: Mutex::default(),
+            pause: Pause::default(),
+            locks: PoolLocks::default(),
+            completed_pools: Mutex::default(),
         });
         if has_token_file {
             let keys = Arc::downgrade(&keys);
@@ -80,37 +118,17 @@ impl Keys {
         keys
     }
 
-    /// Runs a job that has one outcome.
-    fn run(&self, job: Job, deadline: Instant) -> Result<(), Failure> {
-        let mut outcomes = self.run_all(job, deadline)?;
-        outcomes
-            .pop()
-            .unwrap_or_else(|| Err(Failure::kernel("the helper process says nothing")))
-    }
-
-    /// Runs a job. While the source does not answer, one job at a time finds out whether it is back, and the others fail at once: they
-    /// must not keep the agent from its other volumes.
-    fn run_all(&self, job: Job, deadline: Instant) -> Result<Vec<Result<(), Failure>>, Failure> {
-        if let Some(outage) = &mut *self.outage() {
-            if outage.is_probed || outage.asked_at.elapsed() < PAUSE {
-                return Err(outage.failure.clone());
-            }
-            outage.is_probed = true;
+    /// Runs a job on keys of this source. It fails if any of its parts does.
+    fn run(&self, source: Source, job: Job, deadline: Instant) -> Result<(), Failure> {
+        let run = || self.run_helper(job, deadline);
+        let outcomes = match (source, &self.settings.openbao) {
+            (Source::OpenBao, Some(openbao)) => self.pause.run(&openbao.login, deadline, run)?,
+            _ => run()?,
+        };
+        if outcomes.is_empty() {
+            return Err(Failure::kernel("the helper process says nothing"));
         }
-        let outcomes = self.run_helper(job, deadline);
-        let problems = outcomes.iter().flatten().filter_map(|o| o.as_ref().err());
-        let away = problems
-            .clone()
-            .find(|problem| problem.kind == ProblemKind::Away);
-        *self.outage() = away.map(|problem| Outage {
-            asked_at: Instant::now(),
-            failure: problem.clone().into(),
-            is_probed: false,
-        });
-        let outcomes = outcomes?.into_iter();
-        Ok(outcomes
-            .map(|outcome| outcome.map_err(Failure::from))
-            .collect())
+        Ok(outcomes.into_iter().collect::<Result<(), Problem>>()?)
     }
 
     fn run_helper(&self, job: Job, deadline: Instant) -> Result<Outcomes, Failure> {
@@ -124,16 +142,21 @@ impl Keys {
         };
         let input = serde_json::to_vec(&order).map_err(Failure::kernel)?;
         // The process ends by itself in time, unless the kernel keeps it.
-        let output = process::run(HELPER, &input, Instant::now() + time + PAUSE);
+        let output = process::run(HELPER, &input, Instant::now() + time + GRACE);
         serde_json::from_slice(&output.map_err(Failure::kernel)?).map_err(Failure::kernel)
     }
 
-    fn outage(&self) -> MutexGuard<'_, Option<Outage>> {
-        self.outage.lock().unwrap_or_else(PoisonError::into_inner)
+    fn has_source(&self) -> bool {
+        self.settings != KeySettings::default()
+    }
+
+    fn completed_pools(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        let pools = self.completed_pools.lock();
+        pools.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn renew_token(&self) {
-        if let Err(error) = self.run(Job::RenewToken, Instant::now() + TIMEOUT) {
+        if let Err(error) = self.run(Source::OpenBao, Job::RenewToken, Instant::now() + TIMEOUT) {
             tracing::warn!(%error, "the token of OpenBao could not be renewed: volumes that are in use go on, and others wait");
         }
     }
@@ -142,8 +165,11 @@ impl Keys {
 impl From<Problem> for Failure {
     fn from(Problem { kind, message }: Problem) -> Self {
         match kind {
-            ProblemKind::Away => Self::transient(reason::KEY_SOURCE, message),
-            ProblemKind::Refused => Self::permanent(reason::KEY_REFUSED, message),
+            ProblemKind::Away | ProblemKind::NotYet => Self::transient(reason::KEY_SOURCE, message),
+            ProblemKind::Refused
+            | ProblemKind::Rejected
+            | ProblemKind::Login
+            | ProblemKind::WrongSecret => Self::permanent(reason::KEY_REFUSED, message),
             ProblemKind::NoSpace => Self::permanent(reason::NO_SPACE, message),
             ProblemKind::BadProperty => Self::permanent(reason::BAD_PROPERTY, message),
             ProblemKind::Foreign => Self::permanent(reason::DATASET_FOREIGN, message),

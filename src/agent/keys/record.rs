@@ -23,6 +23,11 @@ impl KeyRecord {
         })
     }
 
+    /// The version of a key in OpenBao that this data key needs.
+    pub(super) fn version(&self) -> Option<u64> {
+        version_in(&self.wrapped)
+    }
+
     /// The value of `keylocation`.
     pub(super) fn location(&self) -> String {
         format!("{LOCATION}{self}")
@@ -35,8 +40,17 @@ impl std::fmt::Display for KeyRecord {
     }
 }
 
-/// The `encryptionKeyRef` in the user property `key` of a dataset: an encryption root has the whole record there, a clone only the
-/// reference.
+/// The version in what is recorded of a secret (`3`) or in a ciphertext of the transit engine (`vault:v3:…`).
+pub(super) fn version_in(wrapped: &str) -> Option<u64> {
+    let number = match wrapped.split(':').nth(1) {
+        Some(version) => version.strip_prefix('v')?,
+        None => wrapped,
+    };
+    number.parse().ok()
+}
+
+/// The `encryptionKeyRef` in the user property `key` of a dataset. It has the whole record; older versions of zvolt gave a clone only
+/// the reference.
 pub(in super::super) fn reference_in(property: &str) -> &str {
     property.split('#').next().unwrap_or_default()
 }

@@ -1,5 +1,6 @@
 //! The sources of data keys, behind one trait.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use zvolt_kernel::zfs::WrappingKey;
@@ -15,12 +16,13 @@ pub(super) trait KeySource {
     fn generate(&self) -> Result<(WrappingKey, String), Problem>;
     /// The data key that was generated with this text.
     fn find(&self, wrapped: &str) -> Result<WrappingKey, Problem>;
-    /// Makes a data key that replaces the present one. All earlier ones can be made useless after that.
-    fn rotate(&self) -> Result<(WrappingKey, String), Problem> {
+    /// Makes a data key that is to replace the `live` one. That one goes on working, however often this is tried.
+    fn rotate(&self, _live: &str) -> Result<(WrappingKey, String), Problem> {
         self.generate()
     }
-    /// Makes all data keys useless that were made before this one. Does nothing where other volumes may have such.
-    fn retire_before(&self, _wrapped: &str) -> Result<(), Problem> {
+    /// Makes the data keys of versions below `newest` useless, except for those that are `kept`. Does nothing where other volumes may
+    /// have such.
+    fn retire(&self, _newest: u64, _kept: &BTreeSet<u64>) -> Result<(), Problem> {
         Ok(())
     }
     /// Makes all data keys useless. Does nothing where other volumes have such, and when that was done before.
@@ -33,7 +35,8 @@ pub(super) trait KeySource {
 pub(super) struct Sources {
     settings: KeySettings,
     deadline: Instant,
-    openbao: Option<Client>,
+    /// What the one login of this job has led to.
+    openbao: Option<Result<Client, Problem>>,
 }
 
 impl Sources {
@@ -73,20 +76,16 @@ impl Sources {
         })
     }
 
-    /// Logs in to OpenBao, unless that is done.
+    /// Logs in to OpenBao, unless that was tried: the server locks a role after a few logins that fail.
     fn openbao(&mut self, reference: &str) -> Result<&Client, Problem> {
-        let client = match self.openbao.take() {
-            Some(client) => client,
-            None => {
-                let settings = self.settings.openbao.as_ref().ok_or_else(|| {
-                    refused(format!(
-                        "this storage host knows no OpenBao server, and {reference} is there: set --openbao"
-                    ))
-                })?;
-                Client::log_in(settings, self.deadline)?
-            }
-        };
-        Ok(self.openbao.insert(client))
+        let settings = self.settings.openbao.as_ref().ok_or_else(|| {
+            refused(format!(
+                "this storage host knows no OpenBao server, and {reference} is there: set --openbao"
+            ))
+        })?;
+        let log_in = || Client::log_in(settings, self.deadline);
+        let client = self.openbao.get_or_insert_with(log_in);
+        client.as_ref().map_err(Clone::clone)
     }
 
     /// Renews the token in a file.

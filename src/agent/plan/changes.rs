@@ -1,6 +1,6 @@
 //! What can be changed after a volume's creation: compares the spec with ZFS, property by property.
 
-use super::super::keys;
+use super::super::keys::{self, KeyAct};
 use super::super::observe::{Dataset, Failure, Reserved, property_name};
 use super::super::steps::{VolumeStep, ZvolAct};
 use super::{bad_property, record};
@@ -49,6 +49,7 @@ pub(in super::super) fn tuning(dataset: &Dataset) -> Tuning {
             Reserved::Part | Reserved::All => Provisioning::Thick,
         },
         key_rotation: own(&property_name(keys::KEY_ROTATION)),
+        key_retention: own(&property_name(keys::KEY_RETENTION)),
     }
 }
 
@@ -83,16 +84,22 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep
             steps.push(set(property, wanted));
         }
     }
+    let retention = property_name(keys::KEY_RETENTION);
+    let wanted = &volume.spec.tuning.key_retention;
+    if dataset.own.get(&retention).map_or("", String::as_str) != wanted {
+        steps.push(set(&retention, wanted.clone()));
+    }
     let label = property_name(keys::KEY_ROTATION);
     let (wanted, found) = (&volume.spec.tuning.key_rotation, dataset.own.get(&label));
     if !wanted.is_empty() && found != Some(wanted) {
-        steps.push(match volume.is_encrypted() {
-            true => VolumeStep::of(ZvolAct::ChangeKey {
+        steps.push(match &volume.spec.encryption_key_ref {
+            Some(reference) => VolumeStep::of(KeyAct::Change {
                 dataset: path.clone(),
+                reference: reference.clone(),
                 label: wanted.clone(),
             }),
             // A VolumeAttributesClass may be for volumes of both kinds.
-            false => set(&label, wanted.clone()),
+            None => set(&label, wanted.clone()),
         });
     }
     match (volume.spec.tuning.provisioning, dataset.reserved) {

@@ -1,20 +1,20 @@
-//! What happens to the zvol of a deleted volume (rule 6).
+//! What happens to the zvol of a deleted volume (rules 6 and 15).
 //!
 //! A zvol is never destroyed together with its snapshots or clones. A snapshot that has clones is given to one of them by
 //! promotion, with all older snapshots; the internal snapshots that remain are destroyed. When only the snapshots of Snapshot
 //! objects are left, the zvol is moved to the place for deleted volumes until they are deleted too. The zvol is observed again
 //! after every act, so a crash anywhere leaves nothing that the next plan does not see.
 
-use zvolt_kernel::zfs::{self, Destroy, SnapshotAndClones};
+use zvolt_kernel::zfs::{self, Destroy, PoolState, SnapshotAndClones};
 
 use super::super::export::nfs;
+use super::super::keys::{KeyAct, OwnKey, Proof};
 use super::super::observe::{Dataset, Failure, ObservedVolume};
-use super::super::snapshots::observe::{Dependents, Owner, owner};
+use super::super::snapshots::observe::{Dependents, Owner, is_ours, owner};
 use super::super::steps::{SnapshotAct, VolumeAct, VolumeStep, ZvolAct};
 use super::{Plan, Site, operation, preconditions, source};
-use crate::model::encryption::KeyRef;
 use crate::model::names;
-use crate::model::volume::{DeletionPolicy, FINALIZER, Volume, reason};
+use crate::model::volume::{DeletionPolicy, FINALIZER, Volume, VolumeStatus, reason};
 
 /// What to do next with a zvol that should be destroyed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub(in super::super) enum Next<'a> {
 pub(in super::super) fn next<'a>(dataset: &str, dependents: &'a Dependents) -> Next<'a> {
     let snapshots = &dependents.snapshots;
     if let Some(newest) = snapshots.iter().rfind(|s| !s.clones.is_empty()) {
-        let is_ours = |clone: &&String| !dependents.foreign_clones.contains(*clone);
-        return match newest.clones.iter().find(is_ours) {
+        let is_volume = |clone: &&String| !dependents.foreign_clones.contains(*clone);
+        return match newest.clones.iter().find(is_volume) {
             Some(clone) => {
                 let promotion = ZvolAct::Promote {
                     from: dataset.to_owned(),
@@ -100,6 +100,17 @@ pub(super) fn needs_agent(volume: &Volume) -> bool {
     !volume.is_deleting() || volume.metadata.finalizers.iter().any(|f| f == FINALIZER)
 }
 
+/// Records in which pool a volume is made, before anything is made. Its deletion then waits for that pool, also if it never becomes
+/// Ready. One without this record has nothing in any pool, and can go at once.
+pub(super) fn record_pool(volume: &Volume, pool: &PoolState) -> Option<VolumeStep> {
+    volume.status.pool_guid.is_none().then(|| {
+        VolumeStep::Status(Box::new(VolumeStatus {
+            pool_guid: Some(pool.guid.to_string()),
+            ..volume.status.clone()
+        }))
+    })
+}
+
 /// Plans the deletion of a volume that no host has any more: removes its zvol, then the agent's finalizer.
 pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Result<Plan, Failure> {
     let is_retained = volume.spec.deletion_policy == DeletionPolicy::Retain;
@@ -124,25 +135,30 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
     if is_retained {
         return Ok(Plan::Finish(Vec::new()));
     }
-    // A volume that was never Ready can go without its pool. Nobody knows then whether a key was made for it.
-    let shred = shred_key(volume).filter(|_| storage.pool.is_some());
+    let key = storage.pool.as_ref().and_then(|pool| own_key(volume, pool));
     let Some(found) = found else {
-        return Ok(Plan::Finish(shred.into_iter().collect()));
+        return Ok(Plan::Finish(finish_without_dataset(volume, key)));
     };
     let Some(dependents) = &seen.dependents else {
         return Ok(Plan::ObserveSnapshots);
     };
-    let (dataset, guid) = (volume.dataset(), found.guid);
+    let dataset = volume.dataset();
+    let not_yet = |why: &str| {
+        let (dataset, node) = (volume.dataset(), &site.node);
+        let message = format!("{dataset} on {node} is not destroyed yet: {why}");
+        Failure::transient(reason::BUSY, message)
+    };
     Ok(match next(&dataset, dependents) {
         Next::Act(act) => go_on_after(act),
-        Next::Wait(why) => {
-            return Err(Failure::transient(
-                reason::BUSY,
-                format!("{dataset} on {} is not destroyed yet: {why}", site.node),
-            ));
-        }
+        Next::Wait(why) => return Err(not_yet(&why)),
         // ZFS does not rename a clone that has the key of another volume. As the origin, it has the key itself.
         Next::Keep(_) if let Some(origin) = origin_with_key(&dataset, found) => {
+            // The promotion would take that dataset's snapshots, and make it depend on this one.
+            if !is_ours(&origin, None) {
+                return Err(not_yet(&format!(
+                    "it has the key of {origin}, which zvolt has not made, and so stays until its own snapshots are deleted"
+                )));
+            }
             let promotion = ZvolAct::Promote {
                 from: origin,
                 clone: dataset,
@@ -154,10 +170,12 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
                 .map(VolumeAct::from)
                 .into(),
         ),
-        Next::Destroy => {
-            let destruction = VolumeAct::from(ZvolAct::Destroy { dataset, guid });
-            Plan::Finish([destruction].into_iter().chain(shred).collect())
+        Next::Destroy if is_key_unused(volume) => {
+            let shredding = key.map(|key| KeyAct::Shred(key, Proof::NeverUsed).into());
+            let acts = destroy(&dataset, found, None).into_iter();
+            Plan::Finish(acts.chain(shredding).collect())
         }
+        Next::Destroy => Plan::Finish(destroy(&dataset, found, key)),
     })
 }
 
@@ -169,19 +187,55 @@ fn origin_with_key(dataset: &str, found: &Dataset) -> Option<String> {
     Some(names::split_snapshot(origin).0.to_owned())
 }
 
-/// Deletes the key that was made for this volume, once its data is gone. The object stays until that is done.
-fn shred_key(volume: &Volume) -> Option<VolumeAct> {
-    let key = volume.spec.encryption_key_ref.as_ref()?;
-    let is_own = KeyRef::parse(key).is_some_and(KeyRef::is_of_one_volume);
-    is_own.then(|| {
-        let shredding = ZvolAct::ShredKey {
-            pool: volume.spec.pool.clone(),
-            key: key.clone(),
-            last: None,
-            had_data: volume.status.was_ready,
-        };
-        shredding.into()
-    })
+/// Destroys a dataset, and then the key that was made for it. The note in the pool says that there is one, once the dataset does not.
+pub(in super::super) fn destroy(
+    name: &str,
+    found: &Dataset,
+    key: Option<OwnKey>,
+) -> Vec<VolumeAct> {
+    let (dataset, guid) = (name.to_owned(), found.guid);
+    let destruction = ZvolAct::Destroy { dataset, guid }.into();
+    let Some(key) = key else {
+        return vec![destruction];
+    };
+    match found
+        .encryption_root
+        .clone()
+        .filter(|root| !is_ours(root, None))
+    {
+        Some(root) => vec![
+            destruction,
+            KeyAct::Shred(key, Proof::ForeignRoot(root)).into(),
+        ],
+        None => vec![
+            KeyAct::Note(key.clone()).into(),
+            destruction,
+            KeyAct::Shred(key, Proof::Destroyed).into(),
+        ],
+    }
+}
+
+/// What is left to do for a volume whose dataset is not there. That alone does not show that its key may go.
+fn finish_without_dataset(volume: &Volume, key: Option<OwnKey>) -> Vec<VolumeAct> {
+    let status = &volume.status;
+    let proof = match (status.was_ready, &status.pool_guid) {
+        (true, _) => Proof::Missing,
+        (false, None) => return Vec::new(),
+        (false, Some(_)) if is_key_unused(volume) => Proof::NeverUsed,
+        (false, Some(_)) => Proof::NeverCopied,
+    };
+    let shredding = key.map(|key| KeyAct::Shred(key, proof).into());
+    shredding.into_iter().collect()
+}
+
+fn own_key(volume: &Volume, pool: &PoolState) -> Option<OwnKey> {
+    let reference = volume.spec.encryption_key_ref.as_ref()?;
+    OwnKey::new(pool, reference, &volume.metadata.uid)
+}
+
+/// Whether the key was made for this volume, and nobody has had the volume. A copy has the key of its source.
+fn is_key_unused(volume: &Volume) -> bool {
+    !volume.status.was_ready && !source::has_source(volume)
 }
 
 /// Carries out one act of the deletion. The rest is planned after another observation.

@@ -241,7 +241,9 @@ fn plan_with(
             (true, None) => return Ok(Plan::ObserveSource),
             (true, Some(source)) => source::next_act(volume, pool, source, site)?,
         };
-        return Ok(Plan::Run(operation::CREATE, vec![VolumeStep::Act(act)]));
+        let mut steps = Vec::from_iter(delete::record_pool(volume, pool));
+        steps.push(VolumeStep::Act(act));
+        return Ok(Plan::Run(operation::CREATE, steps));
     };
     if let Some(plan) = write_cache::plan(volume, dataset, seen, site) {
         return Ok(plan);

@@ -324,7 +324,7 @@ pub(super) fn dataset_to_destroy<'a>(
     storage: &'a Storage,
     site: &Site,
 ) -> Result<Option<&'a Dataset>, Failure> {
-    if storage.pool.is_none() && !volume.status.was_ready {
+    if storage.pool.is_none() && !volume.status.was_ready && volume.status.pool_guid.is_none() {
         return Ok(None);
     }
     // Only the right pool can prove that the dataset is gone: one in a pool that is not imported must not be left behind.

@@ -267,8 +267,8 @@ fn clone(volume: &Volume, origin: &zfs::Snapshot, record: String) -> Result<Zvol
     })
 }
 
-/// The user properties of a clone. ZFS gives it the key of its origin, and the property keeps that key from being deleted with the
-/// origin's volume.
+/// The user properties of a clone. ZFS gives it the key of its origin. The step that makes the clone adds the rest of that key's
+/// record to the reference.
 fn user_properties(volume: &Volume, record: String) -> Vec<(String, String)> {
     let mut properties = create::user_properties(volume, record);
     let key = volume.spec.encryption_key_ref.iter().cloned();

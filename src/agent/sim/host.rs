@@ -254,10 +254,15 @@ impl Host for SimHost {
         if let Some(failure) = &world.key_failure {
             return Err(failure.clone());
         }
+        let missing = self.keys.missing.lock().unwrap();
+        let mut outcome = Ok(());
         for dataset in datasets {
-            world.locked.remove(&dataset);
+            match missing.iter().find(|(name, _)| *name == dataset) {
+                Some((_, failure)) => outcome = Err(failure.clone()),
+                None => drop(world.locked.remove(&dataset)),
+            }
         }
-        Ok(())
+        outcome
     }
 
     fn act_on_zvol(&self, act: &ZvolAct, deadline: Instant) -> Result<(), Failure> {
@@ -267,18 +272,6 @@ impl Host for SimHost {
         }
         match act {
             ZvolAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline)?,
-            ZvolAct::ChangeKey { dataset, label } => {
-                let mut world = self.world.lock().unwrap();
-                let label_property = property_name(keys::KEY_ROTATION);
-                world
-                    .zvols
-                    .get_mut(dataset)
-                    .unwrap()
-                    .set(&label_property, label);
-            }
-            ZvolAct::ShredKey { key, last, .. } => {
-                self.world.lock().unwrap().shred(key, last.as_deref())
-            }
             ZvolAct::Create {
                 spec,
                 provisioning,

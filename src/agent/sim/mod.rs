@@ -2,6 +2,7 @@
 
 pub(super) mod agent;
 mod host;
+mod keys;
 pub(super) mod store;
 pub(super) mod zfs;
 
@@ -17,7 +18,7 @@ use zvolt_kernel::zfs::Properties;
 
 use self::zfs::Snap;
 use super::export::nvme::ZvolNamespace;
-use super::keys;
+use super::keys::KEY;
 use super::observe::{Failure, HostEvent, Target, property_name};
 use super::plan::Site;
 use super::port_group::{PortGroup, PortKind};
@@ -151,6 +152,7 @@ pub(super) struct HostState {
     pub(super) snapshot_searches: Mutex<usize>,
     /// An elementary act that fails, how many more times, and how.
     pub(super) failing_act: Mutex<Option<(&'static str, usize, Failure)>>,
+    pub(super) keys: keys::SimKeys,
 }
 
 fn device(dataset: &str) -> PathBuf {
@@ -208,7 +210,7 @@ impl SimHost {
         world.protected.clear();
         world.controllers.clear();
         world.in_flight.clear();
-        let property = property_name(keys::KEY);
+        let property = property_name(KEY);
         let encrypted = world
             .zvols
             .iter()
@@ -402,22 +404,6 @@ impl World {
                 origin: None,
             },
         );
-    }
-
-    /// Deletes a key, and checks that no other zvol needs it.
-    fn shred(&mut self, key: &str, last: Option<&str>) {
-        let property = property_name(keys::KEY);
-        let mut others = self
-            .zvols
-            .iter()
-            .filter(|(name, _)| Some(name.as_str()) != last);
-        let is_needed = others.any(|(_, zvol)| {
-            let found = zvol.properties.get(&property);
-            found.is_some_and(|found| keys::reference_in(found) == key)
-        });
-        if !is_needed {
-            self.keys.remove(key);
-        }
     }
 
     fn assert_not_exported(&self, dataset: &str) {

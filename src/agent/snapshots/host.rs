@@ -127,8 +127,8 @@ impl KernelHost {
             true => self.ensure_filesystem_parent(pool)?,
             false => self.ensure_parent_datasets(pool)?,
         }
-        self.load_key_of_origin(spec, deadline)?;
         let mut spec = spec.clone();
+        self.prepare_key_of_clone(&mut spec, deadline)?;
         if let Some(block) = thick {
             let volsize = spec.properties.iter().find(|(key, _)| key == "volsize");
             let volsize = volsize.and_then(|(_, bytes)| bytes.parse().ok());
@@ -140,7 +140,10 @@ impl KernelHost {
             self.zvols.expect_device(&spec.dataset);
         }
         match self.zfs.create_clone(&spec) {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                self.confirm_key_of_clone(&spec);
+                Ok(())
+            }
             Err(zfs::Error::Exists { .. }) => {
                 let ours = &spec.user_properties;
                 self.finish_creation(&spec.dataset, Some(&spec.origin), ours)
@@ -154,7 +157,10 @@ impl KernelHost {
     }
 
     pub(in super::super) fn promote(&self, from: &str, clone: &str) -> Result<(), Failure> {
-        let promoted = self.zfs.promote(clone).map_err(|error| match &error {
+        // The clone may become the encryption root, which a change of the key has just looked up.
+        let _lock = self.lock_key_of(clone)?;
+        self.record_key(clone)?;
+        self.zfs.promote(clone).map_err(|error| match &error {
             zfs::Error::Exists { name } => Failure::transient(
                 reason::BUSY,
                 format!(
@@ -163,8 +169,7 @@ impl KernelHost {
                 ),
             ),
             _ => zfs_failure(error),
-        });
-        promoted.and_then(|()| self.record_key(clone))
+        })
     }
 
     /// Renames the zvol of a deleted volume, to keep it for its snapshots. Its device goes first, so that nobody uses it:

@@ -255,10 +255,9 @@ fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<P
     if !snapshot.metadata.finalizers.iter().any(|f| f == FINALIZER) {
         return Ok(None);
     }
-    // Without the right pool, a snapshot only seems to be missing, and would be left behind.
-    if seen.pool.is_some() || snapshot.status.was_ready {
-        usable_pool(snapshot, seen, site)?;
-    }
+    // Without the right pool, a snapshot only seems to be missing, and would be left behind. One that was never Ready may have
+    // been taken all the same.
+    usable_pool(snapshot, seen, site)?;
     let members = seen.members.iter().filter_map(|m| m.found.as_ref());
     let mut paths: Vec<_> = members
         .chain(&seen.strays)

@@ -1,5 +1,6 @@
 //! Encrypted volumes, and a source of keys that does not answer.
 
+use super::rig::config;
 use super::*;
 use crate::model::subsystem::{FIRST_ENCRYPTED, Subsystem};
 use crate::model::volume::AttachMode;
@@ -59,4 +60,73 @@ async fn a_deleted_volume_stays_until_its_key_is_gone() {
     assert!(rig.host.world.lock().unwrap().zvols.is_empty());
     rig.wait_until("secret", |v| v.is_none()).await;
     assert!(rig.host.world.lock().unwrap().keys.is_empty());
+}
+
+/// A host that has booted, with attached volumes that have these keys. Its agent has not started yet.
+async fn booted_with(keys: &[(&str, &str)]) -> Rig {
+    let mut rig = Rig::new().await;
+    for (name, key) in keys {
+        let mut volume = encrypted(name);
+        volume.spec.encryption_key_ref = Some((*key).into());
+        rig.create_ready(volume).await;
+        rig.publish(name, &["node0"]).await;
+    }
+    rig.stop().await;
+    rig.host.reboot();
+    rig
+}
+
+/// How long these tests let the agent wait for volumes.
+const LIMIT: Duration = Duration::from_millis(100);
+
+/// Starts an agent while this volume cannot have its key, and returns after many of the agent's deadlines.
+async fn start_without_key(rig: &mut Rig, name: &str, failure: Failure) {
+    *rig.host.keys.missing.lock().unwrap() = vec![(names::zvol("tank", name), failure)];
+    let config = AgentConfig {
+        await_pools: LIMIT,
+        ..config()
+    };
+    let (host, store, journal) = (rig.host.clone(), rig.store.clone(), rig.journal.clone());
+    let agent = Agent::with_host(host, config, store, journal).unwrap();
+    let (ready, is_ready) = oneshot::channel();
+    rig.stop.send_replace(false);
+    rig.agent = Some(tokio::spawn(agent.run(ready, rig.stop.subscribe())));
+    soon(is_ready).await.unwrap();
+    sleep_until(Instant::now() + 8 * LIMIT).await;
+}
+
+fn is_silent(rig: &Rig) -> bool {
+    rig.host.world.lock().unwrap().encrypted_ports_held
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_node_is_refused_while_its_key_is_and_none_by_a_restart_of_the_agent() {
+    let mut rig = booted_with(&[("secret", KEY)]).await;
+    let refused = Failure::permanent(reason::KEY_REFUSED, "403");
+    start_without_key(&mut rig, "secret", refused.clone()).await;
+    assert!(is_silent(&rig));
+    rig.stop().await;
+    assert!(is_silent(&rig));
+    start_without_key(&mut rig, "secret", refused).await;
+    rig.host.keys.missing.lock().unwrap().clear();
+    eventually(|| !is_silent(&rig)).await;
+    assert_eq!(rig.host.world.lock().unwrap().controllers.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_key_file_keeps_volumes_of_other_keys_waiting_only_for_a_time() {
+    let mut rig = booted_with(&[("first", "file/first"), ("second", "file/second")]).await;
+    let missing = Failure::transient(reason::KEY_SOURCE, "no such file");
+    start_without_key(&mut rig, "second", missing).await;
+    eventually(|| !is_silent(&rig)).await;
+    assert_eq!(rig.get("first").await.why_not_ready(), None);
+    assert!(rig.get("second").await.why_not_ready().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_node_is_refused_while_openbao_is_away_although_others_have_their_keys() {
+    let mut rig = booted_with(&[("first", "file/first"), ("secret", KEY)]).await;
+    let sealed = Failure::transient(reason::KEY_SOURCE, "OpenBao is sealed");
+    start_without_key(&mut rig, "secret", sealed).await;
+    assert!(is_silent(&rig));
 }

@@ -35,8 +35,8 @@ async fn each_transition_of_a_volume_is_one_operation_and_one_status_write() {
     let ready = rig.wait_until_ready("v").await;
     assert_eq!(
         version(&ready),
-        version(&made) + 1,
-        "one write for each transition"
+        version(&made) + 2,
+        "one write for the transition, after one that says in which pool the volume is made"
     );
     assert_eq!(ready.status.portal.as_deref(), Some("192.0.2.1:4420"));
 
@@ -86,6 +86,7 @@ async fn each_transition_of_a_volume_is_one_operation_and_one_status_write() {
     assert_eq!(
         steps,
         [
+            "store.status",
             "zfs.create",
             "zvol.appear",
             "zvol.format",

@@ -121,7 +121,7 @@ async fn after_a_restart_moved_snapshots_are_found_and_leftover_zvols_are_collec
         left.properties.insert("guid".into(), "99".into());
         world
             .zvols
-            .insert("tank/csi/deleted/x.00000000".into(), left);
+            .insert("tank/csi/deleted/v.00000000".into(), left);
         let mut moved = zvol;
         moved.properties.insert("guid".into(), "98".into());
         world.zvols.insert("tank/csi/block/moved".into(), moved);

@@ -45,6 +45,7 @@ pub(super) const PRIMARYCACHE: &str = "primarycache";
 pub(super) const REFRESERVATION: &str = "refreservation";
 pub(super) const ENCRYPTION: &str = "encryption";
 pub(super) const KEY_ROTATION: &str = "keyRotation";
+pub(super) const KEY_RETENTION: &str = "keyRetention";
 pub(super) const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 pub(super) const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 pub(super) const PV_NAME: &str = "csi.storage.k8s.io/pv/name";
@@ -55,7 +56,7 @@ pub(super) const GID: &str = "gid";
 pub(super) const MODE: &str = "mode";
 
 /// All parameters.
-pub const TABLE: [Known; 27] = [
+pub const TABLE: [Known; 28] = [
     Known {
         key: POOL,
         values: "names of ZFS pools, 1 to 63 characters each, with commas; required",
@@ -194,6 +195,13 @@ pub const TABLE: [Known; 27] = [
         meaning: "gives an encrypted volume a new key whenever the value changes",
         given: Given::Later,
         note: "See [encryption](encryption.md).",
+    },
+    Known {
+        key: KEY_RETENTION,
+        values: "hours or days, up to 9999, such as 36h or 30d; 0d is the default",
+        meaning: "for how long a key that was replaced still opens older replicas",
+        given: Given::AnyTime,
+        note: "See [encryption](encryption.md#change-keys).",
     },
     Known {
         key: NETWORKS,

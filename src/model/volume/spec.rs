@@ -115,6 +115,9 @@ pub struct Tuning {
     /// A text of the user's. The volume gets a new key whenever it changes.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key_rotation: String,
+    /// For how long a key stays usable after it was replaced, such as `30d`; not at all if this is empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key_retention: String,
 }
 
 /// The filesystem on a block volume.

@@ -101,7 +101,7 @@ async fn rule_04_no_previous_version_that_maps_a_removed_node_can_be_restored() 
     let held = files.lock("fenced").unwrap();
     files.write(&mapped, Durable::Now, &held).unwrap();
     let mut ready = mapped.clone();
-    ready.status.was_ready = true;
+    ready.status.observed_generation += 1;
     assert_eq!(durability(&mapped, &ready), Durable::Soon);
     files.write(&ready, Durable::Soon, &held).unwrap();
     let previous = dir.path().join("volumes/.fenced.prev");

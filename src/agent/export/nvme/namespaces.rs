@@ -187,6 +187,7 @@ impl Namespaces {
             }
         }
         let pool = volume.status.pool_guid.as_deref();
+        let pool = pool.filter(|_| volume.status.was_ready);
         let Some(pool) = pool.and_then(|guid| guid.parse::<u64>().ok()) else {
             return Ok(()); // A volume that was never Ready is admitted to nobody.
         };

@@ -2,20 +2,26 @@
 //!
 //! A client lives as long as the helper process. It logs in once, and ends its token when it is dropped.
 
-mod engines;
+mod kv;
 mod request;
 #[cfg(test)]
 mod tests;
+mod transit;
 
 use std::path::Path;
 use std::time::Instant;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
+use zeroize::Zeroizing;
+use zvolt_kernel::zfs::WrappingKey;
 
 use super::job::{Login, OpenBao, Problem, ProblemKind};
 use super::source::refused;
-pub(super) use engines::{Secret, TransitKey};
+pub(super) use kv::Secret;
 use request::Requests;
+pub(super) use transit::TransitKey;
 
 /// A client with a token.
 pub(super) struct Client {
@@ -46,7 +52,8 @@ impl Client {
                 (mount, credentials)
             }
         };
-        let answer = requests.post(&format!("auth/{mount}/login"), &credentials)?;
+        let answer = requests.post(&format!("auth/{mount}/login"), &credentials);
+        let answer = answer.map_err(|problem| login_problem(&settings.login, problem))?;
         let token = answer["auth"]["client_token"].as_str();
         let token = token.ok_or_else(|| refused(format!("auth/{mount}/login gives no token")))?;
         requests.use_token(token.to_owned());
@@ -82,6 +89,35 @@ impl Drop for Client {
             drop(self.requests.post("auth/token/revoke-self", &json!({})));
         }
     }
+}
+
+/// The problem of a login, which every other job would have too.
+fn login_problem(login: &Login, Problem { kind, message }: Problem) -> Problem {
+    let (kind, hint) = match (kind, login) {
+        (ProblemKind::Away, _) => (kind, ""),
+        (ProblemKind::Rejected, Login::AppRole { .. }) => (
+            ProblemKind::WrongSecret,
+            ": write a valid secret-id; this one is rarely tried again, or the server would lock the role",
+        ),
+        _ => (ProblemKind::Login, ""),
+    };
+    let message = format!("{message}{hint}");
+    Problem { kind, message }
+}
+
+fn text(value: &Value, path: &str) -> Result<String, Problem> {
+    let text = value.as_str().filter(|text| !text.is_empty());
+    text.map(str::to_owned).ok_or_else(|| Problem {
+        kind: ProblemKind::Rejected,
+        message: format!("OpenBao gives no data key at {path}"),
+    })
+}
+
+fn decode(value: &Value, path: &str) -> Result<WrappingKey, Problem> {
+    let text = Zeroizing::new(text(value, path)?);
+    let bytes = BASE64_STANDARD.decode(&*text).map(Zeroizing::new);
+    let key = bytes.ok().and_then(|bytes| WrappingKey::new(&bytes));
+    key.ok_or_else(|| refused(format!("what OpenBao has at {path} is no key of 256 bits")))
 }
 
 /// Reads a file with a credential.

@@ -67,7 +67,7 @@ impl Requests {
         self.token = Some(token);
     }
 
-    /// `Null` when nothing is there.
+    /// `Null` when the engine has nothing there. Of a secret that was deleted, it has the metadata.
     pub(super) fn get(&self, path: &str) -> Result<Value, Problem> {
         self.send(&Method::GET, path, None)
     }
@@ -99,11 +99,21 @@ impl Requests {
                 location.clone_into(&mut url);
                 continue;
             }
-            let is_missing = status == StatusCode::NOT_FOUND && method == Method::GET;
-            if is_missing || status == StatusCode::NO_CONTENT {
+            if status == StatusCode::NO_CONTENT {
                 return Ok(Value::Null);
             }
             let answer = response.body_mut().read_json::<Value>();
+            if (status, method) == (StatusCode::NOT_FOUND, &Method::GET)
+                && let Ok(answer) = &answer
+            {
+                // Only an engine answers like this. A path without an engine has an error, and a proxy has a page of its own.
+                if answer["errors"].as_array().is_some_and(Vec::is_empty) {
+                    return Ok(Value::Null);
+                }
+                if answer["data"].is_object() {
+                    return Ok(answer.clone());
+                }
+            }
             return match (status.is_success(), answer) {
                 (true, Ok(answer)) => Ok(answer),
                 (true, Err(error)) => Err(self.away(&error.to_string())),
@@ -165,6 +175,7 @@ impl Requests {
             StatusCode::FORBIDDEN => {
                 ": see the policy of its role, and whether its token has ended"
             }
+            StatusCode::NOT_FOUND => ": see whether its engine is still at this path",
             StatusCode::SERVICE_UNAVAILABLE => ": it is sealed, or has no active server",
             _ => "",
         };
@@ -172,6 +183,7 @@ impl Requests {
         Problem {
             kind: match is_passing {
                 true => ProblemKind::Away,
+                false if status == StatusCode::BAD_REQUEST => ProblemKind::Rejected,
                 false => ProblemKind::Refused,
             },
             message: format!(

@@ -1,13 +1,16 @@
 //! Against a server of the lab that speaks OpenBao's API. With `ZVOLT_TEST_OPENBAO=https://HOST:PORT` and the root token of a server
 //! for tests in `ZVOLT_TEST_OPENBAO_TOKEN`, the tests of the engines and of AppRole run against that one.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use zvolt_lab::openbao::{Mode, POD_TOKEN, ROOT_TOKEN};
+use zvolt_lab::openbao::{Fault, Mode, POD_TOKEN, ROOT_TOKEN};
 
 use super::*;
-use crate::agent::keys::source::KeySource;
+use crate::agent::keys::KeySettings;
+use crate::agent::keys::record::version_in;
+use crate::agent::keys::source::{KeySource, Sources};
 
 struct Server {
     /// `None` for the one that a variable names.
@@ -92,16 +95,22 @@ fn unique(name: &str) -> String {
 fn check_life_of_a_key(source: &impl KeySource) {
     let (first, wrapped) = source.generate().unwrap();
     assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
-    let (second, rotated) = source.rotate().unwrap();
+    let (second, rotated) = source.rotate(&wrapped).unwrap();
     assert_ne!(second.bytes(), first.bytes());
     // Until ZFS has the new key, the old one is needed.
     assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
-    source.retire_before(&rotated).unwrap();
+    let (old, new) = (version_in(&wrapped).unwrap(), version_in(&rotated).unwrap());
+    source.retire(new, &[old].into()).unwrap();
+    assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
+    source.retire(new, &BTreeSet::new()).unwrap();
+    source
+        .retire(new, &[old].into())
+        .expect("what is gone stays gone");
     assert_eq!(source.find(&rotated).unwrap().bytes(), second.bytes());
     assert!(source.find(&wrapped).is_err(), "the old one is useless now");
     source.shred().unwrap();
     let problem = source.find(&rotated).unwrap_err();
-    assert_eq!(problem.kind, ProblemKind::Refused, "{}", problem.message);
+    assert_eq!(problem.kind, ProblemKind::Rejected, "{}", problem.message);
     source.shred().expect("it was deleted before");
 }
 
@@ -136,15 +145,15 @@ fn a_transit_key_of_many_volumes_stays() {
     let problem = key.generate().unwrap_err();
     assert_eq!(
         problem.kind,
-        ProblemKind::Refused,
+        ProblemKind::Rejected,
         "nobody has made it: {}",
         problem.message
     );
     let path = format!("transit/keys/{}", key.name);
     client.requests.post(&path, &json!({})).unwrap();
     let (data_key, wrapped) = key.generate().unwrap();
-    let (_, rotated) = key.rotate().unwrap();
-    key.retire_before(&rotated).unwrap();
+    key.rotate(&wrapped).unwrap();
+    key.retire(2, &BTreeSet::new()).unwrap();
     key.shred().unwrap();
     assert_eq!(key.find(&wrapped).unwrap().bytes(), data_key.bytes());
 }
@@ -183,7 +192,7 @@ fn a_role_logs_in_and_its_token_ends_with_the_client() {
     }
     write("secret-id", &json!("wrong"));
     let problem = server.log_in(login()).err().unwrap();
-    assert_eq!(problem.kind, ProblemKind::Refused);
+    assert_eq!(problem.kind, ProblemKind::WrongSecret);
     assert!(
         problem.message.contains("auth/approle/login"),
         "{}",
@@ -314,4 +323,147 @@ fn rule_11_only_a_server_with_a_trusted_certificate_gets_the_token() {
     let problem = ask(Some(write("empty", "no certificate"))).unwrap_err();
     assert_eq!(problem.kind, ProblemKind::Refused);
     assert!(server.take_requests().is_empty());
+}
+
+fn secret(client: &Client) -> Secret<'_> {
+    let path = "zvolt/pvc-1".into();
+    Secret { client, path }
+}
+
+fn own_transit_key(client: &Client) -> TransitKey<'_> {
+    TransitKey {
+        client,
+        name: "zvolt-pvc-1".into(),
+        is_of_one_volume: true,
+    }
+}
+
+#[test]
+fn the_server_of_the_lab_erases_versions_and_locks_roles_as_the_real_one() {
+    let server = Server::own();
+    let client = server.client();
+    let has_first = || {
+        !client
+            .requests
+            .get("kv/data/a?version=1")
+            .unwrap()
+            .is_null()
+    };
+    for version in 1..=11 {
+        let written = json!({"data": {"key": "x"}});
+        client.requests.post("kv/data/a", &written).unwrap();
+        assert_eq!(has_first(), version <= 10);
+    }
+    let log_in = |secret: &str| {
+        let credentials = json!({"role_id": "r", "secret_id": secret});
+        client.requests.post("auth/approle/login", &credentials)
+    };
+    for wrong_tries in [4, 4, 5] {
+        assert!((0..wrong_tries).all(|_| log_in("stale").is_err()));
+        assert_eq!(log_in("secret").is_ok(), wrong_tries < 5);
+    }
+}
+
+#[test]
+fn rule_15_no_change_that_fails_pushes_the_live_key_out_of_the_kv_store() {
+    for limit in [0, 1] {
+        let server = Server::own();
+        let (client, own) = (server.client(), server.own.as_ref().unwrap());
+        let config = json!({"max_versions": limit, "cas_required": true});
+        client.requests.post("kv/config", &config).unwrap();
+        let secret = secret(&client);
+        let (live, wrapped) = secret.generate().unwrap();
+        own.set_fault(Fault::LosesAnswers("POST kv/data/"));
+        assert_eq!(secret.rotate(&wrapped).unwrap_err().kind, ProblemKind::Away);
+        // ZFS never gets the new key, and the change is tried again and again.
+        for _ in 0..20 {
+            assert_eq!(secret.rotate(&wrapped).unwrap().1, "2");
+        }
+        assert_eq!(secret.find(&wrapped).unwrap().bytes(), live.bytes());
+        // Versions that are kept for replicas stay too.
+        own.set_fault(Fault::None);
+        for version in 2..20 {
+            secret.rotate(&version.to_string()).unwrap();
+        }
+        assert_eq!(secret.find(&wrapped).unwrap().bytes(), live.bytes());
+    }
+}
+
+#[test]
+fn rule_15_a_key_that_the_kv_store_would_delete_is_not_used() {
+    let server = Server::own();
+    let client = server.client();
+    let post = |path: &str, body: Value| drop(client.requests.post(path, &body).unwrap());
+    let secret = secret(&client);
+    post("kv/config", json!({"delete_version_after": 3600}));
+    for _ in 0..2 {
+        let problem = secret.generate().unwrap_err();
+        assert!(
+            problem.message.contains("delete_version_after"),
+            "{problem:?}"
+        );
+    }
+    post("kv/config", json!({"delete_version_after": 0}));
+    let (_, wrapped) = secret.generate().unwrap();
+    post("kv/delete/zvolt/pvc-1", json!({"versions": [1]}));
+    let problem = secret.find(&wrapped).unwrap_err();
+    assert!(problem.message.contains("kv undelete"), "{problem:?}");
+}
+
+#[test]
+fn a_job_logs_in_once_also_when_that_fails() {
+    let server = Server::own();
+    let folder = server.files.path().to_owned();
+    for name in ["role-id", "secret-id"] {
+        std::fs::write(folder.join(name), "stale").unwrap();
+    }
+    let mount = "approle".into();
+    let settings = KeySettings {
+        openbao: Some(OpenBao {
+            login: Login::AppRole { mount, folder },
+            ..server.settings.clone()
+        }),
+        folder: None,
+    };
+    let own = server.own.as_ref().unwrap();
+    own.take_requests();
+    let mut sources = Sources::new(settings, deadline());
+    for volume in 0..8 {
+        let problem = sources.find(&format!("kv/{volume}")).err().unwrap();
+        assert_eq!(problem.kind, ProblemKind::WrongSecret);
+    }
+    assert_eq!(own.take_requests(), ["POST auth/approle/login"]);
+}
+
+#[test]
+fn what_a_standby_server_does_not_know_yet_is_tried_again_and_not_taken_for_deleted() {
+    let server = Server::own();
+    let (client, own) = (server.client(), server.own.as_ref().unwrap());
+    let (key, secret) = (own_transit_key(&client), secret(&client));
+    own.set_fault(Fault::ReadsOldData);
+    assert_eq!(key.generate().unwrap_err().kind, ProblemKind::NotYet);
+    secret.generate().unwrap();
+    assert_eq!(secret.generate().unwrap_err().kind, ProblemKind::NotYet);
+    key.shred().unwrap();
+    secret.shred().unwrap();
+    assert_eq!(own.keys(), [""; 0]);
+    own.set_fault(Fault::None);
+    let (_, wrapped) = key.generate().unwrap();
+    own.set_fault(Fault::ReadsOldData);
+    assert_eq!(key.rotate(&wrapped).unwrap_err().kind, ProblemKind::NotYet);
+}
+
+#[test]
+fn a_key_of_an_engine_that_was_moved_is_not_taken_for_deleted() {
+    let server = Server::own();
+    let (client, own) = (server.client(), server.own.as_ref().unwrap());
+    let sources: [&dyn KeySource; 2] = [&own_transit_key(&client), &secret(&client)];
+    for (source, path) in sources.into_iter().zip(["transit", "kv"]) {
+        let (_, wrapped) = source.generate().unwrap();
+        own.remount(path, &format!("moved-{path}"));
+        for problem in [source.shred().err(), source.find(&wrapped).err()] {
+            let message = problem.expect(path).message;
+            assert!(message.contains("its engine"), "{message}");
+        }
+    }
 }

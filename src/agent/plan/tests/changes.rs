@@ -72,6 +72,7 @@ fn every_property_that_differs_is_set_and_those_that_need_space_come_last() {
             primarycache: "metadata".into(),
             provisioning: Provisioning::Thick,
             key_rotation: String::new(),
+            key_retention: String::new(),
         };
     });
     let found = owning(&[

@@ -2,6 +2,7 @@
 
 use zvolt_kernel::zfs::{self, SnapshotAndClones};
 
+use super::super::super::keys::{KeyAct, Proof};
 use super::super::super::snapshots::observe::Dependents;
 use super::*;
 
@@ -58,11 +59,11 @@ fn a_key_of_one_volume_is_deleted_after_its_data_and_no_other_key_ever() {
         let volume = deleting(encrypted(ready(&[], &[]), key));
         run(&volume, &seen(None, Some(storage(found)))).1
     };
-    let all = ["zfs.destroy", "key.shred", "store.finalize"];
+    let all = ["key.note", "zfs.destroy", "key.shred", "store.finalize"];
     assert_eq!(steps_of(KEY, Some(dataset())), all);
     assert_eq!(steps_of("kv/zvolt/v-0a", Some(dataset())), all);
     // The agent was killed between the two.
-    assert_eq!(steps_of(KEY, None), all[1..]);
+    assert_eq!(steps_of(KEY, None), all[2..]);
     for shared in ["transit/team", "file/2026"] {
         assert_eq!(
             steps_of(shared, Some(dataset())),
@@ -72,6 +73,20 @@ fn a_key_of_one_volume_is_deleted_after_its_data_and_no_other_key_ever() {
     let mut retained = deleting(encrypted(ready(&[], &[]), KEY));
     retained.spec.deletion_policy = DeletionPolicy::Retain;
     assert_eq!(run(&retained, &seen(None, None)).1, ["store.finalize"]);
+}
+
+/// The root of a replica may have no `keylocation`, and so a clone of it that was promoted does not name the key.
+#[test]
+fn rule_15_a_key_stays_for_an_encryption_root_that_zvolt_has_not_made() {
+    let volume = deleting(encrypted(ready(&[], &[]), KEY));
+    let now = seen(None, Some(storage(Some(encrypted_by("tank/mine", false)))));
+    let Ok(Plan::Finish(acts)) = plan(&volume, &now, &site()) else {
+        panic!("a deletion")
+    };
+    let [_, VolumeAct::Key(KeyAct::Shred(_, proof))] = acts.as_slice() else {
+        panic!("{acts:?}")
+    };
+    assert_eq!(*proof, Proof::ForeignRoot("tank/mine".into()));
 }
 
 /// ZFS refuses to rename it otherwise.
@@ -96,12 +111,14 @@ fn a_deleted_clone_that_is_kept_for_its_snapshots_gets_the_key_of_its_origin() {
             foreign_clones: Default::default(),
         });
         let plan = plan(&deleting(encrypted(ready(&[], &[]), KEY)), &now, &site());
-        steps(&plan.unwrap())
+        plan.map(|plan| steps(&plan))
     };
     let origin = Some("tank/csi/block/w@clone.1");
-    assert_eq!(kept("tank/csi/block/w", origin), ["zfs.promote"]);
+    assert_eq!(kept("tank/csi/block/w", origin).unwrap(), ["zfs.promote"]);
+    let waiting = kept("tank/mine", Some("tank/mine@s")).unwrap_err();
+    assert!(waiting.message.contains("tank/mine"), "{waiting}");
     for (root, origin) in [("tank/csi/block/v", None), ("tank", origin)] {
-        assert_eq!(kept(root, origin)[2], "zfs.bury", "{root}");
+        assert_eq!(kept(root, origin).unwrap()[2], "zfs.bury", "{root}");
     }
 }
 

@@ -239,7 +239,7 @@ fn a_new_volume_is_observed_then_created_then_made_ready() {
     );
     assert_eq!(
         run(&volume, &seen(None, Some(storage(None)))),
-        ("agent.create", vec!["zfs.create"])
+        ("agent.create", vec!["store.status", "zfs.create"])
     );
     let created = Dataset {
         format: Format::Pending,

@@ -118,7 +118,7 @@ fn internal(is_deferred: bool) -> zfs::Snapshot {
 
 fn clone(volume: &Volume, seen: &ObservedVolume) -> (CloneSpec, Option<u64>) {
     match plan(volume, seen, &site()).unwrap() {
-        Plan::Run("agent.create", steps) => match steps.into_iter().next() {
+        Plan::Run("agent.create", steps) => match steps.into_iter().next_back() {
             Some(VolumeStep::Act(VolumeAct::Zvol(ZvolAct::Clone { spec, thick }))) => {
                 (*spec, thick)
             }
@@ -254,7 +254,7 @@ fn a_volume_is_cloned_by_way_of_an_internal_snapshot_that_is_then_released() {
     let volume = of_volume();
     assert_eq!(
         run(&volume, &now(None, None)),
-        ("agent.create", vec!["zfs.snapshot"])
+        ("agent.create", vec!["store.status", "zfs.snapshot"])
     );
     let (spec, _) = clone(&volume, &now(Some(internal(false)), None));
     assert_eq!(spec.origin, "tank/csi/block/w@clone.uid-1");

@@ -291,7 +291,7 @@ fn a_deletion_destroys_snapshots_that_no_status_has() {
 }
 
 #[test]
-fn a_deletion_waits_for_the_pool_that_holds_the_snapshot() {
+fn rule_15_a_deletion_waits_for_the_pool_that_may_hold_the_snapshot() {
     let mut away = seen(vec![Member::default()]);
     away.pool = None;
     assert_eq!(
@@ -299,9 +299,9 @@ fn a_deletion_waits_for_the_pool_that_holds_the_snapshot() {
         reason::POOL_NOT_FOUND
     );
     assert_eq!(
-        names(plan(&deleting(wanted(&["v"])), &away, &site()).unwrap()),
-        ["store.finalize"],
-        "nothing was ever taken there"
+        failure(&deleting(wanted(&["v"])), &away).reason,
+        reason::POOL_NOT_FOUND,
+        "it may have been taken just before the pool went"
     );
     let mut stuck = seen(vec![Member::default()]);
     stuck.pool.as_mut().unwrap().health = "SUSPENDED".into();

@@ -1,6 +1,11 @@
 //! Encrypted volumes, with a server for their keys on the host of the lab.
+//!
+//! ZFS keeps a key that is loaded, so a lost one shows only later. Each test therefore has ZFS forget its keys, and the agent load them
+//! again, before it deletes its volumes.
 
-use std::time::Duration;
+mod proofs;
+
+use std::time::{Duration, Instant};
 
 use tonic::Code;
 use zvolt_lab::fleet::Member;
@@ -53,6 +58,23 @@ fn restart_without_keys(fleet: &Fleet) {
     fleet.storage.start().unwrap();
 }
 
+/// Has ZFS forget the keys of these volumes, which no node has, and the agent load them again.
+#[track_caller]
+fn assert_keys_load(volumes: &[&TestVolume<'_>]) {
+    let fleet = volumes[0].fleet;
+    forget_keys(fleet);
+    let controller = fleet.storage.csi().unwrap();
+    for volume in volumes {
+        assert_eq!(key_status(volume), "unavailable");
+    }
+    for volume in volumes {
+        let (id, fs_type) = (&volume.id, &volume.fs_type);
+        controller.controller_publish(id, "node1", fs_type).unwrap();
+        assert_eq!(key_status(volume), "available");
+        controller.controller_unpublish(id, "node1").unwrap();
+    }
+}
+
 fn key_status(volume: &TestVolume<'_>) -> String {
     let command = format!(
         "zfs get -H -o value keystatus $(zfs list -H -o name -r tank | grep '/{}$')",
@@ -62,7 +84,7 @@ fn key_status(volume: &TestVolume<'_>) -> String {
     out.trim().to_owned()
 }
 
-/// The key server comes back long after the storage host.
+/// The key server comes back long after the storage host, and refuses it at first.
 #[test]
 fn outage_storage_power_cut_while_the_key_server_is_sealed() {
     let (server, fleet) = start();
@@ -86,6 +108,18 @@ fn outage_storage_power_cut_while_the_key_server_is_sealed() {
     assert_eq!(writers[0].acknowledged(), acknowledged[0], "it waits");
     let log = fleet.storage.log().unwrap();
     assert!(log.contains("is sealed"), "{log}");
+    server.set_mode(Mode::Refusing);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !fleet
+        .storage
+        .log()
+        .unwrap()
+        .contains("403 permission denied")
+    {
+        assert!(Instant::now() < deadline, "the agent does not ask again");
+    }
+    let rules = storage.ok("sleep 2; ip rule; ip -6 rule").unwrap();
+    assert!(rules.contains("blackhole"), "the portal is silent: {rules}");
     server.set_mode(Mode::Active);
     writers[0].wait_for_progress_after(acknowledged[0]);
     writers.into_iter().for_each(Writer::finish);
@@ -202,8 +236,10 @@ fn outage_of_the_key_server_stops_only_new_and_deleted_volumes() {
     let delete = retry_until_explained(|| hasty.delete(&volume.id));
     assert_refused(delete, Code::DeadlineExceeded, &["is sealed"]);
     server.set_mode(Mode::Active);
-    fleet.create(&late).delete();
+    let late = fleet.create(&late);
     volume.delete();
+    assert_keys_load(&[&late]);
+    late.delete();
     assert_eq!(server.keys(), [""; 0]);
     fleet.assert_clean();
 }
@@ -244,6 +280,7 @@ fn a_volume_can_be_encrypted_at_rest_and_on_the_network() {
     let written = volume.write("node0");
     assert_eq!(volume.read("node0"), written);
     volume.unmount_and_detach("node0");
+    assert_keys_load(&[&volume]);
     volume.delete();
     for machine in ["storage0", "node0"] {
         fleet.vm(machine).ok("systemctl stop tlshd").unwrap();
@@ -258,7 +295,7 @@ fn crash_leaves_no_key_and_no_volume_without_one() {
     let wanted = encrypted("pvc-secret");
     let create = || fleet.controller.create(&wanted).map(drop);
     kill_during(&fleet.storage, "zfs.create:after", create);
-    create().unwrap();
+    assert_keys_load(&[&fleet.create(&wanted)]);
     assert_eq!(server.keys().len(), 1);
     let delete = || fleet.controller.delete("pvc-secret");
     kill_during(&fleet.storage, "zfs.destroy:after", delete);

@@ -1,0 +1,80 @@
+//! What the agent still has to do about keys. It is written into the pool, as user properties of `<pool>/csi/keys`, so that it
+//! outlives a crash and moves with the pool.
+
+use std::collections::BTreeMap;
+
+use uuid::Uuid;
+
+use super::super::observe::property_name;
+
+const UNUSED: &str = "unused-key.";
+const OLD: &str = "old-versions.";
+
+/// The dataset with the notes of a pool. It has no children, which would inherit them.
+pub(super) fn dataset(pool: &str) -> String {
+    format!("{}/keys", crate::model::names::container(pool))
+}
+
+/// The name of the note that the agent destroys a dataset of this owner. Its value is the dataset's `encryptionKeyRef`.
+pub(super) fn unused_name(owner: &str) -> String {
+    name(UNUSED, owner)
+}
+
+/// The name of the note with the [`OldVersions`] of a key.
+pub(super) fn old_name(reference: &str) -> String {
+    name(OLD, reference)
+}
+
+/// Names of properties have only some of the characters that the subject may have.
+fn name(kind: &str, subject: &str) -> String {
+    let digest = Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes());
+    property_name(&format!("{kind}{}", digest.simple()))
+}
+
+pub(super) fn is_unused(name: &str) -> bool {
+    name.starts_with(&property_name(UNUSED))
+}
+
+pub(super) fn is_old(name: &str) -> bool {
+    name.starts_with(&property_name(OLD))
+}
+
+/// The versions of a key that are kept for replicas: `<encryptionKeyRef> <version>:<until> …`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct OldVersions {
+    pub(super) reference: String,
+    /// Until when each version is kept, in seconds since the Unix epoch.
+    pub(super) until: BTreeMap<u64, u64>,
+}
+
+impl OldVersions {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        let reference = words.next()?.to_owned();
+        let entry = |word: &str| {
+            let (version, until) = word.split_once(':')?;
+            Some((version.parse().ok()?, until.parse().ok()?))
+        };
+        let until = words.map(entry).collect::<Option<_>>()?;
+        Some(Self { reference, until })
+    }
+}
+
+impl std::fmt::Display for OldVersions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.reference)?;
+        let mut entries = self.until.iter();
+        entries.try_for_each(|(version, until)| write!(f, " {version}:{until}"))
+    }
+}
+
+/// Reads a text as a note and as the record of a key ([`crate::fuzz`]).
+#[cfg(debug_assertions)]
+pub(in super::super) fn fuzz(text: &str) {
+    if let Some(old) = OldVersions::parse(text) {
+        assert_eq!(OldVersions::parse(&old.to_string()), Some(old));
+    }
+    if let Some(record) = super::record::KeyRecord::parse(text) {
+        let _ = record.version();
+    }
+}

@@ -1,0 +1,123 @@
+//! Decides whether a key, or a version of it, may be deleted (rule 15). Pure.
+
+use std::collections::BTreeSet;
+
+use zvolt_kernel::zfs::KeyMention;
+
+use super::super::snapshots::observe::is_ours;
+use super::record::KeyRecord;
+use crate::model::encryption::retention_seconds;
+use crate::model::object::Object;
+use crate::model::snapshot::Snapshot;
+use crate::model::volume::{DeletionPolicy, Volume};
+
+/// What becomes of a key after a dataset that had it is gone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Nothing needs it.
+    Delete,
+    /// Other datasets of zvolt have it. It is deleted with the last of them.
+    Shared,
+    /// It stays for now, for this reason, and is looked at again.
+    Later(String),
+    /// It stays, for this reason.
+    Keep(String),
+}
+
+/// The verdict if any of the pool's datasets has the key; `None` if none has.
+pub(super) fn by_datasets(found: &[KeyMention]) -> Option<Verdict> {
+    let first = &found.first()?.dataset;
+    Some(match found.iter().any(|f| is_ours(&f.dataset, None)) {
+        true => Verdict::Shared,
+        false => Verdict::Keep(format!("{first} is encrypted with it")),
+    })
+}
+
+/// The objects of the store that name one key.
+#[derive(Debug, Default)]
+pub(super) struct Naming {
+    pub(super) volumes: Vec<Volume>,
+    pub(super) snapshots: Vec<Snapshot>,
+    /// The names of objects that cannot be read, and so may name it.
+    pub(super) unreadable: Vec<String>,
+}
+
+/// A storage host and one of its pools.
+pub(super) type Place<'a> = (&'a str, &'a str);
+
+impl Naming {
+    /// The verdict on a key that no dataset of the pool has.
+    pub(super) fn verdict(&self, place: Place<'_>) -> Verdict {
+        if let Some(other) = self.elsewhere(place) {
+            return Verdict::Keep(format!("{other} of another pool names it"));
+        }
+        let stays =
+            |v: &&Volume| !v.is_deleting() || v.spec.deletion_policy == DeletionPolicy::Retain;
+        let volumes = self.volumes.iter().filter(stays);
+        let snapshots = self.snapshots.iter().filter(|s| !Object::is_deleting(*s));
+        let staying: Vec<(String, bool)> = volumes
+            .map(|v| (describe(v), v.status.was_ready))
+            .chain(snapshots.map(|s| (describe(s), s.status.was_ready)))
+            .collect();
+        // Its data was taken out of the pool, and may come back.
+        if let Some((lost, _)) = staying.iter().find(|(_, was_ready)| *was_ready) {
+            return Verdict::Keep(format!("{lost} names it"));
+        }
+        // A copy whose source is gone will fail, and be deleted.
+        if let Some((new, _)) = staying.first() {
+            return Verdict::Later(format!("{new} names it"));
+        }
+        self.doubt().map_or(Verdict::Delete, Verdict::Later)
+    }
+
+    /// Why the pool's datasets may not be all that need versions of the key; `None` if they are.
+    pub(super) fn other_users(&self, place: Place<'_>) -> Option<String> {
+        let other = self.elsewhere(place);
+        let other = other.map(|other| format!("{other} of another pool names it"));
+        other.or_else(|| self.doubt())
+    }
+
+    /// For how long a version is kept after it was replaced, in seconds: as long as any of the volumes asks for.
+    pub(super) fn retention(&self) -> u64 {
+        let asked = self.volumes.iter().map(|v| &v.spec.tuning.key_retention);
+        let asked = asked.filter(|text| !text.is_empty());
+        let seconds = asked.map(|text| retention_seconds(text).unwrap_or(u64::MAX));
+        seconds.max().unwrap_or(0)
+    }
+
+    fn elsewhere(&self, place: Place<'_>) -> Option<String> {
+        let mut volumes = self.volumes.iter();
+        let mut snapshots = self.snapshots.iter();
+        let volume = volumes.find(|v| (&*v.spec.owner_node, &*v.spec.pool) != place);
+        let snapshot = snapshots.find(|s| (&*s.spec.owner_node, &*s.spec.pool) != place);
+        volume.map(describe).or(snapshot.map(describe))
+    }
+
+    fn doubt(&self) -> Option<String> {
+        let name = self.unreadable.first()?;
+        Some(format!("the object {name} cannot be read, and may name it"))
+    }
+}
+
+fn describe<T: Object>(object: &T) -> String {
+    format!("{} {}", T::KIND, object.metadata().name)
+}
+
+/// The newest record of this key that the datasets have, and all versions that they name. A replica in the same pool has an older one
+/// than its source.
+pub(super) fn versions_in_use(
+    found: &[KeyMention],
+    reference: &str,
+) -> Option<(KeyRecord, BTreeSet<u64>)> {
+    let texts = found
+        .iter()
+        .flat_map(|f| [&f.location].into_iter().chain(&f.value));
+    let records = texts.filter_map(|text| KeyRecord::parse(text));
+    let records: Vec<_> = records.filter(|r| r.reference == reference).collect();
+    let versions = records.iter().map(KeyRecord::version);
+    let versions = versions.collect::<Option<_>>()?;
+    Some((
+        records.into_iter().max_by_key(KeyRecord::version)?,
+        versions,
+    ))
+}

@@ -1,0 +1,351 @@
+//! What is deleted, and on which evidence (rule 15), with an agent on a simulated host.
+
+use std::collections::BTreeSet;
+use std::sync::MutexGuard;
+use std::time::Instant;
+
+use super::super::observe::{Failure, property_name};
+use super::super::sim::agent::SimAgent;
+use super::super::sim::zfs::snapshot;
+use super::super::sim::{Content, SimHost, World};
+use super::proof::{Naming, Verdict};
+use super::{KeyHost, notes};
+use crate::model::event;
+use crate::model::object::Object;
+use crate::model::snapshot::Snapshot;
+use crate::model::volume::{Volume, reason};
+use crate::store::conformance::volume;
+
+const KEY: &str = "kv/zvolt/a-0a1b2c3d";
+const A: &str = "tank/csi/block/a";
+
+fn encrypted(name: &str) -> Volume {
+    let mut volume = volume(name);
+    volume.spec.encryption_key_ref = Some(KEY.into());
+    volume
+}
+
+fn clone_of_a(name: &str) -> Volume {
+    let mut clone = encrypted(name);
+    clone.spec.source_volume_id = Some("a".into());
+    clone
+}
+
+/// An agent with the encrypted volume `a`.
+fn with_a() -> SimAgent {
+    let agent = SimAgent::on(SimHost::with_pool());
+    agent.make(encrypted("a"));
+    agent
+}
+
+impl SimAgent {
+    fn world(&self) -> MutexGuard<'_, World> {
+        self.host.world.lock().unwrap()
+    }
+
+    fn make(&self, volume: Volume) -> Volume {
+        let name = volume.metadata.name.clone();
+        self.store.volumes.put(volume);
+        self.reconcile::<Volume>(&name);
+        self.store.volumes.find(&name).unwrap()
+    }
+
+    /// Returns the volume if it is still there.
+    fn remove(&self, name: &str) -> Option<Volume> {
+        self.store.volumes.ask_to_delete(name);
+        self.reconcile::<Volume>(name);
+        self.store.volumes.find(name)
+    }
+
+    fn rotate(&self, name: &str, label: &str, retention: &str) {
+        self.store.volumes.change(name, |volume| {
+            volume.metadata.generation += 1;
+            volume.spec.tuning.key_rotation = label.into();
+            volume.spec.tuning.key_retention = retention.into();
+        });
+        assert!(!self.reconcile::<Volume>(name).retry);
+    }
+
+    fn collect(&self) {
+        self.reconciler.collect_all(&["tank".to_owned()]);
+    }
+
+    fn has_key(&self) -> bool {
+        self.world().keys.contains(KEY)
+    }
+
+    fn retired(&self) -> Vec<u64> {
+        Vec::from_iter(self.host.keys.retired.lock().unwrap().clone())
+    }
+
+    fn has_notes(&self) -> bool {
+        !self.host.keys.notes.lock().unwrap().is_empty()
+    }
+
+    /// The notes of the Events about keys that were kept.
+    fn kept(&self) -> String {
+        let events = self.store.events.lock().unwrap();
+        let kept = events
+            .iter()
+            .filter(|e| e.reason == event::reason::KEY_KEPT);
+        kept.map(|event| event.note.clone()).collect()
+    }
+
+    fn add_foreign_root(&self, name: &str, version: u64) {
+        let location = [("keylocation", format!("file:///zvolt/1/{KEY}#{version}"))];
+        self.world().zvol(name, &location, Content::Data);
+    }
+}
+
+#[test]
+fn rule_15_a_clone_that_fails_leaves_the_key_of_its_source() {
+    // The source is renamed aside, or is in a pool whose name another one has taken.
+    for aside in ["tank/aside", "exported/csi/block/a"] {
+        let agent = with_a();
+        let source = agent.world().zvols.remove(A).unwrap();
+        agent.world().zvols.insert(aside.into(), source);
+        let failed = agent.make(clone_of_a("b"));
+        assert_eq!(failed.status.conditions[0].reason, reason::SOURCE_MISSING);
+        assert_eq!(agent.remove("b"), None);
+        agent.collect();
+        assert!(agent.has_key(), "{aside}");
+        assert_eq!(agent.remove("a"), None);
+        agent.collect();
+        assert!(agent.has_key(), "zvolt has not destroyed {aside}");
+        assert!(agent.kept().contains(KEY));
+    }
+}
+
+#[test]
+fn rule_15_a_key_stays_for_any_dataset_of_the_pool() {
+    let agent = with_a();
+    agent.add_foreign_root("tank/home/mine", 1);
+    assert_eq!(agent.remove("a"), None);
+    assert!(agent.has_key() && !agent.has_notes());
+    assert!(agent.kept().contains("tank/home/mine"), "{}", agent.kept());
+}
+
+#[test]
+fn rule_15_a_key_stays_for_a_volume_whose_dataset_is_away() {
+    let agent = with_a();
+    agent.make(clone_of_a("b"));
+    let mut world = agent.world();
+    world.zvols.remove("tank/csi/block/b");
+    world.zvols.get_mut(A).unwrap().snapshots.clear();
+    drop(world);
+    assert_eq!(agent.remove("a"), None);
+    assert!(agent.kept().contains("volume b"), "{}", agent.kept());
+    assert_eq!(agent.remove("b"), None);
+    agent.collect();
+    assert!(agent.has_key() && !agent.has_notes());
+}
+
+#[test]
+fn rule_15_a_key_outlives_a_copy_that_is_still_asked_for_and_no_longer() {
+    let agent = with_a();
+    agent.store.volumes.put(clone_of_a("b"));
+    assert_eq!(agent.remove("a"), None);
+    agent.collect();
+    assert!(agent.has_key() && agent.reconciler.take_full_collection());
+    agent.reconcile::<Volume>("b");
+    assert_eq!(agent.remove("b"), None);
+    agent.collect();
+    assert!(!agent.has_key() && !agent.has_notes());
+    assert!(!agent.reconciler.take_full_collection());
+}
+
+#[test]
+fn rule_15_objects_of_other_pools_and_unreadable_ones_keep_a_key() {
+    let here = ("storage0", "tank");
+    let mut elsewhere = encrypted("b");
+    elsewhere.spec.owner_node = "storage1".into();
+    elsewhere.metadata.deletion_timestamp = Some(String::new());
+    let naming = Naming {
+        volumes: vec![elsewhere],
+        ..Naming::default()
+    };
+    assert!(matches!(naming.verdict(here), Verdict::Keep(_)));
+    assert!(naming.other_users(here).is_some());
+    let mut taken = snapshot("s", &[&encrypted("a")]);
+    taken.status.was_ready = true;
+    let naming = Naming {
+        snapshots: vec![taken],
+        ..Naming::default()
+    };
+    assert!(matches!(naming.verdict(here), Verdict::Keep(_)));
+    assert_eq!(naming.other_users(here), None);
+    let naming = Naming {
+        unreadable: vec!["x".into()],
+        ..Naming::default()
+    };
+    assert!(matches!(naming.verdict(here), Verdict::Later(_)));
+    assert!(naming.other_users(here).is_some());
+    assert_eq!(Naming::default().verdict(here), Verdict::Delete);
+}
+
+/// A volume, its clone and its snapshot are deleted in every order, and the agent is killed before every act.
+#[test]
+fn crash_rule_15_a_key_goes_after_its_last_dataset_and_never_before() {
+    for order in ["abs", "asb", "bas", "bsa", "sab", "sba"] {
+        for kill_at in 0.. {
+            let mut agent = with_a();
+            agent.make(clone_of_a("b"));
+            let source = agent.store.volumes.find("a").unwrap();
+            agent.store.snapshots.put(snapshot("s", &[&source]));
+            agent.reconcile::<Snapshot>("s");
+            let host = agent.host.clone();
+            *agent.host.check.lock().unwrap() = Some(Box::new(move || {
+                let world = host.world.lock().unwrap();
+                assert!(
+                    world.zvols.is_empty() || world.keys.contains(KEY),
+                    "{order}"
+                );
+            }));
+            agent.kill_after(kill_at);
+            let mut was_killed = false;
+            for name in order.chars().map(String::from) {
+                let reconcile = |agent: &SimAgent| match &*name {
+                    "s" => drop(agent.reconcile::<Snapshot>("s")),
+                    name => drop(agent.reconcile::<Volume>(name)),
+                };
+                match &*name {
+                    "s" => agent.store.snapshots.ask_to_delete("s"),
+                    name => agent.store.volumes.ask_to_delete(name),
+                }
+                reconcile(&agent);
+                if agent.is_dead() {
+                    was_killed = true;
+                    agent.stop_killing();
+                    agent.restart();
+                    agent.collect();
+                    reconcile(&agent);
+                }
+            }
+            let when = format!("{order}, killed before act {kill_at}");
+            assert!(agent.world().zvols.is_empty(), "{when}");
+            assert!(!agent.has_key() && !agent.has_notes(), "{when}");
+            assert!(agent.store.volumes.all().is_empty(), "{when}");
+            if !was_killed {
+                assert_eq!(agent.kept(), "");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn rule_15_a_pool_that_takes_the_name_during_a_deletion_proves_nothing() {
+    let agent = with_a();
+    let host = agent.host.clone();
+    *agent.host.check.lock().unwrap() = Some(Box::new(move || {
+        let mut world = host.world.lock().unwrap();
+        world.pools.insert("tank".into(), (78, "ONLINE".into()));
+        world.zvols.clear();
+    }));
+    assert!(agent.remove("a").is_some() && agent.has_key());
+}
+
+#[test]
+fn rule_15_a_pool_that_is_too_full_for_the_note_still_deletes() {
+    let agent = with_a();
+    let full = Failure::permanent(reason::NO_SPACE, "full");
+    *agent.host.failing_act.lock().unwrap() = Some(("key.note", 1, full));
+    assert_eq!(agent.remove("a"), None);
+    assert!(!agent.has_key() && agent.world().zvols.is_empty());
+}
+
+#[test]
+fn rule_15_a_volume_that_was_never_ready_waits_for_the_pool_that_has_its_zvol() {
+    let agent = SimAgent::on(SimHost::with_pool());
+    let late = Failure::kernel("no device has appeared");
+    *agent.host.failing_act.lock().unwrap() = Some(("zvol.appear", 1, late));
+    let begun = agent.make(encrypted("a"));
+    assert!(!begun.status.was_ready && agent.has_key());
+    assert!(encrypted("a").must_be_durable(&begun));
+    let pools = std::mem::take(&mut agent.world().pools);
+    let waiting = agent.remove("a").expect("its zvol would be left");
+    assert_eq!(waiting.status.conditions[0].reason, reason::POOL_NOT_FOUND);
+    agent
+        .world()
+        .pools
+        .insert("tank".into(), (78, "ONLINE".into()));
+    let waiting = agent.remove("a").expect("this is another pool");
+    assert_eq!(waiting.status.conditions[0].reason, reason::POOL_REPLACED);
+    agent.world().pools = pools;
+    assert_eq!(agent.remove("a"), None);
+    assert!(!agent.has_key() && agent.world().zvols.is_empty());
+}
+
+#[test]
+fn rule_15_only_what_a_deletion_has_put_there_is_collected() {
+    let agent = with_a();
+    let zvol = agent.world().zvols[A].clone();
+    let names = ["a", "a.bak", "b.0a1b2c3d", "a.0a1b2c3d"].map(|n| format!("tank/csi/deleted/{n}"));
+    for name in &names {
+        agent.world().zvols.insert(name.clone(), zvol.clone());
+    }
+    agent.collect();
+    let left = names.map(|name| agent.world().zvols.contains_key(&name));
+    assert_eq!(left, [true, true, true, false]);
+}
+
+#[test]
+fn rule_15_a_key_is_locked_from_its_change_until_old_versions_are_gone() {
+    let agent = with_a();
+    let host = agent.host.clone();
+    *agent.host.check.lock().unwrap() = Some(Box::new(move || {
+        let done = host.done.lock().unwrap();
+        let is_changing = !done.is_empty() && !done.iter().any(|act| act == "label key");
+        let lock = host.key_locks().lock(KEY, Instant::now());
+        assert!(!is_changing || lock.is_err(), "{done:?}");
+    }));
+    agent.host.done.lock().unwrap().clear();
+    agent.rotate("a", "1", "");
+    assert_eq!(agent.retired(), [1]);
+}
+
+#[test]
+fn rule_15_a_version_stays_for_a_replica_in_the_pool_and_for_a_volume_elsewhere() {
+    let agent = with_a();
+    agent.add_foreign_root("tank/replica", 1);
+    agent.rotate("a", "1", "");
+    agent.rotate("a", "2", "");
+    assert_eq!(agent.retired(), [2]);
+    let mut elsewhere = encrypted("b");
+    elsewhere.spec.pool = "other".into();
+    agent.store.volumes.put(elsewhere);
+    agent.rotate("a", "3", "");
+    assert_eq!(agent.retired(), [2]);
+    assert!(agent.kept().contains("volume b"), "{}", agent.kept());
+}
+
+#[test]
+fn rule_15_old_versions_stay_for_the_longest_time_that_a_volume_of_the_key_asks_for() {
+    let mut agent = with_a();
+    agent.make(clone_of_a("b"));
+    agent.rotate("a", "1", "30d");
+    agent.rotate("b", "1", "");
+    let property = property_name(super::KEY_RETENTION);
+    assert_eq!(agent.world().zvols[A].properties[&property], "30d");
+    agent.restart();
+    agent.collect();
+    assert!(agent.retired().is_empty() && agent.reconciler.take_full_collection());
+    let name = notes::old_name(KEY);
+    let change = |change: &dyn Fn(&mut notes::OldVersions)| {
+        let mut notes = agent.host.keys.notes.lock().unwrap();
+        let mut old = notes::OldVersions::parse(&notes[&name]).unwrap();
+        change(&mut old);
+        notes.insert(name.clone(), old.to_string());
+    };
+    // The time of the first version is over, and then that of the second.
+    change(&|old| {
+        assert_eq!(old.until.keys().collect::<BTreeSet<_>>(), [&1, &2].into());
+        old.until.insert(1, 0);
+    });
+    agent.collect();
+    assert_eq!(agent.retired(), [1]);
+    change(&|old| old.until = [(2, 0)].into());
+    agent.collect();
+    assert_eq!(agent.retired(), [1, 2]);
+    assert!(!agent.has_notes());
+}

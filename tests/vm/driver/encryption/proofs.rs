@@ -1,0 +1,158 @@
+//! What must not cost a key: datasets that are moved or copied by hand, and a server that answers late.
+
+use std::thread;
+use std::time::Duration;
+
+use tonic::Code;
+use zvolt_lab::openbao::Fault;
+use zvolt_lab::snapshots::ContentSource;
+
+use super::{assert_keys_load, encrypted, forget_keys, start};
+use crate::fleet::{Fleet, assert_refused, retry_until_explained};
+use crate::snapshots::make_from;
+
+const BLOCK: &str = "tank/csi/block";
+const KEY: &str = "zfs.csi.randomvariable.co.uk:key";
+
+fn on_storage(fleet: &Fleet, command: &str) -> String {
+    let out = fleet.vm("storage0").ok(command).unwrap();
+    out.trim().to_owned()
+}
+
+/// Loads the key of a dataset by hand, as docs/encryption.md says, with only its user property or its `keylocation`. The key is in
+/// the KV store.
+fn load_by_hand(fleet: &Fleet, server: &str, dataset: &str, property: &str) -> bool {
+    let script = format!(
+        r#"record=$(zfs get -H -o value {property} {dataset}); record=${{record#*kv/}}
+        exec 3<>/dev/tcp/127.0.0.1/{port}
+        printf 'GET /v1/kv/data/%s?version=%s HTTP/1.0\r\nX-Vault-Token: root\r\n\r\n' "${{record%#*}}" "${{record#*#}}" >&3
+        grep -oP '"key":"\K[^"]+' <&3 | base64 -d | zfs load-key -L prompt {dataset}"#,
+        port = server.rsplit(':').next().unwrap()
+    );
+    fleet.vm("storage0").run(&script).unwrap().status == 0
+}
+
+#[test]
+fn rule_15_a_key_stays_for_datasets_that_were_renamed_or_promoted_by_hand() {
+    let (server, fleet) = start();
+    let wanted = |name: &str| encrypted(name).parameter("encryption", "kv");
+    let source = fleet.create(&wanted("pvc-source"));
+    let own = format!("{BLOCK}/pvc-source");
+    on_storage(&fleet, &format!("zfs rename {own} tank/aside"));
+    let from = ContentSource::Volume(&source.id);
+    let failed = fleet.controller.create_from(&wanted("pvc-clone"), from);
+    assert_refused(failed, Code::NotFound, &["has no dataset"]);
+    on_storage(&fleet, &format!("zfs rename tank/aside {own}"));
+    assert_keys_load(&[&source]);
+
+    on_storage(
+        &fleet,
+        &format!("zfs snapshot {own}@mine && zfs clone {own}@mine tank/mine"),
+    );
+    let hasty = fleet.controller.within(Duration::from_secs(4));
+    let waiting = retry_until_explained(|| hasty.delete(&source.id));
+    assert_refused(waiting, Code::DeadlineExceeded, &["zfs promote tank/mine"]);
+    on_storage(&fleet, "zfs promote tank/mine");
+    source.delete();
+    let log = fleet.storage.log().unwrap();
+    assert!(log.contains("tank/mine is encrypted with it"), "{log}");
+    forget_keys(&fleet);
+    assert!(load_by_hand(
+        &fleet,
+        &server.url(),
+        "tank/mine",
+        "keylocation"
+    ));
+    on_storage(&fleet, "udevadm settle; zfs destroy -r tank/mine");
+    fleet.assert_clean();
+}
+
+/// The first of two changes gets its new key so late that the second would overtake it.
+#[test]
+fn rule_15_two_changes_of_one_key_at_once_leave_the_one_that_zfs_has() {
+    let (server, fleet) = start();
+    let source = fleet.create(&encrypted("pvc-source"));
+    let from = ContentSource::Volume(&source.id);
+    let clone = make_from(&fleet, &encrypted("pvc-clone"), from);
+    let late = Fault::AnswersLate("POST transit/datakey/", Duration::from_secs(8));
+    server.set_fault(late);
+    server.take_requests();
+    thread::scope(|scope| {
+        let first = scope.spawn(|| source.modify("keyRotation", "1").unwrap());
+        while !first.is_finished() && !server.take_requests().iter().any(|r| r.contains("datakey"))
+        {
+            thread::park_timeout(Duration::from_millis(50));
+        }
+        clone.modify("keyRotation", "1").unwrap();
+    });
+    assert_keys_load(&[&source, &clone]);
+    source.delete();
+    clone.delete();
+    assert_eq!(server.keys(), [""; 0]);
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_15_a_replica_of_a_clone_alone_opens_also_after_its_key_was_changed() {
+    let (server, fleet) = start();
+    let wanted = |name: &str| encrypted(name).parameter("encryption", "kv");
+    let source = fleet.create(&wanted("pvc-source").parameter("keyRetention", "1d"));
+    let from = ContentSource::Volume(&source.id);
+    let clone = make_from(&fleet, &wanted("pvc-clone"), from);
+    let own = format!("{BLOCK}/pvc-clone");
+    let record = || on_storage(&fleet, &format!("zfs get -H -o value {KEY} {own}"));
+    let whole = record();
+    // The agent completes the record of a clone that an older version has made.
+    let (reference, _) = whole.split_once('#').expect("the whole record");
+    fleet.storage.stop().unwrap();
+    on_storage(&fleet, &format!("zfs set {KEY}={reference} {own}"));
+    fleet.storage.start().unwrap();
+    let is_whole = format!("[ $(zfs get -H -o value {KEY} {own}) = '{whole}' ]");
+    let wait = format!("for _ in $(seq 60); do {is_whole} && exit; sleep 0.5; done; false");
+    on_storage(&fleet, &wait);
+    // The streams are outside the pool while the key is changed, as a replica on another host is.
+    let send = |name: &str| {
+        let send = format!("zfs send -w -p {own}@{name} > /var/tmp/{name}");
+        let all = format!("zfs snapshot {own}@{name} && {send} && zfs destroy {own}@{name}");
+        on_storage(&fleet, &all);
+    };
+    send("before");
+    clone.modify("keyRotation", "1").unwrap();
+    assert_ne!(record(), whole);
+    send("after");
+    for name in ["before", "after"] {
+        let replica = format!("tank/{name}");
+        on_storage(&fleet, &format!("zfs receive {replica} < /var/tmp/{name}"));
+        assert!(load_by_hand(&fleet, &server.url(), &replica, KEY), "{name}");
+    }
+    assert_keys_load(&[&source, &clone]);
+    source.delete();
+    clone.delete();
+    assert_eq!(server.keys().len(), 1, "the replicas in the pool have it");
+    let notes = "tank/csi/keys";
+    on_storage(
+        &fleet,
+        &format!(
+            "for d in tank/before tank/after {notes}; do zfs destroy -r $d; done; rm /var/tmp/{{before,after}}"
+        ),
+    );
+    fleet.assert_clean();
+}
+
+/// The question may be answered long after it was asked.
+#[test]
+fn rule_15_an_orphan_that_has_got_a_node_meanwhile_is_not_removed() {
+    let fleet = Fleet::fresh();
+    let script = r#"cd /sys/kernel/config/nvmet
+        prefix=nqn.2026-11.uk.co.randomvariable.csi.zfs; own=subsystems/$prefix:pvc-late; host=hosts/$prefix.host:node0
+        mkdir $own $host; rm -f /tmp/asked
+        {
+            for _ in $(seq 300); do grep -qs 'Remove it' /tmp/asked && break; sleep 0.1; done
+            ln -s $PWD/$host $own/allowed_hosts/; echo y
+        } | zvolt orphans --fix > /tmp/asked 2>&1
+        cat /tmp/asked; rm $own/allowed_hosts/* && rmdir $own && echo it was still there; rmdir $host; true"#;
+    let said = on_storage(&fleet, script);
+    assert!(said.contains("has changed meanwhile"), "{said}");
+    assert!(said.contains("it was still there"), "{said}");
+    fleet.assert_clean();
+}
