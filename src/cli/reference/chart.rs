@@ -104,11 +104,11 @@ fn description(schema: &Value) -> String {
         .to_owned()
 }
 
-/// The values that the schema allows, where a default does not show it. Numbers among them repeat texts: YAML takes an unquoted
-/// version for one.
+/// The values that the schema allows, where a default does not show it. A second list repeats texts as numbers: YAML takes an
+/// unquoted version for one, and Helm 4.2 rejects a schema that has both in one list.
 fn allowed(schema: &Value) -> String {
-    let values = schema["enum"].as_array().into_iter().flatten();
-    let values = values.filter(|value| !value.is_number());
+    let first = schema["anyOf"].get(0).unwrap_or(schema);
+    let values = first["enum"].as_array().into_iter().flatten();
     let values = values.map(|value| match value {
         Value::String(text) if !text.is_empty() => code(text),
         other => code(&other.to_string()),

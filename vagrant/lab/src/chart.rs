@@ -119,7 +119,10 @@ impl Helm {
 
     /// The plain manifests.
     pub fn manifests(&self) -> Result<String> {
-        Ok(format!("{HEAD}{}", self.template::<&str>(NAMESPACE, &[])?))
+        let text = self.template::<&str>(NAMESPACE, &[])?;
+        // Releases of Helm differ in whether they leave a line empty before the next document.
+        let text = text.replace("\n\n---\n", "\n---\n");
+        Ok(format!("{HEAD}{}", text.replace("\n---\n", "\n\n---\n")))
     }
 
     /// Runs Helm, and gives its standard output. If it fails, the error has all that it printed.
