@@ -66,6 +66,16 @@ spec:
                   type: string
                   minLength: 1
                   maxLength: 256
+                hosts:
+                  description: >-
+                    The CSI node IDs of the storage hosts that may have the pool, besides ownerNode. If absent, any host may have it
+                    once the last one has stopped reporting it.
+                  type: array
+                  maxItems: 64
+                  items:
+                    type: string
+                    minLength: 1
+                    maxLength: 256
             status:
               description: Which storage host has the pool, as the hosts report it.
               type: object
@@ -95,3 +105,17 @@ spec:
                   description: The address that moves with the pool.
                   type: string
                   maxLength: 64
+                importer:
+                  description: The storage host that imports the pool at this moment. No other one begins an import meanwhile.
+                  type: object
+                  required: [node, since]
+                  properties:
+                    node:
+                      description: The CSI node ID of the host.
+                      type: string
+                      minLength: 1
+                      maxLength: 256
+                    since:
+                      description: When the host began.
+                      type: string
+                      format: date-time

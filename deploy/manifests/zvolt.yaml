@@ -173,6 +173,16 @@ spec:
           spec:
             description: Which storage host should have the pool.
             properties:
+              hosts:
+                description: The CSI node IDs of the storage hosts that may have the
+                  pool, besides ownerNode. If absent, any host may have it once the
+                  last one has stopped reporting it.
+                items:
+                  maxLength: 256
+                  minLength: 1
+                  type: string
+                maxItems: 64
+                type: array
               ownerNode:
                 description: The CSI node ID of the storage host that should have
                   the pool.
@@ -204,6 +214,23 @@ spec:
                   or SUSPENDED.
                 maxLength: 32
                 type: string
+              importer:
+                description: The storage host that imports the pool at this moment.
+                  No other one begins an import meanwhile.
+                properties:
+                  node:
+                    description: The CSI node ID of the host.
+                    maxLength: 256
+                    minLength: 1
+                    type: string
+                  since:
+                    description: When the host began.
+                    format: date-time
+                    type: string
+                required:
+                - node
+                - since
+                type: object
               name:
                 description: The name of the pool in ZFS.
                 maxLength: 255
@@ -1673,7 +1700,7 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-  # Leader election of the sidecars.
+  # Leader election of the sidecars. The controller itself lists the Leases of the agents.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [create, get, list, watch, update, patch, delete]
@@ -1714,6 +1741,14 @@ rules:
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [storagenodes]
     verbs: [create, get, list, watch]
+  # The admission policy allows only status.importer, which a host takes before it imports a pool.
+  - apiGroups: [zfs.csi.randomvariable.co.uk]
+    resources: [pools/status]
+    verbs: [patch]
+  # The admission policy allows only the agent's own Lease, by which it shows that it runs.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [create, patch]
 
 ---
 # Source: zvolt/templates/rbac.yaml
@@ -2155,6 +2190,92 @@ spec:
 
 ---
 # Source: zvolt/templates/admission.yaml
+# Of a Pool, an agent may write only that it imports the pool, and that it has finished.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-agent-pools
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [zfs.csi.randomvariable.co.uk]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [pools/status]
+  matchConditions:
+    - name: by-an-agent
+      expression: request.userInfo.username == "system:serviceaccount:zvolt-system:zvolt-agent"
+  variables:
+    - name: node
+      expression: >-
+        has(request.userInfo.extra) && "authentication.kubernetes.io/node-name" in request.userInfo.extra
+        ? request.userInfo.extra["authentication.kubernetes.io/node-name"][0] : ""
+    - name: importer
+      expression: object.?status.?importer.?node.orValue("")
+  validations:
+    - expression: >-
+        object.?status.?name == oldObject.?status.?name && object.?status.?node == oldObject.?status.?node
+        && object.?status.?since == oldObject.?status.?since && object.?status.?tenure == oldObject.?status.?tenure
+        && object.?status.?health == oldObject.?status.?health && object.?status.?address == oldObject.?status.?address
+      message: of a Pool, an agent may change only status.importer
+      reason: Forbidden
+    - expression: >-
+        variables.node != "" && variables.node
+        == (variables.importer != "" ? variables.importer : oldObject.?status.?importer.?node.orValue(""))
+      message: an agent may name only its own host as the importer, and remove only that, with the token of its own pod
+      reason: Forbidden
+    - expression: >-
+        variables.importer == "" || object.spec.?hosts.orValue([]).size() == 0
+        || variables.node == object.spec.ownerNode || variables.node in object.spec.hosts
+      message: this host is not among spec.hosts of the Pool
+      reason: Forbidden
+
+---
+# Source: zvolt/templates/admission.yaml
+# An agent may write only its own Lease: neither that of another agent, nor those by which the sidecars elect their leaders.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-agent-leases
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [coordination.k8s.io]
+        apiVersions: ["*"]
+        operations: [CREATE, UPDATE]
+        resources: [leases]
+  matchConditions:
+    - name: by-an-agent
+      expression: request.userInfo.username == "system:serviceaccount:zvolt-system:zvolt-agent"
+  variables:
+    - name: node
+      expression: >-
+        has(request.userInfo.extra) && "authentication.kubernetes.io/node-name" in request.userInfo.extra
+        ? request.userInfo.extra["authentication.kubernetes.io/node-name"][0] : ""
+  validations:
+    - expression: >-
+        variables.node != "" && object.metadata.name.startsWith("zvolt-agent-")
+        && object.?spec.?holderIdentity.orValue("") == variables.node
+        && (request.operation == "CREATE" || oldObject.?spec.?holderIdentity.orValue("") == variables.node)
+      message: an agent may write only its own Lease, with the token of its own pod
+      reason: Forbidden
+
+---
+# Source: zvolt/templates/admission.yaml
 # An agent may create Events in any namespace, but only in its own name, and about claims and the driver's objects.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -2262,6 +2383,38 @@ metadata:
     helm.sh/chart: zvolt-0.1.0
 spec:
   policyName: zvolt-agent
+  validationActions: [Deny]
+
+---
+# Source: zvolt/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-agent-pools
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  policyName: zvolt-agent-pools
+  validationActions: [Deny]
+
+---
+# Source: zvolt/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-agent-leases
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  policyName: zvolt-agent-leases
   validationActions: [Deny]
 
 ---

@@ -9,7 +9,7 @@ use super::port_group::PortKind;
 use super::reconcile::{ReconcileError, Reconciler};
 use crate::model::event;
 use crate::model::names;
-use crate::model::storage_node::{PoolStatus, StorageNode, StorageNodeStatus};
+use crate::model::storage_node::{LOST, PoolStatus, StorageNode, StorageNodeStatus};
 use crate::store::{self, Objects, Store, time};
 
 /// How many times a report is written before a conflict is returned as an error.
@@ -92,8 +92,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     fn observe_pools(&self) -> Result<(Vec<PoolStatus>, Vec<String>), Failure> {
         let mut pools = self.host.pools()?;
         pools.sort_by(|one, other| one.name.cmp(&other.name));
-        for pool in pools.iter_mut().filter(|pool| pool.is_usable()) {
-            if let Err(error) = self.add_claim(pool) {
+        for pool in &mut pools {
+            if self.pool_gates.is_lost(&pool.name) {
+                pool.health = LOST.into();
+            }
+            if pool.is_usable()
+                && let Err(error) = self.add_claim(pool)
+            {
                 tracing::warn!(%error, pool = pool.name, "whose pool this is cannot be read or written");
             }
         }
@@ -114,13 +119,16 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if let Some(addresses) = self.site.pool_addresses.get(&pool.name) {
             pool.address = addresses.join(", ");
         }
-        // A pool that has just been imported is this host's when its volumes are served.
-        if self.pool_gates.is_closed(&pool.name) {
-            return Ok(());
-        }
         let (Some(store), Ok(guid)) = (self.store_identity.get(), pool.guid.parse()) else {
             return Ok(());
         };
+        // A pool that has just been imported is this host's when its volumes are served. One that is about to leave still is.
+        if self.pool_gates.is_closed(&pool.name) {
+            if let Some(claim) = self.claims.known(guid) {
+                (pool.tenure, pool.since) = (claim.tenure, claim.since);
+            }
+            return Ok(());
+        }
         let found = (pool.name.as_str(), guid);
         if let Err(foreign) = self.claims.check(&self.host, store, found) {
             pool.health = FOREIGN.into();

@@ -1,10 +1,10 @@
 //! `zvolt pool`: shows which storage host has which pool, and moves a pool to another host.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::options::parse_node_id;
 use super::output::{Output, align_columns, print, print_json};
@@ -12,7 +12,9 @@ use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
 use crate::model::pool::Pool;
 use crate::model::storage_node::StorageNode;
-use crate::store::{self, Change, Objects, Store};
+use crate::store::agents::{LEASE_DURATION, RENEWAL_PERIOD};
+use crate::store::kube::KubeStore;
+use crate::store::{self, Change, Objects, Store, time};
 
 /// Options of `zvolt pool`.
 #[derive(Debug, Args)]
@@ -67,7 +69,10 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
                 OpenStore::Embedded(store) => print_pools(&*store, list.output).await,
             },
             Command::Move(wanted) => match wanted.store.open().await? {
-                OpenStore::Cluster(store) => move_pool(&*store, wanted).await,
+                OpenStore::Cluster(store) => {
+                    check_agent_runs(&store, &wanted.to).await?;
+                    move_pool(&*store, wanted).await
+                }
                 OpenStore::Embedded(store) => move_pool(&*store, wanted).await,
             },
         }
@@ -111,23 +116,19 @@ async fn move_pool(store: &impl Store, wanted: &Move) -> Result<()> {
         &store.storage_nodes().list().await?.objects,
         &wanted.to,
     )?;
-    while pool.spec.owner_node != wanted.to {
-        pool.spec.owner_node.clone_from(&wanted.to);
-        match store.pools().update_spec(pool.clone()).await {
-            Ok(written) => pool = written,
-            Err(store::Error::Conflict(..)) => {
-                pool = find(store.pools().list().await?.objects, &wanted.pool)?;
-            }
-            Err(error) => return Err(error.into()),
-        }
+    // An agent that has given up a move tries again when the spec has changed.
+    let host = pool.status.node.clone();
+    if pool.spec.owner_node == wanted.to && !host.is_empty() {
+        pool = set_owner(store, pool, &host).await?;
     }
+    pool = set_owner(store, pool, &wanted.to).await?;
     let deadline = Instant::now() + Duration::from_secs(wanted.timeout.into());
     let name = pool.status.name.clone();
     while pool.status.node != wanted.to {
         let Ok(change) = timeout_at(deadline, changes.next()).await else {
             bail!(
-                "pool {name} is not on {} after {} s, and goes there as soon as it can: see the events of its Pool object, and the \
-                 logs of the agents",
+                "pool {name} is not on {} after {} s: the events of its Pool object say why, and whether the move is still tried; \
+                 see also the logs of the agents",
                 wanted.to,
                 wanted.timeout
             );
@@ -140,6 +141,40 @@ async fn move_pool(store: &impl Store, wanted: &Move) -> Result<()> {
         }
     }
     print(&format!("pool {name} is on {} now\n", wanted.to))
+}
+
+async fn set_owner(store: &impl Store, mut pool: Pool, node: &str) -> Result<Pool> {
+    while pool.spec.owner_node != node {
+        node.clone_into(&mut pool.spec.owner_node);
+        match store.pools().update_spec(pool.clone()).await {
+            Ok(written) => pool = written,
+            Err(store::Error::Conflict(..)) => {
+                pool = find(store.pools().list().await?.objects, &pool.spec.pool_guid)?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(pool)
+}
+
+/// Fails if the agent of this host has stopped renewing its Lease. Its last report would still say that it can take the pool.
+async fn check_agent_runs(store: &KubeStore, node: &str) -> Result<()> {
+    // An older agent has no Lease, and a user may have no right to read them.
+    let renewal = async || store.renewals().await.ok()?.remove(node);
+    let Some(first) = renewal().await else {
+        return Ok(());
+    };
+    if first >= time::micros(SystemTime::now() - LEASE_DURATION) {
+        return Ok(());
+    }
+    // The clock of that host may be behind.
+    sleep_until(Instant::now() + RENEWAL_PERIOD * 3 / 2).await;
+    if renewal().await.as_ref() == Some(&first) {
+        bail!(
+            "the agent of {node} is down, and has not renewed its Lease since {first}: start it first"
+        );
+    }
+    Ok(())
 }
 
 /// The pool with this name or GUID.

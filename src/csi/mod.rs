@@ -20,4 +20,4 @@ mod tests;
 pub mod topology;
 pub mod trace;
 
-pub use controller::follow_owners;
+pub use controller::{AgentMetrics, follow_owners};

@@ -80,7 +80,7 @@ pub mod reason {
         /// A [pool with an address of its own](moving-pools.md) has left this host.
         POOL_MOVED = "PoolMoved", on "StorageNode",
             remedy "nothing; `zvolt pool list` says who has it";
-        /// The pool cannot leave its host, or be taken by another one. This is tried again.
+        /// The pool cannot leave its host, or be taken by another one, or the report of a host that it has the pool does not count.
         POOL_NOT_MOVED = "PoolNotMoved", on "Pool",
             remedy "see the note";
     }
@@ -306,6 +306,12 @@ pub fn of_pools(before: Option<&[PoolStatus]>, after: &StorageNode) -> Vec<Event
                 severity: Severity::Normal,
                 ..warning(&pool.health_reason(), note)
             });
+        } else if has_changed && pool.health == super::storage_node::LOST {
+            let note = format!(
+                "pool {name} is still imported on {node}, though another host has taken it over: reset {node}, and do not export \
+                 the pool there, which would write to it"
+            );
+            events.push(warning(&pool.health_reason(), note));
         } else if has_changed {
             let note = format!(
                 "pool {name} on {node} is {}: repair its devices (zpool status {name})",

@@ -29,9 +29,20 @@ impl Pool {
             spec: PoolSpec {
                 pool_guid: guid.to_owned(),
                 owner_node: owner.to_owned(),
+                hosts: Vec::new(),
             },
             status: PoolOwnership::default(),
         }
+    }
+
+    /// Whether the pool is meant for this host, or the administrator has listed it as one that may have the pool.
+    pub fn names(&self, node: &str) -> bool {
+        self.spec.owner_node == node || self.spec.hosts.iter().any(|host| host == node)
+    }
+
+    /// Whether this host may ever have the pool. Any host may, unless the administrator has listed some.
+    pub fn admits(&self, node: &str) -> bool {
+        self.spec.hosts.is_empty() || self.names(node)
     }
 }
 
@@ -49,6 +60,9 @@ pub struct PoolSpec {
     pub pool_guid: String,
     /// CSI node ID of the storage host that should serve it. A change moves the pool, if it has an address of its own.
     pub owner_node: String,
+    /// CSI node IDs of the storage hosts that may have it, besides `owner_node`. The administrator writes them; empty allows any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<String>,
 }
 
 /// Which host has the pool.
@@ -69,6 +83,21 @@ pub struct PoolOwnership {
     /// The address that moves with the pool; empty if it has none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub address: String,
+    /// The host that imports the pool at this moment. This is the only field that agents write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub importer: Option<Importer>,
+}
+
+/// The name of [`PoolOwnership::importer`] in the API.
+pub const IMPORTER: &str = "importer";
+
+/// The one host that may import a pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Importer {
+    /// Its CSI node ID.
+    pub node: String,
+    /// When it began, RFC 3339, UTC. It tells one attempt from the next.
+    pub since: String,
 }
 
 impl Object for Pool {

@@ -73,6 +73,9 @@ pub struct StorageNodeStatus {
     pub observed_at: String,
 }
 
+/// The health that is reported for a pool that is still imported, though another host has taken it over.
+pub const LOST: &str = "LOST";
+
 /// The number of ranges of controller IDs.
 pub const CONTROLLER_RANGES: u16 = 16;
 

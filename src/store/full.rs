@@ -9,7 +9,7 @@ use super::time;
 use crate::model::access::AccessMode;
 use crate::model::authentication::{Authentication, Method};
 use crate::model::names::host_nqn;
-use crate::model::pool::{Pool, PoolOwnership, PoolSpec};
+use crate::model::pool::{Importer, Pool, PoolOwnership, PoolSpec};
 use crate::model::snapshot::{
     self, MemberSpec, MemberStatus, Snapshot, SnapshotKind, SnapshotSpec, SnapshotState,
     SnapshotStatus,
@@ -176,6 +176,7 @@ pub fn pool(name: &str) -> Pool {
         spec: PoolSpec {
             pool_guid: u64::MAX.to_string(),
             owner_node: "Storage_0.example".into(),
+            hosts: vec!["Storage_1.example".into()],
         },
         status: PoolOwnership {
             name: "tank".into(),
@@ -184,6 +185,10 @@ pub fn pool(name: &str) -> Pool {
             tenure: 7,
             health: "DEGRADED".into(),
             address: "10.0.0.50/24".into(),
+            importer: Some(Importer {
+                node: "Storage_0.example".into(),
+                since: time::now(),
+            }),
         },
     }
 }

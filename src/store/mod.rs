@@ -4,6 +4,7 @@
 //! It behaves like the Kubernetes API: `spec` and `status` are written separately, a write with an old resource version
 //! is a conflict, and a deleted object remains until its last finalizer is removed.
 
+pub mod agents;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod dir;
@@ -16,6 +17,9 @@ pub mod time;
 use std::future::Future;
 use std::sync::Arc;
 
+use tokio::sync::watch;
+
+use self::agents::Agents;
 use crate::model::event::Event;
 use crate::model::names;
 use crate::model::object::Object;
@@ -104,6 +108,18 @@ impl Error {
             _ => false,
         }
     }
+
+    /// Whether the request needs a right or a field that the installed chart does not have, as during an upgrade. The refusal of
+    /// an admission policy is not of this kind.
+    pub fn needs_newer_chart(&self) -> bool {
+        match self {
+            Self::Refused {
+                code: 403, message, ..
+            } => !message.contains("ValidatingAdmissionPolicy"),
+            Self::Refused { message, .. } => message.contains("unknown field"),
+            _ => false,
+        }
+    }
 }
 
 /// Checks the name of an object before it becomes part of a path.
@@ -189,6 +205,10 @@ pub trait Store: Send + Sync + 'static {
     /// What tells this store from every other one, also after it was restored from a backup. Pools have it, so that two clusters do
     /// not serve the same one.
     fn identity(&self) -> impl Future<Output = Result<String, Error>> + Send;
+    /// Which agents run, now and later. A store whose agent is in the same process as its controller has no Leases.
+    fn agents(&self) -> watch::Receiver<Agents> {
+        watch::channel(Agents::without_leases()).1
+    }
     /// Publishes an Event, if the store supports them. The call does not wait, and an Event that cannot be published is
     /// lost.
     fn publish_event(&self, _event: Event) {}

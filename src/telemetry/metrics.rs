@@ -100,7 +100,7 @@ mod tests {
     use crate::node::Controllers;
     use crate::ops::{Journal, Timeline};
 
-    /// The metrics of a process in mode `standalone`, which has all of them, after two operations.
+    /// All metrics that a process can have, after two operations.
     fn metrics() -> Metrics {
         let journal = Journal::new(1);
         let mut timeline = Timeline::start("NodeStageVolume", "v", Some(&journal));
@@ -118,6 +118,7 @@ mod tests {
         let sys = "/nowhere".into();
         Metrics::new(journal.totals())
             .with_collector(Controllers { sys })
+            .with_collector(crate::csi::AgentMetrics::example())
             .with_collector(Pools::from(watch::Sender::new(vec![pool]).subscribe()))
     }
 

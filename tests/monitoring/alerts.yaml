@@ -7,6 +7,7 @@ tests:
   - name: all is well
     interval: 1m
     input_series:
+      - {series: 'zvolt_agent_up{instance="c",host="storage0"}', values: 1x60}
       - {series: 'zvolt_controllers{instance="node0",state="live"}', values: 2x60}
       - {series: 'zvolt_controllers{instance="node0",state="connecting"}', values: 0x60}
       - {series: 'zvolt_pool_health{instance="storage0",pool="tank",health="ONLINE"}', values: 1x60}
@@ -30,6 +31,19 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltConnectionLost",alertstate="firing",instance="node0",severity="critical"}', value: 1}
+
+  - name: an agent is down, and another one is seen by only one controller
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_agent_up{instance="c",host="storage0"}', values: 1x5 0x10}
+      - {series: 'zvolt_agent_up{instance="d",host="storage0"}', values: 1x5 0x10}
+      - {series: 'zvolt_agent_up{instance="c",host="storage1"}', values: 1x15}
+      - {series: 'zvolt_agent_up{instance="d",host="storage1"}', values: 0x15}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltAgentDown",alertstate="firing",host="storage0",severity="critical"}', value: 1}
 
   - name: a pool has lost a disk
     interval: 1m

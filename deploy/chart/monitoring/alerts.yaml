@@ -12,6 +12,15 @@ groups:
           runbook: >-
             Nothing is lost, and I/O goes on when the host is back. On the node: zvolt volumes, then zvolt explain VOLUME for
             one of them. On the storage host: is it up, do its portals listen (ss -ltn), does the agent run?
+      - alert: ZvoltAgentDown
+        expr: max by (host) (zvolt_agent_up) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The agent of storage host {{ $labels.host }} is down: its volumes cannot be attached, detached or changed"
+          runbook: >-
+            Is the host up, does its agent run, and does that reach the API server? If only the agent is down, I/O goes on. New
+            volumes go to other hosts. If the host is gone for good, delete its StorageNode and its Lease (zvolt-agent-NAME).
       - alert: ZvoltPoolUnhealthy
         expr: zvolt_pool_health{health!="ONLINE"} == 1
         for: 1m
@@ -21,6 +30,7 @@ groups:
           runbook: >-
             On the storage host: zpool status -x names the device. DEGRADED serves on, with less or no redundancy: replace the
             device (zpool replace). A SUSPENDED pool serves no I/O until its devices are back: then run zpool clear.
+            If another host has taken the pool over meanwhile (zvolt pool list), or it is LOST, reset this host instead.
       - alert: ZvoltFlushIgnored
         expr: zvolt_cache_mode_volumes{mode="FlushIgnored"} > 0
         labels: {severity: critical}

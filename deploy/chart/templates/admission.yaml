@@ -66,6 +66,96 @@ spec:
   policyName: zvolt-agent
   validationActions: [Deny]
 ---
+# Of a Pool, an agent may write only that it imports the pool, and that it has finished.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-agent-pools
+  labels: {{- include "zvolt.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [{{ include "zvolt.driver" . }}]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [pools/status]
+  matchConditions:
+    - name: by-an-agent
+      expression: request.userInfo.username == "system:serviceaccount:{{ .Release.Namespace }}:zvolt-agent"
+  variables:
+    - name: node
+      expression: >-
+        has(request.userInfo.extra) && "authentication.kubernetes.io/node-name" in request.userInfo.extra
+        ? request.userInfo.extra["authentication.kubernetes.io/node-name"][0] : ""
+    - name: importer
+      expression: object.?status.?importer.?node.orValue("")
+  validations:
+    - expression: >-
+        object.?status.?name == oldObject.?status.?name && object.?status.?node == oldObject.?status.?node
+        && object.?status.?since == oldObject.?status.?since && object.?status.?tenure == oldObject.?status.?tenure
+        && object.?status.?health == oldObject.?status.?health && object.?status.?address == oldObject.?status.?address
+      message: of a Pool, an agent may change only status.importer
+      reason: Forbidden
+    - expression: >-
+        variables.node != "" && variables.node
+        == (variables.importer != "" ? variables.importer : oldObject.?status.?importer.?node.orValue(""))
+      message: an agent may name only its own host as the importer, and remove only that, with the token of its own pod
+      reason: Forbidden
+    - expression: >-
+        variables.importer == "" || object.spec.?hosts.orValue([]).size() == 0
+        || variables.node == object.spec.ownerNode || variables.node in object.spec.hosts
+      message: this host is not among spec.hosts of the Pool
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-agent-pools
+  labels: {{- include "zvolt.labels" . | nindent 4 }}
+spec:
+  policyName: zvolt-agent-pools
+  validationActions: [Deny]
+---
+# An agent may write only its own Lease: neither that of another agent, nor those by which the sidecars elect their leaders.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-agent-leases
+  labels: {{- include "zvolt.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [coordination.k8s.io]
+        apiVersions: ["*"]
+        operations: [CREATE, UPDATE]
+        resources: [leases]
+  matchConditions:
+    - name: by-an-agent
+      expression: request.userInfo.username == "system:serviceaccount:{{ .Release.Namespace }}:zvolt-agent"
+  variables:
+    - name: node
+      expression: >-
+        has(request.userInfo.extra) && "authentication.kubernetes.io/node-name" in request.userInfo.extra
+        ? request.userInfo.extra["authentication.kubernetes.io/node-name"][0] : ""
+  validations:
+    - expression: >-
+        variables.node != "" && object.metadata.name.startsWith("zvolt-agent-")
+        && object.?spec.?holderIdentity.orValue("") == variables.node
+        && (request.operation == "CREATE" || oldObject.?spec.?holderIdentity.orValue("") == variables.node)
+      message: an agent may write only its own Lease, with the token of its own pod
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-agent-leases
+  labels: {{- include "zvolt.labels" . | nindent 4 }}
+spec:
+  policyName: zvolt-agent-leases
+  validationActions: [Deny]
+---
 # An agent may create Events in any namespace, but only in its own name, and about claims and the driver's objects.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

@@ -50,7 +50,7 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-  # Leader election of the sidecars.
+  # Leader election of the sidecars. The controller itself lists the Leases of the agents.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [create, get, list, watch, update, patch, delete]
@@ -96,6 +96,14 @@ rules:
   - apiGroups: [{{ include "zvolt.driver" . }}]
     resources: [storagenodes]
     verbs: [create, get, list, watch]
+  # The admission policy allows only status.importer, which a host takes before it imports a pool.
+  - apiGroups: [{{ include "zvolt.driver" . }}]
+    resources: [pools/status]
+    verbs: [patch]
+  # The admission policy allows only the agent's own Lease, by which it shows that it runs.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [create, patch]
 {{- range list "controller" "agent" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -88,6 +88,11 @@ impl OwnAddress {
         .map_err(|error| error.with_detail(self.to_string()))
     }
 
+    /// Fails if no interface could get the address. Changes nothing.
+    pub fn check_interface(&self) -> Result<(), SysError> {
+        self.find_interface(&addresses()?).map(drop)
+    }
+
     /// Removes the address from the interface that has it. Returns whether one had it.
     pub fn remove(&self) -> Result<bool, SysError> {
         let own = addresses()?

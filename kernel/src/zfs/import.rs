@@ -7,9 +7,13 @@
 //! another machine may have is imported only after it.
 
 use std::ffi::{CStr, CString};
+#[cfg(debug_assertions)]
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use rustix::fs::{Mode, OFlags};
 
 use super::ffi::nvlist::{NvList, NvRef, Value};
 use super::pool::{number, open_pool, text};
@@ -31,6 +35,8 @@ pub struct Label {
     pub guid: u64,
     /// The machine that had the pool last; `None` when it was exported.
     pub host: Option<String>,
+    /// Whether that is this machine, by its name and its host ID.
+    pub is_own: bool,
 }
 
 /// `POOL_STATE_EXPORTED`.
@@ -49,14 +55,16 @@ impl Zfs {
     pub fn labels(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Label>, Error> {
         let mut names = block::list_with_partitions(Path::new(SYS))?;
         names.retain(|name| is_wanted(name));
-        let mut labels = Vec::new();
+        let (mut labels, own) = (Vec::new(), OwnHost::read());
         for name in names {
             let device = Path::new("/dev").join(name);
-            let Ok(file) = File::open(&device) else {
+            // The page cache would not have what another machine has written.
+            let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+            let Ok(file) = rustix::fs::open(&device, flags, Mode::empty()) else {
                 continue;
             };
             let label = self.libraries.read_label(file.as_raw_fd());
-            labels.extend(label.and_then(|label| parse_label(device, label.as_ref())));
+            labels.extend(label.and_then(|label| parse_label(device, label.as_ref(), &own)));
         }
         Ok(labels)
     }
@@ -65,7 +73,7 @@ impl Zfs {
     /// without noting it for the next boot (`cachefile=none`). Nothing happens when it is imported
     /// already.
     ///
-    /// [`Error::InUse`] when another machine has the pool, or may have it.
+    /// [`Error::InUse`] when another machine has the pool, or may have it. No import begins after the deadline.
     pub fn import(&self, pool: &str, guid: u64, paths: &[PathBuf]) -> Result<(), Error> {
         if self
             .pool_state(pool)?
@@ -79,6 +87,7 @@ impl Zfs {
             .iter()
             .filter_map(|path| CString::new(path.as_os_str().as_encoded_bytes()).ok())
             .collect();
+        let deadline = self.deadline();
         let worker = self.workers.of(pool, Lane::Pool);
         let pending = worker.submit(format!("zpool_import_props {pool}"), move |thread| {
             let handle = thread.get()?;
@@ -92,6 +101,11 @@ impl Zfs {
             });
             let configuration = configuration.ok_or_else(missing)?;
             check_last_host(&own, configuration, &OwnHost::read())?;
+            // The caller has stopped waiting, and may have left the pool to another machine.
+            if Instant::now() >= deadline {
+                let late = nix::errno::Errno::ETIMEDOUT;
+                return Err(SysError::new("zpool_search_import", &own, late).into());
+            }
             let mut properties = NvList::new(handle.libraries())
                 .map_err(|errno| SysError::new("nvlist_alloc", &own, errno))?;
             properties
@@ -101,7 +115,7 @@ impl Zfs {
                 .import_pool(configuration, &mut properties)
                 .map_err(|failure| error::libzfs_failed("zpool_import_props", &own, failure))
         })?;
-        pending.wait(self.deadline())
+        pending.wait(deadline)
     }
 
     /// Exports a pool, after unmounting its filesystems. [`Error::Busy`] when one of them is in use. The
@@ -120,14 +134,17 @@ impl Zfs {
     }
 }
 
-fn parse_label(device: PathBuf, label: NvRef<'_>) -> Option<Label> {
+fn parse_label(device: PathBuf, label: NvRef<'_>, own: &OwnHost) -> Option<Label> {
     let host = Some(text(label, "hostname")).filter(|host| !host.is_empty());
+    let host = host.filter(|_| number(label, "state") != Some(EXPORTED));
+    let host_id = number(label, "hostid").filter(|id| *id != 0);
     Some(Label {
         device,
         // A spare or a cache device has a label without a pool.
         guid: number(label, "pool_guid")?,
         pool: Some(text(label, "name")).filter(|name| !name.is_empty())?,
-        host: host.filter(|_| number(label, "state") != Some(EXPORTED)),
+        is_own: host.as_ref() == Some(&own.name) && host_id == own.id,
+        host,
     })
 }
 
@@ -150,7 +167,7 @@ impl Label {
         if let Some(Value::List(root)) = label.as_ref().get("vdev_tree") {
             describe(root, libraries);
         }
-        parse_label(PathBuf::new(), label.as_ref())
+        parse_label(PathBuf::new(), label.as_ref(), &own)
     }
 }
 

@@ -38,6 +38,14 @@ impl Claim {
         format!("{store} {node} {tenure} {since}")
     }
 
+    /// The tenure that `node` has, or gets when it claims a pool with this claim.
+    pub(super) fn tenure_of(claim: Option<&Self>, node: &str) -> u64 {
+        match claim {
+            Some(claim) if claim.node == node => claim.tenure,
+            last => last.map_or(0, |last| last.tenure).saturating_add(1),
+        }
+    }
+
     pub(in super::super) fn parse(text: &str) -> Option<Self> {
         let (store, rest) = text.split_once(' ')?;
         // The name of a node may have blanks.
@@ -127,6 +135,11 @@ impl Claims {
     /// Reads all claims again when they are next needed: a pool may have been elsewhere.
     pub(in super::super) fn forget(&self) {
         self.lock().clear();
+    }
+
+    /// This host's claim on a pool, if it has read or written one since the pools last changed.
+    pub(in super::super) fn known(&self, guid: u64) -> Option<Claim> {
+        self.lock().get(&guid).cloned()
     }
 
     /// Refuses a pool with volumes of another store. Writes nothing.

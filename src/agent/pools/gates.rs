@@ -17,6 +17,8 @@ pub(in super::super) struct PoolGates {
 struct Gate {
     running: usize,
     is_closed: bool,
+    /// Whether it is closed because another host has taken over the pool, which is still imported here.
+    is_lost: bool,
 }
 
 /// Work on a pool, which cannot leave before this is dropped.
@@ -44,6 +46,18 @@ impl PoolGates {
     /// Whether the pool's gate is closed.
     pub(in super::super) fn is_closed(&self, pool: &str) -> bool {
         self.lock().get(pool).is_some_and(|gate| gate.is_closed)
+    }
+
+    /// Whether another host has taken over the pool, which is still imported here.
+    pub(in super::super) fn is_lost(&self, pool: &str) -> bool {
+        self.lock().get(pool).is_some_and(|gate| gate.is_lost)
+    }
+
+    /// Closes the gate of a pool that is not served here, without waiting for what runs: that may hang with the pool.
+    pub(super) fn shut(&self, pool: &str, is_lost: bool) {
+        let mut gates = self.lock();
+        let gate = gates.entry(pool.to_owned()).or_default();
+        (gate.is_closed, gate.is_lost) = (true, is_lost);
     }
 
     pub(super) fn open(&self, pool: &str) {

@@ -1,6 +1,6 @@
 //! What moves a pool, on the real kernel.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -14,18 +14,27 @@ use crate::agent::host::{KernelHost, zfs_failure};
 use crate::agent::observe::{Failure, Target as _};
 use crate::model::subsystem::Subsystem;
 use crate::model::volume::{Volume, reason};
+use crate::ops::bounded::bounded;
 
 /// The interface to pools that move. All calls block.
 pub trait PoolHost: ClaimedPools {
     /// The GUIDs of the pools with this name on the disks of this host, whether they are imported or not.
     fn pools_on_disks(&self, name: &str) -> Result<Vec<u64>, Failure>;
+    /// Fails unless this host sees the pool's disks, and has an interface for its address.
+    fn check_importable(&self, name: &str, guid: u64) -> Result<(), Failure>;
+    /// Whether the disks say that this host was the last to import the pool. Disks that do not answer say no.
+    fn has_own_labels(&self, name: &str, guid: u64) -> bool;
     /// Imports a pool from the disks, unless another host has it.
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure>;
     /// Exports a pool that nobody uses any more.
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure>;
     /// Fails while a zvol of the pool is used on this host itself.
     fn check_pool_unused(&self, name: &str) -> Result<(), Failure>;
-    /// Takes the pool's address, at which nothing answers yet.
+    /// Whether this host has all addresses of the pool.
+    fn has_address(&self, pool: &str) -> Result<bool, Failure>;
+    /// Whether any host accepts connections at this portal.
+    fn is_answering(&self, portal: SocketAddr) -> bool;
+    /// Takes the pool's address. If it is new here, nothing answers at it before [`Self::announce_address`].
     fn take_address(&self, pool: &str) -> Result<(), Failure>;
     /// Answers at the pool's address, and tells the network that it is here.
     fn announce_address(&self, pool: &str) -> Result<(), Failure>;
@@ -40,6 +49,10 @@ pub trait PoolHost: ClaimedPools {
 /// How long processes on this host may have a zvol of a pool open that is to leave. udev reads devices for moments.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
+/// How long the address of a pool may take to answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// How long the disks may take to say whose pool is on them.
+const LABEL_LIMIT: Duration = Duration::from_secs(5);
 
 impl PoolHost for KernelHost {
     fn pools_on_disks(&self, name: &str) -> Result<Vec<u64>, Failure> {
@@ -47,16 +60,50 @@ impl PoolHost for KernelHost {
         Ok(labels.into_iter().map(|label| label.guid).collect())
     }
 
+    fn check_importable(&self, name: &str, guid: u64) -> Result<(), Failure> {
+        for address in self.addresses_of(name)? {
+            address.check_interface().map_err(Failure::kernel)?;
+        }
+        match self.pools_on_disks(name)?.contains(&guid) {
+            true => Ok(()),
+            false => Err(Failure::kernel(format!(
+                "this host sees no disk of pool {name} (GUID {guid}): see zpool import"
+            ))),
+        }
+    }
+
+    fn has_own_labels(&self, name: &str, guid: u64) -> bool {
+        let (zfs, sys) = (self.zfs.clone(), self.sys.clone());
+        let deadline = Instant::now() + LABEL_LIMIT;
+        let read = bounded("pool-labels", deadline, move || seen::labels(&zfs, &sys));
+        let Ok(Some(Ok(mut labels))) = read else {
+            return false;
+        };
+        labels.retain(|label| label.pool == name && label.guid == guid);
+        !labels.is_empty() && labels.iter().all(|label| label.is_own)
+    }
+
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
         let labels = self.labels_of(name)?;
         let own = labels.into_iter().filter(|label| label.guid == guid);
         let devices: Vec<PathBuf> = own.map(|label| label.device).collect();
         let zfs = self.zfs.with_deadline(deadline);
-        zfs.import(name, guid, &devices)
-            .map_err(|error| match error {
-                zfs::Error::InUse { .. } => Failure::transient(reason::BUSY, error.to_string()),
-                error => zfs_failure(error),
-            })
+        let Err(error) = zfs.import(name, guid, &devices) else {
+            return Ok(());
+        };
+        let mut failure = match error {
+            zfs::Error::InUse { .. } => Failure::transient(reason::BUSY, error.to_string()),
+            error => zfs_failure(error),
+        };
+        if let Ok(version) = self.zfs.version()
+            && refuses_incomplete_pools(&version.module)
+        {
+            failure.message.push_str(&format!(
+                "; ZFS {} also refuses a pool with multihost=on that has a degraded two-way mirror or a removed vdev",
+                version.module
+            ));
+        }
+        Err(failure)
     }
 
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure> {
@@ -83,7 +130,23 @@ impl PoolHost for KernelHost {
         }
     }
 
+    fn has_address(&self, pool: &str) -> Result<bool, Failure> {
+        for address in self.addresses_of(pool)? {
+            if !address.is_here().map_err(Failure::kernel)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn is_answering(&self, portal: SocketAddr) -> bool {
+        TcpStream::connect_timeout(&portal, ANSWER_LIMIT).is_ok()
+    }
+
     fn take_address(&self, pool: &str) -> Result<(), Failure> {
+        if !self.has_address(pool)? {
+            self.nvme.ports.begin_silence(pool)?;
+        }
         for address in self.addresses_of(pool)? {
             let held = net::blackhole(SocketAddr::new(address.ip, nfsd::PORT));
             held.map_err(Failure::kernel)?;
@@ -94,6 +157,7 @@ impl PoolHost for KernelHost {
     }
 
     fn announce_address(&self, pool: &str) -> Result<(), Failure> {
+        self.nvme.ports.end_silence(pool)?;
         for address in self.addresses_of(pool)? {
             let opened = net::unblackhole(SocketAddr::new(address.ip, nfsd::PORT));
             opened.map_err(Failure::kernel)?;
@@ -136,7 +200,13 @@ impl PoolHost for KernelHost {
                     nqn: subsystem.nqn,
                     dataset: Some(pool.to_owned()),
                 };
-                self.act_on_target(&teardown, deadline)?;
+                // One try waits only briefly for the pool to finish its requests, as a fence has to.
+                while let Err(failure) = self.act_on_target(&teardown, deadline) {
+                    if failure.reason != reason::BUSY || Instant::now() >= deadline {
+                        return Err(failure);
+                    }
+                    std::thread::park_timeout(PAUSE);
+                }
             }
         }
         self.nvme.ports.remove_pool(pool)
@@ -179,5 +249,30 @@ impl KernelHost {
         Ok(openers.first().map(|pid| {
             format!("process {pid} has one of its zvols open: see ls -l /proc/{pid}/fd")
         }))
+    }
+}
+
+/// Whether this release of ZFS wants to write to more disks than such a pool has, before it imports one that another host had last.
+fn refuses_incomplete_pools(release: &str) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
+    let mut next = || numbers.next().and_then(|n| n.parse::<u32>().ok());
+    matches!(
+        (next(), next(), next()),
+        (Some(2), Some(3), Some(6..=8)) | (Some(2), Some(4), Some(1..=3))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_releases_that_cannot_take_over_an_incomplete_pool_are_known() {
+        for release in ["2.3.6-1", "2.3.8-1~bpo13+1", "2.4.1", "2.4.3-1"] {
+            assert!(refuses_incomplete_pools(release), "{release}");
+        }
+        for release in ["2.2.7-1", "2.3.5-1", "2.3.9-1", "2.4.0", "2.4.10-1", ""] {
+            assert!(!refuses_incomplete_pools(release), "{release}");
+        }
     }
 }

@@ -2,16 +2,20 @@
 //! disks: under the same address, subsystems, namespaces and file handles, so that nodes write on. To them, a move is a connection
 //! that was lost and came back.
 //!
-//! Who should have a pool is in its Pool object. Who has it is decided by ZFS alone: nothing here imports a pool that another host may
-//! still use.
+//! Who should have a pool is in its Pool object. A host imports a pool only after it has won that object, so that no two hosts try at
+//! the same time, and only if ZFS finds that no other host uses it. A host that finds a higher claim gives the address away.
 
 mod claim;
 mod decide;
 mod follow;
 mod gates;
+mod history;
 mod host;
+mod importer;
+mod known;
 mod moves;
 mod seen;
+mod settle;
 
 #[cfg(test)]
 pub(super) use claim::ClaimedPools;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
+use zvolt_kernel::zfs::SUSPENDED;
 
 use crate::agent::export::nfs::NfsExport;
 use crate::agent::export::{Export as _, HostPhase};
@@ -13,6 +14,7 @@ use crate::agent::port_group::PortGroup;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::running_operation::RunningOperation;
 use crate::agent::start::{Restored, list_when_reachable};
+use crate::agent::status;
 use crate::agent::volumes::Prepared;
 use crate::model::volume::{Volume, reason};
 use crate::store::{Objects as _, Store};
@@ -20,7 +22,18 @@ use crate::store::{Objects as _, Store};
 /// How long a pool may take to leave. It is then served here again.
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
 /// How long an import may take. The check whether another host uses the pool takes some 30 s of this.
-const IMPORT_LIMIT: Duration = Duration::from_secs(180);
+pub(super) const IMPORT_LIMIT: Duration = Duration::from_secs(180);
+
+/// How a pool comes to be served here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    /// The pool with this GUID has to be imported first, by this deadline.
+    Import(u64, Instant),
+    /// It is imported already.
+    Found,
+    /// It has failed to leave. Every volume that nodes had before has to be there again, however long that takes.
+    Return,
+}
 
 /// A pool that this host serves now.
 #[derive(Debug)]
@@ -52,6 +65,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 self.check_nodes(pool)?;
                 self.host.check_pool_unused(pool)
             })?;
+            timeline.step("pool.sync", || self.sync_pool(pool))?;
             timeline.step("address.remove", || self.host.drop_address(pool))?;
             timeline.step("exports.remove", || {
                 self.host.remove_exports(pool, guid, deadline)
@@ -62,6 +76,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let outcome: Result<(), Failure> = run();
         leaving.finish(outcome.clone().map_err(|e| e.to_string()), &self.journal);
         outcome
+    }
+
+    /// Waits until the pool has written what it has in memory, by writing its claim again. So a pool that hangs is found while nodes
+    /// still have their connections, and little is left to write once they wait.
+    fn sync_pool(&self, pool: &str) -> Result<(), Failure> {
+        match self.host.read_claim(pool)? {
+            Some(claim) => self.host.write_claim(pool, &claim),
+            None => Ok(()),
+        }
     }
 
     /// Fails while a node has a volume of the pool in a way that does not move with it.
@@ -91,18 +114,17 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(())
     }
 
-    /// Serves a pool, after importing it if `import` has its GUID. All exports are built and linked before anything answers at the
-    /// pool's address.
+    /// Serves a pool. All exports are built and linked before anything answers at the pool's address.
     pub(super) async fn take(
         self: &Arc<Self>,
         pool: &str,
-        import: Option<u64>,
+        arrival: Arrival,
         parallel: usize,
     ) -> Result<Arrived, Failure> {
         let mut arriving = RunningOperation::start(pool);
         arriving.switch_to(operation::ARRIVE, &self.journal);
         let outcome = self
-            .take_in_steps(pool, import, parallel, &mut arriving)
+            .take_in_steps(pool, arrival, parallel, &mut arriving)
             .await;
         let result = outcome.as_ref().map(drop).map_err(ToString::to_string);
         arriving.finish(result, &self.journal);
@@ -112,25 +134,19 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     async fn take_in_steps(
         self: &Arc<Self>,
         pool: &str,
-        import: Option<u64>,
+        arrival: Arrival,
         parallel: usize,
         arriving: &mut RunningOperation,
     ) -> Result<Arrived, Failure> {
         let timeline = &mut arriving.timeline;
-        // The list is read while ZFS works.
-        let listing = list_when_reachable(self.store.volumes());
-        let importing = async {
-            let Some(guid) = import else { return Ok(()) };
-            let deadline = Instant::now() + IMPORT_LIMIT;
+        if let Arrival::Import(guid, deadline) = arrival {
             let name = pool.to_owned();
-            self.blocking(move |this| this.host.import_pool(&name, guid, deadline))
-                .await
-        };
-        let both = async { tokio::join!(importing, listing) };
-        let (imported, listed) = timeline
-            .wait("zpool.import", async { Ok::<_, Failure>(both.await) })
-            .await?;
-        imported?;
+            let import = self.blocking(move |this| this.host.import_pool(&name, guid, deadline));
+            timeline.wait("zpool.import", import).await?;
+        }
+        // Only now: a list from before the import would admit a node again that was fenced meanwhile.
+        let listing = list_when_reachable(self.store.volumes());
+        let listed = timeline.wait("volumes.list", listing).await;
         let mut volumes = listed.map_err(Failure::kernel)?.objects;
         volumes.retain(|volume| volume.spec.pool == pool);
         let mut volumes: Vec<Arc<Volume>> = volumes.into_iter().map(Arc::new).collect();
@@ -154,7 +170,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             prepared: Vec::new(),
             held: Vec::new(),
         };
-        let mut shares = volumes.clone();
+        let (mut shares, all) = (volumes.clone(), volumes.clone());
         shares.retain(|volume| volume.is_shared_filesystem());
         let export = self.blocking(move |this| this.export_shares(&shares));
         timeline.wait("nfs.export", export).await?;
@@ -173,10 +189,54 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             }
         }
         let name = pool.to_owned();
+        let check = self.blocking(move |this| this.check_exports(&name, &all, arrival));
+        timeline.wait("exports.check", check).await?;
+        let name = pool.to_owned();
         let announce = self.blocking(move |this| this.host.announce_address(&name));
         timeline.wait("address.announce", announce).await?;
         self.pool_gates.open(pool);
         Ok(arrived)
+    }
+
+    /// Fails if nodes would be refused at the pool's address. They would never ask again.
+    fn check_exports(
+        &self,
+        pool: &str,
+        volumes: &[Arc<Volume>],
+        arrival: Arrival,
+    ) -> Result<(), Failure> {
+        let not_yet = |why: String| {
+            Err(Failure::kernel(format!(
+                "the address of pool {pool} does not answer yet, and its nodes wait: {why}; see zpool status {pool}"
+            )))
+        };
+        // No volume of such a pool counts as awaited.
+        let found = self.host.pool(pool)?;
+        if found.is_none_or(|found| found.health == SUSPENDED) {
+            return not_yet("the pool is suspended, or not imported any more".into());
+        }
+        if arrival != Arrival::Return {
+            return Ok(());
+        }
+        let was_exported =
+            |v: &&Arc<Volume>| status::is_ready(v) && !v.is_deleting() && !v.is_shared_filesystem();
+        for volume in volumes.iter().filter(was_exported) {
+            let mut admissions = volume.admissions();
+            admissions.retain(|admission| volume.is_mapped(&admission.initiator_id));
+            for admission in admissions {
+                let (nqn, nsid) = (&admission.target_nqn, admission.nsid);
+                let is_there = self
+                    .host
+                    .observe_subsystem(nqn, nsid)?
+                    .is_some_and(|found| {
+                        !found.ports.is_empty() && found.namespaces.iter().any(|n| n.enabled)
+                    });
+                if !is_there {
+                    return not_yet(format!("volume {} is not exported", volume.metadata.name));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Exports these filesystem volumes to the nodes that have them.

@@ -396,31 +396,64 @@ impl SimHost {
 
 impl PoolHost for SimHost {
     fn pools_on_disks(&self, _name: &str) -> Result<Vec<u64>, Failure> {
-        Ok(Vec::new())
+        Ok(self.shelf.lock().unwrap().guid.into_iter().collect())
     }
 
-    fn import_pool(&self, _name: &str, _guid: u64, _deadline: Instant) -> Result<(), Failure> {
-        Err(Failure::kernel("the simulated host has no other disks"))
+    fn check_importable(&self, name: &str, guid: u64) -> Result<(), Failure> {
+        match self.pools_on_disks(name)?.contains(&guid) {
+            true => Ok(()),
+            false => Err(Failure::kernel("the simulated host has no such disks")),
+        }
+    }
+
+    fn has_own_labels(&self, _name: &str, _guid: u64) -> bool {
+        self.done.lock().unwrap().push("read labels".into());
+        !self.shelf.lock().unwrap().has_other_labels
+    }
+
+    fn import_pool(&self, name: &str, guid: u64, _deadline: Instant) -> Result<(), Failure> {
+        self.record("zpool.import".into())?;
+        drop(self.import_ends.blocking_lock());
+        let mut world = self.world.lock().unwrap();
+        world.pools.insert(name.into(), (guid, "ONLINE".into()));
+        Ok(())
     }
 
     fn export_pool(&self, name: &str, _deadline: Instant) -> Result<(), Failure> {
+        self.record("zpool.export".into())?;
         self.world.lock().unwrap().pools.remove(name);
         Ok(())
     }
 
     fn check_pool_unused(&self, _name: &str) -> Result<(), Failure> {
-        Ok(())
+        self.record("pool.unused".into())
+    }
+
+    fn has_address(&self, _pool: &str) -> Result<bool, Failure> {
+        Ok(self.shelf.lock().unwrap().has_address)
+    }
+
+    fn is_answering(&self, _portal: SocketAddr) -> bool {
+        false
     }
 
     fn take_address(&self, _pool: &str) -> Result<(), Failure> {
+        self.shelf.lock().unwrap().has_address = true;
         Ok(())
     }
 
     fn announce_address(&self, _pool: &str) -> Result<(), Failure> {
+        self.record("address.announce".into())?;
+        self.shelf.lock().unwrap().is_announced = true;
         Ok(())
     }
 
-    fn drop_address(&self, _pool: &str) -> Result<(), Failure> {
+    fn drop_address(&self, pool: &str) -> Result<(), Failure> {
+        if self.has_address(pool)? {
+            self.record("address.remove".into())?;
+        }
+        let mut shelf = self.shelf.lock().unwrap();
+        (shelf.has_address, shelf.is_announced) = (false, false);
         Ok(())
     }
 

@@ -146,6 +146,10 @@ pub(super) struct HostState {
     pub(super) missing_addresses: Mutex<BTreeSet<u16>>,
     /// The claims of pools, by name.
     pub(super) claims: Mutex<BTreeMap<String, String>>,
+    /// The disks and the address of a pool that can move.
+    pub(super) shelf: Mutex<Shelf>,
+    /// An import takes until this is free.
+    pub(super) import_ends: tokio::sync::Mutex<()>,
     /// Receives the host's events.
     pub(super) event_receiver: Mutex<Option<UnboundedSender<HostEvent>>>,
     /// How often a snapshot was searched for in a whole pool.
@@ -153,6 +157,18 @@ pub(super) struct HostState {
     /// An elementary act that fails, how many more times, and how.
     pub(super) failing_act: Mutex<Option<(&'static str, usize, Failure)>>,
     pub(super) keys: keys::SimKeys,
+}
+
+/// What the host has of a pool that can move.
+#[derive(Debug, Default)]
+pub(super) struct Shelf {
+    /// The GUID of the pool on the disks.
+    pub(super) guid: Option<u64>,
+    /// Whether the labels name another host.
+    pub(super) has_other_labels: bool,
+    pub(super) has_address: bool,
+    /// Whether nodes get answers at the address.
+    pub(super) is_announced: bool,
 }
 
 fn device(dataset: &str) -> PathBuf {

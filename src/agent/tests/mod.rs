@@ -3,6 +3,7 @@
 mod encryption;
 mod events;
 mod imports;
+mod moves;
 mod pooled;
 mod ports;
 mod rig;

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use super::super::serve::metrics::metrics;
 use super::{code, format_table};
 use crate::agent::Pools;
+use crate::csi::AgentMetrics;
 use crate::model::storage_node::PoolStatus;
 use crate::node::Controllers;
 use crate::ops::{Journal, Timeline};
@@ -49,7 +50,8 @@ fn report() -> String {
     };
     let pools = Pools::from(watch::Sender::new(vec![pool]).subscribe());
     let sys = "/nowhere".into();
-    let metrics = metrics(&journal, Some(Controllers { sys }), Some(pools));
+    let agents = Some(AgentMetrics::example());
+    let metrics = metrics(&journal, Some(Controllers { sys }), Some(pools), agents);
     metrics.encode().unwrap()
 }
 

@@ -1,6 +1,7 @@
 //! The metrics of a process.
 
 use crate::agent::Pools;
+use crate::csi::AgentMetrics;
 use crate::node::Controllers;
 use crate::ops::Journal;
 use crate::telemetry::metrics::Metrics;
@@ -20,12 +21,13 @@ pub(super) const NODE_CALLS: [&str; 4] = [
     "NodeUnstageVolume",
 ];
 
-/// All metrics that a process can have: those of its operations, of the connections of a node, and of the pools of a
-/// storage host. Every mode gets its metrics here, so that docs/observability.md lists all of them.
+/// All metrics that a process can have: those of its operations, of the connections of a node, of the pools of a
+/// storage host, and of a cluster's agents. Every mode gets its metrics here, so that docs/observability.md lists all of them.
 pub(in crate::cli) fn metrics(
     journal: &Journal,
     controllers: Option<Controllers>,
     pools: Option<Pools>,
+    agents: Option<AgentMetrics>,
 ) -> Metrics {
     let mut metrics = Metrics::new(journal.totals());
     if let Some(controllers) = controllers {
@@ -33,6 +35,9 @@ pub(in crate::cli) fn metrics(
     }
     if let Some(pools) = pools {
         metrics = metrics.with_collector(pools);
+    }
+    if let Some(agents) = agents {
+        metrics = metrics.with_collector(agents);
     }
     metrics
 }

@@ -27,11 +27,11 @@ use super::Exit;
 use super::doctor::{Role, preflight_findings};
 use super::notify::{READY, STOPPING, notify};
 use super::options::{self, host_name};
-use crate::csi::follow_owners;
 use crate::csi::recreated_socket::RecreatedSocket;
 use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
 use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::csi::topology::Topology;
+use crate::csi::{AgentMetrics, follow_owners};
 use crate::model::portals;
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
@@ -82,7 +82,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             consumers: options.consumers.consumers,
             topology: Topology::of(options.node.network.network_domain.as_deref()),
         };
-        let metrics = metrics(&journal, Some(controllers()), Some(agent.pools()));
+        let metrics = metrics(&journal, Some(controllers()), Some(agent.pools()), None);
         let services = services(
             Some(controller),
             Some(node),
@@ -109,7 +109,7 @@ pub(super) fn node(options: options::Node) -> Result<Exit> {
     run_until_signal(async move |signals| {
         let (journal, node) = start_node(&options).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
-        let metrics = metrics(&journal, Some(controllers()), None);
+        let metrics = metrics(&journal, Some(controllers()), None, None);
         let services = services(
             None::<ControllerBackend<DirStore>>,
             Some(node),
@@ -151,6 +151,8 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             tokio::spawn(async move { store.publish_portals(&name).await });
         }
         tokio::spawn(follow_owners(store.clone()));
+        let (leases, agents) = (store.clone(), AgentMetrics(store.agents()));
+        tokio::spawn(async move { leases.follow_leases().await });
         let imports = store.clone();
         tokio::spawn(async move { imports.publish_imports().await });
         let controller = ControllerBackend {
@@ -163,7 +165,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             },
         };
         let journal = Journal::new(JOURNAL_CAPACITY);
-        let metrics = metrics(&journal, None, None);
+        let metrics = metrics(&journal, None, None, Some(agents));
         let services = services(Some(controller), None, journal.clone(), &options.timeouts);
         let server = Server::start(services, endpoint).await?;
         let healthz = options.health.healthz.as_ref();
@@ -198,9 +200,11 @@ pub(super) fn agent(options: options::Agent) -> Result<Exit> {
         );
         // The socket comes first: a second agent on this host fails to bind it, and ends before it changes anything.
         let server = Server::start(services, options.endpoint).await?;
+        let (leases, node) = (store.clone(), options.node_id.clone());
+        tokio::spawn(async move { leases.hold_lease(&node).await });
         let config = options.storage.config(&options.node_id, &options.network);
         let mut agent = AgentTask::start(config, store, journal.clone()).await?;
-        let metrics = metrics(&journal, None, Some(agent.pools()));
+        let metrics = metrics(&journal, None, Some(agent.pools()), None);
         // Telemetry starts before the agent is ready, so that it shows what delays the agent.
         let instance = ServiceInstance {
             mode: "agent",

@@ -76,7 +76,9 @@ impl<S: Store> Controller<S> {
         let Some(reach) = self.config.reach(&query.reach) else {
             return Ok(csi::GetCapacityResponse::default());
         };
-        let (nodes, claims) = self.pools_and_claims(deadline).await?;
+        let (mut nodes, claims) = self.pools_and_claims(deadline).await?;
+        let agents = self.agents();
+        nodes.retain(|host| !agents.is_down(&host.spec.node_name));
         let demand = Demand {
             node: None,
             pools: &query.pools,

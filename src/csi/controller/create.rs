@@ -427,8 +427,17 @@ impl<S: Store> Controller<S> {
         wanted: &WantedVolume,
         deadline: Instant,
     ) -> Result<Volume, Refusal> {
-        let existing = within(deadline, self.store.volumes().get(&wanted.handle)).await?;
-        let written = match existing {
+        let mut existing = within(deadline, self.store.volumes().get(&wanted.handle)).await?;
+        let mut stranded_uid = None;
+        if let Some(stranded) = existing.take_if(|volume| self.is_stranded(volume)) {
+            if !stranded.is_deleting() {
+                wanted.check_matches(&stranded)?;
+            }
+            stranded_uid = Some(stranded.metadata.uid.clone());
+            let withdraw = self.withdraw(stranded, wanted, deadline);
+            existing = timeline.wait("volume.withdraw", withdraw).await?;
+        }
+        let mut written = match existing {
             Some(existing) => existing,
             None => {
                 let (layout, reservation) = timeline
@@ -436,7 +445,9 @@ impl<S: Store> Controller<S> {
                     .await?;
                 let volume = wanted.to_object(&layout, &reservation.place);
                 let create = create_or_get(self.store.volumes(), volume, deadline);
-                timeline.wait("volume.create", create).await?
+                let created = timeline.wait("volume.create", create).await?;
+                self.unanswered.add(&created);
+                created
             }
         };
         if written.is_deleting() {
@@ -444,6 +455,11 @@ impl<S: Store> Controller<S> {
         }
         wanted.check_matches(&written)?;
         let uid = written.metadata.uid.clone();
+        if stranded_uid.is_some_and(|stranded| stranded != uid) {
+            // The watch first tells of the end of the object that had this name.
+            let is_new = |v: Option<&Volume>| v.filter(|v| v.metadata.uid == uid).cloned().map(Ok);
+            written = wait_until(watch, None, deadline, "is not ready", is_new).await?;
+        }
         let result = |volume: Option<&Volume>| match volume {
             Some(volume) if volume.metadata.uid == uid => match volume.status.state {
                 State::Ready | State::ReadyToPublish | State::Error => Some(Ok(volume.clone())),
@@ -460,6 +476,7 @@ impl<S: Store> Controller<S> {
                 wait_until(watch, Some(written), deadline, "is not ready", result),
             )
             .await?;
+        self.unanswered.remove(&wanted.handle);
         if ended.status.state != State::Error {
             return Ok(ended);
         }

@@ -5,6 +5,7 @@
 //! write or delete fails if the object has changed since. If two controllers reserve the same space in a pool, the
 //! agent refuses one of the volumes.
 
+mod agent_metrics;
 mod capacity;
 mod change;
 mod create;
@@ -20,6 +21,7 @@ mod publish;
 mod service;
 mod snapshot;
 mod source;
+mod stranded;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -29,6 +31,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+pub use self::agent_metrics::AgentMetrics;
 #[cfg(debug_assertions)]
 pub(super) use self::create::WantedVolume;
 pub use self::owners::follow_owners;
@@ -48,6 +51,7 @@ pub(super) struct Controller<S> {
     store: Arc<S>,
     config: ControllerConfig,
     reservations: place::Reservations,
+    unanswered: stranded::Unanswered,
     attach_limit: Option<Arc<AttachLimit>>,
     journal: Journal,
 }
@@ -85,6 +89,7 @@ impl<S: Store> Controller<S> {
             store,
             config,
             reservations: place::Reservations::default(),
+            unanswered: stranded::Unanswered::default(),
             attach_limit: None,
             journal,
         }

@@ -10,9 +10,10 @@ use tokio::time::timeout_at;
 use super::Controller;
 use super::wait::within;
 use crate::csi::status::{Kind, Refusal};
-use crate::model::placement::{self, Allocated, Claim, Demand, Placement};
+use crate::model::placement::{self, Allocated, Claim, Demand, Placement, PlacementError};
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
+use crate::store::agents::Agents;
 use crate::store::{Objects, Store};
 
 /// Space in pools that is promised to volumes which are not in the store yet.
@@ -30,6 +31,8 @@ type ReservedClaims = Arc<Mutex<BTreeMap<String, Claim>>>;
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) place: Placement,
+    /// The GUID of the pool, if its host has reported it.
+    pub(super) pool_guid: Option<String>,
     claims: ReservedClaims,
     volume: String,
 }
@@ -60,9 +63,10 @@ impl<S: Store> Controller<S> {
         if self.config.owner.is_none() && !nodes.iter().any(StorageNode::has_reported) {
             return Err(no_agent());
         }
+        let agents = self.agents();
         let place = match self.unreported_pool(&nodes, demand) {
             Some(place) => place,
-            None => placement::choose_pool(&nodes, &claims, demand).map_err(|error| {
+            None => choose_pool(&nodes, &agents, &claims, demand).map_err(|error| {
                 let refusal = Refusal::from(error);
                 match demand.node {
                     Some(_) if refusal.kind == Kind::ResourceExhausted => Refusal::new(
@@ -99,11 +103,18 @@ impl<S: Store> Controller<S> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(volume.to_owned(), claim);
+        let pool = reported_pool(&nodes, &place.node, &place.pool);
         Ok(Reservation {
+            pool_guid: pool.map(|pool| pool.guid.clone()),
             place,
             claims,
             volume: volume.to_owned(),
         })
+    }
+
+    /// Which agents run.
+    pub(super) fn agents(&self) -> Agents {
+        self.store.agents().borrow().clone()
     }
 
     /// All storage hosts, and the space that volumes claim in their pools.
@@ -164,6 +175,38 @@ impl<S: Store> Controller<S> {
             Err(_) => refusal,
         }
     }
+}
+
+/// Chooses a pool on a host whose agent runs. If none of them can take the volume and a host that is down can, it waits for that.
+fn choose_pool(
+    nodes: &[StorageNode],
+    agents: &Agents,
+    claims: &[Claim],
+    demand: &Demand<'_>,
+) -> Result<Placement, PlacementError> {
+    let hosts = nodes.iter().cloned();
+    let (mut down, up): (Vec<_>, Vec<_>) = hosts.partition(|n| agents.is_down(&n.spec.node_name));
+    let chosen = placement::choose_pool(&up, claims, demand);
+    if chosen.is_ok() || down.is_empty() {
+        return chosen;
+    }
+    // The last report of a host that is down still has the pools that others have taken over.
+    let served = || up.iter().flat_map(|host| &host.status.pools);
+    for host in &mut down {
+        let pools = &mut host.status.pools;
+        pools.retain(|old| !served().any(|now| now.guid == old.guid && now.tenure > old.tenure));
+    }
+    placement::choose_pool(&[up, down].concat(), claims, demand)
+}
+
+/// The pool of this name, as its host reports it.
+pub(super) fn reported_pool<'a>(
+    nodes: &'a [StorageNode],
+    node: &str,
+    pool: &str,
+) -> Option<&'a PoolStatus> {
+    let host = nodes.iter().find(|host| host.spec.node_name == node)?;
+    host.status.pools.iter().find(|found| found.name == pool)
 }
 
 fn no_agent() -> Refusal {

@@ -36,6 +36,9 @@ pub struct DirStore {
     pools: DirObjects<Pool>,
     imports: DirObjects<VolumeImport>,
     identity: String,
+    /// Stands in for the Leases of a cluster in tests of the controller.
+    #[cfg(test)]
+    pub(crate) agents: tokio::sync::watch::Sender<super::agents::Agents>,
 }
 
 impl DirStore {
@@ -48,6 +51,8 @@ impl DirStore {
             pools: DirObjects::open(path)?,
             imports: DirObjects::open(path)?,
             identity: identity(path)?,
+            #[cfg(test)]
+            agents: tokio::sync::watch::Sender::new(super::agents::Agents::without_leases()),
         })
     }
 }
@@ -75,6 +80,11 @@ impl Store for DirStore {
 
     async fn identity(&self) -> Result<String, Error> {
         Ok(self.identity.clone())
+    }
+
+    #[cfg(test)]
+    fn agents(&self) -> tokio::sync::watch::Receiver<super::agents::Agents> {
+        self.agents.subscribe()
     }
 }
 

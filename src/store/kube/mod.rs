@@ -11,6 +11,7 @@ mod claim;
 mod crds;
 mod events;
 mod imports;
+mod leases;
 mod portals;
 mod watch;
 
@@ -20,12 +21,13 @@ use std::sync::Arc;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use tokio::runtime::Handle;
-use tokio::sync::watch::Sender;
+use tokio::sync::watch::{Receiver, Sender};
 
 use self::api::Endpoint;
 pub use self::claim::volume_of_claim;
 use self::events::EventQueue;
 pub use self::events::Reporter;
+use super::agents::Agents;
 use super::{Error, ObjectList, Objects, Store, Watch, check_name};
 use crate::model::event::{self, Event};
 use crate::model::object::Object;
@@ -81,6 +83,8 @@ pub struct KubeStore {
     namespace: String,
     /// Publishes Events; `None` if they are disabled.
     events: Option<EventQueue>,
+    /// What [`Self::follow_leases`] has found.
+    agents: Sender<Agents>,
 }
 
 impl KubeStore {
@@ -99,6 +103,7 @@ impl KubeStore {
             client,
             namespace: namespace.to_owned(),
             events: None,
+            agents: Sender::default(),
         })
     }
 
@@ -156,6 +161,10 @@ impl Store for KubeStore {
         let path = format!("/api/v1/namespaces/{}", self.namespace);
         let namespace = api::read(&self.client, &path).await?;
         Ok(api::metadata_of(&namespace, "uid").to_owned())
+    }
+
+    fn agents(&self) -> Receiver<Agents> {
+        self.agents.subscribe()
     }
 
     fn publish_event(&self, event: Event) {

@@ -105,8 +105,14 @@ fn two_controllers_can_serve_the_same_volume_in_turn() {
     cluster.assert_clean();
 }
 
-/// The requests so far of the accounts of controller and agent.
+/// The requests so far of the accounts of controller and agent, except for those about Leases, which go by the clock.
 pub(super) fn api_requests(cluster: &Cluster) -> Vec<Value> {
+    let mut requests = all_api_requests(cluster);
+    requests.retain(|request| request["objectRef"]["resource"] != "leases");
+    requests
+}
+
+fn all_api_requests(cluster: &Cluster) -> Vec<Value> {
     let of = |component| {
         let account = cluster.release.account(component);
         plane().audited(&account).unwrap()
@@ -178,7 +184,7 @@ fn a_publish_writes_to_the_api_twice() {
 }
 
 #[test]
-fn an_idle_cluster_sends_no_api_requests() {
+fn an_idle_cluster_sends_no_api_requests_but_for_leases() {
     /// Longer than the interval at which an agent checks its pools.
     const IDLE: Duration = Duration::from_secs(75);
     let cluster = Cluster::fresh();
@@ -186,7 +192,11 @@ fn an_idle_cluster_sends_no_api_requests() {
     volume.attach("node0").unwrap();
     thread::sleep(Duration::from_secs(5));
     let before = api_requests(&cluster).len();
+    let with_leases = all_api_requests(&cluster).len();
     thread::sleep(IDLE);
+    // Every ten seconds, the agent renews its Lease and the controller looks at it.
+    let for_leases = all_api_requests(&cluster).len() - with_leases;
+    assert!((12..=18).contains(&for_leases), "{for_leases}");
     let all = api_requests(&cluster);
     assert_eq!(all.len(), before, "{:#?}", &all[all.len() - 1]);
     volume.detach("node0");

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
 use zvolt_bench::job::RAW;
 use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::fleet::{Member, REMOVE_EXPORTS, scrub};
@@ -10,21 +11,28 @@ use zvolt_lab::{Running, Vm};
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
 use super::fixture::{Cluster, FS, KUBECONFIG, Volume, install_kubeconfig, lab};
-use crate::plane::plane;
+use crate::plane::{Api, GROUP, block_on, events_about, plane};
 
-const POOL: &str = "shelf";
+pub(super) const POOL: &str = "shelf";
 const DISK: &str = "/dev/vdc";
+/// [`DISK`] through the device mapper, by which one host can lose it.
+const MAPPED: &str = "/dev/mapper/shelf";
 const ADDRESS: &str = "10.77.0.50";
 
 /// Two storage hosts that can both have [`POOL`]. Dropping the value destroys the pool.
-struct Pair {
-    cluster: Cluster,
-    agents: [Member<'static>; 2],
+pub(super) struct Pair {
+    pub(super) cluster: Cluster,
+    pub(super) agents: [Member<'static>; 2],
 }
 
 impl Pair {
     /// With the pool on storage0. `options` changes the agents.
-    fn new(options: impl Fn(Member<'static>) -> Member<'static>) -> Self {
+    pub(super) fn new(options: impl Fn(Member<'static>) -> Member<'static>) -> Self {
+        Self::on(DISK, options)
+    }
+
+    /// With the pool on [`DISK`], which storage0 uses by this name.
+    fn on(disk: &str, options: impl Fn(Member<'static>) -> Member<'static>) -> Self {
         let cluster = Cluster::fresh();
         cluster.agent.stop().unwrap();
         let other = lab().vm("storage1");
@@ -43,8 +51,14 @@ impl Pair {
             );
             agent.vm().ok(&script).unwrap();
         }
+        let wipe = format!("wipefs -af {DISK}; udevadm settle; blockdev --rereadpt {DISK}");
+        agents[0].vm().ok(&wipe).unwrap();
+        if disk == MAPPED {
+            let map = format!("dmsetup create {POOL} --table {}", table("linear"));
+            agents[0].vm().ok(&map).unwrap();
+        }
         let create = format!(
-            "zpool create -f -o multihost=on -o cachefile=none -O mountpoint=none -O compression=off {POOL} {DISK}"
+            "zpool create -f -o multihost=on -o cachefile=none -O mountpoint=none -O compression=off {POOL} {disk}"
         );
         agents[0].vm().ok(&create).unwrap();
         // A machine sees new partitions of a shared disk only when it is told to look.
@@ -77,21 +91,93 @@ impl Pair {
         (volume, writer)
     }
 
-    fn move_to(&self, host: &str) {
-        let command = format!(
-            "zvolt pool move {POOL} --to {host} --namespace {NAMESPACE} --kubeconfig {ADMIN}"
-        );
+    /// Runs `zvolt pool move`, which waits for so many seconds.
+    fn try_move_to(&self, host: &str, seconds: u32) -> anyhow::Result<String> {
+        lab().vm("storage0").ok(&format!(
+            "zvolt pool move {POOL} --to {host} --timeout {seconds} --namespace {NAMESPACE} --kubeconfig {ADMIN}"
+        ))
+    }
+
+    pub(super) fn move_to(&self, host: &str) {
         let begin = Instant::now();
-        let moved = lab().vm("storage0").ok(&command);
-        if let Err(error) = moved {
-            let logs = self
-                .agents
-                .each_ref()
-                .map(|agent| agent.log().unwrap_or_default());
-            panic!("{error:#}\n{}\n---\n{}", logs[0], logs[1]);
+        if let Err(error) = self.try_move_to(host, 120) {
+            panic!("{error:#}\n{}", self.logs());
         }
         println!("moved to {host} in {:?}", begin.elapsed());
     }
+
+    /// Waits until the controller has given the pool to this host, as after a takeover.
+    pub(super) fn wait_for_host(&self, host: &str) {
+        self.wait_until(&format!("{host} has the pool"), || {
+            pool_object()["status"]["node"] == host
+        });
+    }
+
+    /// Cuts the power of storage0 if it runs, and starts it and its agent again.
+    pub(super) fn restart_first(&self) {
+        let first = self.agents[0].vm();
+        let _ = first.kill();
+        first.start().unwrap();
+        first.wait_ready(Duration::from_secs(120)).unwrap();
+        first.reverse_forward(plane().port()).unwrap();
+        self.agents[0].start().unwrap();
+    }
+
+    fn wait_until(&self, what: &str, is_so: impl Fn() -> bool) {
+        let end = Instant::now() + Duration::from_secs(240);
+        while !is_so() {
+            assert!(Instant::now() < end, "not in time: {what}\n{}", self.logs());
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+
+    fn logs(&self) -> String {
+        let logs = self.agents.iter().map(|a| a.log().unwrap_or_default());
+        logs.collect::<Vec<_>>().join("\n---\n")
+    }
+}
+
+/// The object of [`POOL`]; null if there is none.
+fn pool_object() -> Value {
+    let target = format!("{GROUP}/namespaces/{NAMESPACE}/pools");
+    let listed = block_on(async { Api::new().await.get(&target).await });
+    let mut pools = listed["items"].as_array().unwrap().iter();
+    let found = pools.find(|pool| pool["status"]["name"] == POOL);
+    found.cloned().unwrap_or_default()
+}
+
+/// Whether an Event about [`POOL`] says this.
+fn has_event(text: &str) -> bool {
+    let pool = pool_object();
+    let name = pool["metadata"]["name"].as_str().unwrap();
+    let events = block_on(async { events_about(&Api::new().await, NAMESPACE, name).await });
+    let mut notes = events.iter().filter_map(|event| event["note"].as_str());
+    notes.any(|note| note.contains(text))
+}
+
+fn has_address(vm: &Vm) -> bool {
+    let addresses = vm.ok("ip -o address").unwrap();
+    addresses.contains(&format!(" {ADDRESS}/"))
+}
+
+/// A table for [`MAPPED`] as a word of the shell, with the target `linear` or `error`.
+fn table(target: &str) -> String {
+    format!("\"0 $(blockdev --getsz {DISK}) {target} {DISK} 0\"")
+}
+
+fn load_table(target: &str) -> String {
+    let table = table(target);
+    format!("dmsetup load {POOL} --table {table} && dmsetup resume --nolockfs --noudevsync {POOL}")
+}
+
+/// Makes every request of this host to [`MAPPED`] fail.
+fn fail_disk(vm: &Vm) {
+    vm.ok(&load_table("error")).unwrap();
+}
+
+/// The command that undoes [`fail_disk`], and resumes the pool.
+fn restore_disk() -> String {
+    format!("{} && zpool clear {POOL}", load_table("linear"))
 }
 
 /// A process that writes numbers, each synced before the next, and notes when it has written the last one.
@@ -170,12 +256,14 @@ impl Drop for Pair {
     fn drop(&mut self) {
         for agent in &self.agents {
             let _ = agent.stop();
+            let _ = agent.vm().run(&restore_disk());
         }
         for agent in &self.agents {
             let _ = scrub(agent.vm());
             let _ = agent.vm().ok(&format!(
                 "zfs list -H -o name -r {POOL}/csi 2>/dev/null | grep -E '/csi/(block|fs|deleted)/' | xargs -r -n1 zfs destroy -R; \
-                 zpool destroy -f {POOL}; ip address del {ADDRESS}/24 dev lan0; rm -f /etc/hostid; true"
+                 zpool destroy -f {POOL}; ip address del {ADDRESS}/24 dev lan0; rm -f /etc/hostid; \
+                 dmsetup remove --retry {POOL}; true"
             ));
         }
     }
@@ -238,11 +326,9 @@ fn outage_a_pool_is_taken_over_when_its_host_loses_power() {
     assert!(has_pool(second));
 
     // The first host comes back, and leaves the pool alone.
-    first.start().unwrap();
-    first.wait_ready(Duration::from_secs(120)).unwrap();
-    first.reverse_forward(plane().port()).unwrap();
-    pair.agents[0].start().unwrap();
+    pair.restart_first();
     assert!(!has_pool(first));
+    pair.wait_for_host("storage1");
     let list = format!("zvolt pool list --namespace {NAMESPACE} --kubeconfig {ADMIN}");
     let listed = first.ok(&list).unwrap();
     assert!(listed.contains("storage1"), "{listed}");
@@ -251,6 +337,131 @@ fn outage_a_pool_is_taken_over_when_its_host_loses_power() {
         writer.finish();
         volume.unmount_and_detach("node0");
         volume.delete();
+    }
+}
+
+#[test]
+fn slow_a_move_that_fails_and_a_pool_that_is_suspended_cost_the_pods_nothing() {
+    let pair = Pair::on(MAPPED, |agent| agent);
+    let first = pair.agents[0].vm();
+    first
+        .ok(&format!("zpool set multihost=off {POOL}"))
+        .unwrap();
+    let written =
+        [("pvc-ext4", FS), ("pvc-nfs", SHARED)].map(|(name, fs_type)| pair.write_to(name, fs_type));
+    let wait_for_progress = || written.iter().for_each(|(_, w)| w.wait_for_progress());
+    wait_for_progress();
+
+    // The export of the pool fails, after all exports of its volumes are gone.
+    let own = format!("zfs create -o mountpoint=/run/own {POOL}/own");
+    first.ok(&own).unwrap();
+    let user = "cd /run/own && touch used && while [ -e used ]; do sleep 1; done";
+    let user = first.spawn(user).unwrap();
+    pair.try_move_to("storage1", 1).unwrap_err();
+    pair.wait_until("the move is given up", || has_event("given up"));
+    wait_for_progress();
+    first.ok("rm /run/own/used").unwrap();
+    user.wait().unwrap();
+
+    // A report of the other host that the disks contradict changes nothing.
+    pair.agents[1].stop().unwrap();
+    let report = serde_json::json!({"status": {"standby": [], "pools": [
+        {"name": POOL, "guid": pool_object()["spec"]["poolGUID"], "health": "ONLINE", "tenure": 9},
+    ]}});
+    pair.move_to("storage0");
+    let target = format!("{GROUP}/namespaces/{NAMESPACE}/storagenodes/storage1/status");
+    block_on(async { Api::new().await.send("PATCH", &target, &report).await });
+    pair.wait_until("the report is refused", || has_event("still reports it"));
+    wait_for_progress();
+    pair.agents[1].start().unwrap();
+    assert!(has_address(first), "{}", pair.logs());
+
+    // Without multihost, the other host cannot take it. The ports go on listening without their address.
+    fail_disk(first);
+    pair.wait_until("the address is gone", || !has_address(first));
+    pair.try_move_to("storage1", 1).unwrap_err();
+    pair.wait_until("the import is refused", || has_event("multihost=on"));
+    first.ok(&restore_disk()).unwrap();
+    pair.wait_for_host("storage1");
+    wait_for_progress();
+    let agent = pair.cluster.release.account("agent");
+    let requests = plane().audited(&agent).unwrap();
+    let is_about_importer = |request: &&Value| {
+        request["objectRef"]["resource"] == "pools" && request["verb"] == "patch"
+    };
+    let mut writes = requests.iter().filter(is_about_importer);
+    assert!(writes.any(|write| write["responseStatus"]["code"] == 200));
+    for (volume, writer) in written {
+        writer.finish();
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    }
+}
+
+/// The pool is taken over after `fail`. When `fail` has returned, storage0 runs and still has the pool imported.
+fn take_over_from_a_host_that_runs(fail: impl Fn(&Pair, &Vm)) {
+    let pair = Pair::on(MAPPED, Member::taking_over);
+    let first = pair.agents[0].vm();
+    let (volume, writer) = pair.write_to("pvc-raw", RAW);
+    writer.wait_for_progress();
+    pair.wait_for_host("storage0");
+    fail(&pair, first);
+    pair.wait_for_host("storage1");
+    pair.wait_until("the address is gone", || !has_address(first));
+    writer.wait_for_progress();
+    // Its agent starts again and finds the address, as if it had died before it could remove that.
+    pair.agents[0].kill().unwrap();
+    let add = format!("ip address add {ADDRESS}/32 dev lo");
+    first.ok(&add).unwrap();
+    pair.agents[0].start().unwrap();
+    assert!(!has_address(first), "{}", pair.logs());
+    pair.restart_first();
+    writer.wait_for_progress();
+    writer.finish();
+    volume.unmount_and_detach("node0");
+    volume.delete();
+}
+
+#[test]
+fn slow_outage_a_pool_is_taken_over_when_its_host_loses_the_disks() {
+    take_over_from_a_host_that_runs(|_, first| fail_disk(first));
+}
+
+#[test]
+fn slow_outage_a_host_that_was_paused_gives_up_the_address_of_its_pool() {
+    take_over_from_a_host_that_runs(|pair, first| {
+        first.pause().unwrap();
+        pair.wait_for_host("storage1");
+        first.resume().unwrap();
+        // The connection that carries its requests to the API server may have ended meanwhile.
+        first.wait_ready(Duration::from_secs(120)).unwrap();
+        let _ = first.reverse_forward(plane().port());
+    });
+}
+
+#[test]
+fn slow_outage_a_volume_that_waits_for_a_host_that_is_down_is_made_on_another() {
+    let pair = Pair::new(|agent| agent);
+    let csi = &pair.cluster.controller.csi;
+    pair.agents[0].stop().unwrap();
+    // The pool is on both hosts, and each volume goes to the one with more unclaimed space.
+    let names = ["pvc-a", "pvc-b"];
+    let create = |name: &str| {
+        let wanted = Wanted::named(name).fs(RAW).size(1 << 30);
+        csi.within(Duration::from_secs(8)).create(&wanted).is_ok()
+    };
+    assert!(names.map(create).contains(&false));
+    for name in names {
+        pair.wait_until("the volume is made", || create(name));
+    }
+    pair.agents[0].start().unwrap();
+    let counts = pair.agents.each_ref().map(|agent| {
+        let zvols = agent.vm().ok("zfs list -H -o name -t volume").unwrap();
+        zvols.matches("/csi/block/pvc-").count()
+    });
+    assert_eq!(counts, [0, 2]);
+    for name in names {
+        csi.delete(name).unwrap();
     }
 }
 

@@ -15,7 +15,7 @@ async fn each_account_may_do_its_work_and_nothing_else() {
     let here = release.namespace;
     let ours = |resource: &str| format!("{DRIVER_NAME}:{resource}");
     // A resource is written `group:resource`, and `zfs` stands for the driver's group.
-    let allowed: [(&str, &str, &str, &str); 32] = [
+    let allowed: [(&str, &str, &str, &str); 34] = [
         (
             "controller",
             "create watch patch delete",
@@ -34,7 +34,7 @@ async fn each_account_may_do_its_work_and_nothing_else() {
         ("controller", "update", "zfs:pools/status", here),
         (
             "controller",
-            "create update",
+            "create update list",
             "coordination.k8s.io:leases",
             here,
         ),
@@ -109,6 +109,8 @@ async fn each_account_may_do_its_work_and_nothing_else() {
         ("agent", "update", "zfs:volumes/status", here),
         ("agent", "create get", "zfs:storagenodes", here),
         ("agent", "list watch", "zfs:pools", here),
+        ("agent", "patch", "zfs:pools/status", here),
+        ("agent", "create patch", "coordination.k8s.io:leases", here),
         ("agent", "update", "zfs:volumeimports/status", here),
         ("agent", "update", "zfs:storagenodes/status", here),
         ("controller", "create patch", "events.k8s.io:events", here),

@@ -4,6 +4,7 @@ mod accounts;
 mod events;
 pub(crate) mod fixture;
 mod policies;
+mod pools;
 
 use std::fs;
 use std::time::Duration;

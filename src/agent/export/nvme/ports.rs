@@ -27,6 +27,8 @@ pub struct Ports {
     specs: Mutex<Vec<PortSpec>>,
     /// Numbers of the ports whose address an interface has. A port that was linked goes on listening when its address goes.
     available: Mutex<BTreeSet<u16>>,
+    /// The pools whose ports answer nobody before [`Ports::end_silence`], each with the kinds of ports that are open otherwise.
+    silent: Mutex<BTreeMap<String, BTreeSet<PortKind>>>,
     host_events: Arc<HostEventSender>,
 }
 
@@ -54,6 +56,7 @@ impl Ports {
             pools,
             base,
             available: Mutex::default(),
+            silent: Mutex::default(),
             host_events,
         });
         for port in ports.newly_available() {
@@ -116,6 +119,12 @@ impl Ports {
         specs
     }
 
+    fn specs_of_pool(&self, pool: &str) -> Vec<PortSpec> {
+        let mut specs = self.specs();
+        specs.retain(|port| self.group_of(port).pool.as_deref() == Some(pool));
+        specs
+    }
+
     fn group_of(&self, port: &PortSpec) -> PortGroup {
         let number = port.address.map(|address| address.port());
         let kind = number.and_then(|number| self.kinds.get(&number));
@@ -132,6 +141,11 @@ impl Ports {
     /// refused for good (`NVME_SC_CONNECT_INVALID_PARAM` with DNR, `nvmet_alloc_ctrl`), and loses its mounts. A host that gets
     /// no answer tries again.
     pub fn hold(&self, group: &PortGroup) -> Result<bool, Failure> {
+        let mut silent = self.silent();
+        if let Some(opened) = group.pool.as_ref().and_then(|pool| silent.get_mut(pool)) {
+            opened.remove(&group.kind);
+        }
+        drop(silent);
         let mut is_any_held = false;
         for port in &self.specs_of(group) {
             is_any_held |= self.hold_port(port).map_err(Failure::kernel)?;
@@ -173,6 +187,36 @@ impl Ports {
         for port in self.usable(group) {
             self.link(&empty.nqn, port)?;
         }
+        let mut silent = self.silent();
+        if let Some(opened) = group.pool.as_ref().and_then(|pool| silent.get_mut(pool)) {
+            opened.insert(group.kind);
+            return Ok(());
+        }
+        self.let_answer(group)
+    }
+
+    /// Drops what the ports of a pool's own address would answer, until [`Ports::end_silence`]. Unlike [`Ports::hold`], this includes
+    /// ports that listen: a port goes on listening when its address goes, with whatever subsystems a failed move has left.
+    pub fn begin_silence(&self, pool: &str) -> Result<(), Failure> {
+        let mut silent = self.silent();
+        silent.insert(pool.to_owned(), BTreeSet::new());
+        for address in self.specs_of_pool(pool).iter().filter_map(|p| p.address) {
+            net::blackhole(address).map_err(Failure::kernel)?;
+        }
+        Ok(())
+    }
+
+    /// Lets those ports of a pool answer that were opened since [`Ports::begin_silence`]. The others stay held until they are.
+    pub fn end_silence(&self, pool: &str) -> Result<(), Failure> {
+        let mut silent = self.silent();
+        for kind in silent.remove(pool).unwrap_or_default() {
+            let pool = Some(pool.to_owned());
+            self.let_answer(&PortGroup { pool, kind })?;
+        }
+        Ok(())
+    }
+
+    fn let_answer(&self, group: &PortGroup) -> Result<(), Failure> {
         for address in self.specs_of(group).iter().filter_map(|port| port.address) {
             match net::unblackhole(address) {
                 Ok(_) => {}
@@ -224,15 +268,13 @@ impl Ports {
 
     /// Makes the ports of a pool's own address available for links, now that this machine has it.
     pub fn add_pool(&self, pool: &str) {
-        let own = |port: &PortSpec| self.group_of(port).pool.as_deref() == Some(pool);
-        let ports = self.specs().into_iter().filter(own).map(|port| port.id);
+        let ports = self.specs_of_pool(pool).into_iter().map(|port| port.id);
         self.available().extend(ports);
     }
 
     /// Makes the ports of a pool's own address stop listening.
     pub fn remove_pool(&self, pool: &str) -> Result<(), Failure> {
-        let own = |port: &PortSpec| self.group_of(port).pool.as_deref() == Some(pool);
-        for port in self.specs().into_iter().filter(own) {
+        for port in self.specs_of_pool(pool) {
             self.available().remove(&port.id);
             let linked = self.target.linked_subsystems(port.id);
             for nqn in linked.map_err(Failure::kernel)? {
@@ -263,6 +305,10 @@ impl Ports {
 
     fn lock_specs(&self) -> MutexGuard<'_, Vec<PortSpec>> {
         self.specs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn silent(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<PortKind>>> {
+        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn available(&self) -> MutexGuard<'_, BTreeSet<u16>> {

@@ -3,6 +3,7 @@
 mod change;
 mod create;
 mod health;
+mod hosts_down;
 mod lists;
 mod placement;
 mod publish;

@@ -1,0 +1,107 @@
+//! What an agent remembers of its own attempts to move a pool. Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::known::Known;
+use crate::model::pool::Pool;
+
+/// The pause after an import that has failed. Another host that waits for its turn gets it then.
+const IMPORT_PAUSE: Duration = Duration::from_secs(4);
+/// How long a pool that has left may stay without a host before it is taken back. A host that imports it can take longer.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(60);
+
+/// What has happened to one pool on this host. An agent that starts knows nothing of it, and needs nothing of it to be safe.
+#[derive(Debug, Clone, Default)]
+pub(super) struct History {
+    /// Whether its exports are whole, and its address answers.
+    pub(super) is_served: bool,
+    /// Whether a move has failed after taking down exports, and these are not whole again.
+    pub(super) is_returning: bool,
+    /// The uid and the generation of the object whose move is not tried again.
+    given_up: Option<(String, i64)>,
+    /// When it has left for another host, and with which tenure.
+    left: Option<(Instant, u64)>,
+    /// When an import has failed, and whether another host reported the pool then.
+    failed_import: Option<(Instant, bool)>,
+}
+
+impl History {
+    /// The move that this object asks for is not tried again: nodes would wait each time.
+    pub(super) fn give_up(&mut self, pool: &Pool) {
+        self.given_up = Some((pool.metadata.uid.clone(), pool.metadata.generation));
+    }
+
+    pub(super) fn is_given_up(&self, pool: &Pool) -> bool {
+        let asked = (pool.metadata.uid.clone(), pool.metadata.generation);
+        self.given_up == Some(asked)
+    }
+
+    pub(super) fn note_departure(&mut self, pool: &Pool, now: Instant) {
+        self.is_served = false;
+        self.left = Some((now, pool.status.tenure));
+    }
+
+    pub(super) fn note_arrival(&mut self) {
+        (self.is_served, self.is_returning) = (true, false);
+        (self.left, self.failed_import) = (None, None);
+    }
+
+    /// Whether the pool has left this host some time ago, and no other one has claimed it since.
+    pub(super) fn is_abandoned(
+        &self,
+        known: &Known,
+        pool: &Pool,
+        node: &str,
+        now: Instant,
+    ) -> bool {
+        let newest = pool.status.tenure.max(known.rivals(pool, node).reported);
+        self.left
+            .is_some_and(|(left, tenure)| now >= left + ARRIVAL_LIMIT && newest <= tenure)
+    }
+
+    pub(super) fn note_failed_import(&mut self, is_reported: bool, now: Instant) {
+        self.failed_import = Some((now, is_reported));
+    }
+
+    /// Whether an import has failed since the pool was last served here.
+    pub(super) fn has_failed_import(&self) -> bool {
+        self.failed_import.is_some()
+    }
+
+    /// Whether an import has just failed, and its host has not let the pool go since.
+    pub(super) fn pauses_imports(&self, is_reported: bool, now: Instant) -> bool {
+        self.failed_import.is_some_and(|(failed, was_reported)| {
+            now < failed + IMPORT_PAUSE && was_reported == is_reported
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pool_that_no_host_has_claimed_a_minute_after_it_left_is_abandoned() {
+        let (mut history, known, begin) = (History::default(), Known::default(), Instant::now());
+        let mut pool = Pool::new("7", "b");
+        pool.status.tenure = 3;
+        let late = begin + ARRIVAL_LIMIT;
+        assert!(!history.is_abandoned(&known, &pool, "a", late));
+        history.note_departure(&pool, begin);
+        assert!(!history.is_abandoned(&known, &pool, "a", begin));
+        assert!(history.is_abandoned(&known, &pool, "a", late));
+        pool.status.tenure = 4;
+        assert!(!history.is_abandoned(&known, &pool, "a", late));
+    }
+
+    #[test]
+    fn a_failed_import_is_repeated_after_a_pause_or_when_the_pool_was_let_go() {
+        let (mut history, begin) = (History::default(), Instant::now());
+        history.note_failed_import(true, begin);
+        assert!(history.pauses_imports(true, begin));
+        assert!(!history.pauses_imports(false, begin));
+        assert!(!history.pauses_imports(true, begin + IMPORT_PAUSE));
+    }
+}

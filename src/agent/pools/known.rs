@@ -1,0 +1,152 @@
+//! What the store says of the pools that can move. Pure.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::importer::IMPORTER_LIMIT;
+use crate::model::pool::Pool;
+use crate::model::storage_node::{PoolStatus, StorageNode};
+use crate::store::Change;
+
+/// The objects of all pools and storage hosts.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Known {
+    /// By the object's name, each with the time at which its importer was first seen.
+    pools: HashMap<String, (Arc<Pool>, Instant)>,
+    /// By the object's name.
+    hosts: HashMap<String, Arc<StorageNode>>,
+}
+
+/// The highest claims of other hosts on a pool: their tenures, or 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Rivals {
+    /// The one that the controller has accepted.
+    pub(super) accepted: u64,
+    /// The one that any agent reports.
+    pub(super) reported: u64,
+}
+
+impl Known {
+    pub(super) fn on_pool(&mut self, change: Change<Pool>, now: Instant) {
+        match change {
+            Change::Stored(pool) => {
+                let name = pool.metadata.name.clone();
+                let before = self.pools.get(&name);
+                let same = before.filter(|(old, _)| old.status.importer == pool.status.importer);
+                let since = same.map_or(now, |(_, since)| *since);
+                self.pools.insert(name, (pool, since));
+            }
+            Change::Removed(name) => drop(self.pools.remove(&name)),
+        }
+    }
+
+    pub(super) fn on_host(&mut self, change: &Change<StorageNode>) {
+        match change {
+            Change::Stored(host) => {
+                drop(self.hosts.insert(host.metadata.name.clone(), host.clone()));
+            }
+            Change::Removed(name) => drop(self.hosts.remove(name)),
+        }
+    }
+
+    /// The object of a pool. Other hosts may have other pools of its name: it is the one with this GUID if it is imported here, and
+    /// otherwise the one whose disks `node` sees.
+    pub(super) fn pool(&self, name: &str, guid: Option<u64>, node: &str) -> Option<&Pool> {
+        let mut all = self.pools.values().map(|(pool, _)| &**pool);
+        if let Some(guid) = guid {
+            return all.find(|pool| pool.spec.pool_guid == guid.to_string());
+        }
+        all.filter(|pool| pool.status.name == name)
+            .max_by_key(|pool| (self.stands_by(node, pool), !pool.status.address.is_empty()))
+    }
+
+    /// Whether this host says that it could take over the pool.
+    pub(super) fn stands_by(&self, node: &str, pool: &Pool) -> bool {
+        let mut hosts = self.hosts.values();
+        hosts.any(|h| h.spec.node_name == node && h.status.standby.contains(&pool.spec.pool_guid))
+    }
+
+    /// Whether another host than `node` says that it has the pool.
+    pub(super) fn is_reported(&self, pool: &Pool, node: &str) -> bool {
+        self.other_reports(pool, node).next().is_some()
+    }
+
+    /// Whether another host than `node` may be importing the pool.
+    pub(super) fn has_other_importer(&self, pool: &Pool, node: &str, now: Instant) -> bool {
+        let since = self.pools.get(&pool.metadata.name).map(|(_, since)| *since);
+        let importer = pool.status.importer.as_ref();
+        importer.is_some_and(|importer| importer.node != node)
+            && since.is_none_or(|since| now < since + IMPORTER_LIMIT)
+    }
+
+    /// The claims of other hosts than `node` that may be as new as its own.
+    pub(super) fn rivals(&self, pool: &Pool, node: &str) -> Rivals {
+        let status = &pool.status;
+        // Hosts that are down still report the pools that they once had.
+        let reported = self.other_reports(pool, node).map(|report| report.tenure);
+        let reported = reported.filter(|tenure| *tenure > status.tenure);
+        Rivals {
+            accepted: match status.node.as_str() {
+                last if last == node => 0,
+                // The last host is not recorded any more, and may have been this one.
+                "" => status.tenure.saturating_sub(1),
+                _ => status.tenure,
+            },
+            reported: reported.max().unwrap_or(0),
+        }
+    }
+
+    fn other_reports(&self, pool: &Pool, node: &str) -> impl Iterator<Item = &PoolStatus> {
+        let others = self.hosts.values();
+        let others = others.filter(move |host| host.spec.node_name != node);
+        let reports = others.flat_map(|host| &host.status.pools);
+        reports.filter(move |report| report.guid == pool.spec.pool_guid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::pool::Importer;
+
+    fn tank(guid: &str) -> Pool {
+        let mut pool = Pool::new(guid, "a");
+        pool.status.name = "tank".into();
+        pool
+    }
+
+    #[test]
+    fn a_pool_is_not_mixed_up_with_another_of_its_name() {
+        let mut known = Known::default();
+        for guid in ["7", "8", "9"] {
+            known.on_pool(Change::Stored(Arc::new(tank(guid))), Instant::now());
+        }
+        let mut own = StorageNode::new("a");
+        own.status.standby = vec!["9".into()];
+        known.on_host(&Change::Stored(Arc::new(own)));
+        assert_eq!(known.pool("tank", Some(8), "a"), Some(&tank("8")));
+        assert_eq!(known.pool("tank", Some(1), "a"), None);
+        assert_eq!(known.pool("tank", None, "a"), Some(&tank("9")));
+    }
+
+    #[test]
+    fn an_importer_counts_until_its_import_cannot_begin_any_more() {
+        let (mut known, begin) = (Known::default(), Instant::now());
+        let mut see = |since: &str, now: Instant| {
+            let mut pool = tank("7");
+            pool.status.importer = Some(Importer {
+                node: "b".into(),
+                since: since.into(),
+            });
+            known.on_pool(Change::Stored(Arc::new(pool.clone())), now);
+            assert!(!known.has_other_importer(&pool, "b", now));
+            known.has_other_importer(&pool, "a", now)
+        };
+        assert!(see("first", begin));
+        assert!(see("first", begin + IMPORTER_LIMIT / 2));
+        assert!(!see("first", begin + IMPORTER_LIMIT));
+        assert!(see("second", begin + IMPORTER_LIMIT), "it has begun again");
+    }
+}

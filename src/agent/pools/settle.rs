@@ -1,0 +1,275 @@
+//! One look at a pool that can move: observes it, decides, and carries that out.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use zvolt_kernel::zfs::{PoolState, SUSPENDED};
+
+use super::claim::{Claim, read_claim};
+use super::decide::{Next, View, decide};
+use super::history::History;
+use super::importer::{self, Turn};
+use super::known::{Known, Rivals};
+use super::moves::{Arrival, Arrived, IMPORT_LIMIT};
+use crate::agent::observe::{Failure, Host};
+use crate::agent::port_group::{PortGroup, PortKind};
+use crate::agent::reconcile::Reconciler;
+use crate::model::pool::Pool;
+use crate::model::volume::reason;
+use crate::store::Store;
+
+/// One look at a pool.
+#[derive(Debug)]
+pub(super) struct Look {
+    /// The pool's name.
+    pub(super) pool: String,
+    pub(super) history: History,
+    pub(super) known: Known,
+    pub(super) takes_over: bool,
+    /// How many volumes are exported at a time.
+    pub(super) parallel: usize,
+    /// The pool's object, once the look has found it.
+    pub(super) object: Option<Pool>,
+    /// What has changed for the pool's volumes. A look that fails may have changed something, too.
+    pub(super) done: Done,
+}
+
+/// What a look has changed.
+#[derive(Debug, Default)]
+pub(super) enum Done {
+    #[default]
+    Nothing,
+    /// The pool is not served here any more.
+    Left,
+    /// Work on its volumes was held up for a move that has not begun.
+    Stayed,
+    /// It is served here now.
+    Served(Arrived),
+}
+
+/// Whether a pool that is imported here is still this host's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Own,
+    /// Another host has claimed it, and this host cannot read which claim is the newer one.
+    InDoubt,
+    Lost,
+}
+
+impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Looks at a pool, and does what is next for it.
+    pub(super) async fn settle(self: &Arc<Self>, look: &mut Look) -> Result<(), Failure> {
+        let (node, name) = (self.site.node.as_str(), look.pool.clone());
+        let here = self.blocking(move |this| this.host.pool(&name)).await?;
+        let (known, history) = (&look.known, &look.history);
+        let guid = here.as_ref().map(|here| here.guid);
+        let object = known.pool(&look.pool, guid, node).cloned();
+        look.object.clone_from(&object);
+        let pool = object.as_ref();
+        let standing = match here.clone() {
+            Some(here) => {
+                let rivals = pool.map(|p| known.rivals(p, node)).unwrap_or_default();
+                let compare = move |this: &Self| Ok(this.standing(&here, rivals));
+                self.blocking(compare).await?
+            }
+            None => Standing::Own,
+        };
+        let now = Instant::now();
+        let is_suspended = here.as_ref().is_some_and(|here| here.health == SUSPENDED);
+        let is_reported = pool.is_some_and(|p| known.is_reported(p, node));
+        let mut view = View {
+            node,
+            is_here: here.is_some(),
+            is_unusable: is_suspended || standing != Standing::Own,
+            is_served: history.is_served,
+            pool,
+            is_awaited: pool.is_some_and(|p| known.stands_by(&p.spec.owner_node, p)),
+            is_given_up: pool.is_some_and(|p| history.is_given_up(p)),
+            is_reported,
+            is_abandoned: pool.is_some_and(|p| history.is_abandoned(known, p, node, now)),
+            must_wait: history.pauses_imports(is_reported, now)
+                || pool.is_some_and(|p| known.has_other_importer(p, node, now)),
+            is_answering: false,
+            takes_over: look.takes_over,
+        };
+        // Also before an import: an address that an earlier agent has left here would answer in the place of the pool's host.
+        if !view.is_here || decide(&view) == Next::Silence {
+            self.silence(look, standing).await?;
+        }
+        if decide(&view) == Next::Import && (view.is_reported || view.is_abandoned) {
+            view.is_answering = self.answers(&look.pool).await?;
+        }
+        // An agent has died during its import, or could not write that it had ended.
+        let is_importer = |p: &&Pool| p.status.importer.as_ref().is_some_and(|i| i.node == node);
+        if let Some(pool) = pool.filter(|_| view.is_here).filter(is_importer) {
+            importer::release(self.store.pools(), &pool.metadata.name, node).await;
+        }
+        match (decide(&view), pool) {
+            (Next::Serve, _) => self.serve(look, None).await,
+            (Next::Leave, Some(pool)) => self.leave(look, pool, guid.unwrap_or(0)).await,
+            (Next::Import, Some(pool)) => {
+                let is_taken_back = view.is_abandoned && pool.spec.owner_node != node;
+                let imported = self.import(look, pool, is_taken_back).await;
+                if imported.is_err() {
+                    look.history.note_failed_import(is_reported, Instant::now());
+                }
+                imported
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares this host's claim on a pool with those of others. Blocks.
+    fn standing(&self, here: &PoolState, rivals: Rivals) -> Standing {
+        // What this host has in memory of such a pool is out of date for good.
+        if self.pool_gates.is_lost(&here.name) {
+            return Standing::Lost;
+        }
+        if rivals == Rivals::default() {
+            return Standing::Own;
+        }
+        let claim = (here.health != SUSPENDED).then(|| read_claim(&self.host, &here.name));
+        let Some(Ok(claim)) = claim else {
+            return Standing::InDoubt;
+        };
+        let own = Claim::tenure_of(claim.as_ref(), &self.site.node);
+        // Any agent can report any tenure. If the report is true, that host's import has written its name to the disks.
+        let is_reported_truly = || !self.host.has_own_labels(&here.name, here.guid);
+        match rivals.accepted >= own || (rivals.reported >= own && is_reported_truly()) {
+            true => Standing::Lost,
+            false => Standing::Own,
+        }
+    }
+
+    /// Removes the pool's address if the kernel has it, whoever has added it, and leaves the pool's volumes alone. A fence that this
+    /// host confirmed now would not hold on the next one.
+    async fn silence(self: &Arc<Self>, look: &mut Look, standing: Standing) -> Result<(), Failure> {
+        let (name, is_lost) = (look.pool.clone(), standing == Standing::Lost);
+        let is_newly_lost = is_lost && !self.pool_gates.is_lost(&name);
+        if is_newly_lost {
+            tracing::error!(
+                pool = name,
+                "another host has taken over this pool, which is still imported here: reset this machine, and do not export the pool"
+            );
+        }
+        self.pool_gates.shut(&name, is_lost);
+        if std::mem::take(&mut look.history.is_served) || is_newly_lost {
+            look.done = Done::Left;
+        }
+        self.blocking(move |this| this.host.drop_address(&name))
+            .await
+    }
+
+    /// Serves a pool, after importing it if `import` has its GUID and the deadline.
+    async fn serve(
+        self: &Arc<Self>,
+        look: &mut Look,
+        import: Option<(u64, Instant)>,
+    ) -> Result<(), Failure> {
+        let arrival = match import {
+            Some((guid, deadline)) => Arrival::Import(guid, deadline.into_std()),
+            None if look.history.is_returning => Arrival::Return,
+            None => Arrival::Found,
+        };
+        look.done = Done::Served(self.take(&look.pool, arrival, look.parallel).await?);
+        look.history.note_arrival();
+        Ok(())
+    }
+
+    /// Imports and serves a pool, if this host gets its turn.
+    async fn import(
+        self: &Arc<Self>,
+        look: &mut Look,
+        pool: &Pool,
+        is_taken_back: bool,
+    ) -> Result<(), Failure> {
+        let (node, name) = (&self.site.node, look.pool.clone());
+        let guid: u64 = pool.spec.pool_guid.parse().map_err(Failure::kernel)?;
+        // A host that could not serve the pool must keep no other one from it.
+        self.blocking(move |this| this.host.check_importable(&name, guid))
+            .await?;
+        // Other hosts count from when they see the importer, which is later.
+        let deadline = Instant::now() + IMPORT_LIMIT;
+        let turn = importer::win(self.store.pools(), pool, node).await?;
+        // Nothing would tell whether the other host is still at its check, which ZFS skips for this one.
+        if turn == Turn::Missed || (turn == Turn::Unguarded && is_taken_back) {
+            return Ok(());
+        }
+        if is_taken_back {
+            look.history.give_up(pool);
+        }
+        let served = self.serve(look, Some((guid, deadline))).await;
+        // An import that has not ended by its deadline may still be running.
+        if turn == Turn::Won && (served.is_ok() || Instant::now() < deadline) {
+            importer::release(self.store.pools(), &pool.metadata.name, node).await;
+        }
+        served?;
+        if !is_taken_back {
+            return Ok(());
+        }
+        let wanted = &pool.spec.owner_node;
+        Err(not_tried_again(Failure::kernel(format!(
+            "{wanted} has not imported pool {}, which is served here again: see the log of its agent",
+            look.pool
+        ))))
+    }
+
+    /// Lets a pool go, or else serves it as before.
+    async fn leave(
+        self: &Arc<Self>,
+        look: &mut Look,
+        pool: &Pool,
+        guid: u64,
+    ) -> Result<(), Failure> {
+        let name = look.pool.clone();
+        let left = self.blocking(move |this| this.let_go(&name, guid)).await;
+        let Err(failure) = left else {
+            look.history.note_departure(pool, Instant::now());
+            look.done = Done::Left;
+            return Ok(());
+        };
+        let name = look.pool.clone();
+        let has_address = self.blocking(move |this| this.host.has_address(&name));
+        if has_address.await.unwrap_or(false) {
+            self.pool_gates.open(&look.pool);
+            look.done = Done::Stayed;
+            if failure.reason == reason::BUSY {
+                return Err(failure);
+            }
+            look.history.give_up(pool);
+            return Err(not_tried_again(failure));
+        }
+        // It may be half gone. Whatever is left here is served again.
+        look.history.give_up(pool);
+        look.history.note_departure(pool, Instant::now());
+        look.history.is_returning = true;
+        let failure = not_tried_again(failure);
+        match self.serve(look, None).await {
+            Ok(()) => Err(failure),
+            Err(error) => Err(Failure {
+                message: format!("{failure}; and it is not served here again yet: {error}"),
+                ..failure
+            }),
+        }
+    }
+
+    /// Whether a storage host answers at an address of the pool.
+    async fn answers(self: &Arc<Self>, pool: &str) -> Result<bool, Failure> {
+        let group = PortGroup {
+            pool: Some(pool.to_owned()),
+            kind: PortKind::Plain,
+        };
+        let portals = self.site.portals.get(&group).into_iter().flatten();
+        let portals: Vec<SocketAddr> = portals.filter_map(|p| p.parse().ok()).collect();
+        self.blocking(move |this| Ok(portals.iter().any(|p| this.host.is_answering(*p))))
+            .await
+    }
+}
+
+fn not_tried_again(failure: Failure) -> Failure {
+    Failure {
+        message: format!("{failure}; the move is given up until `zvolt pool move` is run again"),
+        ..failure
+    }
+}

@@ -1,0 +1,305 @@
+//! Keeps the owners of pools in line with what the storage hosts report: the Pool objects, and `ownerNode` of volumes and snapshots.
+//!
+//! A host that has gone may still be recorded with a pool, so the pool itself counts its hosts, and the report with the highest
+//! number is the newest. An agent can report anything, though. So its report counts only if the administrator has named its host for
+//! the pool, or the last host has stopped reporting the pool. Several controllers may do this at the same time.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use crate::model::event;
+use crate::model::object::Object;
+use crate::model::pool::{self, Pool, PoolOwnership};
+use crate::model::storage_node::{PoolStatus, StorageNode};
+use crate::store::agents::Agents;
+use crate::store::{self, Change, Objects, Store};
+
+/// The pause before a failed write is tried again.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// A pool, as one host reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Reported {
+    ownership: PoolOwnership,
+    network_domain: Option<String>,
+}
+
+/// What all hosts say of one pool.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Reports {
+    /// The reports of the hosts that claim to serve it, the highest tenure first.
+    claims: Vec<Reported>,
+    /// All hosts that have it in any state, or see its disks.
+    hosts: BTreeSet<String>,
+}
+
+/// The reports that a Pool object is in line with.
+#[derive(Debug)]
+struct Settled {
+    reports: Reports,
+    /// Whether the newest of them did not count. That can change while the reports stay the same.
+    is_disputed: bool,
+}
+
+/// Follows the reports for as long as the store is open.
+pub async fn follow_owners<S: Store>(store: Arc<S>) {
+    let mut host_changes = store.storage_nodes().watch(None);
+    let mut pool_changes = store.pools().watch(None);
+    let mut agents = store.agents();
+    let mut hosts: BTreeMap<String, Arc<StorageNode>> = BTreeMap::new();
+    let mut settled: HashMap<String, Settled> = HashMap::new();
+    let mut is_listed = false;
+    loop {
+        if !is_listed && let Ok(listed) = store.storage_nodes().list().await {
+            for host in listed.objects {
+                let name = host.metadata.name.clone();
+                hosts.entry(name).or_insert_with(|| Arc::new(host));
+            }
+            is_listed = true;
+        }
+        let reports = reports_by_guid(hosts.values().map(AsRef::as_ref));
+        let known = agents.borrow_and_update().clone();
+        // Among a part of the hosts, the one that has a pool would seem to have stopped reporting it.
+        let is_done = is_listed && settle_all(&*store, reports, &known, &mut settled).await;
+        tokio::select! {
+            change = host_changes.next() => match change {
+                None => return,
+                Some(Change::Stored(host)) => drop(hosts.insert(host.metadata.name.clone(), host)),
+                Some(Change::Removed(name)) => drop(hosts.remove(&name)),
+            },
+            Some(change) = pool_changes.next() => if let Change::Removed(name) = change {
+                settled.retain(|guid, _| pool::name_of(guid) != name);
+            },
+            Ok(()) = agents.changed() => {}
+            () = sleep_until(Instant::now() + RETRY), if !is_done => {}
+        }
+    }
+}
+
+/// Settles the pools whose reports have changed or are disputed. Returns whether all writes have succeeded.
+async fn settle_all<S: Store>(
+    store: &S,
+    mut all: BTreeMap<String, Reports>,
+    agents: &Agents,
+    settled: &mut HashMap<String, Settled>,
+) -> bool {
+    // Nobody may report these any more.
+    for guid in settled.keys() {
+        all.entry(guid.clone()).or_default();
+    }
+    let mut is_done = true;
+    for (guid, reports) in all {
+        let unchanged = settled.get(&guid).filter(|last| last.reports == reports);
+        if unchanged.is_some_and(|last| !last.is_disputed) {
+            continue;
+        }
+        let was_told = unchanged.is_some();
+        let outcome = loop {
+            match settle(store, &guid, &reports, agents).await {
+                // Agents write to the same objects.
+                Err(store::Error::Conflict(..) | store::Error::Exists(..)) => {}
+                outcome => break outcome,
+            }
+        };
+        match outcome {
+            Ok(dispute) => {
+                let is_disputed = dispute.is_some();
+                if let Some(event) = dispute.filter(|_| !was_told) {
+                    tracing::warn!(guid, note = event.note, "a report of a pool does not count");
+                    store.publish_event(event);
+                }
+                let now = Settled {
+                    reports,
+                    is_disputed,
+                };
+                settled.insert(guid, now);
+            }
+            Err(error) => {
+                is_done = false;
+                tracing::warn!(%error, guid, "the owner of the pool was not written: this is tried again");
+            }
+        }
+    }
+    is_done
+}
+
+/// What the hosts say of each pool with volumes that one of them claims to serve.
+fn reports_by_guid<'a>(hosts: impl Iterator<Item = &'a StorageNode>) -> BTreeMap<String, Reports> {
+    let mut found: BTreeMap<String, Reports> = BTreeMap::new();
+    for host in hosts {
+        let pools = &host.status.pools;
+        let guids = pools.iter().map(|pool| &pool.guid);
+        for guid in guids.chain(&host.status.standby) {
+            let reports = found.entry(guid.clone()).or_default();
+            reports.hosts.insert(host.spec.node_name.clone());
+        }
+        for pool in pools.iter().filter(|pool| pool.tenure > 0) {
+            let claims = &mut found.entry(pool.guid.clone()).or_default().claims;
+            let at = claims.partition_point(|other| other.ownership.tenure >= pool.tenure);
+            let reported = Reported {
+                ownership: ownership(host, pool),
+                network_domain: host.status.network_domain.clone(),
+            };
+            claims.insert(at, reported);
+        }
+    }
+    found.retain(|_, reports| !reports.claims.is_empty());
+    found
+}
+
+fn ownership(host: &StorageNode, pool: &PoolStatus) -> PoolOwnership {
+    PoolOwnership {
+        name: pool.name.clone(),
+        node: host.spec.node_name.clone(),
+        since: pool.since.clone(),
+        tenure: pool.tenure,
+        health: pool.health.clone(),
+        address: pool.address.clone(),
+        importer: None,
+    }
+}
+
+/// Why the claim of this host does not count; `None` if it does.
+fn objection(pool: &Pool, node: &str, reports: &Reports, agents: &Agents) -> Option<String> {
+    let last = &pool.status.node;
+    if node == last || pool.names(node) {
+        return None;
+    }
+    if !pool.admits(node) {
+        return Some("it is not among spec.hosts".to_owned());
+    }
+    let mut claims = reports.claims.iter();
+    let still_reports = claims.any(|claim| claim.ownership.node == *last) && agents.may_renew(last);
+    still_reports.then(|| format!("{last} still reports it"))
+}
+
+/// Writes who has a pool. Returns an Event if the newest claim does not count.
+async fn settle<S: Store>(
+    store: &S,
+    guid: &str,
+    reports: &Reports,
+    agents: &Agents,
+) -> Result<Option<event::Event>, store::Error> {
+    let newest = reports.claims.first().map(|claim| &claim.ownership.node);
+    let object = match (store.pools().get(&pool::name_of(guid)).await?, newest) {
+        (Some(object), _) => object,
+        (None, Some(node)) => store.pools().create(Pool::new(guid, node)).await?,
+        (None, None) => return Ok(None),
+    };
+    let objection_to = |node: &str| objection(&object, node, reports, agents);
+    let dispute = newest.and_then(|node| {
+        let note = format!(
+            "reports the pool as its own, but does not get its volumes, because {}; if it has the pool, set spec.ownerNode to it",
+            objection_to(node)?
+        );
+        Some(event::pool_not_moved(&object, node, &note))
+    });
+    let mut claims = reports.claims.iter();
+    match claims.find(|claim| objection_to(&claim.ownership.node).is_none()) {
+        Some(now) if now.ownership.tenure >= object.status.tenure => {
+            give_to(store, object, now, reports).await?;
+        }
+        // Another controller has seen a newer report than this one has yet.
+        Some(_) => {}
+        None => leave_without_host(store, object).await?,
+    }
+    Ok(dispute)
+}
+
+/// Records the host of a pool. When that is a new one, the volumes and snapshots come first: if this is interrupted, the next
+/// controller finds the old number in the Pool, and goes on.
+async fn give_to<S: Store>(
+    store: &S,
+    mut object: Pool,
+    now: &Reported,
+    reports: &Reports,
+) -> Result<(), store::Error> {
+    let ownership = &now.ownership;
+    if object.status.tenure < ownership.tenure {
+        let mut earlier = reports.hosts.clone();
+        earlier.insert(object.status.node.clone());
+        reassign(store, &object.spec.pool_guid, now, &earlier).await?;
+        if object.spec.owner_node != ownership.node {
+            object.spec.owner_node.clone_from(&ownership.node);
+            object = store.pools().update_spec(object).await?;
+        }
+    }
+    let status = PoolOwnership {
+        importer: object.status.importer.clone(),
+        ..ownership.clone()
+    };
+    write_status(store, object, status).await
+}
+
+/// Gives the volumes and snapshots of a pool to the host that has it. `earlier` are the hosts that may have had it before.
+async fn reassign<S: Store>(
+    store: &S,
+    guid: &str,
+    now: &Reported,
+    earlier: &BTreeSet<String>,
+) -> Result<(), store::Error> {
+    let PoolOwnership { name, node, .. } = &now.ownership;
+    let mut volumes = store.volumes().list().await?.objects;
+    volumes.retain(|volume| {
+        let spec = &volume.spec;
+        let is_here = match &volume.status.pool_guid {
+            Some(own) => own == guid,
+            // It was about to be created.
+            None => spec.pool == *name && earlier.contains(&spec.owner_node),
+        };
+        is_here && spec.owner_node != *node
+    });
+    for volume in &mut volumes {
+        volume.spec.owner_node.clone_from(node);
+        volume.spec.network_domain.clone_from(&now.network_domain);
+    }
+    let mut snapshots = store.snapshots().list().await?.objects;
+    snapshots.retain(|s| s.spec.pool_guid == guid && s.spec.owner_node != *node);
+    for snapshot in &mut snapshots {
+        snapshot.spec.owner_node.clone_from(node);
+    }
+    write_all(store.volumes(), volumes).await?;
+    write_all(store.snapshots(), snapshots).await
+}
+
+async fn write_all<T: Object>(
+    objects: &impl Objects<T>,
+    changed: Vec<T>,
+) -> Result<(), store::Error> {
+    for object in changed {
+        match objects.update_spec(object).await {
+            Ok(_) | Err(store::Error::NotFound(..)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Records that no host has the pool.
+async fn leave_without_host<S: Store>(store: &S, object: Pool) -> Result<(), store::Error> {
+    let status = PoolOwnership {
+        node: String::new(),
+        since: String::new(),
+        health: String::new(),
+        ..object.status.clone()
+    };
+    write_status(store, object, status).await
+}
+
+async fn write_status<S: Store>(
+    store: &S,
+    object: Pool,
+    status: PoolOwnership,
+) -> Result<(), store::Error> {
+    if object.status != status {
+        let changed = Pool { status, ..object };
+        store.pools().update_status(changed).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

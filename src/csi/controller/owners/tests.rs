@@ -1,0 +1,170 @@
+//! Who gets the volumes of a pool.
+
+use super::*;
+use crate::model::pool::Importer;
+use crate::store::conformance;
+use crate::store::dir::DirStore;
+
+/// The host of [`conformance::volume`].
+const FIRST: &str = "storage0";
+
+fn host(name: &str, tenure: u64) -> StorageNode {
+    let mut host = StorageNode::new(name);
+    host.status.pools = vec![PoolStatus {
+        name: "tank".into(),
+        guid: "7".into(),
+        health: "ONLINE".into(),
+        tenure,
+        ..PoolStatus::default()
+    }];
+    host
+}
+
+fn first_is_up(is_up: bool) -> Agents {
+    Agents::Leases([(FIRST.to_owned(), is_up)].into())
+}
+
+/// A store with the volume `here` in pool 7, which [`FIRST`] has, and the volume `elsewhere` in pool 8.
+struct Scene {
+    store: Arc<DirStore>,
+    _dir: tempfile::TempDir,
+}
+
+impl Scene {
+    async fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(DirStore::open(dir.path()).unwrap());
+        for (name, guid) in [("here", "7"), ("elsewhere", "8")] {
+            let made = store.volumes().create(conformance::volume(name)).await;
+            let mut volume = made.unwrap();
+            volume.status.pool_guid = Some(guid.into());
+            store.volumes().update_status(volume).await.unwrap();
+        }
+        let scene = Self { store, _dir: dir };
+        scene.settle(&[host(FIRST, 1)], &first_is_up(true)).await;
+        scene
+    }
+
+    /// Returns the note of the Event, if there is one.
+    async fn settle(&self, hosts: &[StorageNode], agents: &Agents) -> Option<String> {
+        let reports = reports_by_guid(hosts.iter()).remove("7");
+        let settled = settle(&*self.store, "7", &reports.unwrap_or_default(), agents).await;
+        settled.unwrap().map(|event| event.note)
+    }
+
+    async fn owner(&self, name: &str) -> String {
+        let volume = self.store.volumes().get(name).await.unwrap().unwrap();
+        volume.spec.owner_node
+    }
+
+    async fn pool(&self) -> Pool {
+        self.store.pools().get("pool-7").await.unwrap().unwrap()
+    }
+
+    async fn change_spec(&self, change: impl FnOnce(&mut pool::PoolSpec)) {
+        let mut pool = self.pool().await;
+        change(&mut pool.spec);
+        self.store.pools().update_spec(pool).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn volumes_follow_their_pool_to_the_host_that_has_it_now() {
+    let (scene, agents) = (Scene::new().await, Agents::without_leases());
+    // The dead host still reports the pool.
+    let both = [host(FIRST, 1), host("other", 2)];
+    assert_eq!(scene.settle(&both, &agents).await, None);
+    assert_eq!(scene.owner("here").await, "other");
+    assert_eq!(scene.owner("elsewhere").await, FIRST);
+    let pool = scene.pool().await;
+    assert_eq!([pool.spec.owner_node, pool.status.node], ["other"; 2]);
+    // Somebody wants it back. Until it moves, nothing changes that.
+    scene.change_spec(|s| s.owner_node = FIRST.into()).await;
+    scene.settle(&[host("other", 2)], &agents).await;
+    let mut pool = scene.pool().await;
+    assert_eq!(pool.spec.owner_node, FIRST);
+    let importer = Some(Importer {
+        node: FIRST.into(),
+        since: crate::store::time::now(),
+    });
+    pool.status.importer.clone_from(&importer);
+    scene.store.pools().update_status(pool).await.unwrap();
+    scene.settle(&[], &agents).await;
+    let status = scene.pool().await.status;
+    assert_eq!((status.node.as_str(), status.tenure), ("", 2));
+    scene.settle(&[host(FIRST, 3)], &agents).await;
+    assert_eq!(scene.pool().await.status.importer, importer);
+}
+
+#[tokio::test]
+async fn a_host_gets_no_volumes_by_reporting_a_pool_that_its_host_still_reports() {
+    let scene = Scene::new().await;
+    let both = [host(FIRST, 1), host("other", 9)];
+    for agents in [first_is_up(true), Agents::Unknown] {
+        let note = scene.settle(&both, &agents).await.unwrap();
+        assert!(note.contains("storage0 still reports it"), "{note}");
+        assert_eq!(scene.owner("here").await, FIRST);
+        let status = scene.pool().await.status;
+        assert_eq!((status.node.as_str(), status.tenure), (FIRST, 1));
+    }
+    // The pool is suspended there, say.
+    let without_claim = [host(FIRST, 0), host("other", 9)];
+    assert_eq!(scene.settle(&without_claim, &first_is_up(true)).await, None);
+    assert_eq!(scene.owner("here").await, "other");
+}
+
+#[tokio::test]
+async fn only_the_hosts_that_are_named_for_a_pool_get_it() {
+    let scene = Scene::new().await;
+    let named = [FIRST, "second"].map(str::to_owned);
+    scene.change_spec(|s| s.hosts = named.into()).await;
+    let note = scene.settle(&[host("other", 9)], &first_is_up(false)).await;
+    assert!(note.unwrap().contains("spec.hosts"));
+    assert_eq!(scene.owner("here").await, FIRST);
+    let all = [host(FIRST, 1), host("other", 9), host("second", 2)];
+    scene.settle(&all, &first_is_up(true)).await;
+    assert_eq!(scene.owner("here").await, "second");
+}
+
+#[tokio::test]
+async fn a_volume_that_was_about_to_be_created_follows_a_pool_that_had_no_host() {
+    let (scene, agents) = (Scene::new().await, first_is_up(true));
+    for (name, owner) in [("new", FIRST), ("in-another-tank", "third")] {
+        let mut volume = conformance::volume(name);
+        volume.spec.owner_node = owner.into();
+        scene.store.volumes().create(volume).await.unwrap();
+    }
+    scene.settle(&[host(FIRST, 0)], &agents).await;
+    let both = [host(FIRST, 0), host("other", 2)];
+    scene.settle(&both, &agents).await;
+    assert_eq!(scene.owner("new").await, "other");
+    assert_eq!(scene.owner("in-another-tank").await, "third");
+}
+
+#[tokio::test]
+async fn a_report_that_did_not_count_does_when_the_lease_of_the_last_host_runs_out() {
+    let scene = Scene::new().await;
+    let store = &scene.store;
+    store.agents.send_replace(first_is_up(true));
+    let mut first = host(FIRST, 1);
+    first.status.pools[0].health = "DEGRADED".into();
+    for host in [first, host("other", 2)] {
+        let made = store.storage_nodes().create(host.clone()).await.unwrap();
+        let status = host.status;
+        let reported = StorageNode { status, ..made };
+        store.storage_nodes().update_status(reported).await.unwrap();
+    }
+    let mut changes = store.pools().watch(None);
+    let mut wait_until = async |is_so: fn(&PoolOwnership) -> bool| {
+        while !is_so(&scene.pool().await.status) {
+            let change = tokio::time::timeout(Duration::from_secs(20), changes.next());
+            change.await.unwrap();
+        }
+    };
+    tokio::spawn(follow_owners(store.clone()));
+    wait_until(|status| status.health == "DEGRADED").await;
+    assert_eq!(scene.owner("here").await, FIRST);
+    store.agents.send_replace(first_is_up(false));
+    wait_until(|status| status.node == "other").await;
+    assert_eq!(scene.owner("here").await, "other");
+}

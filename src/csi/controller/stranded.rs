@@ -1,0 +1,111 @@
+//! Gives up a new volume that waits for a storage host which is down, so that it can be made on another one.
+//!
+//! That must never happen to a volume with data (rule 2). A status that was never Ready is no proof that there is none: the object
+//! may have been adopted, or restored from a backup. So a controller gives up only objects that it has created itself, and the
+//! deletion fails if the agent has written one meanwhile. An object that is being deleted never becomes Ready.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::Controller;
+use super::create::WantedVolume;
+use super::place::reported_pool;
+use super::wait::{within, write};
+use crate::csi::status::Refusal;
+use crate::model::volume::{FINALIZER, State, Volume};
+use crate::store::{self, Objects, Store};
+
+/// The volumes that this controller has created, and for which no agent has answered yet: their uids by handle.
+#[derive(Debug, Default)]
+pub(super) struct Unanswered(Mutex<HashMap<String, String>>);
+
+impl Unanswered {
+    pub(super) fn add(&self, volume: &Volume) {
+        let metadata = &volume.metadata;
+        self.lock()
+            .insert(metadata.name.clone(), metadata.uid.clone());
+    }
+
+    pub(super) fn remove(&self, handle: &str) {
+        self.lock().remove(handle);
+    }
+
+    fn has(&self, volume: &Volume) -> bool {
+        self.lock().get(&volume.metadata.name) == Some(&volume.metadata.uid)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether the volume was never Ready, and could as well be in another pool. A copy has to stay with its source.
+fn is_empty_and_movable(volume: &Volume) -> bool {
+    let spec = &volume.spec;
+    !volume.status.was_ready
+        && !volume.is_imported()
+        && spec.source_snapshot_id.is_none()
+        && spec.source_volume_id.is_none()
+}
+
+impl<S: Store> Controller<S> {
+    /// Whether the volume waits for a host that is down, and may be given up. One that is being deleted is given up already.
+    pub(super) fn is_stranded(&self, volume: &Volume) -> bool {
+        let is_waiting = volume.status.state == State::Pending && self.unanswered.has(volume);
+        is_empty_and_movable(volume)
+            && (is_waiting || volume.is_deleting())
+            && self.agents().is_down(&volume.spec.owner_node)
+    }
+
+    /// Removes a stranded volume, if a host whose agent runs can take it. Returns the object that has its name afterwards.
+    pub(super) async fn withdraw(
+        &self,
+        volume: Volume,
+        wanted: &WantedVolume,
+        deadline: Instant,
+    ) -> Result<Option<Volume>, Refusal> {
+        if !self.has_other_place(&volume, wanted, deadline).await? {
+            return Ok(Some(volume));
+        }
+        let (volumes, name) = (self.store.volumes(), &volume.metadata.name);
+        let unless_gone = |outcome| match outcome {
+            Err(store::Error::NotFound(..)) => Ok(()),
+            outcome => outcome,
+        };
+        let delete = async { unless_gone(volumes.delete(&volume).await) };
+        write(deadline, delete).await?;
+        let mut found = match within(deadline, volumes.get(name)).await? {
+            Some(found) if found.is_deleting() && self.is_stranded(&found) => found,
+            // It is gone, or the agent has answered just in time.
+            other => return Ok(other),
+        };
+        tracing::warn!(
+            volume = name,
+            node = found.spec.owner_node,
+            pool = found.spec.pool,
+            "the volume is placed again, because its storage host is down: if that had begun to create it, an empty dataset stays there"
+        );
+        found.metadata.finalizers.retain(|f| f != FINALIZER);
+        let release = async { unless_gone(volumes.update_spec(found).await.map(drop)) };
+        write(deadline, release).await?;
+        within(deadline, volumes.get(name)).await
+    }
+
+    /// Whether placing the volume again would lead to another pool, on a host whose agent runs. When its own pool has been taken
+    /// over, the volume follows that, with whatever exists of it.
+    async fn has_other_place(
+        &self,
+        volume: &Volume,
+        wanted: &WantedVolume,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        let Ok((_, other)) = self.place(wanted, deadline).await else {
+            return Ok(false);
+        };
+        let nodes = self.storage_nodes(deadline).await?;
+        let own = reported_pool(&nodes, &volume.spec.owner_node, &volume.spec.pool);
+        let is_same_pool = own.is_some_and(|own| Some(&own.guid) == other.pool_guid.as_ref());
+        Ok(!is_same_pool && !self.agents().is_down(&other.place.node))
+    }
+}

@@ -1,0 +1,118 @@
+//! The Leases by which agents show that they run.
+
+use std::collections::BTreeMap;
+use std::time::{Instant, SystemTime};
+
+use http::Method;
+use serde_json::{Value, json};
+use tokio::time::{sleep_until, timeout_at};
+
+use super::KubeStore;
+use super::api::{JSON, MERGE_PATCH, name_of, read, write};
+use crate::model::names;
+use crate::store::agents::{LEASE_DURATION, RENEWAL_PERIOD, Renewals};
+use crate::store::{Error, time};
+
+fn lease_name(node: &str) -> String {
+    format!("zvolt-agent-{}", names::handle_of(node))
+}
+
+impl KubeStore {
+    /// Renews the Lease of this host's agent for as long as the future runs. An agent that may not, as with the rights of an older
+    /// chart, works without one.
+    pub async fn hold_lease(&self, node: &str) {
+        let mut has_warned = false;
+        loop {
+            let next = (Instant::now() + RENEWAL_PERIOD).into();
+            match timeout_at(next, self.renew_lease(node)).await {
+                Ok(Ok(())) => has_warned = false,
+                Ok(Err(error)) if !has_warned => {
+                    tracing::warn!(%error, "the Lease of this agent was not renewed, so controllers cannot tell that it runs: this is tried again");
+                    has_warned = true;
+                }
+                _ => {}
+            }
+            sleep_until(next).await;
+        }
+    }
+
+    /// Renews the Lease of an agent once, and creates it if there is none.
+    pub async fn renew_lease(&self, node: &str) -> Result<(), Error> {
+        let (leases, name) = (self.leases_path(), lease_name(node));
+        let spec = json!({
+            "holderIdentity": node,
+            "leaseDurationSeconds": LEASE_DURATION.as_secs(),
+            "renewTime": time::micros(SystemTime::now()),
+        });
+        let (path, change) = (format!("{leases}/{name}"), json!({"spec": spec}));
+        match write(&self.client, Method::PATCH, &path, (MERGE_PATCH, &change)).await {
+            Err(Error::Refused { code: 404, .. }) => {
+                let lease = json!({
+                    "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": spec,
+                });
+                write(&self.client, Method::POST, &leases, (JSON, &lease)).await
+            }
+            renewed => renewed,
+        }
+    }
+
+    /// Keeps [`Store::agents`](crate::store::Store::agents) up to date for as long as the future runs.
+    ///
+    /// It lists the Leases instead of watching them. To a watch, an API server that is away looks like agents that are down.
+    pub async fn follow_leases(&self) {
+        let mut renewals = Renewals::default();
+        loop {
+            let now = Instant::now();
+            let next = (now + RENEWAL_PERIOD).into();
+            let seen = match timeout_at(next, self.renewals()).await {
+                Ok(Ok(seen)) => Some(seen),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "the Leases of the agents cannot be read");
+                    None
+                }
+                Err(_) => None,
+            };
+            let agents = renewals.observe(seen, now);
+            if *self.agents.borrow() != agents {
+                self.agents.send_replace(agents);
+            }
+            sleep_until(next).await;
+        }
+    }
+
+    /// When each agent with a Lease has last renewed it, by its own clock. The keys are node IDs.
+    pub async fn renewals(&self) -> Result<BTreeMap<String, String>, Error> {
+        let listed = read(&self.client, &self.leases_path()).await?;
+        let leases = listed["items"].as_array().into_iter().flatten();
+        Ok(leases.filter_map(renewal_in).collect())
+    }
+
+    fn leases_path(&self) -> String {
+        let namespace = &self.namespace;
+        format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases")
+    }
+}
+
+/// The node ID and the last renewal in the Lease of an agent; `None` for other Leases, such as those of the sidecars.
+fn renewal_in(lease: &Value) -> Option<(String, String)> {
+    let node = lease["spec"]["holderIdentity"].as_str()?;
+    let renewal = lease["spec"]["renewTime"].as_str()?;
+    (name_of(lease) == lease_name(node)).then(|| (node.to_owned(), renewal.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_lease_that_is_named_after_its_holder_is_that_of_an_agent() {
+        let lease = |name: &str| json!({"metadata": {"name": name}, "spec": {"holderIdentity": "a", "renewTime": "t"}});
+        assert_eq!(
+            renewal_in(&lease("zvolt-agent-a")),
+            Some(("a".into(), "t".into()))
+        );
+        assert_eq!(renewal_in(&lease("zvolt-agent-b")), None);
+        assert_eq!(renewal_in(&lease("external-attacher-leader")), None);
+        assert_eq!(renewal_in(&json!({})), None);
+    }
+}
