@@ -27,13 +27,18 @@ const EMPTY: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs.empty";
 /// The beginning of the NQNs of subsystems for pooled volumes.
 const POOLED: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs.pool:";
 
+/// What starts an agent in a mount namespace of its own, which ends with it, as that of a pod does. What it mounts reaches the host,
+/// as it does from a pod's volumes with `mountPropagation: Bidirectional`. Unlike a pod, it also sees the host's other mounts, and
+/// their unmounts must reach it. The options of systemd would not do: with them, no mount reaches the host.
+const OWN_MOUNTS: &str = "unshare --mount --propagation unchanged ";
+
 /// The driver on one machine.
 #[derive(Debug)]
 pub struct Member<'a> {
     vm: &'a Vm,
     arguments: String,
-    /// More options of systemd-run.
-    unit_options: String,
+    /// What stands before the driver's command: more options of systemd-run, or a program that runs it.
+    prefix: String,
 }
 
 /// A volume's staging path.
@@ -51,8 +56,13 @@ impl<'a> Member<'a> {
         Self {
             vm,
             arguments,
-            unit_options: String::new(),
+            prefix: String::new(),
         }
+    }
+
+    fn with_own_mounts(mut self) -> Self {
+        self.prefix = OWN_MOUNTS.to_owned();
+        self
     }
 
     /// The driver on the storage host: controller, agent and node in one process.
@@ -64,7 +74,7 @@ impl<'a> Member<'a> {
             vm.ipv4(),
             vm.ipv6()
         );
-        Self::new(vm, arguments)
+        Self::new(vm, arguments).with_own_mounts()
     }
 
     /// The agent on a storage host of a cluster, with a kubeconfig file that is on the machine.
@@ -76,7 +86,7 @@ impl<'a> Member<'a> {
             vm.ipv4(),
             vm.ipv6()
         );
-        Self::new(vm, arguments)
+        Self::new(vm, arguments).with_own_mounts()
     }
 
     /// The driver on a node.
@@ -163,10 +173,10 @@ impl<'a> Member<'a> {
         self
     }
 
-    /// The same, with this folder as its root, in which `/usr` and `/etc` are read-only.
+    /// The same, with this folder as its root, in which `/usr` and `/etc` are read-only. None of its mounts reaches the host.
     #[must_use]
     pub fn in_root(mut self, folder: &str) -> Self {
-        self.unit_options = format!(
+        self.prefix = format!(
             "-p RootDirectory={folder} -p MountAPIVFS=yes -p ReadOnlyPaths=+/usr -p ReadOnlyPaths=+/etc \
              -p BindPaths='{DRIVER} /dev /sys /run/zvolt {STORE} {KUBELET}' "
         );
@@ -212,7 +222,7 @@ impl<'a> Member<'a> {
         format!(
             "systemd-run --quiet --collect --unit={UNIT} --service-type=notify --property=TimeoutStartSec=300 \
              --property=KillMode=process --setenv=RUST_LOG=zvolt=debug {environment}{}{}",
-            self.unit_options,
+            self.prefix,
             self.command()
         )
     }
