@@ -70,7 +70,7 @@ use crate::ops::Journal;
 use crate::store::{self, Change, Objects, Store, Watch};
 use collected_pools::{CollectedPools, Search};
 pub use config::{AgentConfig, Roots};
-pub use export::nfs::is_server_taken as is_nfs_server_taken;
+pub use export::nfs::{has_shares as has_nfs_shares, is_server_taken as is_nfs_server_taken};
 use export::nvme::Namespaces;
 use host::KernelHost;
 pub use metrics::Pools;
@@ -396,6 +396,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                     .reconcile_where(|import| import.status.state != ImportState::Ready);
             }
             HostEvent::Datasets => self.report_within(report_schedule::PERIOD),
+            HostEvent::Shares => self.volumes.reconcile_where(Volume::is_shared_filesystem),
             HostEvent::FilesystemRepaired(dataset) => {
                 let name = names::handle_of_any_zvol(dataset).unwrap_or_default();
                 let repaired = self.volumes.latest(&name).map(event::filesystem_repaired);

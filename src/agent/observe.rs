@@ -85,6 +85,8 @@ pub enum HostEvent {
     Pools,
     /// Datasets of a pool have changed.
     Datasets,
+    /// The NFS server, or a mount that it serves, needs a step.
+    Shares,
     /// The filesystem on this zvol had errors, and was repaired.
     FilesystemRepaired(String),
 }

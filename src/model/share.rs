@@ -1,14 +1,13 @@
 //! How a node reaches a filesystem volume over NFS.
 //!
 //! Each admission of a node has a path of its own, with a random token in it. A client that knows the path, and whose address is in
-//! the volume's networks, is that node. Its file handles have an identifier in them that is derived from the token and from its
-//! address. So a file handle is of no use to another client, and none is of use after the admission has ended, although the agent
-//! remembers no client.
+//! the volume's networks, is that node. Its file handles have an identifier in them that is derived from the token. So they stay
+//! valid when the node's address changes, and none is of use after the admission has ended, although the agent stores nothing else.
 
 use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
-use uuid::Uuid;
+use uuid::{Builder, Uuid, Version};
 
 use super::names::{self, Tag, is_handle};
 
@@ -25,7 +24,7 @@ impl Share {
     pub fn new(handle: &str) -> Self {
         Self {
             handle: handle.to_owned(),
-            token: Uuid::new_v4(),
+            token: Builder::from_custom_bytes(Uuid::new_v4().into_bytes()).into_uuid(),
         }
     }
 
@@ -56,15 +55,19 @@ impl Share {
 
     /// The identifier of the filesystem in the file handles of the client with this address. It begins with the volume's [`Tag`],
     /// by which nodes recognise it, and the server finds it.
+    ///
+    /// The address counts only for an admission that an earlier release has made, whose token is a UUID of another version. Its node
+    /// has file handles with the address in them, and would take any others for those of another filesystem.
     pub fn id_for(&self, client: IpAddr) -> [u8; 16] {
-        let address = match client.to_canonical() {
-            IpAddr::V4(address) => address.to_ipv6_mapped(),
-            IpAddr::V6(address) => address,
-        };
-        let digest = Sha256::new()
-            .chain_update(self.token.as_bytes())
-            .chain_update(address.octets())
-            .finalize();
+        let mut digest = Sha256::new().chain_update(self.token.as_bytes());
+        if self.token.get_version() != Some(Version::Custom) {
+            let address = match client.to_canonical() {
+                IpAddr::V4(address) => address.to_ipv6_mapped(),
+                IpAddr::V6(address) => address,
+            };
+            digest.update(address.octets());
+        }
+        let digest = digest.finalize();
         let mut id = [0; 16];
         id[..8].copy_from_slice(&names::tag(&self.handle));
         id[8..].copy_from_slice(&digest[..8]);
@@ -100,12 +103,21 @@ mod tests {
     }
 
     #[test]
-    fn rule_04_an_identifier_is_for_one_client_and_one_admission() {
+    fn rule_04_an_identifier_is_for_one_admission_from_any_address() {
         let (one, next) = (Share::new("pvc-1"), Share::new("pvc-1"));
         let [client, other] = ["10.0.0.1", "10.0.0.2"].map(|a| a.parse().unwrap());
         let id = one.id_for(client);
-        assert_eq!(one.id_for("::ffff:10.0.0.1".parse().unwrap()), id);
-        assert!(one.id_for(other) != id && next.id_for(client) != id);
+        assert_eq!(Share::parse_name(&one.name()).unwrap().id_for(other), id);
+        assert_ne!(next.id_for(client), id);
         assert_eq!(tag_of(&id), names::tag("pvc-1"));
+    }
+
+    #[test]
+    fn an_admission_of_an_earlier_release_keeps_its_identifiers() {
+        let share = Share::parse_name("pvc-1.0123456789ab4def8123456789abcdef").unwrap();
+        for client in ["10.0.0.1", "::ffff:10.0.0.1"] {
+            let id = share.id_for(client.parse().unwrap());
+            assert_eq!(id[8..], 0x94d5_740c_8730_2fba_u64.to_be_bytes());
+        }
     }
 }

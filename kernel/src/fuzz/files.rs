@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::block::{self, DevId};
 use crate::mount::{self, Mount, Shown};
-use crate::nfsd::{Question, Questions};
+use crate::nfsd::{self, Question, Questions};
 use crate::nvmet::Target;
 use crate::{module, nfs, nvme, process, zfs};
 
@@ -189,7 +189,7 @@ pub fn sysfs(data: &[u8]) {
 
 /// Files about processes, swap space, NFS mounts and pools.
 pub fn procfs(data: &[u8]) {
-    const FILES: [&str; 8] = [
+    const FILES: [&str; 11] = [
         "7/maps",
         "7/comm",
         "7/cgroup",
@@ -198,6 +198,9 @@ pub fn procfs(data: &[u8]) {
         "net/nfsfs/volumes",
         "net/nfsfs/servers",
         "spl/kstat/zfs/tank/state",
+        "fs/nfsd/threads",
+        "fs/nfsd/versions",
+        "fs/nfsd/nfsv4leasetime",
     ];
     with_folder(|proc| {
         write_parts(proc, &FILES, data);
@@ -214,6 +217,7 @@ pub fn procfs(data: &[u8]) {
         block::swaps(proc).expect("a readable file");
         let _ = nfs::mounted(proc);
         let _ = nfs::has_client(proc, IpAddr::from([10, 0, 0, 1]));
+        let _ = nfsd::state(&proc.join("fs/nfsd"), 15);
         let _ = zfs::suspended_pools(proc);
     });
 }

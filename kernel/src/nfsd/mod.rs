@@ -6,15 +6,21 @@
 //! threads, through the filesystem `nfsd`.
 //!
 //! Needs `CAP_SYS_ADMIN`, and the network namespace in which the server is to listen. Paths in answers are looked up in the mount
-//! namespace of the process that writes them.
+//! namespace of the process that writes them. The kernel keeps the mount that it has found there, also after that namespace has
+//! ended, when nothing is mounted below it any more.
+//!
+//! Others on the host reach the same server. `exportfs` empties its caches, and `zfs` runs that whenever it mounts or unmounts a
+//! dataset. Every process that has a cache open gets every question, and the last answer holds.
 
+mod daemon;
 mod questions;
 mod requests;
 mod server;
 mod words;
 
-pub use questions::{Export, Handle, Question, Questions, Rights};
+pub use daemon::{Daemon, find_daemon};
+pub use questions::{Export, Handle, KnownHandle, Question, Questions, Rights};
 #[cfg(debug_assertions)]
 pub(crate) use requests::fuzz as fuzz_requests;
 pub use requests::{Request, requests};
-pub use server::{PORT, Server};
+pub use server::{PORT, Server, State, state};

@@ -34,7 +34,7 @@ pub enum Question {
 }
 
 /// The part of a file handle that names its export, and the domain that uses it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Handle {
     /// The domain.
     pub domain: String,
@@ -62,6 +62,15 @@ impl Handle {
     }
 }
 
+/// A file handle that the kernel has in its cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownHandle {
+    /// The handle.
+    pub handle: Handle,
+    /// Whether it leads to a path. Otherwise it was refused, or its answer has ended or is still missing.
+    pub is_granted: bool,
+}
+
 /// Whether a client may write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rights {
@@ -87,7 +96,8 @@ pub enum Export {
     },
 }
 
-/// Flags of an export (`linux/nfsd/export.h`).
+/// Flags of an export (`linux/nfsd/export.h`). `NFSEXP_ASYNC` is never among them: with it, the server would confirm a commit
+/// without writing anything.
 mod flag {
     pub(super) const READ_ONLY: u32 = 0x1;
     pub(super) const INSECURE_PORT: u32 = 0x2;
@@ -149,6 +159,11 @@ impl Cache {
             SysError::io("write", &self.folder.join("channel"), &error)
                 .with_detail(format!("wrote {line:?}"))
         })
+    }
+
+    fn flush(&self) -> Result<(), SysError> {
+        let now = format!("{}\n", ends(Duration::ZERO));
+        crate::attr::write(&self.folder.join("flush"), &now)
     }
 
     fn content(&self) -> Result<String, SysError> {
@@ -262,7 +277,7 @@ impl Questions {
     }
 
     /// The file handles for which the kernel has an answer, also a refusal.
-    pub fn handles(&self) -> Result<Vec<Handle>, SysError> {
+    pub fn handles(&self) -> Result<Vec<KnownHandle>, SysError> {
         let content = self.handles.content()?;
         Ok(content.lines().filter_map(parse_known_handle).collect())
     }
@@ -280,13 +295,13 @@ impl Questions {
 
     /// Has the kernel forget all paths and file handles. It then lets go of the filesystems that they are in, and asks anew.
     pub fn forget_paths(&self) -> Result<(), SysError> {
-        for cache in [&self.handles, &self.paths] {
-            crate::attr::write(
-                &cache.folder.join("flush"),
-                &format!("{}\n", ends(Duration::ZERO)),
-            )?;
-        }
-        Ok(())
+        self.handles.flush()?;
+        self.paths.flush()
+    }
+
+    /// Has the kernel forget in which domain each client is. It then asks anew.
+    pub fn forget_clients(&self) -> Result<(), SysError> {
+        self.clients.flush()
     }
 }
 
@@ -326,9 +341,10 @@ fn parse_handle(line: &[u8]) -> Option<Question> {
     }))
 }
 
-/// Parses a line of what the kernel has: domain, kind, name and path. The name is shown as numbers of 32 bits. Refusals begin with
-/// a mark.
-fn parse_known_handle(line: &str) -> Option<Handle> {
+/// Parses a line of what the kernel has: domain, kind, name and path. The name is shown as numbers of 32 bits. All but the valid
+/// answers with a path begin with a mark.
+fn parse_known_handle(line: &str) -> Option<KnownHandle> {
+    let is_granted = !line.starts_with("# ");
     let line = line.strip_prefix("# ").unwrap_or(line);
     let mut all = words::split(line.as_bytes());
     let domain = text(all.next())?;
@@ -338,7 +354,8 @@ fn parse_known_handle(line: &str) -> Option<Handle> {
     let number = |digits: &[u8]| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
     let numbers: Option<Vec<u32>> = digits.chunks(8).map(number).collect();
     let name = numbers?.into_iter().flat_map(u32::to_ne_bytes).collect();
-    Some(Handle { domain, kind, name })
+    let handle = Handle { domain, kind, name };
+    Some(KnownHandle { handle, is_granted })
 }
 
 #[cfg(test)]
@@ -379,9 +396,39 @@ mod tests {
             .chunks(4)
             .map(|part| format!("{:08x}", u32::from_ne_bytes(part.try_into().unwrap())))
             .collect();
-        for line in [format!("d 6 0x{shown} /run/a"), format!("# d 6 0x{shown}")] {
-            assert_eq!(parse_known_handle(&line).unwrap().name, name);
+        for (line, is_granted) in [
+            (format!("d 6 0x{shown} /run/a"), true),
+            (format!("# d 6 0x{shown} /run/a"), false),
+            (format!("# d 6 0x{shown}"), false),
+        ] {
+            let known = parse_known_handle(&line).unwrap();
+            assert_eq!((&known.handle.name, known.is_granted), (&name, is_granted));
         }
         assert_eq!(parse_known_handle("#domain fsidtype fsid [path]"), None);
+    }
+
+    #[test]
+    fn no_export_lets_the_server_confirm_a_commit_early() {
+        const ASYNC: u32 = 0x10;
+        let proc = tempfile::tempdir().unwrap();
+        let channel = |cache: &str| proc.path().join("net/rpc").join(cache).join("channel");
+        for cache in ["auth.unix.ip", "nfsd.export", "nfsd.fh"] {
+            fs::create_dir_all(channel(cache).parent().unwrap()).unwrap();
+            fs::write(channel(cache), "").unwrap();
+        }
+        let questions = Questions::open(proc.path()).unwrap();
+        for needs_tls in [false, true] {
+            let export = Export::Filesystem {
+                uuid: [0; 16],
+                rights: Rights::ReadWrite,
+                needs_tls,
+            };
+            let written = questions.export("d", "/a".as_ref(), Some(export), Duration::ZERO);
+            written.unwrap();
+        }
+        let answers = fs::read_to_string(channel("nfsd.export")).unwrap();
+        let flags = |line: &str| line.split(' ').nth(3).unwrap().parse::<u32>().unwrap();
+        let early: Vec<u32> = answers.lines().map(|line| flags(line) & ASYNC).collect();
+        assert_eq!(early, [0, 0]);
     }
 }

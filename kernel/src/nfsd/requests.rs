@@ -1,7 +1,7 @@
 //! What the server's threads work on: `NFSD_CMD_RPC_STATUS_GET` of the generic netlink family `nfsd`
 //! (`linux/nfsd_netlink.h`, Linux 6.7).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
@@ -43,14 +43,38 @@ const DATAGRAM_BYTES: usize = 64 << 10;
 /// A request that a thread of the server works on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// Who has sent it.
-    pub client: IpAddr,
+    /// Who has sent it, as far as all kernels tell that: see [`reliable_part`].
+    client: IpAddr,
     /// Its number, which the client has given it, and when the thread has begun: together they name the request.
     xid: Vec<u8>,
     begun: Vec<u8>,
 }
 
-/// All requests that the server works on; `None` before Linux 6.7, which does not say.
+impl Request {
+    /// Whether this client may have sent it. Clients in one IPv6 network of 64 bits are not told apart.
+    pub fn may_be_from(&self, client: IpAddr) -> bool {
+        self.client == reliable_part(client)
+    }
+}
+
+/// Many kernels copy a client's address into a `struct sockaddr`, which has room for the first half of an IPv6 address, and report
+/// other memory as the second half (`struct nfsd_genl_rqstp`).
+fn reliable_part(client: IpAddr) -> IpAddr {
+    match client {
+        IpAddr::V4(_) => client,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+    }
+}
+
+/// How many replies a request has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Replies {
+    One,
+    /// Any number, and then a message that ends them. The family `nfsd` does not mark them with `NLM_F_MULTI`.
+    Dump,
+}
+
+/// All requests that the server works on, which are none while it is stopped; `None` before Linux 6.7, which does not say.
 pub fn requests() -> Result<Option<Vec<Request>>, SysError> {
     let failed = |call| move |errno| SysError::new(call, SUBJECT, errno);
     let socket = socket(
@@ -65,6 +89,7 @@ pub fn requests() -> Result<Option<Vec<Request>>, SysError> {
     let found = exchange(
         &socket,
         &message(netlink::CONTROL, 0, netlink::GET_FAMILY, &name),
+        Replies::One,
     );
     let found = match found {
         Err(Errno::ENOENT) => return Ok(None),
@@ -76,8 +101,9 @@ pub fn requests() -> Result<Option<Vec<Request>>, SysError> {
     });
     let id = id.ok_or_else(|| SysError::new("recv", SUBJECT, Errno::EBADMSG))?;
     let question = message(id, netlink::DUMP, family::RPC_STATUS_GET, &[]);
-    match exchange(&socket, &question) {
+    match exchange(&socket, &question, Replies::Dump) {
         Ok(replies) => Ok(Some(replies.iter().filter_map(|r| parse(r)).collect())),
+        Err(Errno::ENODEV) => Ok(Some(Vec::new())),
         Err(Errno::EOPNOTSUPP) => Ok(None),
         Err(errno) => Err(SysError::new("recv", SUBJECT, errno)),
     }
@@ -92,7 +118,7 @@ fn parse(attributes: &[u8]) -> Option<Request> {
         }
     };
     Some(Request {
-        client: client.to_canonical(),
+        client: reliable_part(client),
         xid: attribute(attributes, family::XID)?.to_vec(),
         begun: attribute(attributes, family::SERVICE_TIME)?.to_vec(),
     })
@@ -118,7 +144,7 @@ fn push_attribute(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 }
 
 /// Sends a request, and gives the attributes of each reply.
-fn exchange(socket: &OwnedFd, request: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
+fn exchange(socket: &OwnedFd, request: &[u8], expected: Replies) -> Result<Vec<Vec<u8>>, Errno> {
     let kernel = NetlinkAddr::new(0, 0);
     sendto(socket.as_raw_fd(), request, &kernel, MsgFlags::empty())?;
     let mut replies = Vec::new();
@@ -128,18 +154,21 @@ fn exchange(socket: &OwnedFd, request: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
             Err(Errno::EINTR) => continue,
             length => length?,
         };
-        if read_replies(&datagram[..length], &mut replies)? {
+        if read_replies(&datagram[..length], expected, &mut replies)? {
             return Ok(replies);
         }
     }
 }
 
 /// Adds the replies in a datagram. Returns whether there are no more to come.
-fn read_replies(mut datagram: &[u8], replies: &mut Vec<Vec<u8>>) -> Result<bool, Errno> {
+fn read_replies(
+    mut datagram: &[u8],
+    expected: Replies,
+    replies: &mut Vec<Vec<u8>>,
+) -> Result<bool, Errno> {
     while let Some(header) = datagram.get(..HEADER) {
         let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
         let kind = u16::from_ne_bytes([header[4], header[5]]);
-        let flags = u16::from_ne_bytes([header[6], header[7]]);
         let content = datagram.get(HEADER..length).ok_or(Errno::EBADMSG)?;
         if matches!(kind, netlink::ERROR | netlink::DONE) {
             let code = content.get(..4).and_then(|code| code.try_into().ok());
@@ -154,8 +183,7 @@ fn read_replies(mut datagram: &[u8], replies: &mut Vec<Vec<u8>>) -> Result<bool,
                 .ok_or(Errno::EBADMSG)?
                 .to_vec(),
         );
-        let is_one_of_many = flags & 0x2 != 0; // NLM_F_MULTI
-        if !is_one_of_many {
+        if expected == Replies::One {
             return Ok(true);
         }
         datagram = datagram
@@ -183,7 +211,7 @@ fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz(datagram: &[u8]) {
     let mut replies = Vec::new();
-    let _ = read_replies(datagram, &mut replies);
+    let _ = read_replies(datagram, Replies::Dump, &mut replies);
     let bytes: usize = replies.iter().map(Vec::len).sum();
     assert!(bytes <= datagram.len());
     replies
@@ -211,37 +239,44 @@ mod tests {
         let ipv4 = of_client(family::CLIENT_IPV4, &[10, 77, 0, 20]);
         assert_eq!(client(&ipv4).as_deref(), Some("10.77.0.20"));
         let ipv6 = of_client(family::CLIENT_IPV6, &[0xfd; 16]);
-        assert_eq!(client(&ipv6), Some([":fdfd"; 8].concat()[1..].to_owned()));
+        assert_eq!(client(&ipv6).as_deref(), Some("fdfd:fdfd:fdfd:fdfd::"));
         for length in 0..ipv4.len() {
             assert_eq!(client(&ipv4[..length]), None, "cut to {length} bytes");
         }
     }
 
     #[test]
-    fn replies_end_with_the_last_one_or_an_error() {
-        let one = of_client(family::CLIENT_IPV4, &[10, 0, 0, 1]);
-        let reply = |flags| {
-            let mut reply = message(0x20, 0, 1, &one);
-            reply[6..8].copy_from_slice(&u16::to_ne_bytes(flags));
-            reply
+    fn rule_04_a_request_over_ipv6_is_found_although_half_of_its_address_is_wrong() {
+        let reported = |address: &str| {
+            let address: Ipv6Addr = address.parse().unwrap();
+            parse(&of_client(family::CLIENT_IPV6, &address.octets())).unwrap()
         };
+        let request = reported("fd77::dead:beef");
+        assert!(request.may_be_from("fd77::20".parse().unwrap()));
+        assert!(!request.may_be_from("fd78::20".parse().unwrap()));
+        assert_eq!(reported("fd77::1"), request, "the wrong half may change");
+    }
+
+    #[test]
+    fn rule_04_all_replies_of_a_dump_are_read_although_none_says_that_more_follow() {
+        let one = of_client(family::CLIENT_IPV4, &[10, 0, 0, 1]);
+        let reply = message(0x20, 0, 1, &one);
         let end = |kind: u16, code: i32| {
             let mut end = message(kind, 0, 0, &[]);
             end[HEADER..HEADER + 4].copy_from_slice(&code.to_ne_bytes());
             end
         };
-        let read = |datagram: &[u8]| {
+        let read = |datagram: &[u8], expected| {
             let mut replies = Vec::new();
-            let is_last = read_replies(datagram, &mut replies)?;
+            let is_last = read_replies(datagram, expected, &mut replies)?;
             Ok((is_last, replies.len()))
         };
-        assert_eq!(read(&reply(0)), Ok((true, 1)));
-        assert_eq!(read(&[reply(2), reply(2)].concat()), Ok((false, 2)));
-        assert_eq!(
-            read(&[reply(2), end(netlink::DONE, 0)].concat()),
-            Ok((true, 1))
-        );
-        assert_eq!(read(&end(netlink::ERROR, -2)), Err(Errno::ENOENT));
-        assert_eq!(read(&reply(0)[..30]), Err(Errno::EBADMSG));
+        assert_eq!(read(&reply, Replies::One), Ok((true, 1)));
+        assert_eq!(read(&reply.repeat(2), Replies::Dump), Ok((false, 2)));
+        let whole = [reply.repeat(3), end(netlink::DONE, 0)].concat();
+        assert_eq!(read(&whole, Replies::Dump), Ok((true, 3)));
+        let refusal = end(netlink::ERROR, -2);
+        assert_eq!(read(&refusal, Replies::One), Err(Errno::ENOENT));
+        assert_eq!(read(&reply[..30], Replies::One), Err(Errno::EBADMSG));
     }
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use nix::errno::Errno;
 use rustix::fs::{Mode, OFlags, openat};
 
+use crate::attr;
 use crate::error::SysError;
 use crate::mount::{Access, FsMount, make_dir, mount_at, mount_id_at, open_root};
 
@@ -16,6 +17,39 @@ pub const PORT: u16 = 2049;
 
 /// The protocol versions that the server speaks: with NFSv4.1, a client has a session, so that no request is done twice.
 const VERSIONS: &str = "-2 -3 +4 -4.0 +4.1 +4.2";
+
+/// The files with the time for which a client keeps its locks, and with the time in which it can claim them again.
+const TIMES: [&str; 2] = ["nfsv4leasetime", "nfsv4gracetime"];
+
+/// Whether the server runs, and how it was started. The kernel lets nobody change its versions and times while it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// It has no threads.
+    Stopped,
+    /// It runs with the settings that [`Server::start`] gives it.
+    OwnSettings,
+    /// It runs with other settings.
+    OtherSettings,
+}
+
+/// The state of the server whose files are mounted on `folder`, if [`Server::start`] is called with `lease_seconds`. Mounts nothing,
+/// and loads no module: where the files are missing, it counts as stopped.
+pub fn state(folder: &Path, lease_seconds: u32) -> State {
+    let read = |name: &str| attr::read(&folder.join(name)).unwrap_or_default();
+    if !read("threads").parse().is_ok_and(|n: u32| n > 0) {
+        return State::Stopped;
+    }
+    // A kernel that is built without version 2 does not list it.
+    let listed = |text: &str| text.trim_start_matches("-2 ").to_owned();
+    let has_versions = listed(&read("versions")) == listed(VERSIONS);
+    let has_times = TIMES
+        .iter()
+        .all(|file| read(file).parse() == Ok(lease_seconds));
+    match has_versions && has_times {
+        true => State::OwnSettings,
+        false => State::OtherSettings,
+    }
+}
 
 /// The files that control the server of this network namespace.
 #[derive(Debug)]
@@ -46,34 +80,53 @@ impl Server {
             .map_err(|_| SysError::new("read", "threads", Errno::EBADMSG).with_detail(text))
     }
 
-    /// Starts the server with so many threads, on all addresses. `state` is a folder in which the kernel notes its clients: after a
+    /// Starts a stopped server with so many threads, on all addresses. `state` is a folder in which the kernel notes its clients: after a
     /// reboot, only those may claim the files and locks that they had. It has `lease_seconds` to do so, which is also how long a
     /// client keeps its locks that has gone.
     pub fn start(&self, threads: u32, state: &Path, lease_seconds: u32) -> Result<(), SysError> {
+        // A start that was interrupted has left a server with a port and no threads, which takes no settings. This removes it.
+        if !self.read("portlist")?.trim().is_empty() {
+            self.set_threads(0)?;
+        }
         self.write("versions", VERSIONS)?;
-        for file in ["nfsv4leasetime", "nfsv4gracetime"] {
+        for file in TIMES {
             self.write(file, &lease_seconds.to_string())?;
         }
-        match self.write("nfsv4recoverydir", &state.to_string_lossy()) {
-            // The file is missing in kernels that note clients only by a daemon.
-            Err(error) if error.errno == Errno::ENOENT => {}
-            outcome => outcome?,
-        }
-        if !self.read("portlist")?.contains(&format!("tcp {PORT}")) {
-            self.write("portlist", &format!("tcp {PORT}"))?;
-        }
+        // The file is missing in kernels that note clients only by a daemon.
+        let noted = self.write("nfsv4recoverydir", &state.to_string_lossy());
+        ignore(Errno::ENOENT, noted)?;
+        self.write("portlist", &format!("tcp {PORT}"))?;
+        self.set_threads(threads)
+    }
+
+    /// Changes the number of threads of a server that runs.
+    pub fn set_threads(&self, threads: u32) -> Result<(), SysError> {
         self.write("threads", &threads.to_string())
     }
 
-    /// Lets clients open files at once. The server otherwise waits for those that it had before it was started.
+    /// Lets the server have so many connections. Linux 6.1 otherwise closes the oldest one when there are more than some 20 for each
+    /// thread (`svc_check_conn_limits`). Kernels without the file never close that of a client that has a valid file handle.
+    pub fn allow_connections(&self, connections: u32) -> Result<(), SysError> {
+        let allowed = self.write("max_connections", &connections.to_string());
+        ignore(Errno::ENOENT, allowed)
+    }
+
+    /// Lets clients open files at once. The server otherwise waits for those that it had before it was started. Does nothing if
+    /// that has ended, or if the kernel notes no clients at all: then it waits for the whole time.
     pub fn end_grace(&self) -> Result<(), SysError> {
-        self.write("v4_end_grace", "Y")
+        ignore(Errno::EBUSY, self.write("v4_end_grace", "Y"))
     }
 
     /// Closes all files of a filesystem that clients have open, and ends their locks. `path` is the root of the filesystem. Before
-    /// Linux 6.9, only an older protocol's locks end; the files are closed when their client goes.
+    /// Linux 6.9, only an older protocol's locks end; the files are closed when their client goes. Does nothing if the path is
+    /// missing.
     pub fn release_files(&self, path: &Path) -> Result<(), SysError> {
-        self.write("unlock_filesystem", &path.to_string_lossy())
+        // A stopped server has no files, and the kernel does not take the write then.
+        if self.threads()? == 0 {
+            return Ok(());
+        }
+        let released = self.write("unlock_filesystem", &path.to_string_lossy());
+        ignore(Errno::ENOENT, released)
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> Result<std::fs::File, SysError> {
@@ -106,4 +159,35 @@ impl Server {
 
 fn subject(name: &str) -> String {
     format!("nfsd/{name}")
+}
+
+fn ignore(errno: Errno, outcome: Result<(), SysError>) -> Result<(), SysError> {
+    match outcome {
+        Err(error) if error.errno == errno => Ok(()),
+        outcome => outcome,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_server_is_known_by_its_versions_and_times() {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(state(folder.path(), 15), State::Stopped, "without files");
+        let with = |threads: &str, versions: &str, lease: &str| {
+            let files = ["threads", "versions", TIMES[0], TIMES[1]];
+            for (file, text) in files.into_iter().zip([threads, versions, lease, "15"]) {
+                std::fs::write(folder.path().join(file), format!("{text}\n")).unwrap();
+            }
+            state(folder.path(), 15)
+        };
+        let own = "-3 +4 -4.0 +4.1 +4.2";
+        assert_eq!(with("0", own, "15"), State::Stopped);
+        assert_eq!(with("16", own, "15"), State::OwnSettings);
+        assert_eq!(with("8", VERSIONS, "15"), State::OwnSettings);
+        assert_eq!(with("16", own, "90"), State::OtherSettings);
+        assert_eq!(with("16", "+3 +4 +4.1 +4.2", "15"), State::OtherSettings);
+    }
 }

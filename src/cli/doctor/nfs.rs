@@ -4,7 +4,7 @@ use zvolt_kernel::module;
 use zvolt_kernel::preflight::Finding;
 
 use super::machine::Machine;
-use crate::agent::is_nfs_server_taken;
+use crate::agent::{has_nfs_shares, is_nfs_server_taken};
 use crate::model::names;
 
 /// The packages that have the modules where they are not in that of the kernel.
@@ -35,7 +35,29 @@ pub(super) fn on_storage_host(machine: &Machine) -> Vec<Finding> {
             "systemctl disable --now nfs-server",
         ));
     }
+    if let Some(Ok(zfs)) = &machine.zfs
+        && let Ok(version) = zfs.version()
+        && has_nfs_shares()
+    {
+        findings.extend(coarse_changes(&version.module));
+    }
     findings
+}
+
+/// A node keeps what it has read of a file until the file's change attribute differs. Where ZFS has no counter for that
+/// (`STATX_CHANGE_COOKIE`), the server takes the time of the last change, which advances only with each tick of the kernel's clock.
+fn coarse_changes(version: &str) -> Option<Finding> {
+    let numbers = version.split(['.', '-']).map_while(|n| n.parse().ok());
+    let numbers: Vec<u32> = numbers.take(3).collect();
+    (numbers.len() == 3 && numbers.as_slice() < [2, 4, 1].as_slice()).then(|| {
+        Finding::warning(
+            "nfs.change-attribute",
+            format!("ZFS {version} does not tell NFS clients of every change of a file"),
+            "a node can go on reading the old content of a file that another node has changed twice within some milliseconds",
+            "# only where several nodes use the same files:\n\
+             upgrade ZFS to 2.4.1 or later",
+        )
+    })
 }
 
 /// The kernel loads these modules by itself, so only one that is not there is a fault.
@@ -55,4 +77,19 @@ fn missing_module(
         );
         Finding::warning(check, problem, harm, PACKAGE)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zfs_without_a_counter_of_changes_is_named() {
+        for old in ["2.1.11-1+deb12u1", "2.2.11-1", "2.3.9-1", "2.4.0-rc5"] {
+            assert_eq!(coarse_changes(old).unwrap().check, "nfs.change-attribute");
+        }
+        for other in ["2.4.1-1", "2.4.10", "3.0.0-1", "unknown"] {
+            assert_eq!(coarse_changes(other), None, "{other}");
+        }
+    }
 }

@@ -1,11 +1,13 @@
 //! Filesystem volumes over NFS, which many nodes write to.
 
+mod host;
+
 use std::time::{Duration, Instant};
 
 use tonic::{Code, Status};
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::KUBELET;
-use zvolt_lab::orchestrator::{SHARED, Wanted};
+use zvolt_lab::orchestrator::{Csi, SHARED, Wanted};
 use zvolt_lab::snapshots::ContentSource;
 
 use crate::fleet::{Fleet, TestVolume, assert_refused, retry_while_busy};
@@ -26,6 +28,20 @@ pub(crate) fn wanted(name: &str) -> Wanted {
 
 fn shared<'a>(fleet: &'a Fleet, name: &str, networks: &str) -> TestVolume<'a> {
     fleet.create(&wanted(name).parameter("nfsExportCIDRs", networks))
+}
+
+/// Creates a volume and mounts it on node0, by a controller that was restarted since the fleet was made.
+fn mount_another<'a>(fleet: &'a Fleet, controller: &Csi, name: &str) -> TestVolume<'a> {
+    let volume = TestVolume {
+        fleet,
+        id: controller.create(&wanted(name)).unwrap().volume_id,
+        fs_type: SHARED.into(),
+    };
+    let context = controller.controller_publish(&volume.id, "node0", SHARED);
+    let context = context.unwrap();
+    volume.stage("node0", &context).unwrap();
+    volume.publish("node0", &context, false).unwrap();
+    volume
 }
 
 #[test]
@@ -175,7 +191,8 @@ fn a_filesystem_volume_is_unstaged_where_kubelets_directory_is_mounted_twice() {
     fleet.assert_clean();
 }
 
-/// The kernel has the answers for the clients that are there, so they notice nothing of the agent.
+/// The kernel has the answers for the clients that are there, so they notice nothing of the agent. But those lead to the mounts of the
+/// dead agent, below which no further share appears.
 #[test]
 fn clients_do_not_wait_a_second_when_the_agent_is_killed_and_replaced() {
     let fleet = Fleet::fresh();
@@ -211,7 +228,11 @@ fn clients_do_not_wait_a_second_when_the_agent_is_killed_and_replaced() {
     node.ok("rm /run/beat-stop").unwrap();
     let longest: f64 = out.stdout.trim().parse().expect(&out.stderr);
     assert!(longest < 1.0, "a write took {longest} s");
-    volume.unmount_and_delete_by(&fleet.storage.csi().unwrap(), "node0");
+    let controller = fleet.storage.csi().unwrap();
+    let next = mount_another(&fleet, &controller, "pvc-next");
+    for volume in [volume, next] {
+        volume.unmount_and_delete_by(&controller, "node0");
+    }
     fleet.assert_clean();
 }
 

@@ -381,8 +381,9 @@ pub const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet 2>/dev/null && { \
        rmdir subsystems/*/namespaces/* 2>/dev/null; rmdir subsystems/* ports/* hosts/* 2>/dev/null; \
        [ -z \"$(ls subsystems)\" ]; }";
 
-/// The shell command that stops the kernel's NFS server and unmounts what it served.
+/// The shell command that stops the kernel's NFS server, with the daemons that tests start for it, and unmounts what it served.
 const STOP_NFS: &str = "if [ -e /proc/net/rpc/nfsd ]; then \
+       systemctl stop nfsdcld other-mountd 2>/dev/null; \
        mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd; \
        echo 0 > /proc/fs/nfsd/threads; umount /proc/fs/nfsd /run/zvolt/nfsd; \
        for s in /run/zvolt/nfs/*; do [ -e $s ] || continue; umount $s; rmdir $s; done; fi";

@@ -6,25 +6,47 @@
 //!
 //! A fence ends the answers that the kernel has for the node, and every further request of the node is refused, also one on a file
 //! that it has open.
+//!
+//! The server outlives the agent, and others on the host can stop it, empty its caches, answer in the agent's place, and unmount
+//! its datasets. So an agent that starts gives all answers anew, and one that runs looks now and then for what others have changed.
 
+mod answers;
+mod fence;
 mod plan;
+mod rival;
 mod server;
 mod shares;
+mod upkeep;
 
 use std::path::{Path, PathBuf};
 
 use crate::model::share::Share;
 
 pub use plan::{Act, NfsExport};
-pub use server::{NfsServer, is_server_taken};
+pub use rival::is_server_taken;
+pub use server::NfsServer;
 pub use shares::ObservedShares;
 
 /// The folder for the mounts that the server uses.
 pub const RUN: &str = "/run/zvolt";
 /// The folder below it that has a mount for each node of each volume.
 pub const SHARES: &str = "nfs";
+/// The folder below it with the files that control the server.
+const CONTROL: &str = "nfsd";
+
+/// How long a client keeps its locks that does not answer, in seconds, and how long new files wait after a reboot, until all clients
+/// have claimed theirs. A client that has lost the server finds it again within some seconds.
+///
+/// An agent also knows by this the server that an earlier one has started, so a release that changes it must still accept 15.
+const LEASE_SECONDS: u32 = 15;
 
 /// Where the agent mounts the dataset of a share.
 pub fn path_of(share: &Share) -> PathBuf {
     Path::new(RUN).join(SHARES).join(share.name())
+}
+
+/// Whether a node has a filesystem volume of this host.
+pub fn has_shares() -> bool {
+    let folders = std::fs::read_dir(Path::new(RUN).join(SHARES));
+    folders.is_ok_and(|mut folders| folders.next().is_some())
 }

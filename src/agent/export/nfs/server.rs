@@ -1,90 +1,133 @@
-//! Runs the acts on the kernel's server, and answers its questions.
+//! Runs the acts on the kernel's server.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
-use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Access, FsMount};
-use zvolt_kernel::nfsd::{self, PORT, Question, Questions, Server};
+use zvolt_kernel::nfsd::{self, PORT, Server, State};
 use zvolt_kernel::{SysError, module};
 
-use super::super::super::observe::Failure;
-use super::SHARES;
+use super::super::super::AgentConfig;
+use super::super::super::observe::{Failure, HostEventSender};
+use super::answers::Attached;
 use super::plan::{Act, SharedVolume};
-use super::shares::{Answer, DOMAIN, ObservedShares, Shares, client_in};
+use super::rival::Rival;
+use super::shares::{ObservedShares, Shares};
+use super::upkeep::threads_for;
+use super::{CONTROL, LEASE_SECONDS, SHARES};
 use crate::model::share::Share;
 use crate::model::volume::{Volume, reason};
 
-/// How many requests the server works on at the same time.
-const THREADS: u32 = 16;
-/// How long the kernel keeps an answer: longer than any agent is away. The agent takes back what does not hold any more.
-const KEPT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// How long it keeps a refusal.
-const REFUSED: Duration = Duration::from_secs(30);
-/// How long the server may take for a request that it has accepted. The next try waits for it again.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client keeps its locks that does not answer, in seconds, and how long new files wait after a reboot, until all clients
-/// have claimed theirs. A client that has lost the server finds it again within some seconds.
-const LEASE_SECONDS: u32 = 15;
 /// The first version of Linux with TLS for NFS on both sides.
 const TLS_SINCE: (u32, u32) = (6, 5);
+
+/// What the server needs of the agent's settings.
+#[derive(Debug)]
+pub struct Settings {
+    /// The name of this host's node.
+    node: String,
+    /// The pools that have an address of their own.
+    movable_pools: BTreeSet<String>,
+    /// Where the kernel notes its clients, on a disk.
+    state: PathBuf,
+    /// How long a stopped server waits for the shares that nodes have.
+    await_shares: Duration,
+}
+
+impl From<&AgentConfig> for Settings {
+    fn from(config: &AgentConfig) -> Self {
+        Self {
+            node: config.node_name.clone(),
+            movable_pools: config.pool_addresses.keys().cloned().collect(),
+            state: config.nfs_state.clone(),
+            await_shares: config.await_pools,
+        }
+    }
+}
 
 /// The kernel's NFS server on this host.
 #[derive(Debug)]
 pub struct NfsServer {
-    proc: PathBuf,
+    pub(super) proc: PathBuf,
     /// The folder in which the server's own files are mounted.
-    run: PathBuf,
+    pub(super) run: PathBuf,
     /// The folder in which each share has a folder of its own.
-    root: PathBuf,
-    /// Where the kernel notes its clients, on a disk.
-    state: PathBuf,
-    shares: Arc<Mutex<Shares>>,
-    running: Mutex<Option<Arc<Answers>>>,
+    pub(super) root: PathBuf,
+    settings: Settings,
+    pub(super) events: Arc<HostEventSender>,
+    shares: Mutex<Shares>,
+    pub(super) attached: OnceLock<Attached>,
+    /// Locked while the server is started.
+    starting: Mutex<()>,
+    /// When the server is started although shares are missing.
+    held_until: OnceLock<Instant>,
+    /// Whether the server was found stopped, or in the hands of somebody else, and has not been served since.
+    pub(super) needs_serve: AtomicBool,
+    /// The thread that looks after the server.
+    pub(super) upkeep: Mutex<Option<Thread>>,
 }
 
 impl NfsServer {
-    /// With folders for mounts and for the kernel's notes. Nothing is started before a volume needs it.
-    pub fn new(proc: &Path, run: &Path, state: &Path) -> Self {
+    /// `run` is the folder for mounts. Nothing is started before a volume needs it.
+    pub fn new(
+        proc: &Path,
+        run: &Path,
+        settings: Settings,
+        events: Arc<HostEventSender>,
+    ) -> Arc<Self> {
         let root = run.join(SHARES);
-        Self {
+        Arc::new(Self {
             proc: proc.to_owned(),
             run: run.to_owned(),
-            state: state.to_owned(),
-            shares: Arc::new(Mutex::new(Shares::new(&root))),
+            shares: Mutex::new(Shares::new(&root)),
             root,
-            running: Mutex::default(),
-        }
+            settings,
+            events,
+            attached: OnceLock::new(),
+            starting: Mutex::default(),
+            held_until: OnceLock::new(),
+            needs_serve: false.into(),
+            upkeep: Mutex::default(),
+        })
     }
 
     /// At start, reads in what the statuses record, and goes on answering for a server that an earlier agent has started.
-    pub fn begin(&self, volumes: &[&Volume]) -> Result<(), Failure> {
+    pub fn begin(self: &Arc<Self>, volumes: &[&Volume]) -> Result<(), Failure> {
         let folders = fs::read_dir(&self.root).into_iter().flatten().flatten();
         let names = folders.filter_map(|folder| folder.file_name().into_string().ok());
         let left: Vec<Share> = names.filter_map(|name| Share::parse_name(&name)).collect();
         let has_none = volumes.is_empty() && left.is_empty();
-        self.lock_shares()
-            .begin(volumes.iter().copied(), left.into_iter());
+        let Settings {
+            node,
+            movable_pools,
+            await_shares,
+            ..
+        } = &self.settings;
+        self.lock_shares().begin(volumes, left, node, movable_pools);
+        self.held_until
+            .get_or_init(|| Instant::now() + *await_shares);
         // On a host without filesystem volumes, the server may be somebody else's.
-        if has_none || !self.proc.join("net/rpc/nfsd.fh").exists() {
+        if has_none || !self.has_caches() {
             return Ok(());
         }
         let server = self.open_server()?;
-        let questions = Questions::open(&self.proc).map_err(Failure::kernel)?;
-        if server.threads().map_err(Failure::kernel)? > 0 && is_ours(&questions)? {
-            self.listen(server, questions)?;
+        if nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings {
+            self.attach(server)?;
         }
         Ok(())
     }
 
     /// The datasets of these volumes are about to be served: questions about them stay open until they are.
     pub fn expect(&self, volumes: &[&Volume]) {
-        self.lock_shares().expect(volumes.iter().copied());
+        self.lock_shares().expect(volumes);
     }
 
     /// Lets go of all datasets of a pool that leaves this host. Clients do not reach the server by its address any more.
@@ -93,40 +136,23 @@ impl NfsServer {
         if shares.is_empty() {
             return Ok(());
         }
-        let paths: Vec<PathBuf> = shares
-            .iter()
-            .map(|share| self.root.join(share.name()))
-            .collect();
-        if let Some(running) = self.lock_running().clone() {
-            for path in &paths {
-                match running.server.release_files(path) {
-                    Err(error) if error.errno != Errno::ENOENT => {
-                        return Err(Failure::kernel(error));
-                    }
-                    _ => {}
-                }
-            }
-            let forgotten = running.questions.forget_paths();
-            forgotten.map_err(Failure::kernel)?;
+        // With this, an answer that was decided before has reached the kernel.
+        self.answer(Vec::new());
+        for share in &shares {
+            self.release_files(share)?;
         }
-        let root = mount::open_base(&self.root).map_err(Failure::kernel)?;
-        for share in shares {
-            let name = share.name();
-            mount::detach_at(&root, name.as_ref()).map_err(Failure::kernel)?;
-            mount::remove_dir(root.as_fd(), name.as_ref()).map_err(Failure::kernel)?;
-        }
-        Ok(())
+        self.release_datasets()?;
+        shares.iter().try_for_each(|share| self.unmount(share))
     }
 
     /// Observes a volume's shares.
     pub fn observe(&self, volume: &Volume) -> ObservedShares {
-        let running = self.lock_running().clone();
-        let is_served = running.is_some_and(|r| r.server.threads().is_ok_and(|n| n > 0));
+        let is_served = self.is_served() || self.is_held();
         self.lock_shares().observe(volume, is_served)
     }
 
     /// Runs one act.
-    pub fn act(&self, act: &Act) -> Result<(), Failure> {
+    pub fn act(self: &Arc<Self>, act: &Act) -> Result<(), Failure> {
         match act {
             Act::Export(volume) => self.export(volume),
             Act::Serve => self.serve(),
@@ -136,28 +162,60 @@ impl NfsServer {
         }
     }
 
-    /// Has the kernel let go of the datasets that it has served, so that they can be unmounted. It asks about the others again.
+    /// Has the kernel let go of the datasets that it does not serve any more, so that they can be unmounted.
     pub fn release_datasets(&self) -> Result<(), Failure> {
-        match &*self.lock_running() {
-            Some(answers) => answers.questions.forget_paths().map_err(Failure::kernel),
+        match self.attached.get() {
+            Some(attached) => self.renew_all(attached),
             None => Ok(()),
         }
     }
 
-    fn lock_shares(&self) -> MutexGuard<'_, Shares> {
+    pub(super) fn lock_shares(&self) -> MutexGuard<'_, Shares> {
         self.shares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_running(&self) -> MutexGuard<'_, Option<Arc<Answers>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Whether the module `nfsd` is loaded.
+    pub(super) fn has_caches(&self) -> bool {
+        self.proc.join("net/rpc/nfsd.fh").exists()
     }
 
-    fn export(&self, volume: &SharedVolume) -> Result<(), Failure> {
+    /// Whether the server runs, and this agent answers for it.
+    pub(super) fn is_running(&self) -> bool {
+        let attached = self.attached.get();
+        attached.is_some_and(|a| a.server.threads().is_ok_and(|n| n > 0))
+    }
+
+    fn is_served(&self) -> bool {
+        !self.needs_serve.load(Ordering::Relaxed) && self.is_running()
+    }
+
+    /// Whether the server stays stopped, because shares that nodes have are not exported yet. A node claims its open files one after
+    /// the other, and uses no volume of this host before it has all (`nfs4_do_open_reclaim`). If it had to wait for one, the time in
+    /// which it can claim its locks would pass.
+    pub(super) fn is_held(&self) -> bool {
+        let is_early = self
+            .held_until
+            .get()
+            .is_some_and(|end| Instant::now() < *end);
+        let has_late = self.lock_shares().has_late();
+        is_early && has_late && !self.is_running()
+    }
+
+    /// Looks at all processes.
+    pub(super) fn rival(&self) -> Option<Rival> {
+        Rival::find(&self.proc, &self.run.join(CONTROL))
+    }
+
+    /// Clients may enter the folder, but not list it: the name of a share admits who knows it.
+    pub(super) fn make_root(&self) -> Result<(), Failure> {
+        make_folder(&self.root, 0o711)
+    }
+
+    fn export(self: &Arc<Self>, volume: &SharedVolume) -> Result<(), Failure> {
         if volume.needs_tls {
             self.check_tls()?;
         }
-        // Clients may enter the folder, but not list it: the name of a share admits who knows it.
-        make_folder(&self.root, 0o711)?;
+        self.make_root()?;
         let name = volume.share.name();
         make_folder(&self.root.join(&name), 0o700)?;
         let root = mount::open_base(&self.root).map_err(Failure::kernel)?;
@@ -171,15 +229,22 @@ impl NfsServer {
             mount::mount_at(&dataset, root.as_fd(), name.as_ref()).map_err(Failure::kernel)?;
         }
         let before = self.lock_shares().export(volume);
-        if let Some(answers) = &*self.lock_running() {
+        if let Some(attached) = self.attached.get() {
             // With this, an answer that was decided before the change has reached the kernel.
-            answers.answer(Vec::new());
+            self.answer(Vec::new());
+            let handles = self.lock_shares().handles_of(&volume.share);
+            self.renew(attached, handles);
             if before.is_some_and(|before| before != *volume) {
-                // Clients may have lost the volume with a network.
-                answers.questions.forget_paths().map_err(Failure::kernel)?;
+                // Clients may have lost or got the volume with a network.
+                self.renew_all(attached)?;
             }
+        } else if self.is_held() {
+            tracing::info!(
+                seconds = self.settings.await_shares.as_secs(),
+                "the NFS server starts when all filesystem volumes that nodes have are there, or at the end of this time"
+            );
         }
-        Ok(())
+        self.wake_upkeep()
     }
 
     /// Fails where the kernel's server knows nothing of TLS. Such a kernel ignores that an export asks for it, and would serve the
@@ -206,42 +271,41 @@ impl NfsServer {
     fn open_server(&self) -> Result<Server, Failure> {
         make_folder(&self.run, 0o755)?;
         let run = mount::open_base(&self.run).map_err(Failure::kernel)?;
-        Server::open(&run, "nfsd".as_ref()).map_err(Failure::kernel)
+        Server::open(&run, CONTROL.as_ref()).map_err(Failure::kernel)
     }
 
-    fn serve(&self) -> Result<(), Failure> {
-        let running = self.lock_running().clone();
-        let answers = match running {
-            Some(answers) => answers,
-            None => {
-                let server = self.open_server()?;
-                let questions = Questions::open(&self.proc).map_err(Failure::kernel)?;
-                if server.threads().map_err(Failure::kernel)? > 0 && !is_ours(&questions)? {
-                    return Err(Failure::transient(
-                        reason::BUSY,
-                        "the kernel's NFS server on this host is used by somebody else, and there is only one: stop that \
-                         (systemctl disable --now nfs-server), or use another host for volumes of type filesystem",
-                    ));
-                }
-                self.listen(server, questions)?
-            }
-        };
-        match answers.server.threads().map_err(Failure::kernel)? {
-            0 => self.start(&answers),
-            _ => Ok(()),
+    fn serve(self: &Arc<Self>) -> Result<(), Failure> {
+        let _turn = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_served() {
+            return Ok(());
         }
+        let server = self.open_server()?;
+        if let Some(rival) = self.rival() {
+            return Err(rival.into());
+        }
+        let attached = match self.attached.get() {
+            Some(attached) => attached,
+            None => self.attach(server)?,
+        };
+        // Somebody who has used the server may have left answers.
+        attached
+            .questions
+            .forget_clients()
+            .map_err(Failure::kernel)?;
+        self.renew_all(attached)?;
+        if attached.server.threads().map_err(Failure::kernel)? == 0 {
+            self.start(&attached.server)?;
+        }
+        self.needs_serve.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
-    fn start(&self, answers: &Answers) -> Result<(), Failure> {
-        let noted = fs::create_dir_all(&self.state).and_then(|()| fs::read_dir(&self.state));
-        let noted = noted.map_err(|e| Failure::kernel(SysError::io("mkdir", &self.state, &e)))?;
-        let has_clients = noted.count() > 0;
-        let mark = Ipv4Addr::LOCALHOST.to_string();
-        let marked = answers
-            .questions
-            .admit_client(&mark, &format!("{DOMAIN}{mark}"), KEPT);
-        marked.map_err(Failure::kernel)?;
-        let started = answers.server.start(THREADS, &self.state, LEASE_SECONDS);
+    fn start(&self, server: &Server) -> Result<(), Failure> {
+        let state = &self.settings.state;
+        fs::create_dir_all(state).map_err(|e| Failure::kernel(SysError::io("mkdir", state, &e)))?;
+        // That folder does not tell: the kernel leaves it empty where nfs-utils notes the clients.
+        let has_clients = self.lock_shares().has_clients();
+        let started = server.start(threads_for(0), state, LEASE_SECONDS);
         started.map_err(|error| match error.errno {
             Errno::EADDRINUSE => Failure::transient(
                 reason::BUSY,
@@ -251,124 +315,38 @@ impl NfsServer {
         })?;
         match has_clients {
             true => Ok(()),
-            false => answers.server.end_grace().map_err(Failure::kernel),
+            false => server.end_grace().map_err(Failure::kernel),
         }
-    }
-
-    /// Answers questions for as long as the process runs.
-    fn listen(&self, server: Server, questions: Questions) -> Result<Arc<Answers>, Failure> {
-        let answers = Arc::new(Answers {
-            server,
-            questions,
-            shares: self.shares.clone(),
-            open: Mutex::default(),
-        });
-        let running = answers.clone();
-        std::thread::Builder::new()
-            .name("nfs-answers".into())
-            .spawn(move || running.run())
-            .map_err(|e| Failure::kernel(SysError::io("clone3", "nfs-answers".as_ref(), &e)))?;
-        *self.lock_running() = Some(answers.clone());
-        Ok(answers)
-    }
-
-    /// Refuses all that the kernel would still accept from the share's node, and waits for what it has accepted.
-    fn withdraw(&self, share: &Share) -> Result<(), Failure> {
-        let path = {
-            let mut shares = self.lock_shares();
-            shares.withdraw(share);
-            shares.path_of(share)
-        };
-        let running = self.lock_running().clone();
-        let Some(answers) = running.as_deref() else {
-            return Ok(());
-        };
-        // An answer that was decided before this may still be on its way to the kernel.
-        drop(answers.lock_open());
-        let questions = &answers.questions;
-        let mut clients = Vec::new();
-        for handle in questions.handles().map_err(Failure::kernel)? {
-            let client = client_in(&handle.domain);
-            let Some(client) = client.filter(|c| handle.uuid() == Some(share.id_for(*c))) else {
-                continue;
-            };
-            questions
-                .locate(&handle, None, KEPT)
-                .and_then(|()| questions.export(&handle.domain, &path, None, REFUSED))
-                .map_err(Failure::kernel)?;
-            clients.push(client);
-        }
-        wait_for_requests(&clients, &share.handle)
     }
 
     fn remove(&self, share: &Share) -> Result<(), Failure> {
-        let name = share.name();
-        let (path, is_last) = {
-            let shares = self.lock_shares();
-            (shares.path_of(share), shares.is_last(share))
-        };
-        if let Some(running) = self.lock_running().clone().filter(|_| is_last) {
+        let is_last = self.lock_shares().is_last(share);
+        if is_last {
             // Nobody may use the volume any more. A client that has other volumes would keep its files open, and the dataset busy.
-            match running.server.release_files(&path) {
-                Err(error) if error.errno != Errno::ENOENT => return Err(Failure::kernel(error)),
-                _ => {}
-            }
+            self.release_files(share)?;
         }
-        match mount::open_base(&self.root) {
-            Ok(root) => {
-                mount::detach_at(&root, name.as_ref()).map_err(Failure::kernel)?;
-                mount::remove_dir(root.as_fd(), name.as_ref()).map_err(Failure::kernel)?;
-            }
-            Err(error) if error.errno == Errno::ENOENT => {}
-            Err(error) => return Err(Failure::kernel(error)),
-        }
+        self.unmount(share)?;
         self.lock_shares().remove(share);
         Ok(())
     }
-}
 
-/// Waits until the server has finished the requests of these clients that it works on now. A kernel that does not tell them is not
-/// waited for.
-fn wait_for_requests(clients: &[IpAddr], volume: &str) -> Result<(), Failure> {
-    let end = Instant::now() + REQUEST_TIMEOUT;
-    let mut pause = Duration::from_millis(1);
-    let Some(mut unfinished) = nfsd::requests().map_err(Failure::kernel)? else {
-        return Ok(());
-    };
-    unfinished.retain(|request| clients.contains(&request.client));
-    while !unfinished.is_empty() {
-        if Instant::now() >= end {
-            return Err(Failure::transient(
-                reason::BUSY,
-                format!(
-                    "a node was cut off from {volume}, but the NFS server has not finished the node's last requests: no other \
-                     node is admitted until it has; see zpool status"
-                ),
-            ));
-        }
-        // The kernel sends no event when a request ends.
-        std::thread::park_timeout(pause);
-        pause *= 2;
-        let now = nfsd::requests()
-            .map_err(Failure::kernel)?
-            .unwrap_or_default();
-        unfinished.retain(|request| now.contains(request));
+    fn release_files(&self, share: &Share) -> Result<(), Failure> {
+        let Some(attached) = self.attached.get() else {
+            return Ok(());
+        };
+        let released = attached.server.release_files(&self.root.join(share.name()));
+        released.map_err(Failure::kernel)
     }
-    Ok(())
-}
 
-/// Whether an agent has started the server: it has a mark in the kernel, which goes when the server is stopped and its caches are
-/// emptied.
-fn is_ours(questions: &Questions) -> Result<bool, Failure> {
-    let domains = questions.domains().map_err(Failure::kernel)?;
-    Ok(domains.iter().any(|domain| domain.starts_with(DOMAIN)))
-}
-
-/// Whether somebody else has started the kernel's server by nfs-utils, which has its files below `/proc/fs/nfsd`. Changes nothing.
-pub fn is_server_taken(proc: &Path) -> bool {
-    let read = |file: &str| fs::read_to_string(proc.join(file)).unwrap_or_default();
-    let threads = read("fs/nfsd/threads").trim().parse();
-    threads.is_ok_and(|n: u32| n > 0) && !read("net/rpc/auth.unix.ip/content").contains(DOMAIN)
+    fn unmount(&self, share: &Share) -> Result<(), Failure> {
+        let root = match mount::open_base(&self.root) {
+            Err(error) if error.errno == Errno::ENOENT => return Ok(()),
+            root => root.map_err(Failure::kernel)?,
+        };
+        let name = share.name();
+        mount::detach_at(&root, name.as_ref()).map_err(Failure::kernel)?;
+        mount::remove_dir(root.as_fd(), name.as_ref()).map_err(Failure::kernel)
+    }
 }
 
 fn make_folder(path: &Path, mode: u32) -> Result<(), Failure> {
@@ -378,92 +356,36 @@ fn make_folder(path: &Path, mode: u32) -> Result<(), Failure> {
     }
 }
 
-/// Answers the server's questions.
-#[derive(Debug)]
-struct Answers {
-    server: Server,
-    questions: Questions,
-    shares: Arc<Mutex<Shares>>,
-    /// Questions that nobody can answer yet. Locked while an answer is decided and given.
-    open: Mutex<Vec<Question>>,
-}
-
-impl Answers {
-    /// Answers questions for as long as the process runs.
-    fn run(&self) {
-        loop {
-            match self.questions.next() {
-                Ok(new) => self.answer(new),
-                Err(error) => {
-                    tracing::error!(%error, "the kernel's NFS server gets no answers any more: restart the agent");
-                    return;
-                }
-            }
-        }
-    }
-
-    fn lock_open(&self) -> MutexGuard<'_, Vec<Question>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Answers these questions and the open ones.
-    fn answer(&self, new: Vec<Question>) {
-        let mut open = self.lock_open();
-        open.extend(new);
-        open.retain(|question| {
-            let shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(answer) = shares.answer(question) else {
-                return true;
-            };
-            drop(shares);
-            if let Err(error) = self.give(&answer) {
-                tracing::warn!(%error, ?answer, "the kernel did not take an answer");
-            }
-            false
-        });
-    }
-
-    fn give(&self, answer: &Answer) -> Result<(), SysError> {
-        let keep = |is_refusal: bool| if is_refusal { REFUSED } else { KEPT };
-        match answer {
-            Answer::Client { address, domain } => {
-                self.questions.admit_client(address, domain, KEPT)
-            }
-            Answer::Path {
-                domain,
-                path,
-                export,
-            } => self
-                .questions
-                .export(domain, path, *export, keep(export.is_none())),
-            Answer::Handle { handle, path } => {
-                let path = path.as_deref();
-                self.questions.locate(handle, path, keep(path.is_none()))
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::shares::tests::{NODE, admitted};
     use super::*;
 
-    #[test]
-    fn only_a_running_server_without_our_clients_is_somebody_elses() {
-        let proc = tempfile::tempdir().unwrap();
-        let write = |file: &str, text: &str| {
-            let path = proc.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
+    fn server_on(host: &Path, await_shares: Duration) -> Arc<NfsServer> {
+        let settings = Settings {
+            node: NODE.into(),
+            movable_pools: BTreeSet::new(),
+            state: host.to_owned(),
+            await_shares,
         };
-        assert!(!is_server_taken(proc.path()));
-        write("fs/nfsd/threads", "0\n");
-        assert!(!is_server_taken(proc.path()));
-        write("fs/nfsd/threads", "8\n");
-        assert!(is_server_taken(proc.path()));
-        let clients = "#class IP domain\nnfsd 10.0.0.1 zvolt/10.0.0.1\n";
-        write("net/rpc/auth.unix.ip/content", clients);
-        assert!(!is_server_taken(proc.path()));
+        NfsServer::new(host, &host.join("run"), settings, Arc::default())
+    }
+
+    #[test]
+    fn a_stopped_server_waits_for_a_late_share_but_not_for_ever() {
+        let host = tempfile::tempdir().unwrap();
+        let ((there, _), (late, share)) = (admitted("there"), admitted("late"));
+        let begun = |seconds| {
+            let server = server_on(host.path(), Duration::from_secs(seconds));
+            server.begin(&[&late]).unwrap();
+            server
+        };
+        let is_started = |server: &NfsServer| !server.observe(&there).is_served;
+        assert!(is_started(&begun(0)), "the time has passed");
+        let server = begun(3600);
+        assert!(!is_started(&server));
+        server.act(&Act::Withdraw(share)).unwrap();
+        assert!(is_started(&server), "no node has the late share any more");
     }
 
     #[test]
@@ -471,7 +393,7 @@ mod tests {
         let host = tempfile::tempdir().unwrap();
         let release = host.path().join("sys/kernel/osrelease");
         fs::create_dir_all(release.parent().unwrap()).unwrap();
-        let server = NfsServer::new(host.path(), &host.path().join("run"), host.path());
+        let server = server_on(host.path(), Duration::ZERO);
         let check = |text: &str| {
             fs::write(&release, text).unwrap();
             server.check_tls()

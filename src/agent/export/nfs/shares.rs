@@ -1,5 +1,8 @@
 //! Who may use which path, and the answers that follow from that. Pure.
 
+#[cfg(test)]
+pub(super) mod tests;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -25,7 +28,7 @@ pub struct ObservedShares {
     pub left: BTreeSet<Share>,
     /// Admissions that the status does not record yet.
     pub pending: Vec<Admission>,
-    /// Whether the kernel's server runs.
+    /// Whether the kernel's server runs for this agent, or must not be started yet.
     pub is_served: bool,
 }
 
@@ -40,11 +43,27 @@ pub(super) enum Answer {
         path: PathBuf,
         export: Option<Export>,
     },
-    /// The file handle belongs to this path, or to none.
+    /// The file handle belongs to this path, which its domain may use like this.
     Handle {
         handle: Handle,
-        path: Option<PathBuf>,
+        path: PathBuf,
+        export: Export,
     },
+    /// The file handle belongs to no path.
+    NoHandle(Handle),
+}
+
+/// What to do about a question.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Reply {
+    /// Give this answer, which lets a client use the share.
+    Grant(Share, Answer),
+    /// Give this answer, which opens no share.
+    Other(Answer),
+    /// Leave it open, because nobody knows the answer yet. The client waits, while a refusal would cost it what it has not written.
+    Later,
+    /// Leave it to whoever has made its domain.
+    Foreign,
 }
 
 /// The shares of all volumes.
@@ -56,6 +75,10 @@ pub(super) struct Shares {
     volumes: HashMap<Tag, BTreeMap<Share, State>>,
     /// Admissions that no status records yet, by the volume's handle.
     pending: HashMap<String, Vec<Admission>>,
+    /// The shares that nodes may have used on this host, with their file handles, as far as those are known.
+    used: BTreeMap<Share, BTreeSet<Handle>>,
+    /// The shares that nodes had at this host's own addresses when the agent started, and that were not exported since.
+    late: BTreeSet<Share>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,10 +87,18 @@ enum State {
     Awaited,
     /// Clients can mount it.
     Exported(SharedVolume),
-    /// An earlier agent has exported it, and no admission is for it.
+    /// It was exported, and somebody else has unmounted its dataset.
+    Unmounted(SharedVolume),
+    /// An earlier agent has exported it, and no admission is known for it. Its volume may be unreadable, or lost with the store.
     Stale,
     /// Its node has lost it.
     Left,
+}
+
+/// The shares that a volume's status records.
+fn recorded_shares(volume: &Volume) -> Vec<Share> {
+    let admissions = volume.admissions();
+    admissions.iter().filter_map(Admission::share).collect()
 }
 
 impl Shares {
@@ -76,6 +107,8 @@ impl Shares {
             root: root.to_owned(),
             volumes: HashMap::new(),
             pending: HashMap::new(),
+            used: BTreeMap::new(),
+            late: BTreeSet::new(),
         }
     }
 
@@ -83,44 +116,56 @@ impl Shares {
         self.root.join(share.name())
     }
 
-    /// At start: `left` are the folders that an earlier agent has made.
-    pub(super) fn begin<'a>(
+    /// At start: `left` are the folders that an earlier agent has made, and `node` is this host. A pool that can move may be on
+    /// another host by now, and its address answers only when its shares are exported, so those are never late.
+    pub(super) fn begin(
         &mut self,
-        volumes: impl Iterator<Item = &'a Volume>,
-        left: impl Iterator<Item = Share>,
+        volumes: &[&Volume],
+        left: Vec<Share>,
+        node: &str,
+        movable_pools: &BTreeSet<String>,
     ) {
         for share in left {
+            self.used.entry(share.clone()).or_default();
             self.set(share, State::Stale);
         }
         self.expect(volumes);
+        for volume in volumes.iter().filter(|v| v.spec.owner_node == node) {
+            for share in recorded_shares(volume) {
+                if !movable_pools.contains(&volume.spec.pool) {
+                    self.late.insert(share.clone());
+                }
+                self.used.entry(share).or_default();
+            }
+        }
     }
 
     /// These volumes are about to be exported, if they are not yet.
-    pub(super) fn expect<'a>(&mut self, volumes: impl Iterator<Item = &'a Volume>) {
-        for volume in volumes.filter(|volume| volume.is_shared_filesystem()) {
-            for share in volume.admissions().iter().filter_map(Admission::share) {
-                let shares = self.volumes.get(&names::tag(&share.handle));
-                let is_exported = shares.and_then(|shares| shares.get(&share));
-                if !matches!(is_exported, Some(State::Exported(_))) {
+    pub(super) fn expect(&mut self, volumes: &[&Volume]) {
+        for volume in volumes
+            .iter()
+            .filter(|volume| volume.is_shared_filesystem())
+        {
+            for share in recorded_shares(volume) {
+                if !matches!(self.state_of(&share), Some(State::Exported(_))) {
                     self.set(share, State::Awaited);
                 }
             }
         }
     }
 
-    /// Forgets all that is exported from a pool, and returns it.
+    /// Returns all that is exported from a pool that leaves. Its shares are awaited from now on, because the pool may come back.
     pub(super) fn take_pool(&mut self, pool: &str) -> Vec<Share> {
         let mut taken = Vec::new();
-        for shares in self.volumes.values_mut() {
-            shares.retain(|share, state| {
-                let is_here = matches!(state, State::Exported(volume) if volume.dataset.split('/').next() == Some(pool));
-                if is_here {
-                    taken.push(share.clone());
-                }
-                !is_here
-            });
+        for (share, state) in self.volumes.values_mut().flatten() {
+            if let State::Exported(volume) | State::Unmounted(volume) = state
+                && volume.dataset.split('/').next() == Some(pool)
+            {
+                *state = State::Awaited;
+                self.used.remove(share);
+                taken.push(share.clone());
+            }
         }
-        self.volumes.retain(|_, shares| !shares.is_empty());
         taken
     }
 
@@ -128,6 +173,10 @@ impl Shares {
     fn set(&mut self, share: Share, state: State) -> Option<State> {
         let shares = self.volumes.entry(names::tag(&share.handle)).or_default();
         shares.insert(share, state)
+    }
+
+    fn state_of(&self, share: &Share) -> Option<&State> {
+        self.volumes.get(&names::tag(&share.handle))?.get(share)
     }
 
     /// Observes a volume's shares, after making a pending admission for each node that should have the volume and has none.
@@ -155,29 +204,57 @@ impl Shares {
             is_served,
             ..ObservedShares::default()
         };
+        let recorded = recorded_shares(volume);
+        let mut ended = Vec::new();
         for (share, state) in self.volumes.get(&names::tag(handle)).into_iter().flatten() {
             match state {
+                // Its admission has ended while the pool was on another host.
+                State::Awaited if !recorded.contains(share) => ended.push(share.clone()),
                 State::Awaited => {}
+                State::Unmounted(_) if recorded.contains(share) => {}
                 State::Exported(volume) => {
                     drop(seen.exported.insert(share.clone(), volume.clone()))
                 }
-                State::Stale => drop(seen.stale.insert(share.clone())),
+                State::Stale | State::Unmounted(_) => drop(seen.stale.insert(share.clone())),
                 State::Left => drop(seen.left.insert(share.clone())),
             }
+        }
+        // It goes the way of all shares without an admission.
+        for share in ended {
+            self.set(share.clone(), State::Stale);
+            seen.stale.insert(share);
         }
         seen
     }
 
     /// The share's dataset is mounted. Returns how clients could use it before.
     pub(super) fn export(&mut self, volume: &SharedVolume) -> Option<SharedVolume> {
+        self.late.remove(&volume.share);
         match self.set(volume.share.clone(), State::Exported(volume.clone())) {
-            Some(State::Exported(before)) => Some(before),
+            Some(State::Exported(before) | State::Unmounted(before)) => Some(before),
             _ => None,
+        }
+    }
+
+    /// The share's dataset is not mounted. Returns whether it should be, and this was not known.
+    pub(super) fn note_unmounted(&mut self, share: &Share) -> bool {
+        let Some(State::Exported(volume)) = self.state_of(share).cloned() else {
+            return false;
+        };
+        self.set(share.clone(), State::Unmounted(volume));
+        true
+    }
+
+    /// The kernel leads this file handle to its share.
+    pub(super) fn note_granted(&mut self, handle: &Handle) {
+        if let Some(share) = self.share_of(handle).cloned() {
+            self.used.entry(share).or_default().insert(handle.clone());
         }
     }
 
     /// Nobody may use the share any more.
     pub(super) fn withdraw(&mut self, share: &Share) {
+        self.late.remove(share);
         self.set(share.clone(), State::Left);
     }
 
@@ -193,6 +270,7 @@ impl Shares {
 
     /// Nothing is left of the share.
     pub(super) fn remove(&mut self, share: &Share) {
+        self.used.remove(share);
         let tag = names::tag(&share.handle);
         if let Some(shares) = self.volumes.get_mut(&tag) {
             shares.remove(share);
@@ -202,68 +280,128 @@ impl Shares {
         }
     }
 
-    /// The answer to a question; `None` while nobody knows it, because a pool is still missing.
-    pub(super) fn answer(&self, question: &Question) -> Option<Answer> {
-        Some(match question {
-            Question::Client(address) => Answer::Client {
+    pub(super) fn is_empty(&self) -> bool {
+        self.volumes.is_empty()
+    }
+
+    /// Whether a share that a node had when the agent started is still missing.
+    pub(super) fn has_late(&self) -> bool {
+        !self.late.is_empty()
+    }
+
+    /// Whether a node may have had files or locks on this host, which it claims again when the server starts.
+    pub(super) fn has_clients(&self) -> bool {
+        let mut used = self.used.keys();
+        used.any(|share| self.state_of(share) != Some(&State::Left))
+    }
+
+    pub(super) fn has_exported(&self) -> bool {
+        let mut states = self.volumes.values().flat_map(BTreeMap::values);
+        states.any(|state| matches!(state, State::Exported(_)))
+    }
+
+    /// The shares that clients can mount.
+    pub(super) fn exported(&self) -> Vec<Share> {
+        let all = self.volumes.values().flatten();
+        let exported = all.filter(|(_, state)| matches!(state, State::Exported(_)));
+        exported.map(|(share, _)| share.clone()).collect()
+    }
+
+    /// The file handles that the kernel has led to a share.
+    pub(super) fn handles_of(&self, share: &Share) -> BTreeSet<Handle> {
+        self.used.get(share).cloned().unwrap_or_default()
+    }
+
+    /// The file handles that nodes have used, and may still use.
+    pub(super) fn granted(&self) -> BTreeSet<Handle> {
+        let handles = self.used.values().flatten();
+        let granted = handles.filter(|h| matches!(self.reply_about_handle(h), Reply::Grant(..)));
+        granted.cloned().collect()
+    }
+
+    /// Whether there is an answer about each file handle that nodes have used. Otherwise one depends on what the kernel still has.
+    pub(super) fn knows_all_handles(&self) -> bool {
+        let mut handles = self.used.values().flatten();
+        handles.all(|handle| self.reply_about_handle(handle) != Reply::Later)
+    }
+
+    pub(super) fn reply(&self, question: &Question) -> Reply {
+        match question {
+            Question::Client(address) => Reply::Other(Answer::Client {
                 address: address.clone(),
                 domain: format!("{DOMAIN}{address}"),
-            },
-            Question::Path { domain, path } => Answer::Path {
-                domain: domain.clone(),
-                path: path.clone(),
-                export: self.export_of(domain, path)?,
-            },
-            Question::Handle(handle) if handle.is_in_root() => Answer::Handle {
-                handle: handle.clone(),
-                path: client_in(&handle.domain).map(|_| self.root.clone()),
-            },
-            Question::Handle(handle) => Answer::Handle {
-                handle: handle.clone(),
-                path: self.path_of_handle(handle)?,
-            },
-        })
+            }),
+            Question::Path { domain, path } => self.reply_about_path(domain, path),
+            Question::Handle(handle) => self.reply_about_handle(handle),
+        }
     }
 
-    fn export_of(&self, domain: &str, path: &Path) -> Option<Option<Export>> {
+    fn reply_about_path(&self, domain: &str, path: &Path) -> Reply {
         let Some(client) = client_in(domain) else {
-            return Some(None);
+            return Reply::Foreign;
+        };
+        let answer = |export| Answer::Path {
+            domain: domain.to_owned(),
+            path: path.to_owned(),
+            export,
         };
         if path == self.root {
-            return Some(Some(Export::Root));
+            return Reply::Other(answer(Some(Export::Root)));
         }
         let name = path.strip_prefix(&self.root).ok().and_then(Path::to_str);
-        let Some(share) = name.and_then(Share::parse_name) else {
-            return Some(None);
+        let share = name.and_then(Share::parse_name);
+        self.reply_about(share.as_ref(), client, answer)
+    }
+
+    fn reply_about_handle(&self, handle: &Handle) -> Reply {
+        let Some(client) = client_in(&handle.domain) else {
+            return Reply::Foreign;
         };
-        let shares = self.volumes.get(&names::tag(&share.handle));
-        match shares.and_then(|shares| shares.get(&share)) {
-            Some(State::Awaited) => None,
-            Some(State::Exported(volume)) if volume.admits(client) => {
-                Some(Some(Export::Filesystem {
-                    uuid: share.id_for(client),
-                    rights: volume.rights,
-                    needs_tls: volume.needs_tls,
-                }))
-            }
-            _ => Some(None),
+        let share = self.share_of(handle);
+        let answer = |export| match export {
+            Some(export) => Answer::Handle {
+                handle: handle.clone(),
+                path: share.map_or_else(|| self.root.clone(), |share| self.path_of(share)),
+                export,
+            },
+            None => Answer::NoHandle(handle.clone()),
+        };
+        match handle.is_in_root() {
+            true => Reply::Other(answer(Some(Export::Root))),
+            false => self.reply_about(share, client, answer),
         }
     }
 
-    fn path_of_handle(&self, handle: &Handle) -> Option<Option<PathBuf>> {
-        let (Some(client), Some(id)) = (client_in(&handle.domain), handle.uuid()) else {
-            return Some(None);
-        };
-        let shares = self.volumes.get(&share::tag_of(&id));
-        let mut shares = shares.into_iter().flatten();
-        match shares.find(|(share, _)| share.id_for(client) == id) {
-            Some((_, State::Awaited)) => None,
-            Some((share, State::Exported(volume))) if volume.admits(client) => {
-                Some(Some(self.path_of(share)))
+    /// `answer` makes the answer from how the client may use the share.
+    fn reply_about(
+        &self,
+        share: Option<&Share>,
+        client: IpAddr,
+        answer: impl Fn(Option<Export>) -> Answer,
+    ) -> Reply {
+        match share.and_then(|share| self.state_of(share)) {
+            Some(State::Awaited | State::Unmounted(_) | State::Stale) => Reply::Later,
+            Some(State::Exported(volume)) if volume.admits(client) => {
+                let export = Export::Filesystem {
+                    uuid: volume.share.id_for(client),
+                    rights: volume.rights,
+                    needs_tls: volume.needs_tls,
+                };
+                Reply::Grant(volume.share.clone(), answer(Some(export)))
             }
-            _ => Some(None),
+            Some(State::Exported(_) | State::Left) | None => Reply::Other(answer(None)),
         }
     }
+
+    fn share_of(&self, handle: &Handle) -> Option<&Share> {
+        let shares = self.volumes.get(&share::tag_of(&handle.uuid()?))?;
+        shares.keys().find(|share| is_handle_of(share, handle))
+    }
+}
+
+/// Whether a file handle is one of this share.
+pub(super) fn is_handle_of(share: &Share, handle: &Handle) -> bool {
+    client_in(&handle.domain).is_some_and(|client| handle.uuid() == Some(share.id_for(client)))
 }
 
 /// The address of the client that a domain stands for; `None` for a domain that the agent has not made.
@@ -274,122 +412,5 @@ pub(super) fn client_in(domain: &str) -> Option<IpAddr> {
 impl SharedVolume {
     fn admits(&self, client: IpAddr) -> bool {
         self.networks.iter().any(|network| network.contains(client))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use zvolt_kernel::nfsd::Rights;
-
-    use super::*;
-
-    const ROOT: &str = "/run/zvolt/nfs";
-
-    fn exported(share: &Share, network: &str) -> SharedVolume {
-        SharedVolume {
-            share: share.clone(),
-            dataset: "tank/csi/fs/v".into(),
-            networks: vec![network.parse().unwrap()],
-            rights: Rights::ReadWrite,
-            needs_tls: false,
-        }
-    }
-
-    fn domain(client: &str) -> String {
-        format!("{DOMAIN}{client}")
-    }
-
-    /// What a client gets at a path; `None` while nobody knows.
-    fn at(shares: &Shares, client: &str, share: &Share) -> Option<Option<Export>> {
-        let question = Question::Path {
-            domain: domain(client),
-            path: shares.path_of(share),
-        };
-        match shares.answer(&question) {
-            Some(Answer::Path { export, .. }) => Some(export),
-            None => None,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    fn behind(shares: &Shares, client: &str, id: [u8; 16]) -> Option<Option<PathBuf>> {
-        let question = Question::Handle(Handle {
-            domain: domain(client),
-            kind: 6,
-            name: id.to_vec(),
-        });
-        match shares.answer(&question) {
-            Some(Answer::Handle { path, .. }) => Some(path),
-            None => None,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn rule_04_a_client_gets_its_own_share_and_no_other_and_nothing_after_the_fence() {
-        let mut shares = Shares::new(Path::new(ROOT));
-        let (one, other) = (Share::new("v"), Share::new("w"));
-        shares.export(&exported(&one, "10.0.0.0/24"));
-        shares.export(&exported(&other, "10.0.1.0/24"));
-        let client = "10.0.0.1";
-        let Some(Some(Export::Filesystem { uuid, .. })) = at(&shares, client, &one) else {
-            panic!("it is in the volume's network");
-        };
-        assert_eq!(at(&shares, client, &other), Some(None), "another network");
-        assert_eq!(
-            at(&shares, client, &Share::new("v")),
-            Some(None),
-            "no such path"
-        );
-        assert_eq!(
-            behind(&shares, client, uuid),
-            Some(Some(shares.path_of(&one)))
-        );
-        assert_eq!(
-            behind(&shares, "10.0.0.2", uuid),
-            Some(None),
-            "another client"
-        );
-        shares.withdraw(&one);
-        assert_eq!(at(&shares, client, &one), Some(None));
-        assert_eq!(behind(&shares, client, uuid), Some(None));
-    }
-
-    #[test]
-    fn a_question_about_a_volume_whose_pool_is_missing_stays_open() {
-        let mut volume = crate::store::conformance::volume("v");
-        volume.spec.volume_type = crate::model::volume::VolumeType::Filesystem;
-        let share = Share::new("v");
-        volume.status.admissions = vec![Admission::to_share("host", &share)];
-        let mut shares = Shares::new(Path::new(ROOT));
-        let left = Share::new("v");
-        shares.begin(
-            [&volume].into_iter(),
-            [share.clone(), left.clone()].into_iter(),
-        );
-        let id = share.id_for("10.0.0.1".parse().unwrap());
-        assert_eq!(at(&shares, "10.0.0.1", &share), None);
-        assert_eq!(behind(&shares, "10.0.0.1", id), None);
-        assert_eq!(at(&shares, "10.0.0.1", &left), Some(None));
-        assert_eq!(shares.observe(&volume, false).stale, [left].into());
-        shares.export(&exported(&share, "10.0.0.0/24"));
-        assert!(matches!(behind(&shares, "10.0.0.1", id), Some(Some(_))));
-    }
-
-    #[test]
-    fn a_client_of_an_unknown_domain_gets_nothing() {
-        let shares = Shares::new(Path::new(ROOT));
-        let root = |domain: &str| {
-            shares.answer(&Question::Path {
-                domain: domain.into(),
-                path: ROOT.into(),
-            })
-        };
-        let export = |answer| match answer {
-            Some(Answer::Path { export, .. }) => export,
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(export(root(&domain("fd00::1"))), Some(Export::Root));
-        assert_eq!(export(root("*")), None);
     }
 }
