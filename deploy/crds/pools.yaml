@@ -68,8 +68,8 @@ spec:
                   maxLength: 256
                 hosts:
                   description: >-
-                    The CSI node IDs of the storage hosts that may have the pool, besides ownerNode. If absent, any host may have it
-                    once the last one has stopped reporting it.
+                    The CSI node IDs of all storage hosts that may have the pool, including the one that has it now. If absent, any
+                    host may have it once the last one has stopped reporting it.
                   type: array
                   maxItems: 64
                   items:

@@ -35,7 +35,8 @@ pub(super) fn count_cache_modes<'a>(volumes: impl Iterator<Item = &'a Volume>) -
 #[cfg(test)]
 impl From<watch::Receiver<Vec<PoolStatus>>> for Pools {
     fn from(pools: watch::Receiver<Vec<PoolStatus>>) -> Self {
-        let cache_modes = watch::Sender::default().subscribe();
+        let example = CacheModes::from([("WriteThrough".to_owned(), 1)]);
+        let cache_modes = watch::Sender::new(example).subscribe();
         Self { pools, cache_modes }
     }
 }

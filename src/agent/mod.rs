@@ -415,7 +415,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
         for group in self.port_holds.groups() {
             let volumes = &self.volumes;
-            let is_awaited = |name: &str| volumes.may_match(name, is_awaited);
+            // The volumes of a pool that has just come still name its last host.
+            let is_arriving = |name: &str| group.pool.is_some() && volumes.latest(name).is_none();
+            let is_awaited = |name: &str| is_arriving(name) || volumes.may_match(name, is_awaited);
             if self.port_holds.of(&group).is_over(is_awaited) {
                 self.open_ports(&group).await?;
             }

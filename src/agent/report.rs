@@ -105,8 +105,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut standby = Vec::new();
         for pool in self.site.port_groups().filter_map(|g| g.pool.as_ref()) {
             if pools.iter().all(|here| here.name != *pool) {
-                let found = self.host.pools_on_disks(pool)?;
-                standby.extend(found.iter().map(ToString::to_string));
+                // A host whose disks hang must still report that its own pools do.
+                match self.host.pools_on_disks(pool) {
+                    Ok(found) => standby.extend(found.iter().map(ToString::to_string)),
+                    Err(error) => {
+                        tracing::warn!(%error, pool, "this host cannot take over the pool")
+                    }
+                }
             }
         }
         standby.sort();

@@ -142,6 +142,8 @@ spec:
   validations:
     - expression: >-
         variables.node != "" && object.metadata.name.startsWith("zvolt-agent-")
+        && (variables.node.matches("^[a-z0-9-]{1,63}$") ? object.metadata.name == "zvolt-agent-" + variables.node
+        : object.metadata.name.matches("-[0-9a-f]{18}$"))
         && object.?spec.?holderIdentity.orValue("") == variables.node
         && (request.operation == "CREATE" || oldObject.?spec.?holderIdentity.orValue("") == variables.node)
       message: an agent may write only its own Lease, with the token of its own pod

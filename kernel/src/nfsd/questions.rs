@@ -12,10 +12,13 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::words;
+use crate::attr;
 use crate::error::SysError;
 
 /// The kernel returns a question in one read, of at most this many bytes.
 const QUESTION_BYTES: usize = 8192;
+/// The clock of the caches is at most so much behind.
+const CLOCK_TICK: Duration = Duration::from_millis(20);
 
 /// Something that the server asks. A domain is the name that an earlier answer has given a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,11 +164,6 @@ impl Cache {
         })
     }
 
-    fn flush(&self) -> Result<(), SysError> {
-        let now = format!("{}\n", ends(Duration::ZERO));
-        crate::attr::write(&self.folder.join("flush"), &now)
-    }
-
     fn content(&self) -> Result<String, SysError> {
         let path = self.folder.join("content");
         fs::read_to_string(&path).map_err(|e| SysError::io("read", &path, &e))
@@ -295,14 +293,33 @@ impl Questions {
 
     /// Has the kernel forget all paths and file handles. It then lets go of the filesystems that they are in, and asks anew.
     pub fn forget_paths(&self) -> Result<(), SysError> {
-        self.handles.flush()?;
-        self.paths.flush()
+        flush(&self.handles.folder)?;
+        flush(&self.paths.folder)
+    }
+
+    /// How long it takes until [`Self::forget_paths`] makes the kernel let go of filesystems at once. Each call counts as at least a
+    /// second later than the one before, and the kernel frees nothing before that time has come (`write_flush`).
+    pub fn time_until_release(&self) -> Result<Duration, SysError> {
+        let last = |cache: &Cache| {
+            let path = cache.folder.join("flush");
+            let text = attr::read(&path)?;
+            let seconds = text.parse::<u32>();
+            seconds.map_err(|_| attr::unexpected_value(&path, &text))
+        };
+        let last = last(&self.handles)?.max(last(&self.paths)?);
+        let next = UNIX_EPOCH + Duration::from_secs(u64::from(last) + 1) + CLOCK_TICK;
+        Ok(next.duration_since(SystemTime::now()).unwrap_or_default())
     }
 
     /// Has the kernel forget in which domain each client is. It then asks anew.
     pub fn forget_clients(&self) -> Result<(), SysError> {
-        self.clients.flush()
+        flush(&self.clients.folder)
     }
+}
+
+/// Ends all answers of the cache in this folder.
+fn flush(cache: &Path) -> Result<(), SysError> {
+    attr::write(&cache.join("flush"), &format!("{}\n", ends(Duration::ZERO)))
 }
 
 /// The time in Unix seconds at which something ends that is kept for so long.

@@ -143,6 +143,8 @@ impl Zfs {
 }
 
 /// Returns `location`, `value` and `source` for the name of each dataset that mentions the text.
+///
+/// A dataset has no `keylocation` if its object set cannot be read. Listing its children would make ZFS panic (`zcp_iter.c`).
 const MENTIONS: &CStr = c"
     local arg = ...
     local found, open = {}, {arg['pool']}
@@ -153,6 +155,9 @@ const MENTIONS: &CStr = c"
         local name = open[#open]
         open[#open] = nil
         local location = zfs.get_prop(name, 'keylocation')
+        if location == nil then
+            error(name .. ' cannot be read')
+        end
         local value, source = zfs.get_prop(name, arg['property'])
         if mentions(location) or mentions(value) then
             found[name] = {location = location, value = value, source = source}

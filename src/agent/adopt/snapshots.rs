@@ -29,7 +29,8 @@ pub struct FoundSnapshot {
 /// The Snapshot objects of all snapshots that these datasets have, sorted by name. A snapshot without a record that a promotion
 /// has moved here from a deleted volume is left out, because nothing says which volume that was.
 pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
-    let mut found: BTreeMap<(&str, &str), FoundSnapshot> = BTreeMap::new();
+    // Both halves of a split pool have the same snapshots.
+    let mut found: BTreeMap<(&str, &str, &str), FoundSnapshot> = BTreeMap::new();
     for backing in datasets {
         let Ok(volume) = &backing.volume else {
             continue;
@@ -55,10 +56,12 @@ pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
                 _ => SnapshotKind::Single,
             };
             let name = written("name").unwrap_or(handle);
-            let entry = found.entry((handle, uid)).or_insert_with(|| FoundSnapshot {
-                snapshot: snapshot_object((handle, uid), name, kind, volume),
-                group_size: 0,
-            });
+            let entry = found
+                .entry((handle, uid, &volume.spec.pool))
+                .or_insert_with(|| FoundSnapshot {
+                    snapshot: snapshot_object((handle, uid), name, kind, volume),
+                    group_size: 0,
+                });
             entry.group_size = entry.group_size.max(record.group_size);
             entry.snapshot.status.members.push(MemberStatus {
                 volume_id: record.member.volume_id.clone(),

@@ -53,10 +53,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// How long the disks may take to say whose pool is on them.
 const LABEL_LIMIT: Duration = Duration::from_secs(5);
+/// How long the search for the disks of a pool may take. Disks that have to spin up need most of it.
+const SEARCH_LIMIT: Duration = Duration::from_secs(30);
 
 impl PoolHost for KernelHost {
     fn pools_on_disks(&self, name: &str) -> Result<Vec<u64>, Failure> {
-        let labels = self.labels_of(name)?;
+        let labels = self.labels_of(name, SEARCH_LIMIT)?;
         Ok(labels.into_iter().map(|label| label.guid).collect())
     }
 
@@ -73,18 +75,13 @@ impl PoolHost for KernelHost {
     }
 
     fn has_own_labels(&self, name: &str, guid: u64) -> bool {
-        let (zfs, sys) = (self.zfs.clone(), self.sys.clone());
-        let deadline = Instant::now() + LABEL_LIMIT;
-        let read = bounded("pool-labels", deadline, move || seen::labels(&zfs, &sys));
-        let Ok(Some(Ok(mut labels))) = read else {
-            return false;
-        };
-        labels.retain(|label| label.pool == name && label.guid == guid);
+        let mut labels = self.labels_of(name, LABEL_LIMIT).unwrap_or_default();
+        labels.retain(|label| label.guid == guid);
         !labels.is_empty() && labels.iter().all(|label| label.is_own)
     }
 
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
-        let labels = self.labels_of(name)?;
+        let labels = self.labels_of(name, SEARCH_LIMIT)?;
         let own = labels.into_iter().filter(|label| label.guid == guid);
         let devices: Vec<PathBuf> = own.map(|label| label.device).collect();
         let zfs = self.zfs.with_deadline(deadline);
@@ -220,8 +217,13 @@ impl KernelHost {
         found.map(Vec::as_slice).ok_or_else(missing)
     }
 
-    fn labels_of(&self, pool: &str) -> Result<Vec<zfs::Label>, Failure> {
-        let mut labels = seen::labels(&self.zfs, &self.sys).map_err(Failure::kernel)?;
+    fn labels_of(&self, pool: &str, limit: Duration) -> Result<Vec<zfs::Label>, Failure> {
+        let (zfs, sys) = (self.zfs.clone(), self.sys.clone());
+        let deadline = Instant::now() + limit;
+        let read = bounded("pool-labels", deadline, move || seen::labels(&zfs, &sys));
+        let read = read.map_err(Failure::kernel)?;
+        let read = read.ok_or_else(|| Failure::kernel("a disk of this host does not answer"))?;
+        let mut labels = read.map_err(Failure::kernel)?;
         labels.retain(|label| label.pool == pool);
         Ok(labels)
     }

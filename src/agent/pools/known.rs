@@ -75,10 +75,14 @@ impl Known {
 
     /// Whether another host than `node` may be importing the pool.
     pub(super) fn has_other_importer(&self, pool: &Pool, node: &str, now: Instant) -> bool {
-        let since = self.pools.get(&pool.metadata.name).map(|(_, since)| *since);
         let importer = pool.status.importer.as_ref();
-        importer.is_some_and(|importer| importer.node != node)
-            && since.is_none_or(|since| now < since + IMPORTER_LIMIT)
+        importer.is_some_and(|importer| importer.node != node) && !self.is_import_over(pool, now)
+    }
+
+    /// Whether the pool has had the same importer for longer than an import can take.
+    pub(super) fn is_import_over(&self, pool: &Pool, now: Instant) -> bool {
+        let seen = self.pools.get(&pool.metadata.name);
+        seen.is_some_and(|(_, since)| now >= *since + IMPORTER_LIMIT)
     }
 
     /// The claims of other hosts than `node` that may be as new as its own.

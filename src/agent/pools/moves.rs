@@ -62,7 +62,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 }
             })?;
             timeline.step("pool.unused", || {
-                self.check_nodes(pool)?;
+                self.check_nodes(pool, guid)?;
                 self.host.check_pool_unused(pool)
             })?;
             timeline.step("pool.sync", || self.sync_pool(pool))?;
@@ -87,11 +87,18 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
+    /// Whether a volume is in this pool, and not in one of the same name on another host.
+    fn is_in_pool(&self, volume: &Volume, pool: &str, guid: u64) -> bool {
+        volume.spec.pool == pool
+            && (volume.spec.owner_node == self.site.node
+                || volume.status.pool_guid == Some(guid.to_string()))
+    }
+
     /// Fails while a node has a volume of the pool in a way that does not move with it.
-    fn check_nodes(&self, pool: &str) -> Result<(), Failure> {
+    fn check_nodes(&self, pool: &str, guid: u64) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let volumes = listed.map_err(Failure::kernel)?.objects;
-        for volume in volumes.iter().filter(|volume| volume.spec.pool == pool) {
+        for volume in volumes.iter().filter(|v| self.is_in_pool(v, pool, guid)) {
             let name = &volume.metadata.name;
             let busy = |why: &str| {
                 Err(Failure::transient(
@@ -148,7 +155,10 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let listing = list_when_reachable(self.store.volumes());
         let listed = timeline.wait("volumes.list", listing).await;
         let mut volumes = listed.map_err(Failure::kernel)?.objects;
-        volumes.retain(|volume| volume.spec.pool == pool);
+        let name = pool.to_owned();
+        let found = self.blocking(move |this| this.host.pool(&name)).await?;
+        let guid = found.map_or(0, |found| found.guid);
+        volumes.retain(|volume| self.is_in_pool(volume, pool, guid));
         let mut volumes: Vec<Arc<Volume>> = volumes.into_iter().map(Arc::new).collect();
         let name = pool.to_owned();
         let groups = self

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use zvolt_kernel::zfs::{PoolState, SUSPENDED};
 
@@ -98,11 +99,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.silence(look, standing).await?;
         }
         if decide(&view) == Next::Import && (view.is_reported || view.is_abandoned) {
-            view.is_answering = self.answers(&look.pool).await?;
+            view.is_answering = self.answers(&look.pool).await;
         }
         // An agent has died during its import, or could not write that it had ended.
         let is_importer = |p: &&Pool| p.status.importer.as_ref().is_some_and(|i| i.node == node);
-        if let Some(pool) = pool.filter(|_| view.is_here).filter(is_importer) {
+        let is_over = |p: &&Pool| view.is_here || look.known.is_import_over(p, now);
+        if let Some(pool) = pool.filter(is_importer).filter(is_over) {
             importer::release(self.store.pools(), &pool.metadata.name, node).await;
         }
         match (decide(&view), pool) {
@@ -255,15 +257,20 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Whether a storage host answers at an address of the pool.
-    async fn answers(self: &Arc<Self>, pool: &str) -> Result<bool, Failure> {
+    async fn answers(self: &Arc<Self>, pool: &str) -> bool {
         let group = PortGroup {
             pool: Some(pool.to_owned()),
             kind: PortKind::Plain,
         };
         let portals = self.site.portals.get(&group).into_iter().flatten();
         let portals: Vec<SocketAddr> = portals.filter_map(|p| p.parse().ok()).collect();
-        self.blocking(move |this| Ok(portals.iter().any(|p| this.host.is_answering(*p))))
-            .await
+        // All at once: the decision to import is void when the object changes before this ends.
+        let mut probes = JoinSet::new();
+        for portal in portals {
+            let this = self.clone();
+            probes.spawn_blocking(move || this.host.is_answering(portal));
+        }
+        probes.join_all().await.contains(&true)
     }
 }
 

@@ -255,9 +255,12 @@ fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<P
     if !snapshot.metadata.finalizers.iter().any(|f| f == FINALIZER) {
         return Ok(None);
     }
-    // Without the right pool, a snapshot only seems to be missing, and would be left behind. One that was never Ready may have
-    // been taken all the same.
-    usable_pool(snapshot, seen, site)?;
+    // Without the right pool, a snapshot only seems to be missing, and would be left behind. One that is still pending may
+    // have been taken all the same. One that has failed goes at once, since its caller waits for that.
+    let has_failed = !snapshot.status.was_ready && snapshot.status.state == SnapshotState::Error;
+    if seen.pool.is_some() || !has_failed {
+        usable_pool(snapshot, seen, site)?;
+    }
     let members = seen.members.iter().filter_map(|m| m.found.as_ref());
     let mut paths: Vec<_> = members
         .chain(&seen.strays)

@@ -271,3 +271,25 @@ async fn after_a_failed_move_the_address_answers_only_with_all_exports_and_the_p
     eventually(|| rig.count("zpool.export") == 1).await;
     rig.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_ports_of_a_pool_that_has_come_wait_for_a_volume_that_still_names_the_last_host() {
+    let mut rig = Rig::with_movable_pool().await;
+    rig.lose_power().await;
+    let give_to = async |rig: &Rig, node: &str| {
+        let mut volume = rig.store.volumes().get("v").await.unwrap().unwrap();
+        volume.spec.owner_node = node.into();
+        rig.store.volumes().update_spec(volume).await.unwrap();
+    };
+    give_to(&rig, OTHER).await;
+    rig.fail("namespace", usize::MAX, Failure::kernel("it hangs"));
+    rig.start_with_address().await;
+    let opened = rig.count("ports.open");
+    rig.create_ready(volume("other")).await;
+    rig.settled().await;
+    assert_eq!(rig.count("ports.open"), opened);
+
+    *rig.host.failing_act.lock().unwrap() = None;
+    give_to(&rig, "storage0").await;
+    eventually(|| rig.count("ports.open") > opened).await;
+}

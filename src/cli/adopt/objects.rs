@@ -237,6 +237,10 @@ fn compare_snapshots(snapshot: &Snapshot, stored: &Snapshot) -> Action<Snapshot>
     if !members.all(|member| has(stored, &member.guid)) {
         return Action::Refuse("another Snapshot object has this name".into());
     }
+    if stored.spec.pool != snapshot.spec.pool {
+        let pool = &stored.spec.pool;
+        return Action::Refuse(format!("its Snapshot object names pool {pool}"));
+    }
     let mut next = stored.clone();
     next.spec.owner_node.clone_from(&snapshot.spec.owner_node);
     next.spec.pool_guid.clone_from(&snapshot.spec.pool_guid);
@@ -479,5 +483,7 @@ mod tests {
         assert_eq!(adopt(WRITE, &snapshot).await, State::Adopted);
         let now = store.snapshots().get("s").await.unwrap().unwrap();
         assert_eq!(now.spec, snapshot.spec);
+        snapshot.spec.pool = "split-off".into();
+        assert_eq!(adopt(WRITE, &snapshot).await, State::Refused);
     }
 }

@@ -55,7 +55,7 @@ fn coarse_changes(version: &str) -> Option<Finding> {
             format!("ZFS {version} does not tell NFS clients of every change of a file"),
             "a node can go on reading the old content of a file that another node has changed twice within some milliseconds",
             "# only where several nodes use the same files:\n\
-             upgrade ZFS to 2.4.1 or later",
+             upgrade ZFS to 2.4.1 or later, on Linux 6.3 or later",
         )
     })
 }

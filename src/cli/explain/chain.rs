@@ -306,7 +306,7 @@ pub(in crate::cli) fn check_node(
                 "FilesystemErrors",
                 format!(
                     "its ext4 filesystem has recorded {} errors: stop the pods that use it; it is repaired when no node \
-                     has the volume any more",
+                     has the volume any more, unless it is imported",
                     device.errors
                 ),
                 format!("dmesg | grep {} | tail", device.name),

@@ -191,7 +191,7 @@ fn choose_pool(
         return chosen;
     }
     // The last report of a host that is down still has the pools that others have taken over.
-    let served = || up.iter().flat_map(|host| &host.status.pools);
+    let served = || nodes.iter().flat_map(|host| &host.status.pools);
     for host in &mut down {
         let pools = &mut host.status.pools;
         pools.retain(|old| !served().any(|now| now.guid == old.guid && now.tenure > old.tenure));

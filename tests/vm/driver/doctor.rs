@@ -104,7 +104,7 @@ const ON_A_STORAGE_HOST: [Fault; 17] = [
         .made(
             "zfs create -p tank/csi/fs; mount -t nfsd none /proc/fs/nfsd; \
              date +%s > /proc/net/rpc/auth.unix.ip/flush; \
-             echo -3 > /proc/fs/nfsd/versions; echo 1 > /proc/fs/nfsd/threads",
+             echo -3 > /proc/fs/nfsd/versions; echo 90 > /proc/fs/nfsd/nfsv4leasetime; echo 1 > /proc/fs/nfsd/threads",
         )
         .undone("mount -t nfsd none /proc/fs/nfsd; echo 0 > /proc/fs/nfsd/threads; umount /proc/fs/nfsd"),
     fault("configfs", "mount -t configfs").made("umount /sys/kernel/config"),

@@ -383,7 +383,7 @@ pub const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet 2>/dev/null && { \
 
 /// The shell command that stops the kernel's NFS server, with the daemons that tests start for it, and unmounts what it served.
 const STOP_NFS: &str = "if [ -e /proc/net/rpc/nfsd ]; then \
-       systemctl stop nfsdcld other-mountd 2>/dev/null; \
+       systemctl stop other-nfsdcld other-mountd 2>/dev/null; \
        mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd; \
        echo 0 > /proc/fs/nfsd/threads; umount /proc/fs/nfsd /run/zvolt/nfsd; \
        for s in /run/zvolt/nfs/*; do [ -e $s ] || continue; umount $s; rmdir $s; done; fi";

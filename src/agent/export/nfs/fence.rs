@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::error::Errno;
-use zvolt_kernel::nfsd::{self, Handle, Questions};
+use zvolt_kernel::nfsd::{self, Handle, Questions, Request};
 
 use super::super::super::observe::Failure;
 use super::answers::{KEPT, REFUSED};
@@ -21,10 +21,14 @@ impl NfsServer {
     /// Refuses all that the kernel would still accept from the share's node, and waits for what it has accepted.
     pub(super) fn withdraw(&self, share: &Share) -> Result<(), Failure> {
         // The kernel may have forgotten a handle on which it still works.
-        let (path, mut handles) = {
+        let (path, mut handles, may_be_used) = {
             let mut shares = self.lock_shares();
             shares.withdraw(share);
-            (shares.path_of(share), shares.handles_of(share))
+            (
+                shares.path_of(share),
+                shares.handles_of(share),
+                shares.may_be_used(share),
+            )
         };
         let opened;
         let questions = match self.attached.get() {
@@ -54,20 +58,42 @@ impl NfsServer {
                 return Err(Failure::kernel(error));
             }
         }
-        wait_for_requests(&handles, &share.handle)
+        // Requests that have come since the first try are refused, and must not make this one wait.
+        let earlier = self.lock_unfinished().remove(share);
+        let mut unfinished = match earlier {
+            Some(earlier) => earlier,
+            None => requests_of(&handles, may_be_used)?,
+        };
+        let outcome = wait_for_requests(&mut unfinished, &share.handle);
+        if outcome.is_err() {
+            self.lock_unfinished().insert(share.clone(), unfinished);
+        }
+        outcome
     }
 }
 
-/// Waits until the server has finished the requests that it works on now for the clients with these handles. A kernel that does not
-/// tell them is not waited for.
-fn wait_for_requests(handles: &BTreeSet<Handle>, volume: &str) -> Result<(), Failure> {
+/// What the server works on. A kernel that does not tell is not waited for.
+fn requests() -> Result<Vec<Request>, Failure> {
+    Ok(nfsd::requests()
+        .map_err(Failure::kernel)?
+        .unwrap_or_default())
+}
+
+/// The requests of the clients with these handles. If the handles of an earlier agent's share are lost, that can be any client.
+fn requests_of(handles: &BTreeSet<Handle>, may_be_used: bool) -> Result<Vec<Request>, Failure> {
     let clients = handles.iter().filter_map(|h| client_in(&h.domain));
     let clients: Vec<IpAddr> = clients.collect();
-    let requests = || nfsd::requests().map_err(Failure::kernel);
+    let mut found = requests()?;
+    if !(may_be_used && clients.is_empty()) {
+        found.retain(|request| clients.iter().any(|client| request.may_be_from(*client)));
+    }
+    Ok(found)
+}
+
+/// Waits until the server has finished these requests, and leaves those that it has not.
+fn wait_for_requests(unfinished: &mut Vec<Request>, volume: &str) -> Result<(), Failure> {
     let end = Instant::now() + REQUEST_TIMEOUT;
     let mut pause = Duration::from_millis(1);
-    let mut unfinished = requests()?.unwrap_or_default();
-    unfinished.retain(|request| clients.iter().any(|client| request.may_be_from(*client)));
     while !unfinished.is_empty() {
         if Instant::now() >= end {
             return Err(Failure::transient(
@@ -81,7 +107,7 @@ fn wait_for_requests(handles: &BTreeSet<Handle>, volume: &str) -> Result<(), Fai
         // The kernel sends no event when a request ends.
         std::thread::park_timeout(pause);
         pause *= 2;
-        let now = requests()?.unwrap_or_default();
+        let now = requests()?;
         unfinished.retain(|request| now.contains(request));
     }
     Ok(())

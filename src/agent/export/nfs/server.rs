@@ -1,6 +1,6 @@
 //! Runs the acts on the kernel's server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Access, FsMount};
-use zvolt_kernel::nfsd::{self, PORT, Server, State};
+use zvolt_kernel::nfsd::{self, PORT, Request, Server, State};
 use zvolt_kernel::{SysError, module};
 
 use super::super::super::AgentConfig;
@@ -28,6 +28,8 @@ use crate::model::volume::{Volume, reason};
 
 /// The first version of Linux with TLS for NFS on both sides.
 const TLS_SINCE: (u32, u32) = (6, 5);
+/// How long a release of datasets waits until the kernel would carry it out at once.
+const RELEASE_WAIT: Duration = Duration::from_secs(3);
 
 /// What the server needs of the agent's settings.
 #[derive(Debug)]
@@ -64,9 +66,13 @@ pub struct NfsServer {
     settings: Settings,
     pub(super) events: Arc<HostEventSender>,
     shares: Mutex<Shares>,
+    /// The requests for which the fence of a share still waits.
+    unfinished: Mutex<BTreeMap<Share, Vec<Request>>>,
     pub(super) attached: OnceLock<Attached>,
     /// Locked while the server is started.
     starting: Mutex<()>,
+    /// When the kernel was last made to let go of datasets. One such release serves all who have waited for it.
+    released: Mutex<Option<Instant>>,
     /// When the server is started although shares are missing.
     held_until: OnceLock<Instant>,
     /// Whether the server was found stopped, or in the hands of somebody else, and has not been served since.
@@ -91,8 +97,10 @@ impl NfsServer {
             root,
             settings,
             events,
+            unfinished: Mutex::default(),
             attached: OnceLock::new(),
             starting: Mutex::default(),
+            released: Mutex::default(),
             held_until: OnceLock::new(),
             needs_serve: false.into(),
             upkeep: Mutex::default(),
@@ -164,14 +172,30 @@ impl NfsServer {
 
     /// Has the kernel let go of the datasets that it does not serve any more, so that they can be unmounted.
     pub fn release_datasets(&self) -> Result<(), Failure> {
-        match self.attached.get() {
-            Some(attached) => self.renew_all(attached),
-            None => Ok(()),
+        let Some(attached) = self.attached.get() else {
+            return Ok(());
+        };
+        let asked = Instant::now();
+        let mut last = self.released.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_some_and(|last| last > asked) {
+            return Ok(());
         }
+        let wait = attached.questions.time_until_release();
+        std::thread::park_timeout(wait.map_err(Failure::kernel)?.min(RELEASE_WAIT));
+        let begun = Instant::now();
+        self.renew_all(attached)?;
+        *last = Some(begun);
+        Ok(())
     }
 
     pub(super) fn lock_shares(&self) -> MutexGuard<'_, Shares> {
         self.shares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn lock_unfinished(&self) -> MutexGuard<'_, BTreeMap<Share, Vec<Request>>> {
+        self.unfinished
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the module `nfsd` is loaded.
@@ -186,7 +210,14 @@ impl NfsServer {
     }
 
     fn is_served(&self) -> bool {
-        !self.needs_serve.load(Ordering::Relaxed) && self.is_running()
+        // While no share is exported, nothing notices that somebody else has started the server anew.
+        let is_watched = self.lock_shares().has_exported();
+        let is_own = || nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings;
+        let is_running = self.is_running();
+        if is_running && !is_watched && !is_own() {
+            self.needs_serve.store(true, Ordering::Relaxed);
+        }
+        is_running && !self.needs_serve.load(Ordering::Relaxed)
     }
 
     /// Whether the server stays stopped, because shares that nodes have are not exported yet. A node claims its open files one after

@@ -312,6 +312,11 @@ impl Shares {
         self.used.get(share).cloned().unwrap_or_default()
     }
 
+    /// Whether a node has used the share, or could have under an earlier agent.
+    pub(super) fn may_be_used(&self, share: &Share) -> bool {
+        self.used.contains_key(share)
+    }
+
     /// The file handles that nodes have used, and may still use.
     pub(super) fn granted(&self) -> BTreeSet<Handle> {
         let handles = self.used.values().flatten();

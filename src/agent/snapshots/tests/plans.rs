@@ -303,6 +303,9 @@ fn rule_15_a_deletion_waits_for_the_pool_that_may_hold_the_snapshot() {
         reason::POOL_NOT_FOUND,
         "it may have been taken just before the pool went"
     );
+    let mut failed = deleting(wanted(&["v"]));
+    failed.status.state = SnapshotState::Error;
+    assert!(plan(&failed, &away, &site()).is_ok());
     let mut stuck = seen(vec![Member::default()]);
     stuck.pool.as_mut().unwrap().health = "SUSPENDED".into();
     let waiting = failure(&deleting(ready()), &stuck);

@@ -154,7 +154,8 @@ impl Cluster {
         request: &csi::CreateVolumeRequest,
     ) -> Result<csi::Volume, Refusal> {
         let wanted = WantedVolume::parse(request)?;
-        let answer = self.controller.create(wanted, deadline()).await?;
+        // Boxed, as the server has them: a test with a dozen of these futures would fill its stack.
+        let answer = Box::pin(self.controller.create(wanted, deadline())).await?;
         Ok(answer.volume.unwrap())
     }
 
@@ -179,18 +180,15 @@ impl Cluster {
     }
 
     pub(super) async fn publish(&self, node: &str) -> Result<Target, Refusal> {
-        self.publish_as(node, &mount(Mode::SingleNodeWriter), false)
-            .await
+        Box::pin(self.publish_as(node, &mount(Mode::SingleNodeWriter), false)).await
     }
 
     pub(super) async fn unpublish(&self, node: &str) -> Result<(), Refusal> {
-        self.controller
-            .unpublish("pvc-1", Some(node), deadline())
-            .await
+        Box::pin(self.controller.unpublish("pvc-1", Some(node), deadline())).await
     }
 
     pub(super) async fn delete(&self, name: &str) -> Result<(), Refusal> {
-        self.controller.delete(name, deadline()).await
+        Box::pin(self.controller.delete(name, deadline())).await
     }
 
     pub(super) async fn expand(&self, required: u64, limit: u64) -> Result<u64, Refusal> {

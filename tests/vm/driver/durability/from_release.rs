@@ -43,6 +43,9 @@ fn slow_an_upgrade_makes_volumes_in_use_write_through() {
     drop(earlier);
     restart_drivers(&mut fleet);
     assert_eq!(modes(), "always always standard");
+    let specs = "zfs get -Hrs local -o name zfs.csi.randomvariable.co.uk:spec tank | wc -l";
+    let records = storage.ok(specs).unwrap();
+    assert_eq!(records.trim(), CASES.len().to_string(), "for zvolt adopt");
     for used in &mut used {
         used.writer.sync().unwrap();
         used.writer.stop_syncing().unwrap();

@@ -1,7 +1,7 @@
 //! The NFS server outlives its agent, and others on the storage host reach it too.
 
 use zvolt_lab::Vm;
-use zvolt_lab::fleet::{STORE, scrub};
+use zvolt_lab::fleet::{Member, STORE, scrub};
 
 use super::{LAB, mount_another, shared, wanted};
 use crate::fleet::{Fleet, TestVolume, lab};
@@ -12,10 +12,17 @@ const SERVER: &str = "/run/zvolt/nfsd";
 /// Empties the server's caches. `zfs` runs `exportfs` whenever it mounts or unmounts a dataset, with the same effect.
 const EMPTY_CACHES: &str = "exportfs -f";
 
+/// Starts the daemon of nfs-utils that notes clients, with none noted, and waits until it watches for the server's pipe.
+const START_NFSDCLD: &str = "modprobe nfsd && rm -rf /run/clients && mkdir -p /run/clients /run/pipes && \
+     systemd-run --quiet --collect --unit=other-nfsdcld --property=PrivateMounts=yes \
+       sh -c 'mount -t rpc_pipefs none /run/pipes && exec nfsdcld -F -p /run/pipes -s /run/clients' && \
+     timeout 60 sh -c 'until grep -qs ^inotify /proc/$(pgrep -x nfsdcld)/fdinfo/*; do sleep 0.3; done'";
+
 /// Waits until a shell command succeeds.
 #[track_caller]
 fn wait_until(vm: &Vm, condition: &str) {
-    let waiting = format!("until {condition}; do ((SECONDS < 60)) || exit 1; sleep 0.3; done");
+    let waiting =
+        format!("SECONDS=0; until {condition}; do ((SECONDS < 60)) || exit 1; sleep 0.3; done");
     vm.ok(&waiting).unwrap();
 }
 
@@ -80,12 +87,14 @@ fn an_agent_takes_over_its_server_with_empty_caches_and_applies_the_networks_of_
 /// The node comes back from another address, and nfsdcld notes the clients, so that the agent's folder for them stays empty.
 #[test]
 fn rule_04_a_stopped_server_keeps_no_node_from_being_fenced_and_comes_back_with_its_locks() {
-    let storage = lab().vm("storage0");
+    let (fleet, storage) = (Fleet::fresh(), lab().vm("storage0"));
+    // The kernel looks for nfsdcld when the server starts.
     scrub(storage).unwrap();
-    let fleet = Fleet::fresh();
+    let fleet = fleet.with_storage(Member::storage(lab()));
+    storage.ok(START_NFSDCLD).unwrap();
     // An agent that was killed while it started the server leaves a port without threads.
     storage
-        .ok("systemctl start nfsdcld && echo -3 > /proc/fs/nfsd/versions && echo tcp 2049 > /proc/fs/nfsd/portlist")
+        .ok("mount -t nfsd nfsd /proc/fs/nfsd && echo -3 > /proc/fs/nfsd/versions && echo tcp 2049 > /proc/fs/nfsd/portlist")
         .unwrap();
     let [volume, fenced] = ["pvc-shared", "pvc-fenced"].map(|name| shared(&fleet, name, LAB));
     for (volume, node) in [(&volume, "node0"), (&volume, "node1"), (&fenced, "node1")] {
@@ -143,14 +152,14 @@ fn fault_a_dataset_that_is_unmounted_comes_back_and_another_nfs_daemon_is_named(
     // The last line is what the daemon answers when it is asked about the node.
     storage
         .ok(&format!(
-            "systemd-run --quiet --collect --service-type=exec --unit=other-mountd nfsv4.exportd --foreground && \
+            "systemd-run --quiet --collect --service-type=exec --unit=other-mountd rpc.mountd --foreground -N 2 -N 3 && \
              echo nfsd {} $(($(date +%s) + 1800)) DEFAULT > /proc/net/rpc/auth.unix.ip/channel",
             fleet.vm("node0").ipv4()
         ))
         .unwrap();
     wait_until(
         storage,
-        &format!("grep -q 'somebody else (nfsv4.exportd' {object}"),
+        &format!("grep -q 'somebody else (rpc.mountd' {object}"),
     );
     let found = storage.run("zvolt doctor").unwrap().stdout;
     assert!(found.contains("nfs.server"), "{found}");
