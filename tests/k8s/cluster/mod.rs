@@ -2,6 +2,7 @@
 //! All have exactly the rights that the chart grants. The tests call their real sockets.
 
 mod adopt;
+mod durability;
 mod events;
 pub(crate) mod fixture;
 mod hosts;

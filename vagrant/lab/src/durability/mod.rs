@@ -119,12 +119,13 @@ pub struct Written {
 }
 
 impl<'a> Writer<'a> {
-    /// Starts to write to `target`, a pod's folder or device, and waits for the first fsync.
+    /// Starts to write to `target`, a pod's folder or device, and waits for the first fsync. It then rests until
+    /// [`Self::stop_syncing`], to leave the processor to other writers that start.
     pub fn start(vm: &'a Vm, name: &str, target: &str) -> Result<Self> {
         let notes = format!("/run/records-{name}");
         install(vm)?;
         vm.ok(&format!(
-            "rm -rf {notes}; mkdir {notes}; cd {notes}; touch run sync; echo 0 | tee written confirmed"
+            "rm -rf {notes}; mkdir {notes}; cd {notes}; touch run sync rest; echo 0 | tee written confirmed"
         ))?;
         let process = vm.spawn(&format!("perl {PROGRAM} write {target} {notes}"))?;
         let mut writer = Self { vm, notes, process };
@@ -136,7 +137,8 @@ impl<'a> Writer<'a> {
 
     /// Lets it write without an fsync from now on, and waits until the storage host has acknowledged some such writes.
     pub fn stop_syncing(&mut self) -> Result<()> {
-        self.vm.ok(&format!("rm {}/sync", self.notes))?;
+        self.vm
+            .ok(&format!("cd {} && rm -f sync rest", self.notes))?;
         // An fsync may still be on its way.
         let written = self.count("written")?;
         let goes_on = self.wait_for("written", written + 10)?;

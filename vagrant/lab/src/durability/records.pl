@@ -57,6 +57,7 @@ sub write_records {
     my ($count, $confirmed) = (0, 0);
     while (-e "$argument/run") {
         select(undef, undef, undef, 0.2);
+        next if $confirmed && -e "$argument/rest";
         my $may_sync = -e "$argument/sync";
         # Without an fsync, it stops after some records: it must not run out of room or of file descriptors.
         if ($count < $confirmed + 64) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::folders::workspace;
 
 /// The rules in the table of docs/architecture.md.
-const RULES: std::ops::RangeInclusive<u32> = 1..=14;
+const RULES: std::ops::RangeInclusive<u32> = 1..=15;
 
 /// Finds the numbers of the rules that tests below `dir` name: `fn rule_04_…`.
 fn find_rules(dir: &Path, found: &mut BTreeSet<u32>) {

@@ -69,7 +69,7 @@ impl Needs {
         let controllers = tutorial || pods || has("claims::");
         Self {
             machines: controllers || has("cluster::"),
-            two_hosts: has("cluster::pools::"),
+            two_hosts: has("cluster::pools::") || has("cluster::durability::"),
             controllers,
             kubelets: tutorial || pods,
             driver: pods || has("claims::") || has("cluster::"),
