@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use zvolt_lab::durability::{Case, keep_caches};
-use zvolt_lab::{Running, Vm, container};
+use zvolt_lab::{Vm, container, quote};
 
 use super::{Outage, volume_of};
 use crate::fleet::{Fleet, retry_while_busy};
@@ -95,9 +95,25 @@ impl Database {
         self.number("select count(*) from pgbench_history")
     }
 
-    fn start_load(&self) -> Running<'static> {
+    /// Starts pgbench in the background: it may run for longer than a command of the lab may.
+    fn start_load(&self) {
         let load = self.command("pgbench --no-vacuum --client=2 --rate=4 --time=3600");
-        self.vm.spawn(&load).unwrap()
+        let file = format!("/tmp/pgbench-{}", self.port);
+        let start = format!(
+            "rm -f {file}.*; ( ({load}); echo $? > {file}.status) < /dev/null > {file}.report 2>&1 &"
+        );
+        self.vm
+            .ok(&format!("setsid bash -c {}", quote(&start)))
+            .unwrap();
+    }
+
+    /// Waits until pgbench has ended. Gives whether it has succeeded, and its report.
+    fn wait_for_load(&self) -> (bool, String) {
+        let file = format!("/tmp/pgbench-{}", self.port);
+        let wait = format!("until [ -s {file}.status ]; do sleep 1; done; cat {file}.status");
+        let status = self.vm.ok(&wait).unwrap();
+        let report = self.vm.ok(&format!("cat {file}.report")).unwrap();
+        (status.trim() == "0", report)
     }
 
     fn wait_for_commits(&self) {
@@ -156,7 +172,8 @@ fn slow_postgres_survives_power_cuts_and_reboots_of_its_storage_host() {
         database.create();
         database
     });
-    let (load, write_back_load) = (default.start_load(), write_back.start_load());
+    default.start_load();
+    write_back.start_load();
     let mut outage = |outage: Outage, survivors: &[&Database]| {
         keep_caches(storage).unwrap();
         survivors.iter().for_each(|d| d.wait_for_commits());
@@ -165,8 +182,8 @@ fn slow_postgres_survives_power_cuts_and_reboots_of_its_storage_host() {
     };
     outage(Reboot, &[&default, &write_back]);
     outage(PowerCut, &[&default, &write_back]);
-    let failed = write_back_load.wait().unwrap();
-    assert_ne!(failed.status, 0, "{}", failed.stdout);
+    let (has_succeeded, write_back_report) = write_back.wait_for_load();
+    assert!(!has_succeeded, "{write_back_report}");
     let log = write_back.log();
     assert!(
         log.contains("Input/output error") || log.contains("Read-only file system"),
@@ -178,13 +195,13 @@ fn slow_postgres_survives_power_cuts_and_reboots_of_its_storage_host() {
     default.wait_for_commits();
     // pgbench takes this signal for the end of its time.
     node0.ok("pkill -ALRM -x pgbench").unwrap();
-    let ended = load.wait().unwrap();
-    assert_eq!(ended.status, 0, "{}{}", ended.stdout, ended.stderr);
+    let (has_succeeded, default_report) = default.wait_for_load();
+    assert!(has_succeeded, "{default_report}");
     let log = default.log();
     let errors = ["ERROR", "FATAL", "PANIC", "WARNING"];
     assert!(!errors.iter().any(|word| log.contains(word)), "{log}");
 
-    let reports = [ended.stdout, failed.stdout];
+    let reports = [default_report, write_back_report];
     for ((case, database), report) in cases.into_iter().zip([default, write_back]).zip(reports) {
         let volume = volume_of(&fleet, case, &case.wanted().name);
         // The fence comes first, so that what node0 has only in its memory is lost.
