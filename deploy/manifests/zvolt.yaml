@@ -174,9 +174,9 @@ spec:
             description: Which storage host should have the pool.
             properties:
               hosts:
-                description: The CSI node IDs of the storage hosts that may have the
-                  pool, besides ownerNode. If absent, any host may have it once the
-                  last one has stopped reporting it.
+                description: The CSI node IDs of all storage hosts that may have the
+                  pool, including the one that has it now. If absent, any host may
+                  have it once the last one has stopped reporting it.
                 items:
                   maxLength: 256
                   minLength: 1
@@ -1109,7 +1109,8 @@ spec:
                 maxLength: 128
                 type: string
               sync:
-                description: The ZFS property sync. If absent, it is inherited.
+                description: The ZFS property sync. If absent, it is always for block
+                  volumes, and standard for filesystem volumes.
                 enum:
                 - standard
                 - always
@@ -1263,7 +1264,7 @@ spec:
                 type: integer
               conditions:
                 description: The conditions Ready, Applied (ZFS has all changes since
-                  the creation) and Encrypted.
+                  the creation), Encrypted, Durable and WritesLost.
                 items:
                   properties:
                     lastTransitionTime:
@@ -2269,6 +2270,8 @@ spec:
   validations:
     - expression: >-
         variables.node != "" && object.metadata.name.startsWith("zvolt-agent-")
+        && (variables.node.matches("^[a-z0-9-]{1,63}$") ? object.metadata.name == "zvolt-agent-" + variables.node
+        : object.metadata.name.matches("-[0-9a-f]{18}$"))
         && object.?spec.?holderIdentity.orValue("") == variables.node
         && (request.operation == "CREATE" || oldObject.?spec.?holderIdentity.orValue("") == variables.node)
       message: an agent may write only its own Lease, with the token of its own pod
