@@ -138,8 +138,10 @@ fn an_adopted_volume_is_destroyed_only_if_its_dataset_says_so() {
     fleet.create(&raw("pvc-plain"));
     fleet.create(&raw("pvc-old"));
     // As an earlier version has left it.
-    vm.ok(&format!("zfs inherit {PREFIX}:spec tank/csi/block/pvc-old"))
-        .unwrap();
+    for property in [&format!("{PREFIX}:spec"), "sync"] {
+        vm.ok(&format!("zfs inherit {property} tank/csi/block/pvc-old"))
+            .unwrap();
+    }
     lose_the_store(&fleet);
 
     let adopted = adopt(vm, "--yes");
