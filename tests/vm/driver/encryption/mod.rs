@@ -30,9 +30,11 @@ fn start() -> (OpenBao, Fleet) {
     let fleet = Fleet::fresh();
     let storage = fleet.vm("storage0");
     storage.reverse_forward(server.port()).unwrap();
+    // The files must survive a power cut.
     storage
         .ok(&format!(
-            "mkdir -p {FOLDER} && echo {ROOT_TOKEN} > {FOLDER}/token && base64 -w0 < <(head -c 48 /dev/urandom) > {FOLDER}/first"
+            "mkdir -p {FOLDER} && echo {ROOT_TOKEN} > {FOLDER}/token && base64 -w0 < <(head -c 48 /dev/urandom) > {FOLDER}/first && \
+             sync -f {FOLDER}"
         ))
         .unwrap();
     let member = Member::storage(lab()).with_keys(&server.url(), FOLDER);
