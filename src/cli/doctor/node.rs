@@ -121,7 +121,7 @@ fn ext4_errors(machine: &Machine) -> Vec<Finding> {
             format!("the filesystem on {volume} has recorded {count} errors"),
             "it may refuse writes, and its data may be damaged",
             format!(
-                "journalctl -k -g {disk}\nkubectl delete pod …  # it is repaired when no pod uses it, unless it is imported"
+                "journalctl -k -g {disk}\nkubectl delete pod …  # it is repaired when no pod uses it\n# an import is not: see docs/import.md"
             ),
         ))
     });

@@ -49,7 +49,7 @@ pub(super) fn findings(machine: &Machine, cached: &[WriteCache]) -> Vec<Finding>
             "nothing flushes the write-back volumes of this host when it shuts down",
             "a reboot counts as a power cut: their pods get I/O errors",
             format!(
-                "systemctl status {}  # the agent starts it, if the host has systemd",
+                "# the agent starts it, if the host has systemd:\nsystemctl status {}",
                 shutdown::SERVICE
             ),
         ));
