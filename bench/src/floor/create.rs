@@ -39,7 +39,7 @@ pub fn create(zfs: &Zfs, target: &Target, wanted: &VolumeSpec) -> Result<Sample>
         dataset: wanted.dataset.clone(),
         volsize: wanted.size,
         volblocksize: 16 << 10,
-        properties: Vec::new(),
+        properties: vec![("sync".into(), "always".into())],
         user_properties: user_properties(wanted),
     };
     let identity = Uuid::new_v4();
