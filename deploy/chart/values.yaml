@@ -94,6 +94,9 @@ agent:
       poolAddresses: []
       # Whether these hosts take over such a pool when its host does not answer. The pool needs multihost=on.
       takeOver: false
+      # Whether these hosts reserve the disks of such a pool before they import it, so that its last host cannot write to it any more.
+      # Recommended with takeOver. The disks need SCSI or NVMe reservations.
+      reserveDisks: false
       # The name of one of node.networkDomains, whose nodes reach these hosts. If empty, every node does.
       networkDomain: ""
       # The version of ZFS on these hosts: 2.1, 2.2, 2.3 or 2.4. The agents then load the libraries of ZFS from the hosts. If

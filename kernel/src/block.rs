@@ -24,7 +24,7 @@ pub use closings::CloseWatch;
 pub use exports::{Backing, Export, exports};
 pub use holders::{Holder, holders, loops, swaps};
 pub use requests::{Requests, flush_write_cache, requests};
-pub use stacked::{Stacked, stacked};
+pub use stacked::{Stacked, disks_below, stacked};
 
 use crate::attr::{self, check_name};
 use crate::error::SysError;

@@ -27,6 +27,7 @@ pub mod nvmet;
 pub mod preflight;
 pub mod probe;
 pub mod process;
+pub mod reservation;
 pub mod systemd;
 pub mod udev;
 pub mod uevent;

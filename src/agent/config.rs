@@ -47,6 +47,8 @@ pub struct AgentConfig {
     pub pool_addresses: BTreeMap<String, Vec<OwnAddress>>,
     /// Whether to take over such a pool when its host does not answer.
     pub take_over: bool,
+    /// Whether to reserve the disks of such a pool before importing it.
+    pub reserve_disks: bool,
     /// The configfs number of the first portal's port; the other portals have the numbers after it.
     pub port_id_base: u16,
     /// The roots of the kernel's file trees.

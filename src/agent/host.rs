@@ -44,6 +44,7 @@ pub struct KernelHost {
     pub(super) nfs: Arc<NfsServer>,
     pub(super) sys: PathBuf,
     pub(super) pool_addresses: BTreeMap<String, Vec<OwnAddress>>,
+    pub(super) reserves_disks: bool,
     boot_id: String,
     _shutdown_lock: Option<AgentLock>,
     namespace_ids: Arc<NamespaceIds>,
@@ -91,6 +92,7 @@ impl KernelHost {
             nvme,
             sys: sys.clone(),
             pool_addresses: config.pool_addresses.clone(),
+            reserves_disks: config.reserve_disks,
             nfs: NfsServer::new(
                 Path::new("/proc"),
                 Path::new(nfs::RUN),

@@ -259,6 +259,10 @@ pub(super) struct Storage {
     /// the pool, so it needs the property multihost=on
     #[arg(long, env = "ZVOLT_TAKE_OVER")]
     pub(super) take_over: bool,
+    /// Reserve the disks of a pool of --pool-address before importing it (SCSI or NVMe persistent reservations), so that the host that
+    /// had it before cannot write to it any more. Every storage host that can have the pool needs it
+    #[arg(long, env = "ZVOLT_RESERVE_DISKS")]
+    pub(super) reserve_disks: bool,
     /// Number of the first portal in /sys/kernel/config/nvmet/ports; further portals get the numbers after it
     #[arg(
         long,
@@ -299,6 +303,7 @@ impl Storage {
             portals: self.portals,
             pool_addresses,
             take_over: self.take_over,
+            reserve_disks: self.reserve_disks,
             has_multipath: self.multipath,
             port_id_base: self.port_id_base,
             roots: agent::Roots::default(),

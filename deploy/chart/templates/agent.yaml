@@ -68,6 +68,9 @@ spec:
             {{- if $set.takeOver }}
             - --take-over
             {{- end }}
+            {{- if $set.reserveDisks }}
+            - --reserve-disks
+            {{- end }}
             {{- with $set.networkDomain }}
             - --network-domain={{ . }}
             {{- end }}

@@ -51,6 +51,20 @@ pub fn stacked(sys: &Path) -> Result<Vec<Stacked>, SysError> {
     Ok(found)
 }
 
+/// The kernel names of the whole disks that have the data of a device, through all partitions and stacked devices. A disk with several
+/// paths has a name for each.
+pub fn disks_below(sys: &Path, name: &str) -> Vec<String> {
+    let Some(disk) = disk_of(&sys.join("class/block").join(name)) else {
+        return Vec::new();
+    };
+    let below = fs::read_dir(sys.join("block").join(&disk).join("slaves"));
+    let below = below.into_iter().flatten().flatten();
+    let disks: Vec<String> = below
+        .flat_map(|entry| disks_below(sys, &entry.file_name().to_string_lossy()))
+        .collect();
+    if disks.is_empty() { vec![disk] } else { disks }
+}
+
 /// The disk that a device is, or is a partition of. The sysfs directory of a partition is below
 /// that of its disk.
 fn disk_of(device: &Path) -> Option<String> {

@@ -21,7 +21,7 @@ use super::worker::Lane;
 use super::{Error, SYS, Zfs, error, name};
 #[cfg(debug_assertions)]
 use super::{ffi::libraries, pool::describe};
-use crate::error::SysError;
+use crate::error::{Errno, SysError};
 use crate::{attr, block};
 
 /// The label of a pool on a disk.
@@ -37,6 +37,15 @@ pub struct Label {
     pub host: Option<String>,
     /// Whether that is this machine, by its name and its host ID.
     pub is_own: bool,
+}
+
+/// Which machine had a pool last, by its host ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LastHost {
+    /// This one.
+    This,
+    /// Another one.
+    Other,
 }
 
 /// `POOL_STATE_EXPORTED`.
@@ -74,7 +83,16 @@ impl Zfs {
     /// already.
     ///
     /// [`Error::InUse`] when another machine has the pool, or may have it. No import begins after the deadline.
-    pub fn import(&self, pool: &str, guid: u64, paths: &[PathBuf]) -> Result<(), Error> {
+    ///
+    /// `fence` runs after ZFS has found that no other machine writes to the pool, and before this one does. If it returns a reason, the
+    /// pool counts as in use. The kernel checks again if the pool has changed in between.
+    pub fn import(
+        &self,
+        pool: &str,
+        guid: u64,
+        paths: &[PathBuf],
+        fence: impl FnOnce(LastHost) -> Result<(), String> + Send + 'static,
+    ) -> Result<(), Error> {
         if self
             .pool_state(pool)?
             .is_some_and(|found| found.guid == guid)
@@ -100,12 +118,19 @@ impl Zfs {
                 _ => None,
             });
             let configuration = configuration.ok_or_else(missing)?;
-            check_last_host(&own, configuration, &OwnHost::read())?;
-            // The caller has stopped waiting, and may have left the pool to another machine.
-            if Instant::now() >= deadline {
-                let late = nix::errno::Errno::ETIMEDOUT;
-                return Err(SysError::new("zpool_search_import", &own, late).into());
-            }
+            let last = check_last_host(&own, configuration, &OwnHost::read())?;
+            // The caller may have stopped waiting, and left the pool to another machine.
+            let check_deadline = || match Instant::now() < deadline {
+                true => Ok(()),
+                false => Err(SysError::new("zpool_search_import", &own, Errno::ETIMEDOUT)),
+            };
+            check_deadline()?;
+            fence(last).map_err(|detail| Error::InUse {
+                pool: own.clone(),
+                host: text(configuration, "hostname"),
+                detail,
+            })?;
+            check_deadline()?;
             let mut properties = NvList::new(handle.libraries())
                 .map_err(|errno| SysError::new("nvlist_alloc", &own, errno))?;
             properties
@@ -181,7 +206,7 @@ impl OwnHost {
     fn read() -> Self {
         let name = rustix::system::uname();
         Self {
-            id: own_host_id(Path::new("/")),
+            id: host_id(),
             name: name.nodename().to_string_lossy().into_owned(),
         }
     }
@@ -189,7 +214,7 @@ impl OwnHost {
 
 /// Refuses a pool that another machine has, or may have: one that it has not exported, and that has
 /// passed no activity check.
-fn check_last_host(pool: &str, configuration: NvRef<'_>, own: &OwnHost) -> Result<(), Error> {
+fn check_last_host(pool: &str, configuration: NvRef<'_>, own: &OwnHost) -> Result<LastHost, Error> {
     let details = match configuration.get("load_info") {
         Some(Value::List(details)) => Some(details),
         _ => None,
@@ -218,8 +243,9 @@ fn check_last_host(pool: &str, configuration: NvRef<'_>, own: &OwnHost) -> Resul
         Some(NO_HOST_ID) => Err(in_use(
             "this machine has no host ID, which the pool's property multihost needs: zgenhostid",
         )),
-        Some(INACTIVE) => Ok(()),
-        _ if is_exported || has_own_id => Ok(()),
+        _ if has_own_id => Ok(LastHost::This),
+        Some(INACTIVE) => Ok(LastHost::Other),
+        _ if is_exported => Ok(LastHost::Other),
         _ => Err(in_use(
             "it has not exported the pool, and whether it still writes cannot be told without the pool's property multihost=on; \
              only if that machine is off: zpool import -f",
@@ -229,6 +255,10 @@ fn check_last_host(pool: &str, configuration: NvRef<'_>, own: &OwnHost) -> Resul
 
 /// The host ID of this machine, as the kernel reads it (`zone_get_hostid`): the parameter of its
 /// module, or else `/etc/hostid`.
+pub fn host_id() -> Option<u64> {
+    own_host_id(Path::new("/"))
+}
+
 fn own_host_id(root: &Path) -> Option<u64> {
     let parameter = root.join("sys/module/spl/parameters/spl_hostid");
     let parameter = attr::read_if_present(&parameter).ok().flatten();

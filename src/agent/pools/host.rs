@@ -8,6 +8,7 @@ use zvolt_kernel::net::{self, OwnAddress};
 use zvolt_kernel::{block, nfsd, process, zfs};
 
 use super::claim::ClaimedPools;
+use super::reserve::reserve_disks;
 use super::seen;
 use crate::agent::export::nvme::Act;
 use crate::agent::host::{KernelHost, zfs_failure};
@@ -81,11 +82,16 @@ impl PoolHost for KernelHost {
     }
 
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
-        let labels = self.labels_of(name, SEARCH_LIMIT)?;
-        let own = labels.into_iter().filter(|label| label.guid == guid);
-        let devices: Vec<PathBuf> = own.map(|label| label.device).collect();
+        let labels = self.labels(SEARCH_LIMIT)?;
+        let own = labels.iter().filter(|label| label.guid == guid);
+        let devices: Vec<PathBuf> = own.map(|label| label.device.clone()).collect();
+        let (sys, reserves_disks) = (self.sys.clone(), self.reserves_disks);
+        let fence = move |last| match reserves_disks {
+            true => reserve_disks(&sys, &labels, guid, last),
+            false => Ok(()),
+        };
         let zfs = self.zfs.with_deadline(deadline);
-        let Err(error) = zfs.import(name, guid, &devices) else {
+        let Err(error) = zfs.import(name, guid, &devices, fence) else {
             return Ok(());
         };
         let mut failure = match error {
@@ -218,14 +224,18 @@ impl KernelHost {
     }
 
     fn labels_of(&self, pool: &str, limit: Duration) -> Result<Vec<zfs::Label>, Failure> {
+        let mut labels = self.labels(limit)?;
+        labels.retain(|label| label.pool == pool);
+        Ok(labels)
+    }
+
+    fn labels(&self, limit: Duration) -> Result<Vec<zfs::Label>, Failure> {
         let (zfs, sys) = (self.zfs.clone(), self.sys.clone());
         let deadline = Instant::now() + limit;
         let read = bounded("pool-labels", deadline, move || seen::labels(&zfs, &sys));
         let read = read.map_err(Failure::kernel)?;
         let read = read.ok_or_else(|| Failure::kernel("a disk of this host does not answer"))?;
-        let mut labels = read.map_err(Failure::kernel)?;
-        labels.retain(|label| label.pool == pool);
-        Ok(labels)
+        read.map_err(Failure::kernel)
     }
 
     /// Somebody on this host who uses a zvol of the pool, other than the NVMe target.

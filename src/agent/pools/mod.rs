@@ -14,6 +14,7 @@ mod host;
 mod importer;
 mod known;
 mod moves;
+mod reserve;
 mod seen;
 mod settle;
 

@@ -484,6 +484,7 @@ fn invalid_settings_are_refused() {
             portals,
             pool_addresses: BTreeMap::new(),
             take_over: false,
+            reserve_disks: false,
             has_multipath: false,
             port_id_base: base,
             roots: Roots::default(),

@@ -196,6 +196,7 @@ pub(super) fn config() -> AgentConfig {
         ],
         pool_addresses: Default::default(),
         take_over: false,
+        reserve_disks: false,
         has_multipath: false,
         port_id_base: 1,
         roots: Roots::default(),

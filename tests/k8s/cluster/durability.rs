@@ -4,7 +4,7 @@ use zvolt_lab::durability::{Case, Writer, keep_caches, write_caches_in_time};
 use zvolt_lab::fleet::Member;
 
 use super::fixture::{Volume, lab};
-use super::pools::{POOL, Pair};
+use super::pair::{POOL, Pair};
 
 type Used<'a> = (Case, Volume<'a>, Writer<'static>);
 
@@ -60,6 +60,6 @@ fn rule_14_durable_through_a_takeover() {
     let used = write_without_syncing(&pair);
     lab().vm("storage0").kill().unwrap();
     pair.wait_for_host("storage1");
-    pair.restart_first();
+    pair.restart(0);
     check_and_delete(used, Case::loses_its_cache);
 }

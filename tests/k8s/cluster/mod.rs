@@ -9,5 +9,7 @@ mod hosts;
 mod imports;
 mod life;
 mod outages;
+mod pair;
 mod pools;
+mod reservations;
 mod scale;

@@ -4,270 +4,17 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use zvolt_bench::job::RAW;
+use zvolt_lab::Vm;
 use zvolt_lab::chart::NAMESPACE;
-use zvolt_lab::fleet::{Member, REMOVE_EXPORTS, scrub};
+use zvolt_lab::fleet::{Member, REMOVE_EXPORTS};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
-use zvolt_lab::{Running, Vm};
 
-use super::adopt::{ADMIN, install_admin_kubeconfig};
-use super::fixture::{Cluster, FS, KUBECONFIG, Volume, install_kubeconfig, lab};
-use crate::plane::{Api, GROUP, block_on, events_about, plane};
-
-pub(super) const POOL: &str = "shelf";
-const DISK: &str = "/dev/vdc";
-/// [`DISK`] through the device mapper, by which one host can lose it.
-const MAPPED: &str = "/dev/mapper/shelf";
-const ADDRESS: &str = "10.77.0.50";
-
-/// Two storage hosts that can both have [`POOL`]. Dropping the value destroys the pool.
-pub(super) struct Pair {
-    pub(super) cluster: Cluster,
-    pub(super) agents: [Member<'static>; 2],
-}
-
-impl Pair {
-    /// With the pool on storage0. `options` changes the agents.
-    pub(super) fn new(options: impl Fn(Member<'static>) -> Member<'static>) -> Self {
-        Self::on(DISK, options)
-    }
-
-    /// With the pool on [`DISK`], which storage0 uses by this name.
-    fn on(disk: &str, options: impl Fn(Member<'static>) -> Member<'static>) -> Self {
-        let cluster = Cluster::fresh();
-        cluster.agent.stop().unwrap();
-        let other = lab().vm("storage1");
-        other.reverse_forward(plane().port()).unwrap();
-        scrub(other).unwrap();
-        install_kubeconfig(other, &cluster.release);
-        install_admin_kubeconfig(lab().vm("storage0"));
-        let agents = ["storage0", "storage1"].map(|name| {
-            let agent = Member::agent(lab(), name, NAMESPACE, KUBECONFIG);
-            options(agent.with_pool_address(&format!("{POOL}={ADDRESS}/24")))
-        });
-        for (number, agent) in agents.iter().enumerate() {
-            let script = format!(
-                "printf '\\x0{}\\x00\\x00\\x00' > /etc/hostid; zpool destroy -f {POOL} 2>/dev/null; ip address del {ADDRESS}/24 dev lan0 2>/dev/null; true",
-                number + 1
-            );
-            agent.vm().ok(&script).unwrap();
-        }
-        let wipe = format!("wipefs -af {DISK}; udevadm settle; blockdev --rereadpt {DISK}");
-        agents[0].vm().ok(&wipe).unwrap();
-        if disk == MAPPED {
-            let map = format!("dmsetup create {POOL} --table {}", table("linear"));
-            agents[0].vm().ok(&map).unwrap();
-        }
-        let create = format!(
-            "zpool create -f -o multihost=on -o cachefile=none -O mountpoint=none -O compression=off {POOL} {disk}"
-        );
-        agents[0].vm().ok(&create).unwrap();
-        // A machine sees new partitions of a shared disk only when it is told to look.
-        other.ok(&format!("blockdev --rereadpt {DISK}")).unwrap();
-        for agent in &agents {
-            agent.start().unwrap();
-        }
-        Self { cluster, agents }
-    }
-
-    /// A volume on node0, and a process there that writes to it all the time.
-    fn write_to(&self, name: &str, fs_type: &'static str) -> (Volume<'_>, Writer) {
-        self.write_in(POOL, name, fs_type)
-    }
-
-    fn write_in(&self, pool: &str, name: &str, fs_type: &'static str) -> (Volume<'_>, Writer) {
-        let mut wanted = Wanted::named(name)
-            .fs(fs_type)
-            .size(64 << 20)
-            .parameter("pool", pool);
-        if fs_type == SHARED {
-            wanted = wanted
-                .parameter("type", "filesystem")
-                .parameter("nfsExportCIDRs", "10.77.0.0/24");
-        }
-        let made = self.cluster.controller.csi.create(&wanted).unwrap();
-        let volume = self.cluster.volume_with(&made.volume_id, fs_type);
-        volume.attach_and_mount("node0");
-        let writer = Writer::start(self.cluster.vm("node0"), &volume.target(), name, fs_type);
-        (volume, writer)
-    }
-
-    /// Runs `zvolt pool move`, which waits for so many seconds.
-    fn try_move_to(&self, host: &str, seconds: u32) -> anyhow::Result<String> {
-        lab().vm("storage0").ok(&format!(
-            "zvolt pool move {POOL} --to {host} --timeout {seconds} --namespace {NAMESPACE} --kubeconfig {ADMIN}"
-        ))
-    }
-
-    pub(super) fn move_to(&self, host: &str) {
-        let begin = Instant::now();
-        if let Err(error) = self.try_move_to(host, 120) {
-            panic!("{error:#}\n{}", self.logs());
-        }
-        println!("moved to {host} in {:?}", begin.elapsed());
-    }
-
-    /// Waits until the controller has given the pool to this host, as after a takeover.
-    pub(super) fn wait_for_host(&self, host: &str) {
-        self.wait_until(&format!("{host} has the pool"), || {
-            pool_object()["status"]["node"] == host
-        });
-    }
-
-    /// Cuts the power of storage0 if it runs, and starts it and its agent again.
-    pub(super) fn restart_first(&self) {
-        let first = self.agents[0].vm();
-        let _ = first.kill();
-        first.start().unwrap();
-        first.wait_ready(Duration::from_secs(120)).unwrap();
-        first.reverse_forward(plane().port()).unwrap();
-        self.agents[0].start().unwrap();
-    }
-
-    fn wait_until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let end = Instant::now() + Duration::from_secs(240);
-        while !is_so() {
-            assert!(Instant::now() < end, "not in time: {what}\n{}", self.logs());
-            std::thread::sleep(Duration::from_secs(1));
-        }
-    }
-
-    fn logs(&self) -> String {
-        let logs = self.agents.iter().map(|a| a.log().unwrap_or_default());
-        logs.collect::<Vec<_>>().join("\n---\n")
-    }
-}
-
-/// The object of [`POOL`]; null if there is none.
-fn pool_object() -> Value {
-    let target = format!("{GROUP}/namespaces/{NAMESPACE}/pools");
-    let listed = block_on(async { Api::new().await.get(&target).await });
-    let mut pools = listed["items"].as_array().unwrap().iter();
-    let found = pools.find(|pool| pool["status"]["name"] == POOL);
-    found.cloned().unwrap_or_default()
-}
-
-/// Whether an Event about [`POOL`] says this.
-fn has_event(text: &str) -> bool {
-    let pool = pool_object();
-    let name = pool["metadata"]["name"].as_str().unwrap();
-    let events = block_on(async { events_about(&Api::new().await, NAMESPACE, name).await });
-    let mut notes = events.iter().filter_map(|event| event["note"].as_str());
-    notes.any(|note| note.contains(text))
-}
-
-fn has_address(vm: &Vm) -> bool {
-    let addresses = vm.ok("ip -o address").unwrap();
-    addresses.contains(&format!(" {ADDRESS}/"))
-}
-
-/// A table for [`MAPPED`] as a word of the shell, with the target `linear` or `error`.
-fn table(target: &str) -> String {
-    format!("\"0 $(blockdev --getsz {DISK}) {target} {DISK} 0\"")
-}
-
-fn load_table(target: &str) -> String {
-    let table = table(target);
-    format!("dmsetup load {POOL} --table {table} && dmsetup resume --nolockfs --noudevsync {POOL}")
-}
-
-/// Makes every request of this host to [`MAPPED`] fail.
-fn fail_disk(vm: &Vm) {
-    vm.ok(&load_table("error")).unwrap();
-}
-
-/// The command that undoes [`fail_disk`], and resumes the pool.
-fn restore_disk() -> String {
-    format!("{} && zpool clear {POOL}", load_table("linear"))
-}
-
-/// A process that writes numbers, each synced before the next, and notes when it has written the last one.
-struct Writer {
-    vm: &'static Vm,
-    process: Running<'static>,
-    notes: String,
-    target: String,
-    is_raw: bool,
-}
-
-impl Writer {
-    fn start(vm: &'static Vm, target: &str, name: &str, fs_type: &str) -> Self {
-        let (notes, is_raw) = (format!("/run/writer-{name}"), fs_type == RAW);
-        // A raw device gets each number in a block of its own.
-        let write = match is_raw {
-            true => format!(
-                "printf '%08d\\n' $i | dd of={target} bs=4096 seek=$((i % 4096)) conv=notrunc,fsync,sync status=none"
-            ),
-            false => format!("echo $i >> {target}/log && sync {target}/log"),
-        };
-        let script = format!(
-            "rm -rf {notes}; mkdir {notes}; touch {notes}/on; i=0; touch {notes}/pauses; last=${{EPOCHREALTIME/./}}; \
-             while [ -e {notes}/on ]; do i=$((i+1)); {write} && echo $i > {notes}/last || exit 1; \
-               now=${{EPOCHREALTIME/./}}; pause=$((now-last)); last=$now; \
-               if [ $pause -gt 500000 ]; then echo $pause >> {notes}/pauses; fi; \
-             done; echo $i"
-        );
-        Self {
-            vm,
-            process: vm.spawn(&script).unwrap(),
-            notes,
-            target: target.to_owned(),
-            is_raw,
-        }
-    }
-
-    fn wait_for_progress(&self) {
-        let script = format!(
-            "n() {{ cat {0}/last 2>/dev/null || echo 0; }}; a=$(n); \
-             for t in $(seq 900); do b=$(n); [ ${{b:-0}} -gt $((${{a:-0}}+3)) ] && exit 0; sleep 0.1; done; exit 1",
-            self.notes
-        );
-        self.vm.ok(&script).expect("the writer makes progress");
-    }
-
-    /// The longest time between two writes since the last call.
-    fn take_pause(&self) -> Duration {
-        let read = format!("sort -n {0}/pauses | tail -n 1; : > {0}/pauses", self.notes);
-        let micros = self.vm.ok(&read).unwrap().trim().parse().unwrap_or(0);
-        Duration::from_micros(micros)
-    }
-
-    /// Stops the writer. No write may have failed, and no number may be missing.
-    fn finish(self) {
-        self.vm.ok(&format!("rm {}/on", self.notes)).unwrap();
-        let ended = self.process.wait().unwrap();
-        assert_eq!(ended.status, 0, "{}{}", ended.stdout, ended.stderr);
-        let last: u64 = ended.stdout.trim().parse().unwrap();
-        assert!(last > 3, "{last}");
-        let check = match self.is_raw {
-            true => format!(
-                "for n in $(seq $(( {last} > 4000 ? {last} - 4000 : 1 )) {last}); do printf '%08d\\n' $n; done > /run/expected; \
-                 for n in $(cat /run/expected); do dd if={} bs=4096 skip=$((10#$n % 4096)) count=1 iflag=direct status=none | head -c 9; done | cmp - /run/expected",
-                self.target
-            ),
-            false => format!("seq 1 {last} | cmp - {}/log", self.target),
-        };
-        self.vm
-            .ok(&check)
-            .expect("nothing that was acknowledged is lost");
-    }
-}
-
-impl Drop for Pair {
-    fn drop(&mut self) {
-        for agent in &self.agents {
-            let _ = agent.stop();
-            let _ = agent.vm().run(&restore_disk());
-        }
-        for agent in &self.agents {
-            let _ = scrub(agent.vm());
-            let _ = agent.vm().ok(&format!(
-                "zfs list -H -o name -r {POOL}/csi 2>/dev/null | grep -E '/csi/(block|fs|deleted)/' | xargs -r -n1 zfs destroy -R; \
-                 zpool destroy -f {POOL}; ip address del {ADDRESS}/24 dev lan0; rm -f /etc/hostid; \
-                 dmsetup remove --retry {POOL}; true"
-            ));
-        }
-    }
-}
+use super::adopt::ADMIN;
+use super::fixture::{FS, Volume};
+use super::pair::{
+    ADDRESS, MAPPED, POOL, Pair, fail_disk, has_address, has_event, pool_object, restore_disk,
+};
+use crate::plane::{Api, GROUP, block_on, plane};
 
 #[test]
 fn a_pool_moves_there_and_back_while_pods_write() {
@@ -326,7 +73,7 @@ fn outage_a_pool_is_taken_over_when_its_host_loses_power() {
     assert!(has_pool(second));
 
     // The first host comes back, and leaves the pool alone.
-    pair.restart_first();
+    pair.restart(0);
     assert!(!has_pool(first));
     pair.wait_for_host("storage1");
     let list = format!("zvolt pool list --namespace {NAMESPACE} --kubeconfig {ADMIN}");
@@ -415,7 +162,7 @@ fn take_over_from_a_host_that_runs(fail: impl Fn(&Pair, &Vm)) {
     first.ok(&add).unwrap();
     pair.agents[0].start().unwrap();
     assert!(!has_address(first), "{}", pair.logs());
-    pair.restart_first();
+    pair.restart(0);
     writer.wait_for_progress();
     writer.finish();
     volume.unmount_and_detach("node0");

@@ -8,6 +8,7 @@ mod format;
 mod net;
 mod nvme;
 mod nvmet;
+mod reservation;
 mod uevent;
 mod zfs;
 

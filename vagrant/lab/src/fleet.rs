@@ -148,6 +148,13 @@ impl<'a> Member<'a> {
         self
     }
 
+    /// The same, which reserves the disks of a pool before it imports it.
+    #[must_use]
+    pub fn reserving_disks(mut self) -> Self {
+        self.arguments.push_str(" --reserve-disks");
+        self
+    }
+
     /// The same, in a network domain.
     #[must_use]
     pub fn in_domain(mut self, domain: &str) -> Self {

@@ -296,10 +296,18 @@ fn a_pool_is_exported_and_imported_again() {
     let guid = zfs.pool_state(&pool.name).unwrap().unwrap().guid;
     zfs.export(&pool.name).unwrap();
     assert_eq!(zfs.pool_state(&pool.name).unwrap(), None);
-    let other = zfs.import(&pool.name, guid + 1, std::slice::from_ref(&folder));
+    let other = zfs.import(&pool.name, guid + 1, std::slice::from_ref(&folder), |_| {
+        Ok(())
+    });
     assert!(matches!(other, Err(Error::NotFound { .. })), "{other:?}");
+    let fail = |last| Err(format!("{last:?}"));
+    let unfenced = zfs.import(&pool.name, guid, std::slice::from_ref(&folder), fail);
+    assert!(
+        matches!(&unfenced, Err(Error::InUse { detail, .. }) if detail == "This"),
+        "{unfenced:?}"
+    );
     for _ in 0..2 {
-        zfs.import(&pool.name, guid, std::slice::from_ref(&folder))
+        zfs.import(&pool.name, guid, std::slice::from_ref(&folder), |_| Ok(()))
             .unwrap();
     }
     assert_eq!(zfs.pool_state(&pool.name).unwrap().unwrap().guid, guid);
@@ -335,7 +343,8 @@ fn rule_04_a_pool_that_another_machine_may_have_is_not_imported() {
         std::fs::copy(pool.file(0), copy.path().join("vdev0")).unwrap();
         pool.export();
         set_host(now.0, now.1);
-        let refused = zfs.import(&pool.name, guid, &[copy.path().to_owned()]);
+        let fence = |_| Err("the other machine was fenced".to_owned());
+        let refused = zfs.import(&pool.name, guid, &[copy.path().to_owned()], fence);
         set_host(own.trim(), name.trim());
         pool.import();
         let Err(Error::InUse { detail, .. }) = refused else {

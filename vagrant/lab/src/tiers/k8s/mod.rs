@@ -69,7 +69,9 @@ impl Needs {
         let controllers = tutorial || pods || has("claims::");
         Self {
             machines: controllers || has("cluster::"),
-            two_hosts: has("cluster::pools::") || has("cluster::durability::"),
+            two_hosts: ["pools", "durability", "reservations"]
+                .iter()
+                .any(|module| has(&format!("cluster::{module}::"))),
             controllers,
             kubelets: tutorial || pods,
             driver: pods || has("claims::") || has("cluster::"),

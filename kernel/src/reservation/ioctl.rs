@@ -1,0 +1,88 @@
+//! The ioctls of `linux/pr.h`. Each returns 0, or the status of a command that the disk has refused.
+
+use std::os::fd::{AsFd, AsRawFd};
+
+use nix::errno::Errno;
+use nix::libc::{Ioctl, c_int};
+
+/// `struct pr_registration`.
+#[repr(C)]
+struct Registration {
+    old_key: u64,
+    new_key: u64,
+    flags: u32,
+    pad: u32,
+}
+
+/// `struct pr_reservation`.
+#[repr(C)]
+struct Reservation {
+    key: u64,
+    kind: u32,
+    flags: u32,
+}
+
+/// `struct pr_preempt`.
+#[repr(C)]
+struct Preempt {
+    own_key: u64,
+    other_key: u64,
+    kind: u32,
+    flags: u32,
+}
+
+const IOC_PR_REGISTER: Ioctl = nix::request_code_write!(b'p', 200, size_of::<Registration>());
+const IOC_PR_RESERVE: Ioctl = nix::request_code_write!(b'p', 201, size_of::<Reservation>());
+const IOC_PR_PREEMPT_ABORT: Ioctl = nix::request_code_write!(b'p', 204, size_of::<Preempt>());
+const PR_FL_IGNORE_KEY: u32 = 1;
+const PR_WRITE_EXCLUSIVE_ALL_REGS: u32 = 5;
+
+/// Registers this path to the disk with a key, whether it had one before or not.
+pub(super) fn register(disk: impl AsFd, key: u64) -> Result<c_int, Errno> {
+    let argument = Registration {
+        old_key: 0,
+        new_key: key,
+        flags: PR_FL_IGNORE_KEY,
+        pad: 0,
+    };
+    let disk = disk.as_fd().as_raw_fd();
+    // SAFETY: the kernel reads one `struct pr_registration` through the pointer (block/ioctl.c, blkdev_pr_register).
+    Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_REGISTER, &raw const argument) })
+}
+
+/// Lets only registered paths write.
+pub(super) fn reserve(disk: impl AsFd, key: u64) -> Result<c_int, Errno> {
+    let argument = Reservation {
+        key,
+        kind: PR_WRITE_EXCLUSIVE_ALL_REGS,
+        flags: 0,
+    };
+    let disk = disk.as_fd().as_raw_fd();
+    // SAFETY: the kernel reads one `struct pr_reservation` through the pointer (block/ioctl.c, blkdev_pr_reserve).
+    Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_RESERVE, &raw const argument) })
+}
+
+/// Removes the registrations of all other paths, and aborts their commands.
+pub(super) fn preempt_all(disk: impl AsFd, key: u64) -> Result<c_int, Errno> {
+    let argument = Preempt {
+        own_key: key,
+        other_key: 0,
+        kind: PR_WRITE_EXCLUSIVE_ALL_REGS,
+        flags: 0,
+    };
+    let disk = disk.as_fd().as_raw_fd();
+    // SAFETY: the kernel reads one `struct pr_preempt` through the pointer (block/ioctl.c, blkdev_pr_preempt).
+    Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_PREEMPT_ABORT, &raw const argument) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_numbers_are_those_of_the_header() {
+        assert_eq!(IOC_PR_REGISTER, 0x4018_70c8);
+        assert_eq!(IOC_PR_RESERVE, 0x4010_70c9);
+        assert_eq!(IOC_PR_PREEMPT_ABORT, 0x4018_70cc);
+    }
+}
