@@ -90,6 +90,16 @@ impl Zfs {
         }
     }
 
+    /// Whether this is the wrapping key of an encryption root, be that loaded or not.
+    pub fn has_key(&self, root: &str, key: WrappingKey) -> Result<bool, Error> {
+        let name = name::dataset(root)?;
+        match self.with_core("lzc_load_key", root, move |zfs| zfs.try_key(&name, key))? {
+            Ok(()) => Ok(true),
+            Err(libc::EACCES) => Ok(false),
+            Err(code) => Err(error::lzc_failed("lzc_load_key", root, code)),
+        }
+    }
+
     /// Replaces the wrapping key of an encryption root and its location in one transaction group
     /// (`lzc_change_key`). The old key must be loaded. The data is not encrypted again.
     pub fn change_key(&self, root: &str, encryption: &Encryption) -> Result<(), Error> {

@@ -36,6 +36,8 @@ pub struct Pool {
     pub has_errors: bool,
     /// Whether it was imported read-only.
     pub is_read_only: bool,
+    /// Whether it can be rewound to a checkpoint (`zpool checkpoint`).
+    pub has_checkpoint: bool,
     /// The top-level vdevs.
     pub vdevs: Vec<Vdev>,
 }
@@ -249,6 +251,10 @@ fn read_pool(open: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, E
     );
     let PoolState { guid, health, .. } = state(open)?;
     let config = config(open)?;
+    let root = match config.get("vdev_tree") {
+        Some(Value::List(root)) => Some(root),
+        _ => None,
+    };
     Ok(Pool {
         guid,
         health,
@@ -257,12 +263,17 @@ fn read_pool(open: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, E
         free: free.unwrap_or_default(),
         has_errors: number(config, "error_count").is_some_and(|count| count > 0),
         is_read_only: read_only.is_some_and(|value| value != 0),
-        vdevs: match config.get("vdev_tree") {
-            Some(Value::List(root)) => children(root, libraries),
-            _ => Vec::new(),
-        },
+        has_checkpoint: root.is_some_and(has_checkpoint),
+        vdevs: root.map_or_else(Vec::new, |root| children(root, libraries)),
         name,
     })
+}
+
+/// The first field of `pool_checkpoint_stat_t` is the state.
+fn has_checkpoint(root: NvRef<'_>) -> bool {
+    const CS_CHECKPOINT_EXISTS: u64 = 1;
+    let stats = root.get("checkpoint_stats");
+    matches!(stats, Some(Value::Numbers(stats)) if stats.first() == Some(&CS_CHECKPOINT_EXISTS))
 }
 
 /// Makes no call to the kernel, which returned this when the pool was opened.

@@ -122,6 +122,14 @@ impl Zfs {
         })
     }
 
+    /// The user properties that came with a snapshot from another pool.
+    pub fn received_snapshot_properties(&self, snapshot: &str) -> Result<Properties, Error> {
+        let (name, own) = (name::snapshot(snapshot)?, snapshot.to_owned());
+        self.with_handle("zfs_open", snapshot, move |handle| {
+            Ok(props::received(&open_dataset(handle, &name, &own)?))
+        })
+    }
+
     /// The snapshots of a dataset, without those of its children, oldest first. [`Error::NotFound`]
     /// when the dataset does not exist.
     pub fn snapshots(&self, dataset: &str) -> Result<Vec<SnapshotAndClones>, Error> {

@@ -132,9 +132,17 @@ fn find_in_pool(
     Ok(None)
 }
 
-/// Sets the received properties of a replica on the dataset itself, so that the agent accepts it as the volume. Blocks.
+/// Sets the received properties of a replica and its snapshots on these themselves, so that the agent accepts them. Blocks.
 pub fn keep(backing: &BackingDataset) -> Result<(), Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
+    // The dataset comes last: as long as it counts as a replica, the next call repeats this.
+    for snapshot in &backing.snapshots {
+        let properties = snapshot.user_properties.iter();
+        for (key, value) in properties.filter(|(key, _)| key.starts_with(PROPERTY_PREFIX)) {
+            let set = zfs.set_snapshot_property(&snapshot.name, key, value);
+            set.map_err(Failure::kernel)?;
+        }
+    }
     write_user_properties(&zfs, &backing.dataset, backing.received.iter()).map_err(Failure::kernel)
 }
 
@@ -228,13 +236,26 @@ fn inspect(
         found.properties.extend(received.clone());
     }
     let snapshots = zfs.snapshots(&name).map_err(Failure::kernel)?;
+    let mut snapshots: Vec<_> = snapshots.into_iter().map(|s| s.snapshot).collect();
+    let is_replica = !received.is_empty();
+    for snapshot in snapshots.iter_mut().filter(|_| is_replica) {
+        let received = zfs.received_snapshot_properties(&snapshot.name);
+        snapshot
+            .user_properties
+            .extend(received.map_err(Failure::kernel)?);
+    }
     let dataset = Dataset::from_properties(&name, &found.properties, found.own, |size, block| {
         let full = zfs.reservation_for(&pool.name, size, block);
         full.map_err(Failure::kernel)
     })?;
     let former = former_name(&pool.name, &name, &dataset);
     let (volume, notes) = match rebuild_volume(pool, site, &former, &dataset, &found.properties) {
-        Ok((volume, notes)) => (Ok(volume), notes),
+        Ok((mut volume, mut notes)) => {
+            if is_replica {
+                notes.extend(recorded::retain_replica(&mut volume.spec));
+            }
+            (Ok(volume), notes)
+        }
         Err(why) => (Err(why), Vec::new()),
     };
     let createtxg = found.properties.get("createtxg");
@@ -242,7 +263,7 @@ fn inspect(
         dataset: name,
         guid: dataset.guid,
         createtxg: createtxg.and_then(|txg| txg.parse().ok()).unwrap_or(0),
-        snapshots: snapshots.into_iter().map(|s| s.snapshot).collect(),
+        snapshots,
         uid: dataset.uid,
         received,
         volume,

@@ -35,6 +35,14 @@ pub(super) fn complete(spec: &mut VolumeSpec, properties: &Properties) -> Vec<St
     notes
 }
 
+/// The record of a replica is as old as the replica. And its original may still exist, with the same key, which a deletion would destroy.
+pub(super) fn retain_replica(spec: &mut VolumeSpec) -> Option<String> {
+    let recorded = std::mem::replace(&mut spec.deletion_policy, DeletionPolicy::Retain);
+    (recorded != DeletionPolicy::Retain).then(|| {
+        "it is a replica, so it gets the deletionPolicy Retain: deleting the volume leaves its dataset and its key".to_owned()
+    })
+}
+
 fn apply(spec: &mut VolumeSpec, record: Record, notes: &mut Vec<String>) {
     let Record {
         deletion_policy,

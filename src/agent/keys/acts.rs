@@ -5,7 +5,7 @@
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use zvolt_kernel::zfs::PoolState;
+use zvolt_kernel::zfs::{PoolState, SUSPENDED};
 
 use super::super::observe::{Failure, Host};
 use super::super::reconcile::{DEADLINE, Reconciler};
@@ -13,9 +13,12 @@ use super::notes::{self, OldVersions};
 use super::proof::{self, Naming, Verdict};
 use crate::model::encryption::KeyRef;
 use crate::model::event::{self, Event, Kind, Severity, Subject};
-use crate::model::volume::reason;
+use crate::model::volume::{Volume, reason};
 use crate::ops;
 use crate::store::{Objects, Store};
+
+/// Why nothing is destroyed for now.
+const CHECKPOINT: &str = "its pool has a checkpoint, whose datasets may need it";
 
 /// What is done to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +34,13 @@ pub enum KeyAct {
     },
     /// Note in the pool that a dataset with this key is destroyed next.
     Note(OwnKey),
+    /// Remove such a note, which a deletion has left that failed before the volume was to be retained.
+    Retain {
+        /// The volume's pool.
+        pool: String,
+        /// The uid of its Volume.
+        owner: String,
+    },
     /// Delete the key, unless anything else needs it.
     Shred(OwnKey, Proof),
 }
@@ -86,11 +96,23 @@ pub(in super::super) enum Notes {
     Left,
 }
 
+impl KeyAct {
+    /// What keeps the key of a volume that is retained; `None` if it has no key that could be deleted.
+    pub fn retain(volume: &Volume) -> Option<Self> {
+        let reference = volume.spec.encryption_key_ref.as_deref()?;
+        is_own(reference).then(|| Self::Retain {
+            pool: volume.spec.pool.clone(),
+            owner: volume.metadata.uid.clone(),
+        })
+    }
+}
+
 impl ops::Step for KeyAct {
     fn name(&self) -> &'static str {
         match self {
             Self::Change { .. } => "zfs.change-key",
             Self::Note(_) => "key.note",
+            Self::Retain { .. } => "key.retain",
             Self::Shred(..) => "key.shred",
         }
     }
@@ -112,6 +134,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 self.note_unused(key);
                 Ok(())
             }
+            KeyAct::Retain { pool, owner } => match self.host.pool(pool)? {
+                Some(found) if found.health != SUSPENDED => {
+                    self.host
+                        .write_key_note(pool, &notes::unused_name(owner), None)
+                }
+                // The note goes when the pool is back, because its dataset is found then.
+                _ => Ok(()),
+            },
             KeyAct::Shred(key, proof) => self.shred(key, proof, deadline),
         }
     }
@@ -135,7 +165,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             Proof::NeverCopied if !is_noted => return Ok(()),
             Proof::ForeignRoot(root) => Verdict::Keep(format!("{root} is encrypted with it")),
             Proof::Missing if !is_noted => {
-                let found = self.host.key_mentions(pool, reference)?;
+                let found = self.host.key_mentions(pool, reference).unwrap_or_default();
                 let why = "its dataset is missing, and nothing says that zvolt has destroyed it";
                 proof::by_datasets(&found).unwrap_or(Verdict::Keep(why.to_owned()))
             }
@@ -159,14 +189,20 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Searches the whole pool, and then the store.
     fn judge(&self, key: &OwnKey) -> Result<Verdict, Failure> {
-        let found = self.host.key_mentions(&key.pool, &key.reference)?;
+        let found = self.host.key_mentions(&key.pool, &key.reference);
         self.check_pool_of(key)?;
-        match proof::by_datasets(&found) {
-            Some(verdict) => Ok(verdict),
-            None => Ok(self
+        let verdict = match found.map(|found| proof::by_datasets(&found)) {
+            // One damaged dataset must not keep all other volumes from being deleted.
+            Err(error) => Verdict::Later(format!("its pool cannot be searched: {error}")),
+            Ok(Some(verdict)) => verdict,
+            Ok(None) => self
                 .naming(&key.reference)?
-                .verdict((&self.site.node, &key.pool))),
+                .verdict((&self.site.node, &key.pool)),
+        };
+        if verdict == Verdict::Delete && self.host.has_checkpoint(&key.pool)? {
+            return Ok(Verdict::Later(CHECKPOINT.to_owned()));
         }
+        Ok(verdict)
     }
 
     fn carry_out(&self, key: &OwnKey, verdict: &Verdict, deadline: Instant) -> Result<(), Failure> {
@@ -199,9 +235,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
         let naming = self.naming(reference)?;
         let mut old = self.old_versions(pool, reference)?;
+        // Before the change: afterwards nothing says which versions replicas have, and a search that fails would repeat the change.
+        let found = self.host.key_mentions(pool, reference)?;
         if naming.retention() > 0 {
-            // Before the change: afterwards nothing says which versions replicas have.
-            let found = self.host.key_mentions(pool, reference)?;
             let in_use = proof::versions_in_use(&found, reference).into_iter();
             let until = now().saturating_add(naming.retention());
             let versions = in_use.flat_map(|(_, versions)| versions);
@@ -225,7 +261,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         old.until.retain(|_, until| *until > now);
         let reference = &old.reference;
         let found = self.host.key_mentions(pool, reference)?;
-        if let Some(why) = naming.other_users((&self.site.node, pool)) {
+        let checkpoint = self
+            .host
+            .has_checkpoint(pool)?
+            .then(|| CHECKPOINT.to_owned());
+        if let Some(why) = naming.other_users((&self.site.node, pool)).or(checkpoint) {
             self.report_kept(reference, &format!("keeps its old versions: {why}"));
         } else if let Some((newest, mut kept)) = proof::versions_in_use(&found, reference) {
             kept.extend(old.until.keys());

@@ -233,12 +233,28 @@ fn find_records(found: &Properties, received: &Properties) -> Vec<KeyRecord> {
     records
 }
 
+/// The record of the key that an encryption root has now; `None` if that key is not zvolt's.
+fn present_record(
+    zfs: &Zfs,
+    sources: &mut Sources,
+    root: &str,
+) -> Result<Option<KeyRecord>, Problem> {
+    let found = zfs.properties(root)?;
+    let read = |property: &str| found.get(property).and_then(|text| KeyRecord::parse(text));
+    match (read("keylocation"), read(&property_name(KEY))) {
+        // The replica of a clone has no location. Neither has a dataset to which its administrator has given a passphrase.
+        (None, Some(record)) => {
+            let key = sources.find(&record.reference)?.find(&record.wrapped)?;
+            Ok(zfs.has_key(root, key)?.then_some(record))
+        }
+        (located, _) => Ok(located),
+    }
+}
+
 fn change(zfs: &Zfs, sources: &mut Sources, dataset: &str) -> Result<(), Problem> {
     let found = zfs.properties(dataset)?;
     let root = found.get("encryptionroot").map_or(dataset, String::as_str);
-    let location = zfs.properties(root)?.remove("keylocation");
-    let old = location.as_deref().and_then(KeyRecord::parse);
-    let old = old.ok_or_else(|| {
+    let old = present_record(zfs, sources, root)?.ok_or_else(|| {
         refused(format!(
             "zvolt has not made the key of {root}: zfs change-key {root} changes it"
         ))

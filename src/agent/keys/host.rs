@@ -21,6 +21,8 @@ pub trait KeyHost {
     fn key_locks(&self) -> &PoolLocks;
     /// All datasets of the pool that name this key, wherever they are and whoever has made them.
     fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure>;
+    /// Whether the pool can be rewound to a checkpoint, whose datasets have the keys of that time.
+    fn has_checkpoint(&self, pool: &str) -> Result<bool, Failure>;
     /// The pool's notes, by name.
     fn key_notes(&self, pool: &str) -> Result<Properties, Failure>;
     /// Writes a note; `None` removes it, if it exists.
@@ -50,6 +52,10 @@ impl KeyHost for KernelHost {
     fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure> {
         let found = self.zfs.key_mentions(pool, &property_name(KEY), reference);
         found.map_err(zfs_failure)
+    }
+
+    fn has_checkpoint(&self, pool: &str) -> Result<bool, Failure> {
+        Ok(self.zfs.pool(pool).map_err(zfs_failure)?.has_checkpoint)
     }
 
     fn key_notes(&self, pool: &str) -> Result<Properties, Failure> {

@@ -13,7 +13,7 @@ use super::{KeyHost, notes};
 use crate::model::event;
 use crate::model::object::Object;
 use crate::model::snapshot::Snapshot;
-use crate::model::volume::{Volume, reason};
+use crate::model::volume::{DeletionPolicy, Volume, reason};
 use crate::store::conformance::volume;
 
 const KEY: &str = "kv/zvolt/a-0a1b2c3d";
@@ -243,6 +243,53 @@ fn rule_15_a_pool_that_takes_the_name_during_a_deletion_proves_nothing() {
         world.zvols.clear();
     }));
     assert!(agent.remove("a").is_some() && agent.has_key());
+}
+
+#[test]
+fn rule_15_a_checkpoint_keeps_keys_and_their_versions_until_it_is_discarded() {
+    let agent = with_a();
+    *agent.host.keys.has_checkpoint.lock().unwrap() = true;
+    agent.rotate("a", "1", "");
+    assert_eq!(agent.remove("a"), None);
+    agent.collect();
+    assert!(agent.has_key() && agent.retired().is_empty());
+    assert!(agent.kept().contains("checkpoint"), "{}", agent.kept());
+    *agent.host.keys.has_checkpoint.lock().unwrap() = false;
+    agent.collect();
+    assert!(!agent.has_key() && !agent.has_notes());
+}
+
+#[test]
+fn rule_15_a_damaged_dataset_keeps_keys_as_they_are_and_holds_up_no_deletion() {
+    let agent = with_a();
+    *agent.host.keys.is_damaged.lock().unwrap() = true;
+    agent.store.volumes.change("a", |volume| {
+        volume.metadata.generation += 1;
+        volume.spec.tuning.key_rotation = "1".into();
+    });
+    agent.reconcile::<Volume>("a");
+    let done = agent.host.done.lock().unwrap().clone();
+    assert!(!done.contains(&"zfs.change-key".to_owned()), "{done:?}");
+    assert_eq!(agent.remove("a"), None);
+    assert!(agent.has_key() && agent.kept().contains("tank/damaged"));
+    *agent.host.keys.is_damaged.lock().unwrap() = false;
+    agent.collect();
+    assert!(!agent.has_key() && !agent.has_notes());
+}
+
+#[test]
+fn rule_15_a_deletion_that_failed_proves_nothing_once_the_volume_is_retained() {
+    let agent = with_a();
+    let busy = Failure::transient(reason::BUSY, "busy");
+    *agent.host.failing_act.lock().unwrap() = Some(("zfs.destroy", 1, busy));
+    assert!(agent.remove("a").is_some() && agent.has_notes());
+    let retain = |volume: &mut Volume| volume.spec.deletion_policy = DeletionPolicy::Retain;
+    agent.store.volumes.change("a", retain);
+    assert_eq!(agent.remove("a"), None);
+    // Its administrator takes the dataset to another pool.
+    agent.world().zvols.remove(A).unwrap();
+    agent.collect();
+    assert!(agent.has_key());
 }
 
 #[test]

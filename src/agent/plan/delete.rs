@@ -115,10 +115,13 @@ pub(super) fn record_pool(volume: &Volume, pool: &PoolState) -> Option<VolumeSte
 pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Result<Plan, Failure> {
     let is_retained = volume.spec.deletion_policy == DeletionPolicy::Retain;
     let may_leave_snapshot = source::may_have_internal_snapshot(volume);
+    let keep_key = KeyAct::retain(volume)
+        .filter(|_| is_retained)
+        .map(VolumeAct::from);
     if preconditions::check_supported(volume).is_err() || (is_retained && !may_leave_snapshot) {
         let is_given_back = is_retained && volume.is_shared_filesystem();
         let release = is_given_back.then(|| nfs::Act::Release.into());
-        return Ok(Plan::Finish(release.into_iter().collect()));
+        return Ok(Plan::Finish(keep_key.into_iter().chain(release).collect()));
     }
     let Some(storage) = &seen.storage else {
         return Ok(Plan::ObserveStorage);
@@ -133,7 +136,7 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         }
     }
     if is_retained {
-        return Ok(Plan::Finish(Vec::new()));
+        return Ok(Plan::Finish(keep_key.into_iter().collect()));
     }
     let key = storage.pool.as_ref().and_then(|pool| own_key(volume, pool));
     let Some(found) = found else {

@@ -20,6 +20,9 @@ pub(in crate::agent) struct SimKeys {
     pub(in crate::agent) retired: Mutex<BTreeSet<u64>>,
     /// Zvols whose key cannot be had, and why.
     pub(in crate::agent) missing: Mutex<Vec<(String, Failure)>>,
+    pub(in crate::agent) has_checkpoint: Mutex<bool>,
+    /// Whether a dataset of the pool is damaged, so that every search fails.
+    pub(in crate::agent) is_damaged: Mutex<bool>,
 }
 
 fn version_of(record: &str) -> u64 {
@@ -32,6 +35,9 @@ impl KeyHost for SimHost {
     }
 
     fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure> {
+        if *self.keys.is_damaged.lock().unwrap() {
+            return Err(Failure::kernel("tank/damaged cannot be read"));
+        }
         let world = self.world.lock().unwrap();
         let mention = |(dataset, zvol): (&String, &Zvol)| KeyMention {
             dataset: dataset.clone(),
@@ -48,6 +54,10 @@ impl KeyHost for SimHost {
             found.dataset.starts_with(&format!("{pool}/")) && texts.any(|t| t.contains(reference))
         };
         Ok(world.zvols.iter().map(mention).filter(is_it).collect())
+    }
+
+    fn has_checkpoint(&self, _pool: &str) -> Result<bool, Failure> {
+        Ok(*self.keys.has_checkpoint.lock().unwrap())
     }
 
     fn key_notes(&self, _pool: &str) -> Result<Properties, Failure> {

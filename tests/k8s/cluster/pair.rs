@@ -10,7 +10,7 @@ use zvolt_lab::orchestrator::{SHARED, Wanted};
 use zvolt_lab::{Running, Vm};
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
-use super::fixture::{Cluster, FS, KUBECONFIG, Volume, install_kubeconfig, lab};
+use super::fixture::{Cluster, KUBECONFIG, Volume, install_kubeconfig, lab};
 use crate::plane::{Api, GROUP, block_on, events_about, plane};
 
 pub(super) const POOL: &str = "shelf";

@@ -102,6 +102,14 @@ impl Libraries {
         })
     }
 
+    /// `lzc_load_key` with `noop`, which only tries the key.
+    pub(in crate::zfs) fn try_key(&self, root: &CStr, mut key: WrappingKey) -> Result<(), c_int> {
+        // SAFETY: the name is valid for the call, and so are `LENGTH` bytes of the key.
+        outcome(unsafe {
+            (self.core.lzc_load_key)(root.as_ptr(), 1, key.as_mut_ptr(), WrappingKey::LENGTH)
+        })
+    }
+
     /// `lzc_change_key`. The properties say how the new key is used.
     pub(in crate::zfs) fn change_key(
         &self,

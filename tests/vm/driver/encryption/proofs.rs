@@ -4,6 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use tonic::Code;
+use zvolt_lab::fleet::STORE;
 use zvolt_lab::openbao::Fault;
 use zvolt_lab::snapshots::ContentSource;
 
@@ -136,6 +137,61 @@ fn rule_15_a_replica_of_a_clone_alone_opens_also_after_its_key_was_changed() {
             "for d in tank/before tank/after {notes}; do zfs destroy -r $d; done; rm /var/tmp/{{before,after}}"
         ),
     );
+    fleet.assert_clean();
+}
+
+/// The store and the original are lost, and a clone was sent alone, with its snapshot.
+#[test]
+fn slow_rule_15_an_adopted_replica_has_its_snapshots_and_no_key_goes_that_is_needed() {
+    let (server, fleet) = start();
+    let wanted = |name: &str| encrypted(name).parameter("encryption", "kv");
+    let source = fleet.create(&wanted("pvc-source"));
+    let clone = make_from(
+        &fleet,
+        &wanted("pvc-clone"),
+        ContentSource::Volume(&source.id),
+    );
+    let snapshot = fleet.controller.create_snapshot("snap", &clone.id).unwrap();
+    let own = format!("{BLOCK}/pvc-clone");
+    fleet.storage.stop().unwrap();
+    on_storage(
+        &fleet,
+        &format!(
+            "set -e; rm -r {STORE}; zfs send -w -p $(zfs list -H -t snapshot -o name {own}) > /var/tmp/replica; \
+             udevadm settle; zfs destroy -R {BLOCK}/pvc-source; zfs receive {own} < /var/tmp/replica; rm /var/tmp/replica"
+        ),
+    );
+    let adopt = format!("zvolt adopt --node-id storage0 --store {STORE} --replica --yes");
+    let said = on_storage(&fleet, &adopt);
+    assert!(said.contains("gets the deletionPolicy Retain"), "{said}");
+    fleet.storage.start().unwrap();
+    let controller = fleet.storage.csi().unwrap();
+    assert_keys_load(&[&clone]);
+    controller.delete_snapshot(&snapshot.snapshot_id).unwrap();
+    assert_eq!(
+        on_storage(&fleet, &format!("zfs list -H -t snapshot {own}")),
+        ""
+    );
+
+    // The key is changed after a checkpoint, and the pool is rewound to that.
+    on_storage(&fleet, "zpool checkpoint tank");
+    let record = || on_storage(&fleet, &format!("zfs get -H -o value {KEY} {own}"));
+    let before = record();
+    clone.modify("keyRotation", "1").unwrap();
+    assert_ne!(record(), before);
+    fleet.storage.stop().unwrap();
+    on_storage(
+        &fleet,
+        "zpool export tank && zpool import --rewind-to-checkpoint tank",
+    );
+    assert_eq!(record(), before);
+    assert!(load_by_hand(&fleet, &server.url(), &own, KEY));
+    fleet.storage.start().unwrap();
+    assert_keys_load(&[&clone]);
+
+    fleet.storage.csi().unwrap().delete(&clone.id).unwrap();
+    assert_eq!(server.keys().len(), 1, "its original may still have it");
+    on_storage(&fleet, &format!("udevadm settle; zfs destroy {own}"));
     fleet.assert_clean();
 }
 
