@@ -13,6 +13,7 @@ use super::seen;
 use crate::agent::export::nvme::Act;
 use crate::agent::host::{KernelHost, zfs_failure};
 use crate::agent::observe::{Failure, Target as _};
+use crate::agent::shutdown;
 use crate::model::subsystem::Subsystem;
 use crate::model::volume::{Volume, reason};
 use crate::ops::bounded::bounded;
@@ -27,7 +28,7 @@ pub trait PoolHost: ClaimedPools {
     fn has_own_labels(&self, name: &str, guid: u64) -> bool;
     /// Imports a pool from the disks, unless another host has it.
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure>;
-    /// Exports a pool that nobody uses any more.
+    /// Exports a pool that no node reaches any more. NFS clients lose their locks, also if this fails.
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure>;
     /// Fails while a zvol of the pool is used on this host itself.
     fn check_pool_unused(&self, name: &str) -> Result<(), Failure>;
@@ -41,15 +42,19 @@ pub trait PoolHost: ClaimedPools {
     fn announce_address(&self, pool: &str) -> Result<(), Failure>;
     /// Gives the pool's address away.
     fn drop_address(&self, pool: &str) -> Result<(), Failure>;
+    /// Keeps the host's shutdown from writing to a pool that another host has taken over, until [`Self::take_address`].
+    fn note_lost(&self, pool: &str);
     /// Questions of NFS clients about these volumes stay open until the volumes are served.
     fn expect_shares(&self, volumes: &[&Volume]);
-    /// Removes every export of the pool, without telling the nodes: they find it at another host.
+    /// Removes every NVMe export of the pool, without telling the nodes: they find it at another host.
     fn remove_exports(&self, pool: &str, guid: u64, deadline: Instant) -> Result<(), Failure>;
 }
 
 /// How long processes on this host may have a zvol of a pool open that is to leave. udev reads devices for moments.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
+/// How long the NFS server may take for its last requests to a pool that is to leave.
+const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 /// How long the address of a pool may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// How long the disks may take to say whose pool is on them.
@@ -110,8 +115,19 @@ impl PoolHost for KernelHost {
     }
 
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure> {
+        let had_shares = self.nfs.let_go_of(name)?;
         let zfs = self.zfs.with_deadline(deadline);
-        zfs.export(name).map_err(zfs_failure)
+        let end = deadline.min(Instant::now() + REQUEST_LIMIT);
+        loop {
+            match zfs.export(name) {
+                // A request of an NFS client keeps its dataset mounted, and not every kernel tells when it ends.
+                Err(zfs::Error::Busy { .. }) if had_shares && Instant::now() < end => {
+                    std::thread::park_timeout(PAUSE);
+                    self.nfs.release_datasets()?;
+                }
+                outcome => return outcome.map_err(zfs_failure),
+            }
+        }
     }
 
     fn check_pool_unused(&self, name: &str) -> Result<(), Failure> {
@@ -156,6 +172,7 @@ impl PoolHost for KernelHost {
             address.add().map_err(Failure::kernel)?;
         }
         self.nvme.ports.add_pool(pool);
+        shutdown::include(pool);
         Ok(())
     }
 
@@ -180,12 +197,15 @@ impl PoolHost for KernelHost {
         Ok(())
     }
 
+    fn note_lost(&self, pool: &str) {
+        shutdown::exclude(pool);
+    }
+
     fn expect_shares(&self, volumes: &[&Volume]) {
         self.nfs.expect(volumes);
     }
 
     fn remove_exports(&self, pool: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
-        self.nfs.let_go_of(pool)?;
         for subsystem in self.subsystems()? {
             let is_of_pool = match Subsystem::parse(&subsystem.nqn).and_then(|s| s.pool()) {
                 Some(of) => of == guid,

@@ -152,15 +152,20 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if is_newly_lost {
             tracing::error!(
                 pool = name,
-                "another host has taken over this pool, which is still imported here: reset this machine, and do not export the pool"
+                "another host has taken over this pool, which is still imported here: reset this machine without a shutdown (reboot -nff), and do not export the pool"
             );
         }
         self.pool_gates.shut(&name, is_lost);
         if std::mem::take(&mut look.history.is_served) || is_newly_lost {
             look.done = Done::Left;
         }
-        self.blocking(move |this| this.host.drop_address(&name))
-            .await
+        self.blocking(move |this| {
+            if is_newly_lost {
+                this.host.note_lost(&name);
+            }
+            this.host.drop_address(&name)
+        })
+        .await
     }
 
     /// Serves a pool, after importing it if `import` has its GUID and the deadline.

@@ -21,12 +21,28 @@ pub const SERVICE: &str = "zvolt-shutdown.service";
 
 /// The folder of the script and the lock, below the host's root.
 const FOLDER: &str = "run/zvolt";
+/// Has a file for each pool that the script must not write to.
+const LOST: &str = "run/zvolt/lost";
 /// Exists while the service is active: its `RuntimeDirectory`.
 const ACTIVE: &str = "run/zvolt-shutdown";
 
 /// Whether write-back volumes will be flushed when this host shuts down.
 pub fn is_installed() -> bool {
     Path::new(HOST_ROOT).join(ACTIVE).is_dir()
+}
+
+/// Keeps the script from writing to a pool that another host has taken over.
+pub(super) fn exclude(pool: &str) {
+    let folder = Path::new(HOST_ROOT).join(LOST);
+    let written = fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(pool), ""));
+    if let Some(error) = written.err().filter(|_| is_installed()) {
+        tracing::warn!(%error, pool, "{SERVICE} would write to this pool: cut the power of this machine, and do not shut it down");
+    }
+}
+
+/// Undoes [`exclude`]. If this fails, a reboot counts as a power cut for that pool.
+pub(super) fn include(pool: &str) {
+    let _ = fs::remove_file(Path::new(HOST_ROOT).join(LOST).join(pool));
 }
 
 /// Tells the script which process it has to end before it cuts the nodes off. Lasts as long as the agent.

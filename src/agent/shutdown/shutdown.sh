@@ -39,6 +39,8 @@ cut_off_nodes() {
 }
 
 flush_pool() {
+  # Another host has taken over this pool, and a write from here could destroy it.
+  [ -e "/run/zvolt/lost/$1" ] && return
   [ -n "$(cached_zvols "$1")" ] || return 0
   end_agent
   flock /run/zvolt-shutdown sh "$0" cut-off || return

@@ -457,6 +457,10 @@ impl PoolHost for SimHost {
         Ok(())
     }
 
+    fn note_lost(&self, _pool: &str) {
+        self.done.lock().unwrap().push("note lost".into());
+    }
+
     fn expect_shares(&self, _volumes: &[&Volume]) {}
 
     fn remove_exports(&self, _pool: &str, _guid: u64, _deadline: Instant) -> Result<(), Failure> {

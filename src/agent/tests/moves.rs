@@ -177,6 +177,7 @@ async fn rule_04_a_host_gives_up_the_address_of_a_pool_that_has_a_higher_claim()
         }
         rig.wait_until_reported(LOST).await;
         assert!(!rig.has_address());
+        assert_eq!(rig.count("note lost"), 1);
         // The next agent finds the address, as if the last one had died before it could remove it.
         rig.stop().await;
         rig.host.shelf.lock().unwrap().has_address = true;

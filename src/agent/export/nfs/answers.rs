@@ -134,8 +134,12 @@ impl NfsServer {
 
     /// Returns whether the question needs no further answer.
     fn try_answer(&self, attached: &Attached, question: &Question) -> bool {
-        // A host whose last filesystem volume has gone may have got an NFS server of its own.
-        let is_unused = || self.lock_shares().is_empty();
+        // A host on which no node has a filesystem volume may have got an NFS server of its own.
+        let is_unused = || {
+            let shares = self.lock_shares();
+            let is_refused = self.needs_serve.load(Ordering::Relaxed);
+            !shares.has_exported() || (is_refused && shares.granted().is_empty())
+        };
         if matches!(question, Question::Client(_)) && is_unused() && self.rival().is_some() {
             return true;
         }

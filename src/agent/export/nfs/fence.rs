@@ -73,7 +73,7 @@ impl NfsServer {
 }
 
 /// What the server works on. A kernel that does not tell is not waited for.
-fn requests() -> Result<Vec<Request>, Failure> {
+pub(super) fn requests() -> Result<Vec<Request>, Failure> {
     Ok(nfsd::requests()
         .map_err(Failure::kernel)?
         .unwrap_or_default())
@@ -91,7 +91,10 @@ fn requests_of(handles: &BTreeSet<Handle>, may_be_used: bool) -> Result<Vec<Requ
 }
 
 /// Waits until the server has finished these requests, and leaves those that it has not.
-fn wait_for_requests(unfinished: &mut Vec<Request>, volume: &str) -> Result<(), Failure> {
+pub(super) fn wait_for_requests(
+    unfinished: &mut Vec<Request>,
+    volume: &str,
+) -> Result<(), Failure> {
     let end = Instant::now() + REQUEST_TIMEOUT;
     let mut pause = Duration::from_millis(1);
     while !unfinished.is_empty() {

@@ -18,6 +18,7 @@ use zvolt_kernel::{SysError, module};
 use super::super::super::AgentConfig;
 use super::super::super::observe::{Failure, HostEventSender};
 use super::answers::Attached;
+use super::fence::{requests, wait_for_requests};
 use super::plan::{Act, SharedVolume};
 use super::rival::Rival;
 use super::shares::{ObservedShares, Shares};
@@ -124,9 +125,13 @@ impl NfsServer {
             .get_or_init(|| Instant::now() + *await_shares);
         // On a host without filesystem volumes, the server may be somebody else's.
         if has_none || !self.has_caches() {
+            self.lock_shares().note_server_stopped();
             return Ok(());
         }
         let server = self.open_server()?;
+        if server.threads().is_ok_and(|threads| threads == 0) {
+            self.lock_shares().note_server_stopped();
+        }
         if nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings {
             self.attach(server)?;
         }
@@ -139,18 +144,22 @@ impl NfsServer {
     }
 
     /// Lets go of all datasets of a pool that leaves this host. Clients do not reach the server by its address any more.
-    pub fn let_go_of(&self, pool: &str) -> Result<(), Failure> {
+    /// Returns whether it has served any.
+    pub fn let_go_of(&self, pool: &str) -> Result<bool, Failure> {
         let shares = self.lock_shares().take_pool(pool);
         if shares.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         // With this, an answer that was decided before has reached the kernel.
         self.answer(Vec::new());
+        // In this order, so that no request opens a file again. One that takes longer may be for another pool.
+        self.release_datasets()?;
+        let _ = wait_for_requests(&mut requests()?, pool);
         for share in &shares {
             self.release_files(share)?;
+            self.unmount(share)?;
         }
-        self.release_datasets()?;
-        shares.iter().try_for_each(|share| self.unmount(share))
+        Ok(true)
     }
 
     /// Observes a volume's shares.

@@ -79,6 +79,8 @@ pub(super) struct Shares {
     used: BTreeMap<Share, BTreeSet<Handle>>,
     /// The shares that nodes had at this host's own addresses when the agent started, and that were not exported since.
     late: BTreeSet<Share>,
+    /// Whether the server was stopped when the agent started. This agent has then granted every handle that is in use.
+    was_stopped: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +111,7 @@ impl Shares {
             pending: HashMap::new(),
             used: BTreeMap::new(),
             late: BTreeSet::new(),
+            was_stopped: false,
         }
     }
 
@@ -138,6 +141,11 @@ impl Shares {
                 self.used.entry(share).or_default();
             }
         }
+    }
+
+    /// At start: the server does not run, as after a boot, so no request from before can be unfinished.
+    pub(super) fn note_server_stopped(&mut self) {
+        self.was_stopped = true;
     }
 
     /// These volumes are about to be exported, if they are not yet.
@@ -280,10 +288,6 @@ impl Shares {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.volumes.is_empty()
-    }
-
     /// Whether a share that a node had when the agent started is still missing.
     pub(super) fn has_late(&self) -> bool {
         !self.late.is_empty()
@@ -312,9 +316,9 @@ impl Shares {
         self.used.get(share).cloned().unwrap_or_default()
     }
 
-    /// Whether a node has used the share, or could have under an earlier agent.
+    /// Whether a node may have used the share under an earlier agent, whose requests can still be running.
     pub(super) fn may_be_used(&self, share: &Share) -> bool {
-        self.used.contains_key(share)
+        !self.was_stopped && self.used.contains_key(share)
     }
 
     /// The file handles that nodes have used, and may still use.

@@ -216,6 +216,14 @@ fn rule_14_a_shutdown_cuts_nodes_off_and_then_flushes() {
     let boot_id = storage.ok("cat /proc/sys/kernel/random/boot_id").unwrap();
     assert_eq!(record(), boot_id);
     wait_for_shutdown_service(storage);
+    let as_lost =
+        "cd /run/zvolt; mkdir -p lost; touch lost/tank; sh shutdown.sh flush; rm lost/tank";
+    storage.ok(as_lost).unwrap();
+    assert_eq!(
+        record(),
+        boot_id,
+        "a pool that another host has is left alone"
+    );
     storage.ok("systemctl stop zvolt-shutdown").unwrap();
     fleet.storage.wait_dead().unwrap();
     assert_eq!(record(), "flushed\n");
