@@ -1,6 +1,7 @@
 //! The ioctls of `linux/pr.h`. Each returns 0, or the status of a command that the disk has refused.
 
-use std::os::fd::{AsFd, AsRawFd};
+use std::fs::File;
+use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
 use nix::libc::{Ioctl, c_int};
@@ -38,39 +39,39 @@ const PR_FL_IGNORE_KEY: u32 = 1;
 const PR_WRITE_EXCLUSIVE_ALL_REGS: u32 = 5;
 
 /// Registers this path to the disk with a key, whether it had one before or not.
-pub(super) fn register(disk: impl AsFd, key: u64) -> Result<c_int, Errno> {
+pub(super) fn register(disk: &File, key: u64) -> Result<c_int, Errno> {
     let argument = Registration {
         old_key: 0,
         new_key: key,
         flags: PR_FL_IGNORE_KEY,
         pad: 0,
     };
-    let disk = disk.as_fd().as_raw_fd();
+    let disk = disk.as_raw_fd();
     // SAFETY: the kernel reads one `struct pr_registration` through the pointer (block/ioctl.c, blkdev_pr_register).
     Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_REGISTER, &raw const argument) })
 }
 
 /// Lets only registered paths write.
-pub(super) fn reserve(disk: impl AsFd, key: u64) -> Result<c_int, Errno> {
+pub(super) fn reserve(disk: &File, key: u64) -> Result<c_int, Errno> {
     let argument = Reservation {
         key,
         kind: PR_WRITE_EXCLUSIVE_ALL_REGS,
         flags: 0,
     };
-    let disk = disk.as_fd().as_raw_fd();
+    let disk = disk.as_raw_fd();
     // SAFETY: the kernel reads one `struct pr_reservation` through the pointer (block/ioctl.c, blkdev_pr_reserve).
     Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_RESERVE, &raw const argument) })
 }
 
 /// Removes the registrations of all other paths, and aborts their commands.
-pub(super) fn preempt_all(disk: impl AsFd, key: u64) -> Result<c_int, Errno> {
+pub(super) fn preempt_all(disk: &File, key: u64) -> Result<c_int, Errno> {
     let argument = Preempt {
         own_key: key,
         other_key: 0,
         kind: PR_WRITE_EXCLUSIVE_ALL_REGS,
         flags: 0,
     };
-    let disk = disk.as_fd().as_raw_fd();
+    let disk = disk.as_raw_fd();
     // SAFETY: the kernel reads one `struct pr_preempt` through the pointer (block/ioctl.c, blkdev_pr_preempt).
     Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_PREEMPT_ABORT, &raw const argument) })
 }

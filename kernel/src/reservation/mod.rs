@@ -10,8 +10,10 @@
 mod ioctl;
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use nix::errno::Errno;
 use nix::libc::{O_DIRECT, c_int};
@@ -24,46 +26,54 @@ const TRIES: usize = 5;
 /// passes on.
 const CONFLICTS: [c_int; 2] = [0x18, 0x83];
 
-/// Makes this machine the only one that can write to these disks. `disks` are whole disks; a disk with several paths is listed once
-/// for each. `key` is this machine's, and is not 0.
+/// Makes this machine the only one that can write to these disks. Each disk is given by its paths, which are whole devices. `key` is
+/// this machine's, and is not 0.
 ///
-/// A path that cannot be read does not count: it has failed, or stands by. Returns the errors of all other paths that could not be
-/// reserved. One that fails does not stop the rest.
-pub fn take(disks: &[PathBuf], key: u64) -> Vec<SysError> {
-    let (mut errors, mut opened) = (Vec::new(), Vec::new());
-    for path in disks {
-        match Disk::open(path) {
-            Ok(disk) => opened.push((disk.is_readable(), disk)),
-            Err(error) if error.errno == Errno::ENXIO => {}
-            Err(error) => errors.push(error),
+/// A path that cannot be read has failed or stands by, and may refuse. Each disk needs one that can. No other machine loses a disk
+/// unless all disks have accepted the key, and none after the deadline.
+pub fn take(disks: &[Vec<PathBuf>], key: u64, deadline: Instant) -> Result<(), SysError> {
+    let (mut active, mut others) = (Vec::new(), Vec::new());
+    for paths in disks {
+        let opened = paths
+            .iter()
+            .filter_map(|p| DiskPath::open(p, key, deadline).ok());
+        let (readable, rest): (Vec<_>, Vec<_>) = opened.partition(DiskPath::is_readable);
+        if readable.is_empty() {
+            return Err(SysError::new("read", format!("{paths:?}"), Errno::EIO));
         }
+        active.extend(readable);
+        others.extend(rest);
     }
-    if errors.is_empty() && !opened.iter().any(|(is_readable, _)| *is_readable) {
-        return vec![SysError::new("read", "the disks", Errno::EIO)];
+    active.iter().try_for_each(DiskPath::register)?;
+    active.iter().try_for_each(DiskPath::preempt)?;
+    // Each path has removed the registrations of all other paths to its disk.
+    for path in others {
+        let _ = path.register();
     }
-    opened.retain(|(is_readable, disk)| {
-        !is_readable || disk.take(key).map_err(|error| errors.push(error)).is_ok()
-    });
-    // Each path has removed the registrations of the paths before it.
-    for (is_readable, disk) in opened {
-        let registered = disk.register(key);
-        errors.extend(registered.err().filter(|_| is_readable));
-    }
-    errors
+    active.iter().try_for_each(DiskPath::register)
 }
 
 /// One path to a disk.
-struct Disk<'a> {
+struct DiskPath<'a> {
     path: &'a Path,
     file: File,
+    key: u64,
+    deadline: Instant,
 }
 
-impl<'a> Disk<'a> {
-    fn open(path: &'a Path) -> Result<Self, SysError> {
+impl<'a> DiskPath<'a> {
+    fn open(path: &'a Path, key: u64, deadline: Instant) -> io::Result<Self> {
         // Not for writing: when such a file is closed, udev removes the disk's partitions and adds them again.
-        let file = File::options().read(true).custom_flags(O_DIRECT).open(path);
-        let file = file.map_err(|error| SysError::io("open", path, &error))?;
-        Ok(Self { path, file })
+        let file = File::options()
+            .read(true)
+            .custom_flags(O_DIRECT)
+            .open(path)?;
+        Ok(Self {
+            path,
+            file,
+            key,
+            deadline,
+        })
     }
 
     fn is_readable(&self) -> bool {
@@ -72,24 +82,35 @@ impl<'a> Disk<'a> {
         self.file.read_exact_at(&mut Block([0; 4096]).0, 0).is_ok()
     }
 
-    fn take(&self, key: u64) -> Result<(), SysError> {
-        self.register(key)?;
-        // This also succeeds if the disk has such a reservation already.
-        self.send("ioctl(IOC_PR_RESERVE)", || ioctl::reserve(&self.file, key))?;
-        let preempt = || ioctl::preempt_all(&self.file, key);
-        self.send("ioctl(IOC_PR_PREEMPT_ABORT)", preempt)
+    fn register(&self) -> Result<(), SysError> {
+        self.send("ioctl(IOC_PR_REGISTER)", ioctl::register)
     }
 
-    fn register(&self, key: u64) -> Result<(), SysError> {
-        let register = || ioctl::register(&self.file, key);
-        self.send("ioctl(IOC_PR_REGISTER)", register)
+    fn preempt(&self) -> Result<(), SysError> {
+        self.register()?;
+        // Where the reservation exists already, SCSI accepts this, and Linux's NVMe target answers with a conflict.
+        let reserved = self.send("ioctl(IOC_PR_RESERVE)", ioctl::reserve);
+        if reserved
+            .as_ref()
+            .is_err_and(|error| error.errno != Errno::EBADE)
+        {
+            return reserved;
+        }
+        // A disk refuses this if its reservation is of another type.
+        let preempted = self.send("ioctl(IOC_PR_PREEMPT_ABORT)", ioctl::preempt_all);
+        preempted.map_err(|error| reserved.err().unwrap_or(error))
     }
 
     fn send(
         &self,
         call: &'static str,
-        command: impl Fn() -> Result<c_int, Errno>,
+        command: fn(&File, u64) -> Result<c_int, Errno>,
     ) -> Result<(), SysError> {
+        // A command before may have hung for so long that another machine has the disk by right.
+        let command = || match Instant::now() < self.deadline {
+            true => command(&self.file, self.key),
+            false => Err(Errno::ETIMEDOUT),
+        };
         let mut answer = command();
         for _ in 1..TRIES {
             if matches!(answer, Ok(status) if status != 0) {

@@ -15,14 +15,14 @@ use std::time::Instant;
 
 use rustix::fs::{Mode, OFlags};
 
-use super::ffi::nvlist::{NvList, NvRef, Value};
-use super::pool::{number, open_pool, text};
-use super::worker::Lane;
-use super::{Error, SYS, Zfs, error, name};
 #[cfg(debug_assertions)]
-use super::{ffi::libraries, pool::describe};
+use super::ffi::libraries;
+use super::ffi::nvlist::{NvList, NvRef, Value};
+use super::pool::{Vdev, describe, number, open_pool, text};
+use super::worker::Lane;
+use super::{Error, Zfs, error, name};
+use crate::attr;
 use crate::error::{Errno, SysError};
-use crate::{attr, block};
 
 /// The label of a pool on a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,16 +40,21 @@ pub struct Label {
 }
 
 /// Which machine had a pool last, by its host ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LastHost {
     /// This one.
     This,
     /// Another one.
-    Other,
+    Other {
+        /// The disks that it may still write to, and that this machine cannot open. None if it has exported the pool.
+        unseen: Vec<String>,
+    },
 }
 
 /// `POOL_STATE_EXPORTED`.
 const EXPORTED: u64 = 1;
+/// `POOL_STATE_DESTROYED`.
+const DESTROYED: u64 = 2;
 
 /// `mmp_state_t`: another machine has the pool.
 const ACTIVE: u64 = 0;
@@ -59,23 +64,13 @@ const INACTIVE: u64 = 1;
 const NO_HOST_ID: u64 = 2;
 
 impl Zfs {
-    /// The labels on the disks and partitions of this machine whose kernel names `is_wanted` accepts. A
-    /// disk that cannot be read has none.
-    pub fn labels(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Label>, Error> {
-        let mut names = block::list_with_partitions(Path::new(SYS))?;
-        names.retain(|name| is_wanted(name));
-        let (mut labels, own) = (Vec::new(), OwnHost::read());
-        for name in names {
-            let device = Path::new("/dev").join(name);
-            // The page cache would not have what another machine has written.
-            let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-            let Ok(file) = rustix::fs::open(&device, flags, Mode::empty()) else {
-                continue;
-            };
-            let label = self.libraries.read_label(file.as_raw_fd());
-            labels.extend(label.and_then(|label| parse_label(device, label.as_ref(), &own)));
-        }
-        Ok(labels)
+    /// The label on a disk or a partition; `None` if it cannot be read, or is that of a destroyed pool.
+    pub fn label(&self, device: PathBuf) -> Option<Label> {
+        // The page cache would not have what another machine has written.
+        let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+        let file = rustix::fs::open(&device, flags, Mode::empty()).ok()?;
+        let label = self.libraries.read_label(file.as_raw_fd())?;
+        parse_label(device, label.as_ref(), &OwnHost::read())
     }
 
     /// Imports the pool with this GUID from these folders or devices, without mounting anything, and
@@ -118,7 +113,11 @@ impl Zfs {
                 _ => None,
             });
             let configuration = configuration.ok_or_else(missing)?;
-            let last = check_last_host(&own, configuration, &OwnHost::read())?;
+            let vdevs = match configuration.get("vdev_tree") {
+                Some(Value::List(root)) => describe(root, handle.libraries()).children,
+                _ => Vec::new(),
+            };
+            let last = check_last_host(&own, configuration, &vdevs, &OwnHost::read())?;
             // The caller may have stopped waiting, and left the pool to another machine.
             let check_deadline = || match Instant::now() < deadline {
                 true => Ok(()),
@@ -160,6 +159,9 @@ impl Zfs {
 }
 
 fn parse_label(device: PathBuf, label: NvRef<'_>, own: &OwnHost) -> Option<Label> {
+    if number(label, "state") == Some(DESTROYED) {
+        return None;
+    }
     let host = Some(text(label, "hostname")).filter(|host| !host.is_empty());
     let host = host.filter(|_| number(label, "state") != Some(EXPORTED));
     let host_id = number(label, "hostid").filter(|id| *id != 0);
@@ -188,7 +190,7 @@ impl Label {
             id: Some(1),
             name: "host".to_owned(),
         };
-        drop(check_last_host("tank", label.as_ref(), &own));
+        drop(check_last_host("tank", label.as_ref(), &[], &own));
         if let Some(Value::List(root)) = label.as_ref().get("vdev_tree") {
             describe(root, libraries);
         }
@@ -214,7 +216,12 @@ impl OwnHost {
 
 /// Refuses a pool that another machine has, or may have: one that it has not exported, and that has
 /// passed no activity check.
-fn check_last_host(pool: &str, configuration: NvRef<'_>, own: &OwnHost) -> Result<LastHost, Error> {
+fn check_last_host(
+    pool: &str,
+    configuration: NvRef<'_>,
+    vdevs: &[Vdev],
+    own: &OwnHost,
+) -> Result<LastHost, Error> {
     let details = match configuration.get("load_info") {
         Some(Value::List(details)) => Some(details),
         _ => None,
@@ -244,13 +251,25 @@ fn check_last_host(pool: &str, configuration: NvRef<'_>, own: &OwnHost) -> Resul
             "this machine has no host ID, which the pool's property multihost needs: zgenhostid",
         )),
         _ if has_own_id => Ok(LastHost::This),
-        Some(INACTIVE) => Ok(LastHost::Other),
-        _ if is_exported => Ok(LastHost::Other),
+        _ if is_exported => Ok(LastHost::Other { unseen: Vec::new() }),
+        Some(INACTIVE) => Ok(LastHost::Other {
+            unseen: unavailable(vdevs),
+        }),
         _ => Err(in_use(
             "it has not exported the pool, and whether it still writes cannot be told without the pool's property multihost=on; \
              only if that machine is off: zpool import -f",
         )),
     }
+}
+
+/// The names of the disks that could not be opened.
+fn unavailable(vdevs: &[Vdev]) -> Vec<String> {
+    let of = |vdev: &Vdev| match vdev.children.is_empty() {
+        true if matches!(vdev.state.as_str(), "ONLINE" | "DEGRADED" | "OFFLINE") => Vec::new(),
+        true => vec![vdev.name.clone()],
+        false => unavailable(&vdev.children),
+    };
+    vdevs.iter().flat_map(of).collect()
 }
 
 /// The host ID of this machine, as the kernel reads it (`zone_get_hostid`): the parameter of its

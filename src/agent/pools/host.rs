@@ -92,7 +92,7 @@ impl PoolHost for KernelHost {
         let devices: Vec<PathBuf> = own.map(|label| label.device.clone()).collect();
         let (sys, reserves_disks) = (self.sys.clone(), self.reserves_disks);
         let fence = move |last| match reserves_disks {
-            true => reserve_disks(&sys, &labels, guid, last),
+            true => reserve_disks(&sys, &labels, guid, last, deadline),
             false => Ok(()),
         };
         let zfs = self.zfs.with_deadline(deadline);

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use zvolt_kernel::zfs::{Label, LastHost, host_id};
 use zvolt_kernel::{block, reservation};
@@ -19,41 +20,48 @@ pub(super) fn reserve_disks(
     labels: &[Label],
     guid: u64,
     last: LastHost,
+    deadline: Instant,
 ) -> Result<(), String> {
     let disks_of = |label: &Label| {
         let name = label.device.file_name().unwrap_or_default();
         block::disks_below(sys, &name.to_string_lossy())
     };
-    let reserved = find_disks(labels, guid, disks_of).and_then(|disks| {
-        let errors = reservation::take(&disks, KEY_PREFIX | host_id().unwrap_or(0));
-        errors
-            .first()
-            .map_or(Ok(()), |first| Err(first.to_string()))
-    });
-    match (reserved, last) {
-        (Ok(()), _) => Ok(()),
-        // No other host has had the pool since, and a move that has failed for this reason has to end here.
-        (Err(error), LastHost::This) => {
-            tracing::warn!(error, "the pool's disks were not reserved");
-            Ok(())
+    let disks = find_disks(labels, guid, disks_of);
+    let key = KEY_PREFIX | host_id().unwrap_or(0);
+    let take =
+        |disks: &[Vec<PathBuf>]| reservation::take(disks, key, deadline).map_err(|e| e.to_string());
+    let LastHost::Other { unseen } = last else {
+        // No other host has had the pool since, and a move that has failed at the disks has to end here. So take what can be had.
+        let outcomes = disks.map_or_else(
+            |error| vec![Err(error)],
+            |disks| disks.chunks(1).map(take).collect(),
+        );
+        for error in outcomes.into_iter().filter_map(Result::err) {
+            tracing::warn!(error, "a disk of the pool was not reserved");
         }
-        (Err(error), LastHost::Other) => Err(format!(
-            "its disks cannot be reserved against that host: {error}; \
-             mend that, or start the agents without --reserve-disks"
-        )),
-    }
+        return Ok(());
+    };
+    let reserved = match unseen.first() {
+        // The other host could go on with this side of a mirror.
+        Some(disk) => Err(format!("this host cannot open {disk}")),
+        None => disks.and_then(|disks| take(&disks)),
+    };
+    reserved.map_err(|error| format!(
+        "its disks cannot be reserved against that host: {error}; see --reserve-disks in docs/moving-pools.md"
+    ))
 }
 
-/// The whole disks that a pool is on. A reservation would also keep the host of another pool from writing to its part of a disk.
+/// The whole disks that a pool is on, each with its paths. A reservation would also keep the host of another pool from writing to its part of a disk.
 fn find_disks(
     labels: &[Label],
     guid: u64,
     disks_of: impl Fn(&Label) -> Vec<String>,
-) -> Result<Vec<PathBuf>, String> {
+) -> Result<Vec<Vec<PathBuf>>, String> {
     let (own, others): (Vec<_>, Vec<_>) = labels.iter().partition(|label| label.guid == guid);
-    let disks: BTreeSet<String> = own.into_iter().flat_map(&disks_of).collect();
+    let disks: BTreeSet<Vec<String>> = own.into_iter().map(&disks_of).collect();
+    let is_own = |name: &&String| disks.iter().any(|paths| paths.contains(name));
     for other in others {
-        if let Some(disk) = disks_of(other).iter().find(|disk| disks.contains(*disk)) {
+        if let Some(disk) = disks_of(other).iter().find(is_own) {
             return Err(format!(
                 "the disk {disk} also has a label of pool {} ({})",
                 other.pool,
@@ -61,14 +69,20 @@ fn find_disks(
             ));
         }
     }
-    Ok(disks.iter().map(|d| Path::new("/dev").join(d)).collect())
+    let devices = |paths: &Vec<String>| {
+        paths
+            .iter()
+            .map(|name| Path::new("/dev").join(name))
+            .collect()
+    };
+    Ok(disks.iter().map(devices).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn find(labels: &[(&str, u64)]) -> Result<Vec<PathBuf>, String> {
+    fn find(labels: &[(&str, u64)]) -> Result<Vec<Vec<PathBuf>>, String> {
         let labels = labels.iter().map(|(device, guid)| Label {
             device: device.into(),
             pool: format!("p{guid}"),
@@ -83,7 +97,20 @@ mod tests {
     #[test]
     fn only_the_pools_own_disks_are_reserved() {
         let found = find(&[("sda1", 7), ("sda2", 7), ("sdb1", 7), ("sdc1", 8)]);
-        assert_eq!(found.unwrap(), ["/dev/sda", "/dev/sdb"].map(PathBuf::from));
+        assert_eq!(
+            found.unwrap(),
+            ["/dev/sda", "/dev/sdb"].map(|disk| [PathBuf::from(disk)])
+        );
+    }
+
+    #[test]
+    fn rule_04_no_pool_is_taken_over_whose_last_host_may_have_a_disk_that_this_one_lacks() {
+        let last = LastHost::Other {
+            unseen: vec!["/dev/sdb1".into()],
+        };
+        let error =
+            reserve_disks(Path::new("/nonexistent"), &[], 7, last, Instant::now()).unwrap_err();
+        assert!(error.contains("cannot open /dev/sdb1"), "{error}");
     }
 
     #[test]

@@ -3,11 +3,12 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use nix::errno::Errno;
-use zvolt_kernel::{block, reservation};
+use zvolt_kernel::{SysError, block, reservation};
 
-use super::fabric::{DISK_BYTES, new_disk, sys};
+use super::fabric::{DISK_BYTES, deadline, new_disk, sys};
 use super::format::host::must;
 use super::retry;
 
@@ -88,6 +89,11 @@ fn can_write(device: &Path) -> bool {
     }
 }
 
+fn take(disks: &[&[PathBuf]], key: u64) -> Result<(), SysError> {
+    let disks: Vec<_> = disks.iter().map(|paths| paths.to_vec()).collect();
+    reservation::take(&disks, key, deadline())
+}
+
 #[test]
 fn rule_04_a_reserved_disk_takes_writes_only_from_the_machine_that_took_it_last() {
     let mut shelf = Shelf::new();
@@ -96,20 +102,30 @@ fn rule_04_a_reserved_disk_takes_writes_only_from_the_machine_that_took_it_last(
     let writers = || paths.each_ref().map(|path| can_write(path));
     assert_eq!(writers(), [true, true, true]);
     for _ in 0..2 {
-        assert_eq!(reservation::take(second, 2), []);
+        take(&[second], 2).unwrap();
         assert_eq!(writers(), [false, true, true]);
     }
     // The first machine gets no chance to learn that it was preempted before it takes the disk again.
     for (paths, key) in [(first, 1), (second, 2), (first, 1)] {
-        assert_eq!(reservation::take(paths, key), []);
+        take(&[paths], key).unwrap();
     }
     assert_eq!(writers(), [true, false, false]);
 
     let name = second[0].file_name().unwrap().to_str().unwrap();
     assert_eq!(block::disks_below(sys(), name), [name]);
+
+    // Nobody is fenced if one disk has no reservations, if one is gone, or after the deadline.
     let without = new_disk();
-    let errors = reservation::take(&[without.device.clone(), second[0].clone()], 2);
-    let errnos: Vec<Errno> = errors.iter().map(|error| error.errno).collect();
-    assert_eq!(errnos, [Errno::EOPNOTSUPP]);
-    assert_eq!(writers(), [false, true, false]);
+    for (other, errno) in [
+        (without.device.as_path(), Errno::EOPNOTSUPP),
+        (Path::new("/dev/gone"), Errno::EIO),
+    ] {
+        assert_eq!(
+            take(&[second, &[other.to_owned()]], 2).unwrap_err().errno,
+            errno
+        );
+    }
+    let late = reservation::take(&[second.to_vec()], 2, Instant::now());
+    assert_eq!(late.unwrap_err().errno, Errno::ETIMEDOUT);
+    assert!(can_write(&first[0]));
 }

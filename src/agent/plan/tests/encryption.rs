@@ -72,7 +72,10 @@ fn a_key_of_one_volume_is_deleted_after_its_data_and_no_other_key_ever() {
     }
     let mut retained = deleting(encrypted(ready(&[], &[]), KEY));
     retained.spec.deletion_policy = DeletionPolicy::Retain;
-    assert_eq!(run(&retained, &seen(None, None)).1, ["key.retain", "store.finalize"]);
+    assert_eq!(
+        run(&retained, &seen(None, None)).1,
+        ["key.retain", "store.finalize"]
+    );
 }
 
 /// The root of a replica may have no `keylocation`, and so a clone of it that was promoted does not name the key.

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use zvolt_kernel::zfs::{CloneSpec, Error, Pool, PoolEvent, Vdev};
+use zvolt_kernel::zfs::{CloneSpec, Error, LastHost, Pool, PoolEvent, Vdev};
 
 use super::{MIB, TestPool, device, must, noise, number, retry, run, write, write_and_count, zfs};
 
@@ -352,4 +352,41 @@ fn rule_04_a_pool_that_another_machine_may_have_is_not_imported() {
         };
         assert!(detail.contains(words), "{detail}");
     }
+}
+
+/// The copy looks like a mirror of a machine that has stopped, of which this one sees only two of three sides.
+#[test]
+fn rule_04_a_takeover_is_told_of_the_disks_that_only_the_last_machine_may_have() {
+    let parameters = [
+        "spl/parameters/spl_hostid",
+        "zfs/parameters/zfs_multihost_interval",
+    ];
+    let parameters = parameters.map(|name| format!("/sys/module/{name}"));
+    let before = parameters
+        .each_ref()
+        .map(|file| std::fs::read_to_string(file).unwrap());
+    let set = |values: [&str; 2]| {
+        for (file, value) in parameters.iter().zip(values) {
+            std::fs::write(file, value.trim()).unwrap();
+        }
+    };
+    let (zfs, folder) = (zfs(), tempfile::tempdir_in("/var/tmp").unwrap());
+    let script = format!(
+        "cd {}; truncate -s 64M a b c; zpool create -o multihost=on -o cachefile=none -m none three mirror $PWD/a $PWD/b $PWD/c && \
+         mkdir copy && cp a b copy && zpool get -Ho value guid three; zpool destroy three; rm a b c",
+        folder.path().display()
+    );
+    set(["77", "300"]);
+    let guid = must("sh", &["-c", &script]).parse().unwrap();
+    set(["78", "300"]);
+    let refused = zfs.import("three", guid, &[folder.path().join("copy")], |last| {
+        Err(format!("{last:?}"))
+    });
+    set([&before[0], &before[1]]);
+    let unseen = vec![folder.path().join("c").display().to_string()];
+    let expected = format!("{:?}", LastHost::Other { unseen });
+    assert!(
+        matches!(&refused, Err(Error::InUse { detail, .. }) if *detail == expected),
+        "{refused:?}"
+    );
 }
