@@ -34,7 +34,7 @@ struct Preempt {
 
 const IOC_PR_REGISTER: Ioctl = nix::request_code_write!(b'p', 200, size_of::<Registration>());
 const IOC_PR_RESERVE: Ioctl = nix::request_code_write!(b'p', 201, size_of::<Reservation>());
-const IOC_PR_PREEMPT_ABORT: Ioctl = nix::request_code_write!(b'p', 204, size_of::<Preempt>());
+const IOC_PR_PREEMPT: Ioctl = nix::request_code_write!(b'p', 203, size_of::<Preempt>());
 const PR_FL_IGNORE_KEY: u32 = 1;
 const PR_WRITE_EXCLUSIVE_ALL_REGS: u32 = 5;
 
@@ -63,7 +63,8 @@ pub(super) fn reserve(disk: &File, key: u64) -> Result<c_int, Errno> {
     Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_RESERVE, &raw const argument) })
 }
 
-/// Removes the registrations of all other paths, and aborts their commands.
+/// Removes the registrations of all other paths. Commands that the disk has accepted from them still end. Aborting these too
+/// (`IOC_PR_PREEMPT_ABORT`) deadlocks the SCSI target of Linux 6.12 where it queues its commands (`core_tmr_lun_reset`).
 pub(super) fn preempt_all(disk: &File, key: u64) -> Result<c_int, Errno> {
     let argument = Preempt {
         own_key: key,
@@ -73,7 +74,7 @@ pub(super) fn preempt_all(disk: &File, key: u64) -> Result<c_int, Errno> {
     };
     let disk = disk.as_raw_fd();
     // SAFETY: the kernel reads one `struct pr_preempt` through the pointer (block/ioctl.c, blkdev_pr_preempt).
-    Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_PREEMPT_ABORT, &raw const argument) })
+    Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_PREEMPT, &raw const argument) })
 }
 
 #[cfg(test)]
@@ -84,6 +85,6 @@ mod tests {
     fn the_numbers_are_those_of_the_header() {
         assert_eq!(IOC_PR_REGISTER, 0x4018_70c8);
         assert_eq!(IOC_PR_RESERVE, 0x4010_70c9);
-        assert_eq!(IOC_PR_PREEMPT_ABORT, 0x4018_70cc);
+        assert_eq!(IOC_PR_PREEMPT, 0x4018_70cb);
     }
 }

@@ -97,7 +97,7 @@ impl<'a> DiskPath<'a> {
             return reserved;
         }
         // A disk refuses this if its reservation is of another type.
-        let preempted = self.send("ioctl(IOC_PR_PREEMPT_ABORT)", ioctl::preempt_all);
+        let preempted = self.send("ioctl(IOC_PR_PREEMPT)", ioctl::preempt_all);
         preempted.map_err(|error| reserved.err().unwrap_or(error))
     }
 
