@@ -26,7 +26,8 @@ impl Shelf {
         let server = lab().vm("node1");
         let address = server.ipv4();
         let serve = format!(
-            "set -e; mkdir -p /etc/target/pr; modprobe -a target_core_file iscsi_target_mod; cd /sys/kernel/config/target; \
+            "set -e; mkdir -p /etc/target/pr; modprobe -a target_core_file iscsi_target_mod; \
+             mountpoint -q /sys/kernel/config || mount -t configfs none /sys/kernel/config; cd /sys/kernel/config/target; \
              disk=$PWD/core/fileio_0/shelf; [ -e $disk ] && exit; truncate -s 1G /var/tmp/shelf; mkdir -p $disk; \
              echo fd_dev_name=/var/tmp/shelf,fd_dev_size=$((1 << 30)),fd_buffered_io=1 > $disk/control; echo 1 > $disk/enable; \
              mkdir -p iscsi/{IQN}:shelf/tpgt_1; cd iscsi/{IQN}:shelf/tpgt_1; mkdir lun/lun_0 np/{address}:3260; ln -s $disk lun/lun_0/disk; \
