@@ -25,10 +25,9 @@ impl FlushDefect {
             .ok()
             .flatten();
         let uses_blk_mq = blk_mq.is_some_and(|value| value != "0");
-        let numbers = version.split(['.', '-']).map_while(|n| n.parse().ok());
-        let numbers: Vec<u32> = numbers.take(3).collect();
-        let is_always = matches!(numbers[..], [2, 2, 7] | [2, 3, 0 | 1]);
-        let mended_in = match numbers[..] {
+        let numbers = super::release_numbers(&version)?;
+        let is_always = matches!(numbers, [2, 2, 7] | [2, 3, 0 | 1]);
+        let mended_in = match numbers {
             [2, 2, ..9] if uses_blk_mq => "2.2.9",
             [2, 3, ..5] if uses_blk_mq => "2.3.5",
             [2, 2, _] if is_always => "2.2.8",

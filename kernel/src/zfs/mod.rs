@@ -305,6 +305,13 @@ const PROC: &str = "/proc";
 /// takes some seconds.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The three numbers of a version of ZFS, such as `2.3.9-0+deb13u1`.
+pub fn release_numbers(version: &str) -> Option<[u32; 3]> {
+    let mut numbers = version.split(|c: char| !c.is_ascii_digit());
+    let mut next = || numbers.next()?.parse().ok();
+    Some([next()?, next()?, next()?])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

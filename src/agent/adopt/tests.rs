@@ -19,18 +19,7 @@ fn pool() -> PoolState {
 }
 
 fn site() -> Site {
-    Site {
-        node: "s0".into(),
-        network_domain: Some("rack1".into()),
-        portals: Default::default(),
-        pool_addresses: Default::default(),
-        has_multipath: false,
-        has_node_secrets: true,
-        loop_port: 0,
-        controller_range: 0,
-        boot_id: String::new(),
-        flush_defect: None,
-    }
+    super::site("s0", Some("rack1"))
 }
 
 fn adopted(changes: &[(&str, &str)]) -> Result<Volume, String> {

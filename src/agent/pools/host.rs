@@ -286,11 +286,9 @@ impl KernelHost {
 
 /// Whether this release of ZFS wants to write to more disks than such a pool has, before it imports one that another host had last.
 fn refuses_incomplete_pools(release: &str) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-    let mut next = || numbers.next().and_then(|n| n.parse::<u32>().ok());
     matches!(
-        (next(), next(), next()),
-        (Some(2), Some(3), Some(6..=8)) | (Some(2), Some(4), Some(1..=3))
+        zfs::release_numbers(release),
+        Some([2, 3, 6..=8] | [2, 4, 1..=3])
     )
 }
 

@@ -47,9 +47,7 @@ pub(super) fn on_storage_host(machine: &Machine) -> Vec<Finding> {
 /// A node keeps what it has read of a file until the file's change attribute differs. Where ZFS has no counter for that
 /// (`STATX_CHANGE_COOKIE`), the server takes the time of the last change, which advances only with each tick of the kernel's clock.
 fn coarse_changes(version: &str) -> Option<Finding> {
-    let numbers = version.split(['.', '-']).map_while(|n| n.parse().ok());
-    let numbers: Vec<u32> = numbers.take(3).collect();
-    (numbers.len() == 3 && numbers.as_slice() < [2, 4, 1].as_slice()).then(|| {
+    (zvolt_kernel::zfs::release_numbers(version)? < [2, 4, 1]).then(|| {
         Finding::warning(
             "nfs.change-attribute",
             format!("ZFS {version} does not tell NFS clients of every change of a file"),
