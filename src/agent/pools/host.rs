@@ -87,13 +87,17 @@ impl PoolHost for KernelHost {
     }
 
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
-        let labels = self.labels(SEARCH_LIMIT)?;
+        let mut labels = self.labels(SEARCH_LIMIT)?;
         let own = labels.iter().filter(|label| label.guid == guid);
         let devices: Vec<PathBuf> = own.map(|label| label.device.clone()).collect();
-        let (sys, reserves_disks) = (self.sys.clone(), self.reserves_disks);
-        let fence = move |last| match reserves_disks {
-            true => reserve_disks(&sys, &labels, guid, last, deadline),
-            false => Ok(()),
+        let (zfs, sys, reserves_disks) = (self.zfs.clone(), self.sys.clone(), self.reserves_disks);
+        let fence = move |last| {
+            if !reserves_disks {
+                return Ok(());
+            }
+            // ZFS also uses a disk that has appeared during its check.
+            labels.extend(seen::labels(&zfs, &sys).map_err(|error| error.to_string())?);
+            reserve_disks(&sys, &labels, guid, last, deadline)
         };
         let zfs = self.zfs.with_deadline(deadline);
         let Err(error) = zfs.import(name, guid, &devices, fence) else {

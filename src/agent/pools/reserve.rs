@@ -58,8 +58,13 @@ fn find_disks(
     disks_of: impl Fn(&Label) -> Vec<String>,
 ) -> Result<Vec<Vec<PathBuf>>, String> {
     let (own, others): (Vec<_>, Vec<_>) = labels.iter().partition(|label| label.guid == guid);
-    let disks: BTreeSet<Vec<String>> = own.into_iter().map(&disks_of).collect();
-    let is_own = |name: &&String| disks.iter().any(|paths| paths.contains(name));
+    let paths_of = |label| BTreeSet::from_iter(disks_of(label));
+    let found: BTreeSet<BTreeSet<String>> = own.into_iter().map(paths_of).collect();
+    // Each path of a multipath device shows the label, too. Taken as a disk of its own, it would fence the other paths.
+    let is_path =
+        |one: &&BTreeSet<String>| found.iter().any(|all| all != *one && all.is_superset(one));
+    let disks: Vec<_> = found.iter().filter(|one| !is_path(one)).collect();
+    let is_own = |name: &&String| disks.iter().any(|paths| paths.contains(*name));
     for other in others {
         if let Some(disk) = disks_of(other).iter().find(is_own) {
             return Err(format!(
@@ -69,7 +74,7 @@ fn find_disks(
             ));
         }
     }
-    let devices = |paths: &Vec<String>| {
+    let devices = |paths: &&BTreeSet<String>| {
         paths
             .iter()
             .map(|name| Path::new("/dev").join(name))
@@ -90,7 +95,10 @@ mod tests {
             host: None,
             is_own: false,
         });
-        let disk = |label: &Label| vec![label.device.to_string_lossy()[..3].to_owned()];
+        let disk = |label: &Label| match label.device.to_str().unwrap() {
+            "dm-0" => vec!["sda".to_owned(), "sdb".to_owned()],
+            name => vec![name[..3].to_owned()],
+        };
         find_disks(&labels.collect::<Vec<_>>(), 7, disk)
     }
 
@@ -111,6 +119,15 @@ mod tests {
         let error =
             reserve_disks(Path::new("/nonexistent"), &[], 7, last, Instant::now()).unwrap_err();
         assert!(error.contains("cannot open /dev/sdb1"), "{error}");
+    }
+
+    #[test]
+    fn a_multipath_device_and_its_paths_are_one_disk() {
+        let found = find(&[("dm-0", 7), ("sda", 7), ("sdb", 7)]);
+        assert_eq!(
+            found.unwrap(),
+            [["/dev/sda", "/dev/sdb"].map(PathBuf::from)]
+        );
     }
 
     #[test]
