@@ -78,11 +78,6 @@ impl Helm {
         Ok(Self { folder })
     }
 
-    /// Whether Helm is in the cache.
-    pub(crate) fn is_built() -> bool {
-        PROGRAMS.are_built()
-    }
-
     /// Helm from the folder that the tier has passed to its tests in a variable.
     pub fn from_env() -> Result<Self> {
         let folder = env::var_os(HELM_IN).with_context(|| {

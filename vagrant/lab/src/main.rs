@@ -18,7 +18,7 @@ use serde::Serialize;
 use zvolt_lab::bench::Effort;
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
-use zvolt_lab::tiers::{self, Tier};
+use zvolt_lab::tiers::{self, Scope, Tier};
 use zvolt_lab::{
     Lab, Started, bench, cache, chart, cleanup, container, demo, forecast, keeper, machines,
     progress, release, remove_stale, vagrant,
@@ -89,16 +89,20 @@ enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Run the tests
+    /// Run the tests that every change must pass, one tier, or all
     #[command(
         after_help = "Tests that need machines use those that run. If there are none, they start some, which end with them.\n\n\
-                      Examples:\n  cargo lab test\n  cargo lab test vm rule_04\n  cargo lab test --list --output json"
+                      Examples:\n  cargo lab test\n  cargo lab test --all\n  cargo lab test vm rule_04\n  cargo lab test --list --output json"
     )]
     Test {
         /// Run only this tier
         tier: Option<Tier>,
         /// Run or show only tests that have this in their name
         name_filter: Option<String>,
+        /// Run every test of every tier, which takes hours. A run that was stopped or has failed goes on where it was, if no file has
+        /// changed
+        #[arg(long, conflicts_with = "tier")]
+        all: bool,
         /// Show the names of the tests, and run none
         #[arg(long)]
         list: bool,
@@ -238,15 +242,21 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Test {
             tier,
             name_filter,
-            list: true,
+            all,
+            list,
             output,
         } => {
-            let tests = tiers::list(tier, name_filter.as_deref())?;
+            let scope = match tier {
+                Some(tier) => Scope::Tier(tier, name_filter.as_deref()),
+                None if all => Scope::All,
+                None => Scope::Gate,
+            };
+            if !list {
+                return Ok(exit_code(tiers::run(scope)?));
+            }
+            let tests = tiers::list(scope)?;
             print(&tests, output.output, || names_by_tier(&tests))?;
         }
-        Verb::Test {
-            tier, name_filter, ..
-        } => return Ok(exit_code(tiers::run(tier, name_filter.as_deref())?)),
         Verb::Bench {
             write_cache: true,
             output,

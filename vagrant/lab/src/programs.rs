@@ -80,12 +80,6 @@ impl Programs {
         })
     }
 
-    /// Whether the programs are in the cache.
-    pub(crate) fn are_built(&self) -> bool {
-        let folder = self.key().and_then(|key| cache::path(self.prefix, &key));
-        folder.is_ok_and(|folder| folder.exists())
-    }
-
     fn key(&self) -> Result<String> {
         let key = key_of_module(&workspace().join(self.module))?;
         Ok(match self.release {

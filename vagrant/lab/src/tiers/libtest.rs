@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use super::Counts;
+use super::{Counts, Selection};
 use crate::{cleanup, progress};
 
 /// The arguments with which a test program runs one test at a time.
@@ -119,14 +119,26 @@ pub(super) fn run(command: Command, counts: &mut Counts) -> Result<()> {
 /// Runs a program that runs one test at a time ([`ONE_BY_ONE`]), and shows how long each took. The output of failed tests
 /// comes at the end and in one piece, because programs on other labs print at the same time.
 pub(super) fn run_one_by_one(command: Command, counts: &mut Counts) -> Result<()> {
-    run_prefixed(command, "", counts)
+    let all = Selection {
+        prefix: "",
+        has: &|_| true,
+        on_pass: &|_| (),
+    };
+    run_selected(command, &all, counts)
 }
 
-/// The same, with a prefix before the names of the tests that are shown.
-pub(super) fn run_prefixed(command: Command, prefix: &str, counts: &mut Counts) -> Result<()> {
+/// The same for a command that runs tests of this selection.
+pub(super) fn run_selected(
+    command: Command,
+    selection: &Selection<'_>,
+    counts: &mut Counts,
+) -> Result<()> {
     let mut begin = Instant::now();
-    let mut details = String::new();
-    let outcome = run_with(command, prefix, counts, |line| {
+    let (mut details, mut passed) = (String::new(), Vec::new());
+    let outcome = run_with(command, selection.prefix, counts, |line| {
+        if let Some(name) = line.strip_prefix("ok ") {
+            passed.push(name.trim_start().to_owned());
+        }
         if line.starts_with(' ') {
             details.push_str(line);
             details.push('\n');
@@ -136,7 +148,10 @@ pub(super) fn run_prefixed(command: Command, prefix: &str, counts: &mut Counts) 
         }
     });
     print!("{details}");
-    outcome
+    // Only now, because a program may fail after its last test.
+    outcome?;
+    passed.iter().for_each(|name| (selection.on_pass)(name));
+    Ok(())
 }
 
 fn run_with(

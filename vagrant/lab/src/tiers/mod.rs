@@ -3,10 +3,12 @@
 
 mod beside;
 mod container;
+mod gate;
 mod k8s;
 mod libtest;
 mod lint;
 mod packages;
+mod resume;
 #[cfg(test)]
 mod rules;
 mod sanity;
@@ -19,13 +21,14 @@ use std::fmt;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
 use crate::bench::{self, Effort, Figure};
 use crate::command::root_command;
 use crate::{cargo, cleanup, host, image, progress};
 pub use k8s::DRIVER_HERE;
+use resume::Passed;
 
 /// A tier of tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -145,30 +148,101 @@ fn run_checks<T>(
 
 /// Whether a test is to run: without a filter all are.
 fn is_wanted(name: &str, filter: Option<&str>) -> bool {
-    has_any(name, filter.as_slice())
+    filter.is_none_or(|part| name.contains(part))
 }
 
-/// Whether a test's name has one of `parts` in it; also if there are none.
-fn has_any(name: &str, parts: &[&str]) -> bool {
-    parts.is_empty() || parts.iter().any(|part| name.contains(part))
+/// Which tests are meant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope<'a> {
+    /// Those that every change must pass.
+    Gate,
+    /// Those of one tier that have this in their names. Without a name, the slowest are left out.
+    Tier(Tier, Option<&'a str>),
+    /// Every one.
+    All,
 }
 
-/// Runs one tier or all, in order. Gives whether all tests ran and passed.
-pub fn run(tier: Option<Tier>, filter: Option<&str>) -> Result<bool> {
-    let mut all = Counts::default();
-    thread::scope(|scope| {
-        if tier.is_none() {
-            // The build mostly waits for a mirror and for one core. If it fails, the first tier that needs the image does.
-            scope.spawn(|| image::ensure().map(drop));
+impl<'a> Scope<'a> {
+    fn tiers(self) -> Vec<Tier> {
+        let mut tiers = Tier::value_variants().to_vec();
+        tiers.retain(|tier| match self {
+            Self::Gate => gate::tests_of(*tier).is_some(),
+            Self::Tier(only, _) => only == *tier,
+            Self::All => true,
+        });
+        tiers
+    }
+
+    fn has(self, tier: Tier, name: &str) -> bool {
+        match self {
+            Self::Gate => {
+                let mut beginnings = gate::tests_of(tier).into_iter().flatten();
+                beginnings.any(|beginning| name.starts_with(beginning))
+            }
+            Self::Tier(_, Some(part)) => name.contains(part),
+            Self::Tier(Tier::Vm, None) => !name.contains("::slow_"),
+            Self::Tier(Tier::K8s, None) => !name.contains(k8s::DENSITY),
+            Self::Tier(_, None) | Self::All => true,
         }
-        for (tier, names) in chosen(tier, filter.as_slice()) {
-            all.add(run_tier(tier, names));
+    }
+
+    /// The same for the tiers that take one part of a name.
+    fn filter(self, tier: Tier) -> Option<&'a str> {
+        match self {
+            Self::Gate => gate::tests_of(tier)?
+                .first()
+                .copied()
+                .filter(|part| !part.is_empty()),
+            Self::Tier(_, filter) => filter,
+            Self::All => None,
+        }
+    }
+}
+
+/// Some of the tests of tier `vm` or `k8s`.
+struct Selection<'a> {
+    /// What stands before their names where they are shown.
+    prefix: &'a str,
+    /// Whether a test is one of them.
+    has: &'a (dyn Fn(&str) -> bool + Sync),
+    /// Gets the name of each one that passes.
+    on_pass: &'a (dyn Fn(&str) + Sync),
+}
+
+/// Runs the tiers in order. Gives whether all tests ran and passed.
+pub fn run(scope: Scope<'_>) -> Result<bool> {
+    let passed = (scope == Scope::All).then(Passed::open).transpose()?;
+    let mut all = Counts::default();
+    thread::scope(|threads| {
+        if !matches!(scope, Scope::Tier(..)) {
+            // The build mostly waits for a mirror and for one core. If it fails, the first tier that needs the image does.
+            threads.spawn(|| image::ensure().map(drop));
+        }
+        for tier in scope.tiers() {
+            println!("--- {tier}");
+            if passed
+                .as_ref()
+                .is_some_and(|passed| passed.has(&tier.to_string()))
+            {
+                progress::note("it has passed in an earlier run with the same sources");
+                continue;
+            }
+            let counts = run_tier(tier, scope, passed.as_ref());
+            if let Some(passed) = passed.as_ref().filter(|_| counts.bad() == 0) {
+                passed.add(&tier.to_string());
+            }
+            all.add(counts);
         }
     });
-    if tier.is_none() {
-        for reason in not_in_a_whole_run() {
-            progress::note(reason);
-        }
+    match passed {
+        Some(passed) if all.bad() == 0 => passed.forget()?,
+        Some(_) => progress::note(
+            "the same command repeats only what has not passed, as long as no file changes",
+        ),
+        None if scope == Scope::Gate => progress::note(
+            "these were the tests that every change must pass: `cargo lab test --all` runs all",
+        ),
+        None => {}
     }
     println!(
         "{} passed, {} failed, {} skipped",
@@ -179,49 +253,28 @@ pub fn run(tier: Option<Tier>, filter: Option<&str>) -> Result<bool> {
     Ok(all.bad() == 0)
 }
 
-/// The tiers to run, each with the names of its tests; without names, all its tests are meant.
-fn chosen<'a>(tier: Option<Tier>, names: &'a [&'a str]) -> Vec<(Tier, &'a [&'a str])> {
-    if let Some(tier) = tier {
-        return vec![(tier, names)];
-    }
-    let all = Tier::value_variants().iter().copied();
-    all.filter_map(|tier| match tier {
-        Tier::Image | Tier::Packages | Tier::Systems | Tier::Vagrant => None,
-        Tier::K8s => k8s::is_prepared().then_some((tier, &k8s::SHORT[..])),
-        _ => Some((tier, names)),
-    })
-    .collect()
-}
-
-/// What a whole run leaves out, and why.
-fn not_in_a_whole_run() -> [&'static str; 3] {
-    [
-        "the slowest tests of tier vm are not part of this run: `cargo lab test vm slow_` runs them",
-        match k8s::is_prepared() {
-            true => {
-                "most tests of tier k8s are not part of this run: `cargo lab test k8s` runs all"
-            }
-            false => {
-                "tier k8s is not part of this run, because its programs are not built: `cargo lab test k8s` builds them, in \
-                 some 20 minutes, and later runs have its short tests"
-            }
+fn run_tier(tier: Tier, scope: Scope<'_>, passed: Option<&Passed>) -> Counts {
+    let filter = scope.filter(tier);
+    let has_passed =
+        |name: &str| passed.is_some_and(|passed| passed.has(&format!("{tier} {name}")));
+    let selection = Selection {
+        prefix: "",
+        has: &|name| scope.has(tier, name) && !has_passed(name),
+        on_pass: &|name| {
+            passed
+                .iter()
+                .for_each(|passed| passed.add(&format!("{tier} {name}")))
         },
-        "the tiers image, packages, systems and vagrant are not part of this run: `cargo lab test TIER` runs one of them",
-    ]
-}
-
-fn run_tier(tier: Tier, names: &[&str]) -> Counts {
-    println!("--- {tier}");
-    let filter = names.first().copied(); // Only tier `k8s` gets several names.
+    };
     let begin = Instant::now();
     let mut counts = Counts::default();
     let outcome = match tier {
         Tier::Lint => lint::run(filter, &mut counts),
         Tier::Unit => unit(filter, &mut counts),
         Tier::Host => on_host(filter, &mut counts),
-        Tier::Vm => vm::run(filter, &mut counts),
+        Tier::Vm => check_gate(tier, scope).and_then(|()| vm::run(&selection, &mut counts)),
         Tier::Sanity => sanity::run(filter, &mut counts),
-        Tier::K8s => k8s::run(names, &mut counts),
+        Tier::K8s => check_gate(tier, scope).and_then(|()| k8s::run(&selection, &mut counts)),
         Tier::Image => container::run(filter, &mut counts),
         Tier::Packages => packages::run(filter, &mut counts),
         Tier::Systems => systems::run(filter, &mut counts),
@@ -247,38 +300,57 @@ fn run_tier(tier: Tier, names: &[&str]) -> Counts {
     counts
 }
 
-/// The names of the tests of one tier or all that have `filter` in them.
-pub fn list(tier: Option<Tier>, filter: Option<&str>) -> Result<BTreeMap<String, Vec<String>>> {
+/// Fails if the gate names a test that does not exist. One that was renamed would otherwise leave the gate unnoticed.
+fn check_gate(tier: Tier, scope: Scope<'_>) -> Result<()> {
+    let Some(beginnings) = gate::tests_of(tier).filter(|_| scope == Scope::Gate) else {
+        return Ok(());
+    };
+    let names = names_of(tier)?;
+    for beginning in beginnings {
+        ensure!(
+            names.iter().any(|name| name.starts_with(beginning)),
+            "no test begins with {beginning:?}: correct vagrant/lab/src/tiers/gate.rs"
+        );
+    }
+    Ok(())
+}
+
+/// The names of the tests, by tier.
+pub fn list(scope: Scope<'_>) -> Result<BTreeMap<String, Vec<String>>> {
     let mut all = BTreeMap::new();
-    for (tier, wanted) in chosen(tier, filter.as_slice()) {
-        let mut names = match tier {
-            Tier::Lint => lint::names(),
-            Tier::Unit => {
-                let mut command = cargo::command();
-                command.args(["test", "--workspace", cargo::FEATURES]);
-                command.args(["--locked", "--quiet", "--"]);
-                libtest::names_by(command)?
-            }
-            Tier::Host => libtest::names(&cargo::test_program("host")?)?,
-            Tier::Vm => {
-                let mut names = Vec::new();
-                for name in vm::PROGRAMS {
-                    names.extend(libtest::names(&cargo::test_program(name)?)?);
-                }
-                names
-            }
-            Tier::Sanity => sanity::names()?,
-            Tier::K8s => libtest::names(&k8s::test_program()?)?,
-            Tier::Image => container::names(),
-            Tier::Packages => packages::names(),
-            Tier::Systems => systems::names(),
-            Tier::Vagrant => vagrant::names(),
-            Tier::Bench => bench::names().map(str::to_owned).collect(),
-        };
-        names.retain(|name| has_any(name, wanted));
+    for tier in scope.tiers() {
+        let mut names = names_of(tier)?;
+        names.retain(|name| scope.has(tier, name));
         all.insert(tier.to_string(), names);
     }
     Ok(all)
+}
+
+fn names_of(tier: Tier) -> Result<Vec<String>> {
+    Ok(match tier {
+        Tier::Lint => lint::names(),
+        Tier::Unit => {
+            let mut command = cargo::command();
+            command.args(["test", "--workspace", cargo::FEATURES]);
+            command.args(["--locked", "--quiet", "--"]);
+            libtest::names_by(command)?
+        }
+        Tier::Host => libtest::names(&cargo::test_program("host")?)?,
+        Tier::Vm => {
+            let mut names = Vec::new();
+            for name in vm::PROGRAMS {
+                names.extend(libtest::names(&cargo::test_program(name)?)?);
+            }
+            names
+        }
+        Tier::Sanity => sanity::names()?,
+        Tier::K8s => libtest::names(&k8s::test_program()?)?,
+        Tier::Image => container::names(),
+        Tier::Packages => packages::names(),
+        Tier::Systems => systems::names(),
+        Tier::Vagrant => vagrant::names(),
+        Tier::Bench => bench::names().map(str::to_owned).collect(),
+    })
 }
 
 fn unit(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
@@ -336,15 +408,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_can_be_chosen_by_any_of_several_parts() {
-        assert!(has_any("store::conforms", &[]));
-        assert!(has_any("store::conforms", &["chart::", "store::"]));
-        assert!(!has_any("claims::life", &["chart::", "store::"]));
+    fn the_slowest_tests_run_only_by_name_or_with_all() {
+        let scopes = [
+            Scope::Gate,
+            Scope::Tier(Tier::Vm, None),
+            Scope::Tier(Tier::Vm, Some("s::")),
+            Scope::All,
+        ];
+        let has = |name| scopes.map(|scope| scope.has(Tier::Vm, name));
+        assert_eq!(has("rules::rule_01_x"), [true; 4]);
+        assert_eq!(has("paths::x"), [false, true, true, true]);
+        assert_eq!(has("shares::slow_x"), [false, false, true, true]);
     }
 
     #[test]
     fn a_list_has_only_the_tests_that_the_name_selects() {
-        let listed = list(Some(Tier::Lint), Some("deny")).unwrap();
+        let listed = list(Scope::Tier(Tier::Lint, Some("deny"))).unwrap();
         assert_eq!(listed["lint"], ["cargo deny check bans licenses sources"]);
     }
 }

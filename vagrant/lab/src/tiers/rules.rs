@@ -1,34 +1,42 @@
-//! Checks that every safety rule has a test on the lab's machines that names it.
+//! Checks that every safety rule has a test on the lab's machines that names it, and is in the gate.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use super::gate;
 use crate::folders::workspace;
 
 /// The rules in the table of docs/architecture.md.
 const RULES: std::ops::RangeInclusive<u32> = 1..=15;
 
-/// Finds the numbers of the rules that tests below `dir` name: `fn rule_04_…`.
-fn find_rules(dir: &Path, found: &mut BTreeSet<u32>) {
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            find_rules(&path, found);
-        } else if path.extension().is_some_and(|e| e == "rs") {
-            let text = fs::read_to_string(&path).unwrap();
-            found.extend(text.split("fn rule_").skip(1).filter_map(|rest| {
-                let (number, _) = rest.split_once('_')?;
-                number.parse::<u32>().ok()
-            }));
+/// Finds the numbers of the rules that the tests in a file or a folder name: `fn rule_04_…`.
+fn find_rules(path: &Path, found: &mut BTreeSet<u32>) {
+    if path.is_dir() {
+        for entry in fs::read_dir(path).unwrap() {
+            find_rules(&entry.unwrap().path(), found);
         }
+        return;
     }
+    let text = fs::read_to_string(path).unwrap();
+    found.extend(text.split("fn rule_").skip(1).filter_map(|rest| {
+        let (number, _) = rest.split_once('_')?;
+        number.parse::<u32>().ok()
+    }));
 }
 
 #[test]
-fn every_rule_has_a_test_that_names_it() {
+fn every_rule_has_a_test_in_the_gate() {
     let mut found = BTreeSet::new();
-    find_rules(&workspace().join("tests/vm"), &mut found);
+    // All tests of these are in the gate.
+    for whole in ["tests/vm/rooms", "tests/vm/driver/rules.rs"] {
+        find_rules(&workspace().join(whole), &mut found);
+    }
+    found.extend(RULES.filter(|rule| {
+        gate::VM
+            .iter()
+            .any(|name| name.contains(&format!("rule_{rule:02}_")))
+    }));
     let missing: Vec<u32> = RULES.filter(|rule| !found.contains(rule)).collect();
     assert!(missing.is_empty(), "no test names {missing:?}");
 }

@@ -2,8 +2,7 @@
 
 use anyhow::Result;
 
-use super::vm::{self, Selection};
-use super::{Counts, has_any, is_wanted, libtest};
+use super::{Counts, Selection, is_wanted, libtest, vm};
 use crate::image::{self, System};
 use crate::started::running_lab;
 use crate::{Lab, cargo, progress};
@@ -38,7 +37,11 @@ pub(super) fn names() -> Vec<String> {
 fn find_names() -> Result<Vec<String>> {
     let mut names = libtest::names(&cargo::test_program("rooms")?)?;
     let driver = libtest::names(&cargo::test_program("vm")?)?;
-    names.extend(driver.into_iter().filter(|name| has_any(name, &DRIVER)));
+    names.extend(
+        driver
+            .into_iter()
+            .filter(|name| DRIVER.iter().any(|part| name.contains(part))),
+    );
     let on = |system: System| names.iter().map(move |name| format!("{system} {name}"));
     Ok(SYSTEMS.into_iter().flat_map(on).collect())
 }
@@ -52,6 +55,7 @@ pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
         let selection = Selection {
             prefix: &prefix,
             has: &|name| wanted.contains(&format!("{prefix}{name}")),
+            on_pass: &|_| (),
         };
         if wanted.iter().any(|name| name.starts_with(&prefix)) {
             progress::note(format!("the machines have {system}"));

@@ -6,9 +6,10 @@ use std::slice;
 
 use anyhow::{Context, Result};
 
-use super::{Counts, beside, is_wanted, libtest};
+use super::{Counts, Selection, beside, libtest};
 use crate::command::killed_with_parent;
 use crate::folders::workspace;
+use crate::image::System;
 use crate::install::{DRIVER, install, install_everywhere};
 use crate::started::running_lab;
 use crate::{Lab, cargo, machines, progress, quote};
@@ -19,12 +20,9 @@ const ROOMS: &str = "/usr/local/bin/zvolt-rooms";
 /// The tier's test programs.
 pub(super) const PROGRAMS: [&str; 3] = ["lab", "rooms", "vm"];
 
-/// Marks the tests that run only when they are asked for by name, because a whole run would take too long with them.
-const BY_NAME: &str = "::slow_";
-
 /// Tests that take minutes. They start early, because a lab would wait for one that started last. The second compares times, so
 /// it runs beside the first, which mostly waits.
-const LONG: [&str; 7] = [
+const LONG: [&str; 8] = [
     "outage_network_cut",
     "fault_a_pool_that_hangs",
     "model_two_thousand_random_calls",
@@ -32,6 +30,7 @@ const LONG: [&str; 7] = [
     "a_storm_of_stages",
     "crash_at_every_step_of_snapshots",
     "rule_06_each_order",
+    "outage_storage_power_cut_under_io",
 ];
 
 /// What runs on one lab at a time, with the names of its tests.
@@ -44,21 +43,14 @@ enum Job {
     Driver(PathBuf, String),
 }
 
-/// Some of the tier's tests.
-pub(super) struct Selection<'a> {
-    /// What stands before their names where they are shown.
-    pub(super) prefix: &'a str,
-    /// Whether a test is one of them.
-    pub(super) has: &'a (dyn Fn(&str) -> bool + Sync),
-}
-
-/// Runs the tests whose names have `filter` in them.
-pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
-    let selection = Selection {
-        prefix: "",
-        has: &|name| is_wanted(name, filter) && (filter.is_some() || !name.contains(BY_NAME)),
-    };
-    run_selected(&selection, running_lab, counts)
+/// Runs some of the tests. The main system has all that they need, so one that is skipped there has failed.
+pub(super) fn run(selection: &Selection<'_>, counts: &mut Counts) -> Result<()> {
+    run_selected(selection, running_lab, counts)?;
+    if counts.skipped > 0 && System::requested()? == System::Debian13 {
+        println!("FAILED  the tests that were skipped must run on this system");
+        counts.failed += std::mem::take(&mut counts.skipped);
+    }
+    Ok(())
 }
 
 /// Runs some of the tests, on the lab that `running` gives or on new ones.
@@ -86,8 +78,7 @@ pub(super) fn run_selected(
     if jobs.is_empty() {
         return Ok(());
     }
-    let run =
-        |command, counts: &mut Counts| libtest::run_prefixed(command, selection.prefix, counts);
+    let run = |command, counts: &mut Counts| libtest::run_selected(command, selection, counts);
     let plan = beside::Plan {
         machines: &machines(1, 2),
         prepare: &|lab| {

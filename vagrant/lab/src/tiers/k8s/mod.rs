@@ -4,13 +4,14 @@
 //! they need depends on their module: `cluster::` needs the lab's machines; `claims::` also the other controllers and the
 //! sidecars; `pods::` also a kubelet on every machine, and container images. `tutorial::` builds and installs the driver itself.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, iter};
 
 use anyhow::Result;
 
-use super::{Counts, has_any, libtest};
+use super::{Counts, Selection, libtest};
 use crate::chart::{HELM_IN, Helm};
 use crate::command::killed_with_parent;
 use crate::control_plane::{
@@ -23,27 +24,17 @@ use crate::kubernetes::programs::{
     AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS, SUITES,
 };
 use crate::machine::large_machines;
-use crate::programs::Programs;
 use crate::started::with_lab;
 use crate::{cargo, container, host, logs, machines, progress};
 
 /// The variable with the file of the driver, for tests that run it on this host.
 pub const DRIVER_HERE: &str = "ZVOLT_K8S_DRIVER";
 
-/// The tests that are part of a whole run, by their names: store, definitions, chart, and the life of a claim. The others take
-/// half an hour.
-pub(super) const SHORT: [&str; 4] = [
-    "store::",
-    "definitions::",
-    "chart::",
-    "claims::life::a_claim_is_served",
-];
+/// Marks the tests that take as long as the machines can bear it.
+pub(super) const DENSITY: &str = "density::";
 
-/// Tests that only run when they are asked for, because they take as long as the machines can bear it.
-const BY_NAME: &str = "density::";
-
-/// What the wanted tests need besides the API server.
-#[derive(Debug, Clone, Copy)]
+/// What a test needs besides the API server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Needs {
     machines: bool,
     /// Two storage hosts that share a disk.
@@ -62,8 +53,8 @@ struct Needs {
 }
 
 impl Needs {
-    fn of(tests: &[String]) -> Self {
-        let has = |module: &str| tests.iter().any(|name| name.starts_with(module));
+    fn of(test: &str) -> Self {
+        let has = |module: &str| test.starts_with(module);
         let tutorial = has("tutorial::");
         let pods = has("pods::");
         let controllers = tutorial || pods || has("claims::");
@@ -78,7 +69,7 @@ impl Needs {
             suite: tutorial || has("pods::suite::"),
             agnhost: has("pods::suite::"),
             tutorial,
-            release: tutorial || pods || tests.iter().any(|name| name.contains(BY_NAME)),
+            release: tutorial || pods || test.contains(DENSITY),
         }
     }
 }
@@ -88,30 +79,31 @@ pub(super) fn test_program() -> Result<PathBuf> {
     cargo::test_program("k8s")
 }
 
-/// Whether the programs for [`SHORT`] are built. That takes longer than most tiers do.
-pub(super) fn is_prepared() -> bool {
-    let programs = [SERVERS, CONTROLLERS, SIDECARS];
-    Helm::is_built() && programs.iter().all(Programs::are_built)
-}
-
-/// Runs the tests that have one of `filters` in their names, or all if there are none.
-pub(super) fn run(filters: &[&str], counts: &mut Counts) -> Result<()> {
+/// Runs some of the tests. Those with the same needs share a control plane and a lab.
+pub(super) fn run(selection: &Selection<'_>, counts: &mut Counts) -> Result<()> {
     let tests = test_program()?;
     host::require(host::CONTROL_PLANE)?;
-    let mut names = libtest::names(&tests)?;
-    names.retain(|name| has_any(name, filters));
-    let mut skipped = Vec::new();
-    if filters.is_empty() {
-        names.retain(|name| !name.contains(BY_NAME));
-        skipped.extend(["--skip", BY_NAME]);
+    let mut groups: BTreeMap<Needs, Vec<String>> = BTreeMap::new();
+    for name in libtest::names(&tests)? {
+        if (selection.has)(&name) {
+            groups.entry(Needs::of(&name)).or_default().push(name);
+        }
     }
-    let needs = Needs::of(&names);
+    for (needs, names) in groups {
+        let mut command = killed_with_parent(&tests);
+        command.args(libtest::ONE_BY_ONE).arg("--exact").args(names);
+        run_group(command, needs, selection, counts)?;
+    }
+    Ok(())
+}
+
+fn run_group(
+    mut command: Command,
+    needs: Needs,
+    selection: &Selection<'_>,
+    counts: &mut Counts,
+) -> Result<()> {
     let data = TemporaryFolder::new("k8s")?;
-    let mut command = killed_with_parent(&tests);
-    command
-        .args(libtest::ONE_BY_ONE)
-        .args(filters)
-        .args(skipped);
     command
         .env(PROGRAMS_IN, SERVERS.ensure()?)
         .env(HELM_IN, Helm::ensure()?.folder())
@@ -123,7 +115,7 @@ pub(super) fn run(filters: &[&str], counts: &mut Counts) -> Result<()> {
             .env(SIDECARS_IN, SIDECARS.ensure()?);
     }
     if !needs.machines {
-        return libtest::run_one_by_one(command, counts);
+        return libtest::run_selected(command, selection, counts);
     }
     let driver = match needs.release {
         true => cargo::release("zvolt")?,
@@ -158,7 +150,7 @@ pub(super) fn run(filters: &[&str], counts: &mut Counts) -> Result<()> {
         }
         command.env("ZVOLT_LAB_RUN", lab.run_dir());
         let failed = counts.failed;
-        let outcome = libtest::run_one_by_one(command, counts);
+        let outcome = libtest::run_selected(command, selection, counts);
         if counts.failed > failed {
             logs::collect(lab);
         }
@@ -206,7 +198,7 @@ mod tests {
     #[test]
     fn tests_of_pods_need_all_that_tests_of_claims_need() {
         let needs = |name: &str| {
-            let needs = Needs::of(&[name.to_owned()]);
+            let needs = Needs::of(name);
             [
                 needs.machines,
                 needs.controllers,
@@ -223,9 +215,8 @@ mod tests {
 
     #[test]
     fn the_tutorial_needs_a_cluster_without_the_driver() {
-        let needs = Needs::of(&["tutorial::x".to_owned()]);
+        let needs = Needs::of("tutorial::x");
         assert!(needs.kubelets && needs.controllers && !needs.driver);
-        let with_pods = Needs::of(&["tutorial::x".to_owned(), "pods::x".to_owned()]);
-        assert!(with_pods.driver);
+        assert!(Needs::of("pods::x").driver);
     }
 }

@@ -1,0 +1,58 @@
+//! The gate: what `cargo lab test` runs without arguments. It has half an hour on two cores, so a new test of the lab's machines
+//! belongs here only in the place of another. Everything else is for `cargo lab test --all`.
+
+use super::Tier;
+
+/// The tests of tier `vm`, by the beginnings of their names: at least one for each safety rule, and one for each main feature.
+pub(super) const VM: &[&str] = &[
+    // The kernel rooms.
+    "block::",
+    "format::",
+    "net::",
+    "nvme::",
+    "nvmet::",
+    "reservation::",
+    "uevent::",
+    "zfs::",
+    // The driver.
+    "adopt::an_adopted_volume_is_destroyed_only",
+    "authentication::only_a_node_with_its_own_key",
+    "crash::crash_rule_04_in_the_fence_of_a_pooled_volume",
+    "durability::rule_14_",
+    "encryption::proofs::rule_15_a_key_stays",
+    "imports::rule_04_",
+    "input::",
+    "lifecycle::a_volume_lives",
+    "metrics::",
+    "outages::outage_storage_power_cut_under_io",
+    "outages::rule_02_",
+    "pooled::rule_04_",
+    "rules::",
+    "shares::host::an_agent_takes_over",
+    "shares::rule_04_",
+    "shares::rule_05_",
+    "shares::rule_10_",
+    "shares::two_nodes_write",
+    "snapshots::a_restore_of_the_same_size",
+    "snapshots::orders::rule_06_a_deletion_waits",
+    "syscalls::",
+];
+
+/// Store, definitions, chart, and the life of a claim.
+const K8S: &[&str] = &[
+    "store::",
+    "definitions::",
+    "chart::",
+    "claims::life::a_claim_is_served",
+];
+
+/// The beginnings of the names of a tier's tests that are in the gate; `None` if none is.
+pub(super) fn tests_of(tier: Tier) -> Option<&'static [&'static str]> {
+    match tier {
+        Tier::Lint | Tier::Unit | Tier::Host => Some(&[""]),
+        Tier::Vm => Some(VM),
+        Tier::Sanity => Some(&["ext4 "]),
+        Tier::K8s => Some(K8S),
+        Tier::Image | Tier::Packages | Tier::Systems | Tier::Vagrant | Tier::Bench => None,
+    }
+}
