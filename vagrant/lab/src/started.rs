@@ -136,7 +136,8 @@ impl Keeper {
             .context("start the lab's keeper")?;
         *lock(&keeper.process) = Some(child);
         let end = Instant::now() + Duration::from_secs(30);
-        while !control::socket(run_dir).exists() {
+        // Its socket exists a moment before it listens.
+        while control::ask(run_dir, &Request::State).is_err() {
             if keeper.has_ended()? || Instant::now() > end {
                 cleanup::wait_if_interrupted();
                 let log = fs::read_to_string(&log).unwrap_or_default();
