@@ -51,7 +51,8 @@ pub(super) fn reserve_disks(
     ))
 }
 
-/// The whole disks that a pool is on, each with its paths. A reservation would also keep the host of another pool from writing to its part of a disk.
+/// The whole disks that a pool is on, each with its paths. Fails if another pool has a part of one: a reservation would keep its
+/// host from writing, too.
 fn find_disks(
     labels: &[Label],
     guid: u64,
