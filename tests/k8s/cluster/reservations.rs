@@ -100,12 +100,13 @@ fn slow_rule_04_a_host_that_stood_still_cannot_write_to_a_pool_that_was_taken_ov
     pair.wait_for_host("storage0");
     wait_for_progress();
     second.resume().unwrap();
-    let _ = second.reverse_forward(plane().port());
     let state = format!("cat /proc/spl/kstat/zfs/{POOL}/state");
     pair.wait_until("the disk has refused the pool's writes", || {
         second.ok(&state).is_ok_and(|s| s.contains("SUSPENDED"))
     });
     pair.wait_until("the address is gone", || !has_address(second));
+    // The connection that carries its requests to the API server may have ended during the pause.
+    let _ = second.reverse_forward(plane().port());
     // An agent that starts beside the lost pool must not let its host in again.
     pair.agents[1].kill().unwrap();
     pair.agents[1].start().unwrap();
