@@ -35,6 +35,16 @@ spans:
 crds:
   install: true
 
+# How a node gets access to the volumes of its pods (docs/direct-attach.md).
+attach:
+  # With direct, the controller admits a node as soon as a pod is bound to it. With attacher, pods wait for Kubernetes to attach their
+  # volumes. A cluster changes between the two by way of switching. With auto, `helm install` chooses direct, an upgrade keeps the
+  # cluster's mode, and a chart that is only rendered (Argo CD, `helm template`) has attacher.
+  mode: attacher
+  # Fences a node that has been dead for this many seconds, and deletes its pods that have volumes (docs/failover.md). If 0, they
+  # wait for the node or for an administrator. Needs direct attach.
+  failoverAfterSeconds: 0
+
 # The controller serves the sidecars, and writes to the API what they request. It needs neither root nor other privileges.
 controller:
   replicas: 2
@@ -156,6 +166,10 @@ sidecars:
     attacher: v4.13.0
     resizer: v2.3.0
     snapshotter: v8.7.0
+  # How many requests each sidecar may send to the API server in a second, and in a burst. Their own defaults, 5 and 10, make many
+  # claims or pods wait for each other.
+  kubeApiQps: 50
+  kubeApiBurst: 100
   resources:
     requests: {cpu: 10m, memory: 32Mi}
 

@@ -2019,6 +2019,8 @@ spec:
             - --timeout=60s
             - --leader-election
             - --leader-election-namespace=zvolt-system
+            - --kube-api-qps=50
+            - --kube-api-burst=100
             - --http-endpoint=:8081
             - --extra-create-metadata
             - --default-fstype=ext4
@@ -2038,6 +2040,8 @@ spec:
             - --timeout=60s
             - --leader-election
             - --leader-election-namespace=zvolt-system
+            - --kube-api-qps=50
+            - --kube-api-burst=100
             - --http-endpoint=:8082
           livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8082}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
@@ -2055,6 +2059,8 @@ spec:
             - --timeout=60s
             - --leader-election
             - --leader-election-namespace=zvolt-system
+            - --kube-api-qps=50
+            - --kube-api-burst=100
             - --http-endpoint=:8083
             # Volumes can grow while they are in use, so the sidecar need not watch all pods of the cluster.
             - --handle-volume-inuse-error=false
@@ -2074,6 +2080,8 @@ spec:
             - --timeout=60s
             - --leader-election
             - --leader-election-namespace=zvolt-system
+            - --kube-api-qps=50
+            - --kube-api-burst=100
             - --http-endpoint=:8084
             - --extra-create-metadata
           livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 20, timeoutSeconds: 5}
@@ -2089,7 +2097,7 @@ spec:
 
 ---
 # Source: zvolt/templates/rbac.yaml
-# One service account for each component. None may read Secrets, because no call of the driver has any.
+# One service account for each component. These rights include no Secrets, because no call of the driver has any.
 
 ---
 # Source: zvolt/templates/csidriver.yaml
@@ -2105,7 +2113,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: zvolt-0.1.0
 spec:
-  # The target admits a node only in ControllerPublishVolume. This field is immutable.
+  # Without direct attach, the target admits a node only in ControllerPublishVolume. This field is immutable.
   attachRequired: true
   # Events and traces can then name the pod.
   podInfoOnMount: true

@@ -14,8 +14,8 @@ storageClasses:
   # Needs encryption.openbao or encryption.keySecret.
   - name: zvolt-encrypted
     parameters: {pool: tank, csi.storage.k8s.io/fstype: ext4, encryption: transit}
-  # Binds a claim before a pod uses it. If every node reaches every volume, the only drawback is that the scheduler cannot
-  # consider the free space.
+  # Binds a claim before a pod uses it, which saves the pod a second. `helm install` does so for the other classes too, unless there
+  # are network domains.
   - name: zvolt-immediate
     volumeBindingMode: Immediate
     parameters: {pool: tank, csi.storage.k8s.io/fstype: ext4}

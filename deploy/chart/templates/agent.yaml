@@ -98,6 +98,9 @@ spec:
             - --tls-port={{ . }}
             {{- end }}
             {{- end }}
+            {{- if include "zvolt.failover-after" $ }}
+            - --report-connections
+            {{- end }}
             {{- if $.Values.metrics.enabled }}
             - --metrics=:{{ $.Values.metrics.ports.agent }}
             {{- end }}

@@ -15,7 +15,7 @@ kind: StorageClass
 provisioner: {{ include "zvolt.driver" $ }}
 parameters: {{ toJson $parameters }}
 reclaimPolicy: {{ .reclaimPolicy | default "Delete" }}
-volumeBindingMode: {{ .volumeBindingMode | default "WaitForFirstConsumer" }}
+volumeBindingMode: {{ include "zvolt.binding-mode" (dict "root" $ "class" .) }}
 allowVolumeExpansion: true
 {{- with .mountOptions }}
 mountOptions: {{ toJson . }}

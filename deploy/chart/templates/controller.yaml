@@ -1,3 +1,4 @@
+{{- $hasChannel := include "zvolt.has-channel" . -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -6,6 +7,10 @@ metadata:
   labels:
     {{- include "zvolt.labels" . | nindent 4 }}
     app.kubernetes.io/component: controller
+  {{- if $hasChannel }}
+  # The next upgrade reads this, also while the CSIDriver is deleted.
+  annotations: {{ dict (printf "%s/attach-mode" (include "zvolt.driver" .)) (include "zvolt.attach-mode" .) | toJson }}
+  {{- end }}
 spec:
   replicas: {{ .Values.controller.replicas }}
   selector:
@@ -57,6 +62,12 @@ spec:
             - --namespace={{ .Release.Namespace }}
             - --endpoint=unix:///csi/csi.sock
             - --healthz=:9808
+            {{- if $hasChannel }}
+            - --direct-attach=:9813
+            {{- end }}
+            {{- with include "zvolt.failover-after" . }}
+            - --failover-after={{ . }}
+            {{- end }}
             {{- if .Values.node.networkDomains }}
             - --topology
             {{- end }}
@@ -75,14 +86,27 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          {{- if .Values.metrics.enabled }}
-          ports: [{name: metrics, containerPort: {{ .Values.metrics.ports.controller }}}]
+          {{- if $hasChannel }}
+          # A rolling update then ends no replica before its successor serves the nodes.
+          startupProbe: {tcpSocket: {port: channel}, periodSeconds: 2, failureThreshold: 150}
+          {{- end }}
+          {{- if or $hasChannel .Values.metrics.enabled }}
+          ports:
+            {{- if $hasChannel }}
+            - {name: channel, containerPort: 9813}
+            {{- end }}
+            {{- if .Values.metrics.enabled }}
+            - {name: metrics, containerPort: {{ .Values.metrics.ports.controller }}}
+            {{- end }}
           {{- end }}
           resources: {{ toJson .Values.controller.resources }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
         {{- $calls := list "--csi-address=/csi/csi.sock" (printf "--timeout=%ds" (int .Values.controller.timeout)) "--leader-election" (printf "--leader-election-namespace=%s" .Release.Namespace) }}
+        {{- /* Values that an upgrade reuses may be older than these. */}}
+        {{- $calls = append $calls (printf "--kube-api-qps=%d" (int (.Values.sidecars.kubeApiQps | default 50))) }}
+        {{- $calls = append $calls (printf "--kube-api-burst=%d" (int (.Values.sidecars.kubeApiBurst | default 100))) }}
         - name: csi-provisioner
           {{- include "zvolt.sidecar" (dict "root" . "name" "csi-provisioner" "tag" .Values.sidecars.tags.provisioner) | nindent 10 }}
           # Topology and VolumeAttributesClass need no option: the sidecar uses them if the driver has the capability.
@@ -105,6 +129,7 @@ spec:
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
+        {{- /* Also with direct attach: only it removes its finalizers from VolumeAttachments and PersistentVolumes. */}}
         - name: csi-attacher
           {{- include "zvolt.sidecar" (dict "root" . "name" "csi-attacher" "tag" .Values.sidecars.tags.attacher) | nindent 10 }}
           args:
@@ -164,9 +189,15 @@ spec:
     matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 6 }}
   policyTypes: [Ingress, Egress]
   # The probes of kubelet come from the pod's own node, whose traffic no policy blocks.
-  {{- if .Values.metrics.enabled }}
+  {{- if or $hasChannel .Values.metrics.enabled }}
   ingress:
+    {{- if $hasChannel }}
+    # From anywhere: the nodes use the network of their hosts, which no selector of pods matches. Their tokens say who they are.
+    - ports: [{port: channel, protocol: TCP}]
+    {{- end }}
+    {{- if .Values.metrics.enabled }}
     - ports: [{port: metrics, protocol: TCP}]
+    {{- end }}
   {{- else }}
   ingress: []
   {{- end }}

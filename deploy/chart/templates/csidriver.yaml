@@ -5,8 +5,8 @@ metadata:
   name: {{ include "zvolt.driver" . }}
   labels: {{- include "zvolt.labels" . | nindent 4 }}
 spec:
-  # The target admits a node only in ControllerPublishVolume. This field is immutable.
-  attachRequired: true
+  # Without direct attach, the target admits a node only in ControllerPublishVolume. This field is immutable.
+  attachRequired: {{ ne (include "zvolt.attach-mode" .) "direct" }}
   # Events and traces can then name the pod.
   podInfoOnMount: true
   # kubelet gives the files of a volume to the pod's fsGroup only if the volume has a filesystem type.

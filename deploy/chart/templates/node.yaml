@@ -1,5 +1,6 @@
 {{- $kubelet := include "zvolt.kubelet-dir" . }}
 {{- $plugin := printf "%s/plugins/%s" $kubelet (include "zvolt.driver" .) }}
+{{- $hasChannel := include "zvolt.has-channel" . }}
 {{- if .Values.node.connectAhead }}
 # The portals of all storage hosts. The controller keeps them up to date: it writes `data`, which an upgrade leaves alone.
 apiVersion: v1
@@ -68,6 +69,9 @@ spec:
             - --kubelet-dir={{ $kubelet }}
             - --kubelet-registration={{ $kubelet }}/plugins_registry
             - --healthz=127.0.0.1:{{ $.Values.node.healthPort }}
+            {{- if $hasChannel }}
+            - --channel=/etc/zvolt/channel
+            {{- end }}
             {{- with $domain.name }}
             - --network-domain={{ . }}
             {{- end }}
@@ -104,6 +108,9 @@ spec:
             {{- if $.Values.node.connectAhead }}
             - {name: portals, mountPath: /etc/zvolt/portals, readOnly: true}
             {{- end }}
+            {{- if $hasChannel }}
+            - {name: channel, mountPath: /etc/zvolt/channel, readOnly: true}
+            {{- end }}
       volumes:
         - {name: kubelet, hostPath: {path: {{ $kubelet }}, type: Directory}}
         - {name: dev, hostPath: {path: /dev, type: Directory}}
@@ -111,5 +118,14 @@ spec:
         - {name: udev, hostPath: {path: /run/udev, type: DirectoryOrCreate}}
         {{- if $.Values.node.connectAhead }}
         - {name: portals, configMap: {name: zvolt-portals}}
+        {{- end }}
+        {{- if $hasChannel }}
+        - name: channel
+          projected:
+            defaultMode: 0400
+            sources:
+              - configMap: {name: zvolt-channel}
+              # The API server does not accept a token of this audience.
+              - serviceAccountToken: {path: token, audience: {{ include "zvolt.driver" $ }}/channel, expirationSeconds: 3600}
         {{- end }}
 {{- end }}

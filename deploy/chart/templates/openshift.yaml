@@ -17,7 +17,7 @@ allowHostPorts: true
 allowHostPID: true
 allowHostIPC: false
 allowHostDirVolumePlugin: true
-# `projected` is for the agent's token; the others are for keys, certificates and the portals that nodes discover.
+# `projected` is for tokens; the others are for keys, certificates and the portals that nodes discover.
 volumes: [configMap, hostPath, projected, secret]
 readOnlyRootFilesystem: true
 allowedCapabilities: []

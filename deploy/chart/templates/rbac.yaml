@@ -1,4 +1,4 @@
-# One service account for each component. None may read Secrets, because no call of the driver has any.
+# One service account for each component. These rights include no Secrets, because no call of the driver has any.
 {{- $labels := include "zvolt.labels" . }}
 {{- $namespace := .Release.Namespace }}
 {{- range list "controller" "agent" "node" }}

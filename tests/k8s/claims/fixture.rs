@@ -176,7 +176,8 @@ pub(crate) fn install(objects: &Objects, values: &[&str]) {
     let folder = chart::folder();
     let folder = folder.to_string_lossy();
     let [flag, classes] = chart::values(Path::new("examples/classes.yaml"));
-    let values = [&[flag.as_str(), &classes], values].concat();
+    let defaults = [flag.as_str(), &classes, "--set", "attach.mode=attacher"];
+    let values = [&defaults, values].concat();
     // Other tests have created the custom resource definitions without Helm.
     let take_over = ["--take-ownership", "--force-conflicts"];
     helm(&[&["install", "zvolt", &folder], &take_over[..], &values].concat());

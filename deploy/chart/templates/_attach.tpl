@@ -1,0 +1,181 @@
+{{/* The attach mode (docs/direct-attach.md). `lookup` finds nothing where the chart is only rendered, so there `auto` is the mode
+of releases that had no other, and nothing is checked. */}}
+
+{{/* direct, switching or attacher. The cluster is read once, so that all templates agree. */}}
+{{- define "zvolt.attach-mode" -}}
+{{- if not (hasKey . "attachMode") }}
+{{- /* Values that an upgrade reuses may be older than `attach`. */}}
+{{- $mode := dig "mode" "auto" (.Values.attach | default dict) }}
+{{- include "zvolt.read-cluster" . }}
+{{- if eq $mode "auto" }}
+{{- $mode = .cluster.mode | default (ternary "direct" "attacher" (and .cluster.isReal .Release.IsInstall)) }}
+{{- end }}
+{{- if .cluster.isReal }}
+{{- include "zvolt.check-mode" (dict "root" . "wanted" $mode) }}
+{{- end }}
+{{- $_ := set . "attachMode" $mode }}
+{{- end }}
+{{- .attachMode }}
+{{- end }}
+
+{{/* Not empty in the modes in which the controller admits nodes by itself. */}}
+{{- define "zvolt.has-channel" -}}
+{{- if ne (include "zvolt.attach-mode" .) "attacher" }}yes{{ end }}
+{{- end }}
+
+{{/* The seconds after which the pods of a dead node are failed over; empty if they are not. */}}
+{{- define "zvolt.failover-after" -}}
+{{- with int (dig "failoverAfterSeconds" 0 (.Values.attach | default dict)) }}
+{{- if not (include "zvolt.has-channel" $) }}
+{{- fail "attach.failoverAfterSeconds needs direct attach, but the mode is attacher. Set it to 0, or change the mode: docs/direct-attach.md" }}
+{{- end }}
+{{- . }}
+{{- end }}
+{{- end }}
+
+{{/* Renders nothing, and sets `.cluster`: the driver's CSIDriver, VolumeAttachments and admissions, and the mode that they show.
+That is empty if there is no installation, and none has left a volume attached. */}}
+{{- define "zvolt.read-cluster" -}}
+{{- $name := include "zvolt.driver" . }}
+{{- $driver := lookup "storage.k8s.io/v1" "CSIDriver" "" $name }}
+{{- $controller := lookup "apps/v1" "Deployment" .Release.Namespace "zvolt-controller" }}
+{{- $attachments := dict }}
+{{- $isAnyAttached := false }}
+{{- range (lookup "storage.k8s.io/v1" "VolumeAttachment" "" "").items }}
+{{- if eq .spec.attacher $name }}
+{{- $isAttached := and (dig "status" "attached" false .) (not .metadata.deletionTimestamp) }}
+{{- $_ := set $attachments .metadata.name $isAttached }}
+{{- $isAnyAttached = or $isAnyAttached $isAttached }}
+{{- end }}
+{{- end }}
+{{- $direct := list }}
+{{- $others := list }}
+{{- /* A lookup of a kind that is not defined fails. */}}
+{{- if .Capabilities.APIVersions.Has (printf "%s/v1alpha1/Volume" $name) }}
+{{- range $volume := (lookup (printf "%s/v1alpha1" $name) "Volume" .Release.Namespace "").items }}
+{{- range dig "status" "mappedInitiators" list $volume }}
+{{- $admission := dict "handle" $volume.spec.volumeID "node" .nodeName "name" (printf "%s on %s" $volume.metadata.name .nodeName) }}
+{{- if .direct }}
+{{- $direct = append $direct (set $admission "ending" .direct.ending) }}
+{{- else }}
+{{- $others = append $others $admission }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $recorded := dig "metadata" "annotations" (printf "%s/attach-mode" $name) "" $controller }}
+{{- $mode := "" }}
+{{- if $driver }}
+{{- $mode = not $driver.spec.attachRequired | ternary "direct" (empty $recorded | ternary "attacher" "switching") }}
+{{- else if $controller }}
+{{- $mode = $recorded | default "attacher" }}
+{{- else if $direct }}
+{{- /* After an uninstall. `switching` serves admissions of both kinds. */}}
+{{- $mode = or $isAnyAttached (not (empty $others)) | ternary "switching" "direct" }}
+{{- else if or $attachments $others }}
+{{- $mode = "attacher" }}
+{{- end }}
+{{- $isReal := not (empty (lookup "v1" "Namespace" "" "kube-system")) }}
+{{- $_ := set . "cluster" (dict "isReal" $isReal "mode" $mode "driver" $driver "attachments" $attachments "direct" $direct "others" $others) }}
+{{- end }}
+
+{{/* Renders nothing, and fails with the next step if the cluster cannot safely go to the mode `wanted` now. The request to delete
+the CSIDriver comes last, so that nobody deletes it for an upgrade that is then refused. */}}
+{{- define "zvolt.check-mode" -}}
+{{- $cluster := .root.cluster }}
+{{- $isDirect := and $cluster.driver (not $cluster.driver.spec.attachRequired) }}
+{{- $delete := printf "kubectl delete csidriver %s" (include "zvolt.driver" .root) }}
+{{- $problem := "" }}
+{{- if and (eq .wanted "direct") (not $isDirect) }}
+{{- $problem = include "zvolt.obstacle-to-direct" .root }}
+{{- else if and (eq .wanted "attacher") $isDirect (or $cluster.direct $cluster.others) }}
+{{- $problem = printf "Volumes are in use, and Kubernetes has no VolumeAttachments for them. Run `%s`, and set attach.mode=switching first." $delete }}
+{{- else if and (eq .wanted "attacher") (ne $cluster.mode "attacher") }}
+{{- $problem = include "zvolt.obstacle-to-attacher" .root }}
+{{- end }}
+{{- if and (not $problem) $cluster.driver (ne $isDirect (eq .wanted "direct")) }}
+{{- $problem = printf "All else is ready, but attachRequired of the CSIDriver is immutable. Run `%s`, and then this command again." $delete }}
+{{- end }}
+{{- if $problem }}
+{{- fail (printf "attach.mode cannot change from %s to %s yet. %s See docs/direct-attach.md." $cluster.mode .wanted $problem) }}
+{{- end }}
+{{- end }}
+
+{{/* Without attachRequired, Kubernetes detaches every volume. That fences a running pod, unless its admission is adopted and the
+controller that gets the call knows what that means. */}}
+{{- define "zvolt.obstacle-to-direct" -}}
+{{- $old := list }}
+{{- if eq .cluster.mode "switching" }}
+{{- $options := dict "zvolt-controller" "--direct-attach=" "zvolt-node" "--channel=" }}
+{{- range $pod := (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- $option := get $options (.spec.serviceAccountName | default "") }}
+{{- /* The driver's pod on a dead node is terminating for ever, and fences nobody. */}}
+{{- $isLeaving := and (eq $option "--channel=") .metadata.deletionTimestamp }}
+{{- if and $option (eq .status.phase "Running") (not $isLeaving) (not (contains $option (toJson .spec.containers))) }}
+{{- $old = append $old (dict "name" .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and (eq .cluster.mode "attacher") (or .cluster.attachments .cluster.direct .cluster.others) -}}
+Volumes are attached, and their pods would lose them. Set attach.mode=switching first.
+{{- else if $old -}}
+These pods still run without direct attach: {{ include "zvolt.some-names" $old }}. Wait until they are replaced.
+{{- else if .cluster.others -}}
+These admissions are not adopted: {{ include "zvolt.some-names" .cluster.others }}. Wait for a minute or two. If they stay, see in the log of the driver on that node whether it reaches the Service zvolt-channel.
+{{- end }}
+{{- end }}
+
+{{/* Without direct attach, an admission ends only by its VolumeAttachment, and only volumesInUse makes that wait for the unmount.
+A kubelet that starts reports a mounted volume up to its unmount only if volumesAttached has it by then. */}}
+{{- define "zvolt.obstacle-to-attacher" -}}
+{{- $driver := include "zvolt.driver" . }}
+{{- $statuses := dict }}
+{{- range (lookup "v1" "Node" "" "").items }}
+{{- $_ := set $statuses .metadata.name .status }}
+{{- end }}
+{{- $ending := list }}
+{{- $unattached := list }}
+{{- $unreported := list }}
+{{- range .cluster.direct }}
+{{- $status := get $statuses .node | default dict }}
+{{- $volume := printf "kubernetes.io/csi/%s^%s" $driver .handle }}
+{{- $attachment := printf "csi-%s" (printf "%s%s%s" .handle $driver .node | sha256sum) }}
+{{- if .ending }}
+{{- $ending = append $ending . }}
+{{- else if not (and (get $.cluster.attachments $attachment) (contains (quote $volume) (toJson $status.volumesAttached))) }}
+{{- $unattached = append $unattached . }}
+{{- else if not (has $volume ($status.volumesInUse | default list)) }}
+{{- $unreported = append $unreported (dict "name" .node) }}
+{{- end }}
+{{- end }}
+{{- if and $unattached (not .cluster.driver) -}}
+Kubernetes has not attached these volumes: {{ include "zvolt.some-names" $unattached }}. Set attach.mode=switching first.
+{{- else if $unattached -}}
+Kubernetes has not attached these volumes: {{ include "zvolt.some-names" $unattached }}. That takes up to four minutes. Restart no kubelet before it is done.
+{{- else if $unreported -}}
+These nodes do not report all their volumes in volumesInUse, so Kubernetes would detach them before the unmount: {{ include "zvolt.some-names" (uniq $unreported) }}. Restart kubelet on each of them.
+{{- else if $ending -}}
+These admissions are ending: {{ include "zvolt.some-names" $ending }}. Wait until their nodes have released them.
+{{- end }}
+{{- end }}
+
+{{/* The names of the first ten items of a list, for a message. */}}
+{{- define "zvolt.some-names" -}}
+{{- range $index, $item := slice . 0 (min 10 (len .)) }}{{ if $index }}, {{ end }}{{ $item.name }}{{ end }}
+{{- if gt (len .) 10 }} and {{ sub (len .) 10 }} more{{ end }}
+{{- end }}
+
+{{/* The volumeBindingMode of a class. It is immutable, so a class that exists keeps its own. Without a cluster to ask, any class
+may exist, with the default of earlier releases. */}}
+{{- define "zvolt.binding-mode" -}}
+{{- $values := .root.Values }}
+{{- $existing := (lookup "storage.k8s.io/v1" "StorageClass" "" .class.name).volumeBindingMode }}
+{{- $isDirect := eq (include "zvolt.attach-mode" .root) "direct" }}
+{{- $hasTopology := or $values.node.networkDomains (has "--topology" $values.controller.extraArgs) }}
+{{- $default := and $isDirect .root.cluster.isReal (not $hasTopology) | ternary "Immediate" "WaitForFirstConsumer" }}
+{{- $mode := .class.volumeBindingMode | default $existing | default $default }}
+{{- if and $existing (ne $mode $existing) }}
+{{- fail (printf "storageClasses: %s has the volumeBindingMode %s, which is immutable. To change it, run `kubectl delete storageclass %[1]s` first; its volumes stay." .class.name $existing) }}
+{{- end }}
+{{- $mode }}
+{{- end }}

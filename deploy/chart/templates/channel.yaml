@@ -1,0 +1,80 @@
+{{- if include "zvolt.has-channel" . }}
+{{- $labels := include "zvolt.labels" . }}
+# The address at which nodes reach the controller, to learn of their admissions (docs/direct-attach.md).
+apiVersion: v1
+kind: Service
+metadata:
+  name: zvolt-channel
+  namespace: {{ .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  # A pod is not ready while one of its sidecars restarts, which must keep no node from the controller. A node that reaches a
+  # replica that does not serve tries again.
+  publishNotReadyAddresses: true
+  selector: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 4 }}
+  ports:
+    - {name: channel, port: 9813, targetPort: channel}
+---
+# The private key of the controllers. They write `data`, which an upgrade leaves alone.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: zvolt-channel
+  namespace: {{ .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+type: Opaque
+---
+# The address of the Service and the public key, for the nodes. The controllers write this `data`, too.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: zvolt-channel
+  namespace: {{ .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: zvolt-channel
+  namespace: {{ .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [services], resourceNames: [zvolt-channel], verbs: [get]}
+  - {apiGroups: [""], resources: [secrets, configmaps], resourceNames: [zvolt-channel], verbs: [get, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: zvolt-channel
+  namespace: {{ .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-channel}
+subjects:
+  - {kind: ServiceAccount, name: zvolt-controller, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: zvolt-direct-attach
+  labels: {{- $labels | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [pods, nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list, watch]}
+  # The token of a node says which node it is.
+  - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+  # Events about pods that wait for a volume.
+  - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
+  {{- if include "zvolt.failover-after" . }}
+  # Failover deletes the pods of a node that it has fenced.
+  - {apiGroups: [""], resources: [pods], verbs: [delete]}
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: zvolt-direct-attach
+  labels: {{- $labels | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-direct-attach}
+subjects:
+  - {kind: ServiceAccount, name: zvolt-controller, namespace: {{ .Release.Namespace }}}
+{{- end }}
