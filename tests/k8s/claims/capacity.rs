@@ -49,8 +49,8 @@ fn a_claim_too_large_for_every_pool_gets_an_event_and_others_are_served() {
     objects.delete_and_wait(&claim_at("large"));
 
     objects.claim("small", CLASS, json!({}));
-    create_pod(&cluster, "small", "small", None);
-    let mut pod = Pod::attached(&cluster, "small", "small");
+    create_pod(&cluster, "small", "small", Some("node0"));
+    let pod = Pod::scheduled(&cluster, "small", "small");
     pod.mount();
     let sum = pod.write();
     assert_eq!(pod.read(), sum);

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::process::Command;
 use std::thread;
 
 use serde_json::{Value, json};
@@ -12,21 +11,21 @@ use zvolt_lab::control_plane::{
 };
 use zvolt_lab::fleet::{Member, assert_clean, scrub};
 use zvolt_lab::orchestrator::Csi;
-use zvolt_lab::tiers::DRIVER_HERE;
-use zvolt_proto::csi;
 
 use super::objects::{GROUPS, Objects, SNAPSHOTS, USERS, VOLUMES, pod_at};
-use super::processes::{Process, connect, path_from_env, unprivileged, unprivileged_on_host};
-use crate::cluster::fixture::{CERTIFICATE, KUBECONFIG, MACHINES, lab};
+use super::processes::{Process, path_from_env, unprivileged};
+pub(crate) use super::replica::Replica;
+use super::{Channel, channel, drivers};
+use crate::cluster::fixture::{MACHINES, lab};
 use crate::plane::{GROUP, plane};
 use crate::release::define_snapshots;
 
 pub(crate) const DRIVER: &str = zvolt::model::DRIVER_NAME;
 /// The namespace of the release.
 pub(crate) const NAMESPACE: &str = "claims";
-const CONSUMERS: [&str; 2] = ["node0", "node1"];
-const NODES: &str = "/api/v1/nodes";
-const CSI_NODES: &str = "/apis/storage.k8s.io/v1/csinodes";
+pub(super) const CONSUMERS: [&str; 2] = ["node0", "node1"];
+pub(super) const NODES: &str = "/api/v1/nodes";
+pub(super) const CSI_NODES: &str = "/apis/storage.k8s.io/v1/csinodes";
 const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1";
 
 /// The path of the driver's own objects of a kind.
@@ -39,74 +38,102 @@ pub(crate) fn in_release(api: &str, plural: &str) -> String {
     format!("{api}/namespaces/{NAMESPACE}/{plural}")
 }
 
-/// A pod of the Deployment, whose containers are processes of this machine.
-pub(crate) struct Replica {
-    pub(crate) pod: String,
-    pub(crate) csi: Csi,
-    _processes: Vec<Process>,
+/// The chart's value `attach.mode`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attach {
+    /// No value is given, as in a user's first installation.
+    Auto,
+    Direct,
+    Attacher,
 }
 
 /// The cluster with the release. Dropping the value stops everything and removes what is left in the API.
 pub(super) struct Cluster {
     pub(super) objects: Objects,
     pub(super) replicas: Vec<Replica>,
+    /// It leads every node to the first replica, until a test changes that.
+    pub(super) channel: Channel,
+    /// The sockets of the drivers on nodes.
     pub(super) nodes: HashMap<&'static str, Csi>,
-    agent: Member<'static>,
-    _controllers: Vec<Process>,
+    /// Those drivers.
+    pub(super) drivers: HashMap<&'static str, Member<'static>>,
+    pub(super) agent: Member<'static>,
+    /// What the CSIDriver says.
+    pub(super) is_attach_required: bool,
+    /// Kubernetes' own controllers.
+    pub(super) controllers: Vec<Process>,
+    /// Requests that were forbidden before this test.
+    forbidden_before: Vec<String>,
     _folder: tempfile::TempDir,
 }
 
 impl Cluster {
     /// Starts everything anew, with this many replicas of the controller.
     pub(super) fn fresh(replicas: usize) -> Self {
-        let lab = lab();
+        Self::fresh_in(Attach::Auto, replicas)
+    }
+
+    /// The same in this mode.
+    pub(super) fn fresh_in(mode: Attach, replicas: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let objects = Objects::new();
         for name in ["node0", "node1", "storage0"] {
-            scrub(lab.vm(name)).unwrap();
+            scrub(lab().vm(name)).unwrap();
         }
         reset(&objects);
+        let forbidden_before = forbidden_requests();
         objects.run(async |api| define_snapshots(api).await);
-        let consumers = CONSUMERS.map(|name| Member::node(lab, name));
         for name in MACHINES {
             create_node(&objects, name);
         }
         let replicas_wanted = format!("controller.replicas={replicas}");
-        install(&objects, &["--set", &replicas_wanted]);
+        // Tests taint and delete the other nodes, and a token ends with its pod.
+        let place = r#"controller.nodeSelector={"kubernetes.io/hostname":"storage0"}"#;
+        let values = ["--set", &replicas_wanted, "--set-json", place];
+        install(&objects, mode, &values);
         // Without kubelets no node sends a heartbeat.
         let controllers = start_controllers(
             folder.path(),
             &["--controllers=*,-node-lifecycle-controller"],
         );
-        for consumer in &consumers {
-            consumer.start().unwrap();
-        }
-        let sockets = consumers.map(|consumer| consumer.csi().unwrap());
-        let nodes: HashMap<_, _> = CONSUMERS.into_iter().zip(sockets).collect();
-        for (name, csi) in &nodes {
-            create_csi_node(&objects, name, csi);
-        }
-        let agent = start_agent(&objects);
+        let agent = drivers::prepare_agent(&objects);
+        agent.start().unwrap();
+        let pods = controller_pods(&objects, replicas);
+        let start = |pod| Replica::start(&objects, pod, folder.path());
+        let replicas: Vec<Replica> = pods.iter().map(start).collect();
+        let driver = objects.get(&format!("/apis/storage.k8s.io/v1/csidrivers/{DRIVER}"));
         let mut cluster = Self {
-            replicas: Vec::new(),
+            channel: channel(&objects, &replicas[0]),
             objects,
-            nodes,
+            replicas,
+            nodes: HashMap::new(),
+            drivers: HashMap::new(),
             agent,
-            _controllers: controllers,
+            is_attach_required: driver["spec"]["attachRequired"] == true,
+            controllers,
+            forbidden_before,
             _folder: folder,
         };
-        let pods = controller_pods(&cluster.objects, replicas);
-        let folder = cluster._folder.path();
-        cluster.replicas = pods
-            .iter()
-            .map(|pod| Replica::start(&cluster.objects, pod, folder))
-            .collect();
+        if mode != Attach::Auto {
+            assert_eq!(cluster.is_attach_required, mode == Attach::Attacher);
+        }
+        for name in CONSUMERS {
+            cluster.start_node(name);
+        }
         cluster
+    }
+
+    /// Starts the driver of a node, with the token of the pod that the DaemonSet has there now.
+    pub(super) fn start_node(&mut self, name: &'static str) {
+        let driver = drivers::prepare_node(&self.objects, name);
+        let socket = drivers::start_node(&self.objects, &driver);
+        self.nodes.insert(name, socket);
+        self.drivers.insert(name, driver);
     }
 
     /// Fails when anything is left of a volume, on a machine or in the API, or when an account of the release lacked a right.
     pub(super) fn assert_clean(&self) {
-        assert_eq!(forbidden_requests(), [""; 0]);
+        assert_eq!(forbidden_requests(), self.forbidden_before);
         assert_clean(lab(), &MACHINES).unwrap();
         let own = ["volumes", "snapshots"].map(driver_objects);
         let contents = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents";
@@ -121,12 +148,15 @@ impl Drop for Cluster {
     /// Other tests use the API server next, and expect only what they install themselves.
     fn drop(&mut self) {
         if thread::panicking() {
-            eprintln!("the agent's log:\n{}", self.agent.log().unwrap_or_default());
+            for member in self.drivers.values().chain([&self.agent]) {
+                let log = member.log().unwrap_or_default();
+                eprintln!("the log on {}:\n{log}", member.vm().name());
+            }
         }
         // The agent loses its rights with the release.
         let _ = self.agent.kill();
         self.replicas.clear();
-        self._controllers.clear();
+        self.controllers.clear();
         reset(&self.objects);
     }
 }
@@ -171,13 +201,17 @@ pub(crate) fn create_namespace(objects: &Objects) {
 }
 
 /// Installs the chart with the classes of its examples.
-pub(crate) fn install(objects: &Objects, values: &[&str]) {
+pub(crate) fn install(objects: &Objects, mode: Attach, values: &[&str]) {
     create_namespace(objects);
     let folder = chart::folder();
     let folder = folder.to_string_lossy();
     let [flag, classes] = chart::values(Path::new("examples/classes.yaml"));
-    let defaults = [flag.as_str(), &classes, "--set", "attach.mode=attacher"];
-    let values = [&defaults, values].concat();
+    let mode: &[&str] = match mode {
+        Attach::Auto => &[],
+        Attach::Direct => &["--set", "attach.mode=direct"],
+        Attach::Attacher => &["--set", "attach.mode=attacher"],
+    };
+    let values = [&[flag.as_str(), &classes], mode, values].concat();
     // Other tests have created the custom resource definitions without Helm.
     let take_over = ["--take-ownership", "--force-conflicts"];
     helm(&[&["install", "zvolt", &folder], &take_over[..], &values].concat());
@@ -220,6 +254,7 @@ pub(crate) fn reset(objects: &Objects) {
         "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents".into(),
         format!("{USERS}/persistentvolumeclaims"),
         VOLUMES.into(),
+        driver_objects("volumeimports"),
         driver_objects("volumes"),
         driver_objects("snapshots"),
         driver_objects("storagenodes"),
@@ -264,25 +299,6 @@ pub(crate) fn create_node(objects: &Objects, name: &str) {
     objects.patch(&format!("{target}/status"), &status);
 }
 
-/// Creates the CSINode that kubelet writes when a driver has registered itself.
-fn create_csi_node(objects: &Objects, name: &str, node: &Csi) {
-    let request = node.request(csi::NodeGetInfoRequest {});
-    let info = node.call(node.node().node_get_info(request)).unwrap();
-    assert_eq!(info.node_id, name);
-    assert!(
-        info.accessible_topology.is_none(),
-        "without network domains a node has no topology"
-    );
-    let csi_node = json!({
-        "apiVersion": "storage.k8s.io/v1", "kind": "CSINode", "metadata": {"name": name},
-        "spec": {"drivers": [{
-            "name": DRIVER, "nodeID": info.node_id, "topologyKeys": null,
-            "allocatable": {"count": info.max_volumes_per_node},
-        }]},
-    });
-    objects.create(CSI_NODES, &csi_node);
-}
-
 /// Starts the controller manager, with these options, the scheduler and the snapshot controller.
 pub(crate) fn start_controllers(folder: &Path, manager_options: &[&str]) -> Vec<Process> {
     let mut controllers = start_own_controllers(folder, manager_options);
@@ -312,37 +328,12 @@ fn start_controller(from: &str, name: &str, arguments: &[&str], folder: &Path) -
     Process::start(name, command, folder)
 }
 
-/// Starts the program of the agent's pod on storage0 in the machine of that name.
-fn start_agent(objects: &Objects) -> Member<'static> {
-    let vm = lab().vm("storage0");
-    let pods = in_release("/api/v1", "pods");
-    let pod = objects.wait_for(
-        &format!("{pods}?labelSelector=app.kubernetes.io/component=agent"),
-        "scheduled to storage0",
-        |listed| {
-            let mut items = listed["items"].as_array()?.iter();
-            items
-                .find(|pod| pod["spec"]["nodeName"] == vm.name())
-                .cloned()
-        },
-    );
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("kubeconfig");
-    let text = plane().kubeconfig_of(&token_of(objects, &pod), Path::new(CERTIFICATE));
-    std::fs::write(&file, text).unwrap();
-    vm.put(&file, KUBECONFIG).unwrap();
-    vm.put(&plane().certificate(), CERTIFICATE).unwrap();
-    let agent = Member::agent(lab(), vm.name(), NAMESPACE, KUBECONFIG);
-    agent.start().unwrap();
-    agent
-}
-
-/// Requests the token that kubelet would give to this pod.
-fn token_of(objects: &Objects, pod: &Value) -> String {
+/// Requests the token that kubelet would give to this pod. Without audiences it is for the API server.
+pub(super) fn token_of(objects: &Objects, pod: &Value, audiences: &[&str]) -> String {
     let metadata = &pod["metadata"];
     let request = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
-        "spec": {"boundObjectRef": {
+        "spec": {"audiences": audiences, "boundObjectRef": {
             "apiVersion": "v1", "kind": "Pod", "name": metadata["name"], "uid": metadata["uid"],
         }},
     });
@@ -350,61 +341,6 @@ fn token_of(objects: &Objects, pod: &Value) -> String {
     let accounts = in_release("/api/v1", "serviceaccounts");
     let answer = objects.create(&format!("{accounts}/{account}/token"), &request);
     answer["status"]["token"].as_str().unwrap().to_owned()
-}
-
-impl Replica {
-    /// Runs every container of a pod as a process.
-    pub(crate) fn start(objects: &Objects, pod: &Value, folder: &Path) -> Self {
-        let name = pod["metadata"]["name"].as_str().unwrap();
-        let folder = folder.join(name);
-        std::fs::create_dir(&folder).unwrap();
-        let kubeconfig = folder.join("kubeconfig");
-        let text = plane().kubeconfig_of(&token_of(objects, pod), &plane().certificate());
-        std::fs::write(&kubeconfig, text).unwrap();
-        let socket = folder.join("csi.sock");
-        let mut processes = Vec::new();
-        for container in pod["spec"]["containers"].as_array().unwrap() {
-            let program = match container["name"].as_str().unwrap() {
-                "zvolt" => path_from_env(DRIVER_HERE),
-                sidecar => path_from_env(SIDECARS_IN).join(sidecar),
-            };
-            let mut command = unprivileged_on_host(name, &program);
-            configure(&mut command, container, pod, &socket);
-            command.arg("--kubeconfig").arg(&kubeconfig);
-            let container = container["name"].as_str().unwrap();
-            processes.push(Process::start(container, command, &folder));
-        }
-        let csi = connect(&socket, &mut processes[0]);
-        Self {
-            pod: name.into(),
-            csi,
-            _processes: processes,
-        }
-    }
-}
-
-/// Adds the arguments and the variables of a container. The socket is in a folder of this machine.
-fn configure(command: &mut Command, container: &Value, pod: &Value, socket: &Path) {
-    for argument in container["args"].as_array().unwrap() {
-        let argument = argument.as_str().unwrap();
-        let argument = argument.replace("/csi/csi.sock", &socket.to_string_lossy());
-        // The pods share the network of this machine, where their ports would collide.
-        match argument.split_once('=') {
-            Some(("--http-endpoint", _)) => command.arg("--http-endpoint=127.0.0.1:0"),
-            Some(("--healthz", _)) => continue,
-            _ => command.arg(argument),
-        };
-    }
-    for variable in container["env"].as_array().into_iter().flatten() {
-        let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
-            Some("metadata.name") => &pod["metadata"]["name"],
-            Some("metadata.namespace") => &pod["metadata"]["namespace"],
-            Some(other) => panic!("field {other} is not simulated"),
-            None => &variable["value"],
-        };
-        let name = variable["name"].as_str().unwrap();
-        command.env(name, value.as_str().unwrap());
-    }
 }
 
 /// Deletes a pod that has no kubelet.

@@ -1,77 +1,110 @@
-//! A simulated kubelet. It stages and publishes the volume of a pod after the attach-detach controller has attached it, with
-//! only what is in the PersistentVolume and the VolumeAttachment.
+//! A simulated kubelet. It stages and publishes the volume of a pod with only what is in the PersistentVolume and, if the CSIDriver
+//! requires one, in the VolumeAttachment. Each of its steps can be taken alone, so that tests choose their order.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use tonic::Status;
+use zvolt_lab::Vm;
 use zvolt_lab::fleet::{staging_path, target_path};
+use zvolt_lab::orchestrator::Csi;
 use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
-use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, MountVolume};
+use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
-use super::fixture::{Cluster, DRIVER};
-use super::objects::{Bound, USERS, claim_at, pod_at, volume_at};
-use crate::cluster::fixture::{filesystem_bytes, lab, read_data, write_data};
+use super::admissions;
+use super::fixture::{Cluster, DRIVER, delete_pod};
+use super::objects::{Bound, Objects, USERS, claim_at, pod_at, volume_at};
+use crate::cluster::fixture::{MACHINES, filesystem_bytes, lab, read_data, write_data};
 
-const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
+pub(super) const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
+/// The deadline that kubelet gives its calls.
+const DEADLINE: Duration = Duration::from_secs(120);
 
-/// A pod whose volume is attached to its node.
+/// A pod that has a node, and whose claim is bound.
 pub(super) struct Pod<'a> {
     cluster: &'a Cluster,
-    name: String,
+    pub(super) name: String,
+    pub(super) uid: String,
     pub(super) node: &'static str,
     pub(super) volume: Bound,
+    /// The spec of the PersistentVolume.
+    spec: Value,
+    is_read_only: bool,
 }
 
 fn strings(map: &Value) -> HashMap<String, String> {
     serde_json::from_value(map.clone()).unwrap_or_default()
 }
 
-/// Creates a pod with a claim, for this node or for any that the scheduler picks.
-pub(super) fn create_pod(cluster: &Cluster, name: &str, claim: &str, node: Option<&str>) {
+/// A pod with a claim, for this node or for any that the scheduler picks.
+pub(super) fn pod_object(name: &str, claim: &str, node: Option<&str>) -> Value {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {
             "automountServiceAccountToken": false,
-            "containers": [{"name": "main", "image": "none"}],
+            "containers": [{"name": "main", "image": "none", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
         },
     });
     if let Some(node) = node {
         pod["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
     }
+    pod
+}
+
+/// Creates a [`pod_object`].
+pub(super) fn create_pod(cluster: &Cluster, name: &str, claim: &str, node: Option<&str>) {
+    let pod = pod_object(name, claim, node);
     cluster.objects.create(&format!("{USERS}/pods"), &pod);
 }
 
 impl<'a> Pod<'a> {
     /// Creates a pod on a node, and mounts its volume there.
     pub(super) fn run(cluster: &'a Cluster, claim: &str, node: &'static str) -> Self {
-        let name = format!("{claim}-on-{node}");
-        create_pod(cluster, &name, claim, Some(node));
-        let mut pod = Self::attached(cluster, &name, claim);
+        let pod = Self::create(cluster, &format!("{claim}-on-{node}"), claim, node);
         pod.mount();
         pod
     }
 
-    /// Waits until the volume of an existing pod is attached to the node that the scheduler has picked.
-    pub(super) fn attached(cluster: &'a Cluster, name: &str, claim: &str) -> Self {
-        let node = cluster.objects.wait_for(&pod_at(name), "scheduled", |pod| {
-            let node = pod["spec"]["nodeName"].as_str()?;
-            cluster.nodes.keys().find(|known| **known == node).copied()
-        });
-        let pod = Self {
-            cluster,
-            name: name.into(),
-            node,
-            volume: cluster.objects.bound(claim),
-        };
-        pod.attachment();
-        pod
+    /// Creates a pod on a node.
+    pub(super) fn create(cluster: &'a Cluster, name: &str, claim: &str, node: &str) -> Self {
+        create_pod(cluster, name, claim, Some(node));
+        Self::scheduled(cluster, name, claim)
     }
 
-    /// The publish context of ControllerPublishVolume, which external-attacher stores in the VolumeAttachment.
-    pub(super) fn attachment(&self) -> HashMap<String, String> {
+    /// Waits until an existing pod has a node, and its claim a volume.
+    pub(super) fn scheduled(cluster: &'a Cluster, name: &str, claim: &str) -> Self {
+        let objects = &cluster.objects;
+        let (pod, node) = objects.wait_for(&pod_at(name), "scheduled", |pod| {
+            let mut machines = MACHINES.into_iter();
+            let node = machines.find(|known| pod["spec"]["nodeName"] == *known)?;
+            Some((pod.clone(), node))
+        });
+        let volume = objects.bound(claim);
+        let spec = objects.get(&volume_at(&volume.volume))["spec"].clone();
+        assert_eq!(spec["csi"]["driver"], DRIVER);
+        let source = &pod["spec"]["volumes"][0]["persistentVolumeClaim"];
+        Self {
+            cluster,
+            name: name.into(),
+            uid: pod["metadata"]["uid"].as_str().unwrap().into(),
+            node,
+            volume,
+            is_read_only: source["readOnly"] == true || spec["csi"]["readOnly"] == true,
+            spec,
+        }
+    }
+
+    /// Waits for what external-attacher stores in the VolumeAttachment. With direct attach kubelet has no publish context.
+    pub(super) fn publish_context(&self) -> HashMap<String, String> {
+        if !self.cluster.is_attach_required {
+            return HashMap::new();
+        }
         let objects = &self.cluster.objects;
         objects.wait_for(&self.attachment_at(), "attached", |attachment| {
             let status = &attachment["status"];
@@ -85,64 +118,127 @@ impl<'a> Pod<'a> {
         format!("{ATTACHMENTS}/csi-{digest:x}")
     }
 
-    fn staging(&self) -> String {
+    pub(super) fn staging(&self) -> String {
         staging_path(&self.volume.handle)
     }
 
-    fn target(&self) -> String {
-        target_path(&self.volume.handle, &self.name)
+    pub(super) fn target(&self) -> String {
+        target_path(&self.volume.handle, &self.uid)
     }
 
-    fn csi(&self) -> &zvolt_lab::orchestrator::Csi {
-        &self.cluster.nodes[self.node]
+    pub(super) fn vm(&self) -> &'static Vm {
+        lab().vm(self.node)
+    }
+
+    fn csi(&self) -> Csi {
+        self.cluster.nodes[self.node].within(DEADLINE)
+    }
+
+    /// kubelet takes the first access mode of the PersistentVolume.
+    fn capability(&self) -> csi::VolumeCapability {
+        let mode = match self.spec["accessModes"][0].as_str().unwrap() {
+            "ReadWriteOnce" => Mode::SingleNodeMultiWriter,
+            "ReadWriteOncePod" => Mode::SingleNodeSingleWriter,
+            "ReadOnlyMany" => Mode::MultiNodeReaderOnly,
+            "ReadWriteMany" => Mode::MultiNodeMultiWriter,
+            other => panic!("access mode {other}"),
+        };
+        let access_type = match self.spec["volumeMode"] == "Block" {
+            true => AccessType::Block(BlockVolume {}),
+            false => AccessType::Mount(MountVolume {
+                fs_type: self.spec["csi"]["fsType"].as_str().unwrap_or("").into(),
+                ..MountVolume::default()
+            }),
+        };
+        csi::VolumeCapability {
+            access_mode: Some(AccessMode { mode: mode.into() }),
+            access_type: Some(access_type),
+        }
+    }
+
+    /// The entries of the Secret that this field of the PersistentVolume names.
+    fn secrets(&self, field: &str) -> HashMap<String, String> {
+        let named = strings(&self.spec["csi"][field]);
+        let (Some(namespace), Some(name)) = (named.get("namespace"), named.get("name")) else {
+            return HashMap::new();
+        };
+        let target = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
+        let entries = strings(&self.cluster.objects.get(&target)["data"]);
+        let decode = |text| String::from_utf8(BASE64_STANDARD.decode(text).unwrap()).unwrap();
+        entries.into_iter().map(|(k, v)| (k, decode(v))).collect()
     }
 
     /// Calls NodeStageVolume and NodePublishVolume.
-    pub(super) fn mount(&mut self) {
-        let volume = self.cluster.objects.get(&volume_at(&self.volume.volume));
-        let source = &volume["spec"]["csi"];
-        assert_eq!(source["driver"], DRIVER);
-        let capability = csi::VolumeCapability {
-            access_mode: Some(AccessMode {
-                mode: Mode::SingleNodeMultiWriter.into(),
-            }),
-            access_type: Some(AccessType::Mount(MountVolume {
-                fs_type: source["fsType"].as_str().unwrap().into(),
-                ..MountVolume::default()
-            })),
-        };
-        let publish_context = self.attachment();
-        let mut volume_context = strings(&source["volumeAttributes"]);
-        let (staging, target) = (self.staging(), self.target());
-        let (parent, _) = target.rsplit_once('/').unwrap();
-        let vm = lab().vm(self.node);
-        vm.ok(&format!("mkdir -p {staging} {parent}")).unwrap();
-        self.update_volumes_in_use(|all, name| all.push(name));
-        let csi = self.csi();
-        let stage = csi::NodeStageVolumeRequest {
+    pub(super) fn mount(&self) {
+        self.stage().unwrap();
+        self.publish().unwrap();
+    }
+
+    /// Calls NodeStageVolume.
+    pub(super) fn stage(&self) -> Result<(), Status> {
+        self.stage_within(DEADLINE)
+    }
+
+    /// The same with another deadline.
+    pub(super) fn stage_within(&self, deadline: Duration) -> Result<(), Status> {
+        let request = csi::NodeStageVolumeRequest {
             volume_id: self.volume.handle.clone(),
-            publish_context: publish_context.clone(),
-            staging_target_path: staging.clone(),
-            volume_capability: Some(capability.clone()),
-            volume_context: volume_context.clone(),
-            ..Default::default()
+            publish_context: self.publish_context(),
+            staging_target_path: self.staging(),
+            volume_capability: Some(self.capability()),
+            secrets: self.secrets("nodeStageSecretRef"),
+            volume_context: strings(&self.spec["csi"]["volumeAttributes"]),
         };
-        csi.call(csi.node().node_stage_volume(csi.request(stage)))
-            .unwrap();
-        for (key, value) in [("name", self.name.as_str()), ("namespace", "default")] {
+        let target = self.target();
+        let (parent, _) = target.rsplit_once('/').unwrap();
+        let folders = format!("mkdir -p {} {parent}", self.staging());
+        self.vm().ok(&folders).unwrap();
+        self.update_volumes_in_use(|all, name| all.push(name));
+        let csi = self.csi().within(deadline);
+        csi.call(csi.node().node_stage_volume(csi.request(request)))
+            .map(drop)
+    }
+
+    /// Calls NodePublishVolume.
+    pub(super) fn publish(&self) -> Result<(), Status> {
+        let mut volume_context = strings(&self.spec["csi"]["volumeAttributes"]);
+        let pod = [
+            ("name", self.name.as_str()),
+            ("namespace", "default"),
+            ("uid", &self.uid),
+        ];
+        for (key, value) in pod {
             volume_context.insert(format!("csi.storage.k8s.io/pod.{key}"), value.into());
         }
-        let publish = csi::NodePublishVolumeRequest {
+        let request = csi::NodePublishVolumeRequest {
             volume_id: self.volume.handle.clone(),
-            publish_context,
-            staging_target_path: staging,
-            target_path: target,
-            volume_capability: Some(capability),
+            publish_context: self.publish_context(),
+            staging_target_path: self.staging(),
+            target_path: self.target(),
+            volume_capability: Some(self.capability()),
+            readonly: self.is_read_only,
+            secrets: self.secrets("nodePublishSecretRef"),
             volume_context,
-            ..Default::default()
         };
-        csi.call(csi.node().node_publish_volume(csi.request(publish)))
-            .unwrap();
+        let csi = self.csi();
+        csi.call(csi.node().node_publish_volume(csi.request(request)))
+            .map(drop)
+    }
+
+    /// Calls NodeUnpublishVolume.
+    pub(super) fn unpublish(&self) -> Result<(), Status> {
+        self.csi().unpublish(&self.volume.handle, &self.target())
+    }
+
+    /// Calls NodeUnstageVolume.
+    pub(super) fn unstage(&self) -> Result<(), Status> {
+        self.csi().unstage(&self.volume.handle, &self.staging())
+    }
+
+    /// Calls NodeUnpublishVolume and NodeUnstageVolume.
+    pub(super) fn unmount(&self) {
+        self.unpublish().unwrap();
+        self.unstage().unwrap();
     }
 
     /// Calls NodeExpandVolume, and then updates the claim as kubelet does.
@@ -164,51 +260,57 @@ impl<'a> Pod<'a> {
         self.cluster.objects.patch(&target, &status);
     }
 
-    /// Unmounts the volume, deletes the pod, and waits until the volume is detached.
+    /// Unmounts the volume, deletes the pod, and waits until the node is fenced.
     pub(super) fn stop(self) {
-        let csi = self.csi();
-        csi.unpublish(&self.volume.handle, &self.target()).unwrap();
-        csi.unstage(&self.volume.handle, &self.staging()).unwrap();
+        self.unmount();
         self.delete();
     }
 
-    /// Deletes a pod whose volume is not mounted, and waits until the volume is detached.
+    /// Deletes a pod whose volume is not mounted, and waits until the node is fenced.
     pub(super) fn delete(self) {
-        let now = json!({"gracePeriodSeconds": 0});
-        let objects = &self.cluster.objects;
-        objects
-            .try_send("DELETE", &pod_at(&self.name), Some(&now))
-            .unwrap();
+        self.remove_object();
         self.update_volumes_in_use(|all, name| all.retain(|other| *other != name));
-        objects.wait_until_gone(&self.attachment_at());
+        self.objects().wait_until_gone(&self.attachment_at());
+        admissions::wait_until_fenced(self.objects(), &self.volume.handle, self.node);
     }
 
-    /// Changes `volumesInUse` of the node. The attach-detach controller detaches no volume that is listed there.
+    /// Deletes the pod's object, whatever is mounted.
+    pub(super) fn remove_object(&self) {
+        delete_pod(self.objects(), &self.name);
+    }
+
+    pub(super) fn objects(&self) -> &'a Objects {
+        &self.cluster.objects
+    }
+
+    /// Changes `volumesInUse` of the node. The attach-detach controller detaches no volume that is listed there. kubelet lists only
+    /// volumes that are attached.
     fn update_volumes_in_use(&self, change: impl FnOnce(&mut Vec<String>, String)) {
+        if !self.cluster.is_attach_required {
+            return;
+        }
         let target = format!("/api/v1/nodes/{}", self.node);
-        let node = self.cluster.objects.get(&target);
+        let node = self.objects().get(&target);
         let mut all: Vec<String> =
             serde_json::from_value(node["status"]["volumesInUse"].clone()).unwrap_or_default();
         let name = format!("kubernetes.io/csi/{DRIVER}^{}", self.volume.handle);
         change(&mut all, name);
         let status = json!({"status": {"volumesInUse": all}});
-        self.cluster
-            .objects
-            .patch(&format!("{target}/status"), &status);
+        self.objects().patch(&format!("{target}/status"), &status);
     }
 
     /// Writes 8 MiB, synced; returns their checksum.
     pub(super) fn write(&self) -> String {
-        write_data(lab().vm(self.node), &self.target())
+        write_data(self.vm(), &self.target())
     }
 
     /// The checksum of what [`Pod::write`] wrote.
     pub(super) fn read(&self) -> String {
-        read_data(lab().vm(self.node), &self.target())
+        read_data(self.vm(), &self.target())
     }
 
     /// The size of the filesystem that the pod sees.
     pub(super) fn bytes(&self) -> u64 {
-        filesystem_bytes(lab().vm(self.node), &self.target())
+        filesystem_bytes(self.vm(), &self.target())
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::fixture::{Cluster, NAMESPACE};
+use super::fixture::{Attach, Cluster, NAMESPACE};
 use super::kubelet::Pod;
 
 const CLASS: &str = "zvolt-immediate";
@@ -35,7 +35,7 @@ fn leases(cluster: &Cluster) -> Vec<(String, String)> {
 
 #[test]
 fn the_other_controller_takes_over_when_the_leader_dies() {
-    let mut cluster = Cluster::fresh(2);
+    let mut cluster = Cluster::fresh_in(Attach::Attacher, 2);
     cluster.objects.claim("before", CLASS, json!({}));
     let before = cluster.objects.bound("before");
     let pod = Pod::run(&cluster, "before", "node0");

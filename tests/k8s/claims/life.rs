@@ -3,27 +3,15 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use zvolt::model::names::host_nqn;
 
-use super::fixture::{Cluster, driver_objects, in_release};
-use super::kubelet::{Pod, create_pod};
+use super::admissions::assert_exported_only_to;
+use super::fixture::{Attach, Cluster, driver_objects, in_release};
+use super::kubelet::{ATTACHMENTS, Pod};
 use super::objects::{Bound, GROUPS, Objects, SNAPSHOTS, claim_at, volume_at};
 use crate::cluster::fixture::lab;
 
 const CLASS: &str = "zvolt-immediate";
 const GIB: u64 = 1 << 30;
-
-/// Whether the target allows the node of the pod, and no other host, to use the volume.
-fn allows_only_node_of(pod: &Pod<'_>) -> bool {
-    let context = pod.attachment();
-    let (nqn, uuid) = (&context["nqn"], &context["namespaceUUID"]);
-    let script = format!(
-        "cd /sys/kernel/config/nvmet/subsystems/{nqn} && ls allowed_hosts && \
-         for n in namespaces/*; do [ $(cat $n/device_uuid) = {uuid} ] && cat $n/enable; done"
-    );
-    let listed = lab().vm("storage0").run(&script).unwrap();
-    listed.stdout.trim() == format!("{}\n1", host_nqn(pod.node))
-}
 
 fn property(handle: &str, name: &str) -> String {
     let script = format!("zfs get -H -p -o value {name} tank/csi/block/{handle}");
@@ -103,13 +91,25 @@ fn wait_for_portals(objects: &Objects) {
 #[test]
 fn a_claim_is_served_expanded_modified_copied_and_deleted() {
     let cluster = Cluster::fresh(1);
+    assert!(!cluster.is_attach_required, "direct attach is the default");
+    live(&cluster);
+}
+
+#[test]
+fn a_claim_is_served_expanded_modified_copied_and_deleted_with_the_attacher() {
+    live(&Cluster::fresh_in(Attach::Attacher, 1));
+}
+
+fn live(cluster: &Cluster) {
     let objects = &cluster.objects;
     wait_for_portals(objects);
     let class = json!({"volumeAttributesClassName": "zvolt-throughput"});
     objects.claim("data", CLASS, class);
     let bound = objects.bound("data");
-    let pod = Pod::run(&cluster, "data", "node0");
-    assert!(allows_only_node_of(&pod));
+    let pod = Pod::run(cluster, "data", "node0");
+    let first = assert_exported_only_to(&bound.handle, "node0");
+    let attachments = objects.items(ATTACHMENTS).len();
+    assert_eq!(attachments, usize::from(cluster.is_attach_required));
     let sum = pod.write();
     grow(objects, &pod);
     modify(objects, &bound);
@@ -123,17 +123,16 @@ fn a_claim_is_served_expanded_modified_copied_and_deleted() {
     );
     let copies = ["restored", "clone"].map(|name| objects.bound(name));
     for copy in &copies {
-        let pod = Pod::run(&cluster, &copy.claim, "node1");
+        let pod = Pod::run(cluster, &copy.claim, "node1");
         assert_eq!(pod.read(), sum, "{}", copy.claim);
         pod.stop();
     }
-    let context = pod.attachment();
     pod.stop();
-    let moved = Pod::run(&cluster, "data", "node1");
+    let moved = Pod::run(cluster, "data", "node1");
     assert_eq!(moved.read(), sum, "node1 must read what node0 wrote");
     assert_ne!(
-        moved.attachment()["namespaceUUID"],
-        context["namespaceUUID"],
+        assert_exported_only_to(&bound.handle, "node1"),
+        first,
         "each node gets identifiers of its own"
     );
     moved.stop();
@@ -211,8 +210,8 @@ fn measure(cluster: &Cluster, name: &str) {
     let volume = objects.bound(name);
     let bound = begin.elapsed();
     let begin = Instant::now();
-    create_pod(cluster, name, name, Some("node0"));
-    let pod = Pod::attached(cluster, name, name);
+    let pod = Pod::create(cluster, name, name, "node0");
+    pod.publish_context();
     let attached = begin.elapsed();
     let created = call_durations(cluster, &volume.handle, "CreateVolume");
     assert_eq!(created.len(), 1, "external-provisioner must call it once");
@@ -229,7 +228,7 @@ fn measure(cluster: &Cluster, name: &str) {
 
 #[test]
 fn a_volume_is_requested_once_and_the_time_in_the_driver_is_measured() {
-    let cluster = Cluster::fresh(1);
+    let cluster = Cluster::fresh_in(Attach::Attacher, 1);
     for round in 0..5 {
         measure(&cluster, &format!("timed-{round}"));
     }

@@ -2,12 +2,21 @@
 //! snapshot controller. The containers of the controller's pod run as processes of this machine, with the arguments of the
 //! chart and the token of that pod; agent and nodes run in the lab's machines. Only kubelet is simulated.
 
+#![allow(dead_code, reason = "the tests of direct attach follow")]
+
+mod admissions;
 mod capacity;
+mod channel;
 mod density;
+mod drivers;
 pub(crate) mod fixture;
 mod kubelet;
 mod leader;
 mod life;
 pub(crate) mod objects;
 pub(crate) mod processes;
+mod relay;
+mod replica;
 mod retain;
+
+pub(crate) use channel::{Channel, channel};

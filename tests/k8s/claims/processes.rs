@@ -60,10 +60,11 @@ fn is_root() -> bool {
 }
 
 impl Process {
-    /// Starts the command, with its output in a log in `folder`.
+    /// Starts the command, with its output at the end of a log in `folder`.
     pub(crate) fn start(name: &str, mut command: Command, folder: &Path) -> Self {
         let log = folder.join(format!("{name}.log"));
-        let output = File::create(&log).unwrap();
+        let output = File::options().create(true).append(true).open(&log);
+        let output = output.unwrap();
         command
             .stdin(Stdio::null())
             .stdout(output.try_clone().unwrap())
@@ -79,6 +80,12 @@ impl Process {
         self.child.id()
     }
 
+    /// Kills the process, and waits for its end.
+    pub(crate) fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
     pub(crate) fn assert_runs(&mut self) {
         let ended = self.child.try_wait().unwrap();
         assert!(ended.is_none(), "{} has ended: {ended:?}", self.name);
@@ -87,8 +94,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
         if thread::panicking() {
             let log = std::fs::read_to_string(&self.log).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();

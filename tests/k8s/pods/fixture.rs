@@ -9,8 +9,8 @@ use zvolt_lab::orchestrator::Csi;
 
 use super::machine;
 use crate::claims::fixture::{
-    DRIVER, Replica, controller_pods, create_node, driver_objects, forbidden_requests, in_release,
-    install, reset, start_controllers,
+    Attach, DRIVER, Replica, controller_pods, create_node, driver_objects, forbidden_requests,
+    in_release, install, reset, start_controllers,
 };
 use crate::claims::objects::{Objects, USERS, VOLUMES};
 use crate::claims::processes::Process;
@@ -89,7 +89,7 @@ impl Cluster {
             "--set-json",
             &node,
         ];
-        install(objects, &[&values, more].concat());
+        install(objects, Attach::Attacher, &[&values, more].concat());
         cluster.wait_for_drivers(&[]);
         let objects = &cluster.objects;
         for name in CONSUMERS {

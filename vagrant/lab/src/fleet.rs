@@ -22,6 +22,8 @@ pub const STORE: &str = "/var/lib/zvolt";
 const SHARES: &str = "/run/zvolt/nfs";
 /// The driver's systemd unit.
 const UNIT: &str = "zvolt";
+/// The unit and the socket of a node's driver on a machine that also has an agent.
+const BESIDE_AGENT: (&str, &str) = ("zvolt-node", "/run/zvolt/node.sock");
 /// The NQN of the agent's empty subsystem, which keeps the ports listening.
 const EMPTY: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs.empty";
 /// The beginning of the NQNs of subsystems for pooled volumes.
@@ -33,12 +35,14 @@ const POOLED: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs.pool:";
 const OWN_MOUNTS: &str = "unshare --mount --propagation unchanged ";
 
 /// The driver on one machine.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Member<'a> {
     vm: &'a Vm,
     arguments: String,
     /// What stands before the driver's command: more options of systemd-run, or a program that runs it.
     prefix: String,
+    unit: &'static str,
+    socket: &'static str,
 }
 
 /// A volume's staging path.
@@ -57,6 +61,8 @@ impl<'a> Member<'a> {
             vm,
             arguments,
             prefix: String::new(),
+            unit: UNIT,
+            socket: SOCKET,
         }
     }
 
@@ -94,6 +100,20 @@ impl<'a> Member<'a> {
         let vm = lab.vm(name);
         let arguments = format!("node --kubelet-dir {KUBELET} --node-id {}", vm.name());
         Self::new(vm, arguments)
+    }
+
+    /// The same, with a unit and a socket of its own, for a machine that also has an agent. Killing either driver kills both.
+    #[must_use]
+    pub fn beside_agent(mut self) -> Self {
+        (self.unit, self.socket) = BESIDE_AGENT;
+        self
+    }
+
+    /// The same, which learns of its admissions over the channel that the files in this folder describe.
+    #[must_use]
+    pub fn with_channel(mut self, folder: &str) -> Self {
+        self.arguments.push_str(&format!(" --channel {folder}"));
+        self
     }
 
     /// The same, which admits no node but this one and itself.
@@ -172,6 +192,13 @@ impl<'a> Member<'a> {
         self
     }
 
+    /// The same, with keys from the files in a folder only.
+    #[must_use]
+    pub fn with_key_files(mut self, folder: &str) -> Self {
+        self.arguments.push_str(&format!(" --key-files {folder}"));
+        self
+    }
+
     /// The same, with the secrets of nodes in a folder, and with a port for TLS.
     #[must_use]
     pub fn with_node_secrets(mut self, folder: &str) -> Self {
@@ -196,7 +223,10 @@ impl<'a> Member<'a> {
     }
 
     fn command(&self) -> String {
-        format!("{DRIVER} {} --endpoint unix://{SOCKET}", self.arguments)
+        format!(
+            "{DRIVER} {} --endpoint unix://{}",
+            self.arguments, self.socket
+        )
     }
 
     /// Starts the driver and waits until it says that it is ready.
@@ -207,7 +237,8 @@ impl<'a> Member<'a> {
     /// The same with variables in its environment.
     pub fn start_with(&self, environment: &[(&str, &str)]) -> Result<()> {
         let command = format!(
-            "mkdir -p {KUBELET}/plugins {KUBELET}/pods; systemctl reset-failed {UNIT} 2>/dev/null; {}",
+            "mkdir -p {KUBELET}/plugins {KUBELET}/pods; systemctl reset-failed {} 2>/dev/null; {}",
+            self.unit,
             self.launch(environment)
         );
         self.vm.ok(&command).with_context(|| {
@@ -227,8 +258,9 @@ impl<'a> Member<'a> {
             .map(|(k, v)| format!("--setenv={k}={v} "))
             .collect();
         format!(
-            "systemd-run --quiet --collect --unit={UNIT} --service-type=notify --property=TimeoutStartSec=300 \
+            "systemd-run --quiet --collect --unit={} --service-type=notify --property=TimeoutStartSec=300 \
              --property=KillMode=process --setenv=RUST_LOG=zvolt=debug {environment}{}{}",
+            self.unit,
             self.prefix,
             self.command()
         )
@@ -237,7 +269,7 @@ impl<'a> Member<'a> {
     /// Stops the driver, and waits for its end.
     pub fn stop(&self) -> Result<()> {
         self.vm
-            .ok(&format!("systemctl stop {UNIT} 2>/dev/null || true"))
+            .ok(&format!("systemctl stop {} 2>/dev/null || true", self.unit))
             .map(drop)
     }
 
@@ -279,8 +311,9 @@ impl<'a> Member<'a> {
     /// Whether the driver runs with these arguments, and is the program that is installed now.
     pub fn is_running_as_configured(&self) -> Result<bool> {
         let running = self.vm.run(&format!(
-            "{{ read -r p < /sys/fs/cgroup/system.slice/{UNIT}.service/cgroup.procs; }} 2>/dev/null && \
-             [[ /proc/$p/exe -ef {DRIVER} ]] && mapfile -d '' -t words < /proc/$p/cmdline && echo \"${{words[*]}}\""
+            "{{ read -r p < /sys/fs/cgroup/system.slice/{}.service/cgroup.procs; }} 2>/dev/null && \
+             [[ /proc/$p/exe -ef {DRIVER} ]] && mapfile -d '' -t words < /proc/$p/cmdline && echo \"${{words[*]}}\"",
+            self.unit
         ))?;
         Ok(running.status == 0 && running.stdout.trim() == self.command())
     }
@@ -288,13 +321,14 @@ impl<'a> Member<'a> {
     /// The end of the driver's log.
     pub fn log(&self) -> Result<String> {
         self.vm.ok(&format!(
-            "journalctl --no-pager -o cat -u {UNIT} | tail -n 60"
+            "journalctl --no-pager -o cat -u {} | tail -n 60",
+            self.unit
         ))
     }
 
     /// Connects to the driver's socket.
     pub fn csi(&self) -> Result<Csi> {
-        Csi::connect(&self.vm.forward(SOCKET)?)
+        Csi::connect(&self.vm.forward(self.socket)?)
     }
 }
 
@@ -397,8 +431,9 @@ const STOP_NFS: &str = "if [ -e /proc/net/rpc/nfsd ]; then \
 
 /// Kills the driver on a machine, and removes all volumes with their data.
 pub fn scrub(vm: &Vm) -> Result<()> {
+    let (beside, _) = BESIDE_AGENT;
     vm.ok(&format!(
-        "systemctl kill -s KILL {UNIT} 2>/dev/null; timeout 20 pidwait -x zvolt; \
+        "systemctl kill -s KILL {UNIT} {beside} 2>/dev/null; timeout 20 pidwait -x zvolt; \
          grep -F ' {KUBELET}/' /proc/self/mountinfo | cut -d' ' -f5 | sort -r | xargs -r -n1 umount -l; \
          for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done; \
          {REMOVE_EXPORTS}; {STOP_NFS}; \

@@ -1,0 +1,177 @@
+//! A pod of the controller's Deployment, whose containers are processes of this machine.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+use zvolt_lab::control_plane::SIDECARS_IN;
+use zvolt_lab::orchestrator::Csi;
+use zvolt_lab::tiers::DRIVER_HERE;
+
+use super::fixture::token_of;
+use super::objects::Objects;
+use super::processes::{Process, connect, path_from_env, unprivileged_on_host};
+use super::relay::Relay;
+use crate::plane::plane;
+
+/// The name of the driver's container, which is the first.
+const DRIVER: &str = "zvolt";
+
+/// Dropping the value kills the processes. They also end with the thread that has started them.
+pub(crate) struct Replica {
+    pub(crate) pod: String,
+    pub(crate) csi: Csi,
+    containers: Containers,
+    /// In the order of the containers.
+    processes: Vec<Process>,
+}
+
+/// What is needed to start the containers.
+struct Containers {
+    pod: Value,
+    folder: PathBuf,
+    token: String,
+    channel_port: u16,
+}
+
+impl Replica {
+    /// Runs every container of a pod as a process.
+    pub(crate) fn start(objects: &Objects, pod: &Value, folder: &Path) -> Self {
+        let name = pod["metadata"]["name"].as_str().unwrap();
+        let folder = folder.join(name);
+        std::fs::create_dir(&folder).unwrap();
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
+        let containers = Containers {
+            token: token_of(objects, pod, &[]),
+            pod: pod.clone(),
+            folder,
+            channel_port: free.unwrap().port(),
+        };
+        let start = |name| containers.start(name, plane().port(), |_| ());
+        let mut processes: Vec<Process> = containers.names().map(start).collect();
+        Self {
+            pod: name.into(),
+            csi: connect(&containers.socket(), &mut processes[0]),
+            containers,
+            processes,
+        }
+    }
+
+    /// The port of this machine's loopback on which the driver serves the channel, if it does.
+    pub(super) fn channel_port(&self) -> u16 {
+        self.containers.channel_port
+    }
+
+    /// The process of the driver.
+    pub(crate) fn driver(&mut self) -> &mut Process {
+        &mut self.processes[0]
+    }
+
+    /// Kills the driver, and starts it with these variables. The sidecars end when they notice that.
+    pub(crate) fn restart_driver(&mut self, environment: &[(&str, &str)]) {
+        self.replace_driver(plane().port(), environment);
+    }
+
+    /// Kills the driver, and starts it so that it reaches the API server by the relay that is returned.
+    pub(super) fn restart_driver_behind_relay(&mut self) -> Relay {
+        let relay = Relay::start();
+        relay.lead_to(plane().port());
+        self.replace_driver(relay.port(), &[]);
+        relay
+    }
+
+    fn replace_driver(&mut self, api_port: u16, environment: &[(&str, &str)]) {
+        self.driver().kill();
+        self.processes[0] = self.containers.start(DRIVER, api_port, |command| {
+            command.envs(environment.iter().copied());
+        });
+        self.csi = connect(&self.containers.socket(), &mut self.processes[0]);
+    }
+
+    /// Kills a sidecar, and starts it with more arguments.
+    pub(super) fn restart_sidecar(&mut self, name: &str, arguments: &[&str]) {
+        let at = self.containers.names().position(|other| other == name);
+        let process = &mut self.processes[at.unwrap_or_else(|| panic!("no container {name}"))];
+        process.kill();
+        *process = self.containers.start(name, plane().port(), |command| {
+            command.args(arguments);
+        });
+    }
+
+    /// Kills all containers, and starts them again.
+    pub(crate) fn restart(&mut self) {
+        self.restart_driver(&[]);
+        let sidecars = self.containers.names().skip(1);
+        for name in sidecars.map(str::to_owned).collect::<Vec<_>>() {
+            self.restart_sidecar(&name, &[]);
+        }
+    }
+}
+
+impl Containers {
+    fn all(&self) -> impl Iterator<Item = &Value> {
+        self.pod["spec"]["containers"].as_array().unwrap().iter()
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.all().map(|one| one["name"].as_str().unwrap())
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.folder.join("csi.sock")
+    }
+
+    fn start(&self, name: &str, api_port: u16, adjust: impl FnOnce(&mut Command)) -> Process {
+        let program = match name {
+            DRIVER => path_from_env(DRIVER_HERE),
+            sidecar => path_from_env(SIDECARS_IN).join(sidecar),
+        };
+        let host = self.pod["metadata"]["name"].as_str().unwrap();
+        let mut command = unprivileged_on_host(host, &program);
+        let container = self.all().find(|one| one["name"] == name).unwrap();
+        self.configure(&mut command, container);
+        command
+            .arg("--kubeconfig")
+            .arg(self.kubeconfig(name, api_port));
+        adjust(&mut command);
+        Process::start(name, command, &self.folder)
+    }
+
+    /// Writes the kubeconfig file of a container.
+    fn kubeconfig(&self, name: &str, api_port: u16) -> PathBuf {
+        let text = plane().kubeconfig_of(&self.token, &plane().certificate());
+        let mut config: Value = serde_json::from_str(&text).unwrap();
+        config["clusters"][0]["cluster"]["server"] = format!("https://127.0.0.1:{api_port}").into();
+        let file = self.folder.join(format!("{name}.kubeconfig"));
+        std::fs::write(&file, config.to_string()).unwrap();
+        file
+    }
+
+    /// Adds the arguments and the variables of a container. The socket is in a folder of this machine.
+    fn configure(&self, command: &mut Command, container: &Value) {
+        for argument in container["args"].as_array().unwrap() {
+            let argument = argument.as_str().unwrap();
+            let argument = argument.replace("/csi/csi.sock", &self.socket().to_string_lossy());
+            // The pods share the network of this machine, where their ports would collide.
+            match argument.split_once('=') {
+                Some(("--http-endpoint", _)) => command.arg("--http-endpoint=127.0.0.1:0"),
+                Some(("--direct-attach", _)) => {
+                    command.arg(format!("--direct-attach=127.0.0.1:{}", self.channel_port))
+                }
+                Some(("--healthz", _)) => continue,
+                _ => command.arg(argument),
+            };
+        }
+        for variable in container["env"].as_array().into_iter().flatten() {
+            let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
+                Some("metadata.name") => &self.pod["metadata"]["name"],
+                Some("metadata.namespace") => &self.pod["metadata"]["namespace"],
+                Some(other) => panic!("field {other} is not simulated"),
+                None => &variable["value"],
+            };
+            let name = variable["name"].as_str().unwrap();
+            command.env(name, value.as_str().unwrap());
+        }
+    }
+}
