@@ -8,7 +8,12 @@ use std::path::PathBuf;
 
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 
-const PROTOS: [&str; 3] = ["csi.proto", "registration.proto", "zvolt.proto"];
+const PROTOS: [&str; 4] = [
+    "channel.proto",
+    "csi.proto",
+    "registration.proto",
+    "zvolt.proto",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     for proto in PROTOS {

@@ -7,6 +7,7 @@
 )]
 
 mod agent;
+mod channel;
 mod cli;
 mod csi;
 #[cfg(debug_assertions)]

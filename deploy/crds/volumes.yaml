@@ -430,6 +430,32 @@ spec:
                           - MultiNodeMultiWriter
                           - SingleNodeSingleWriter
                           - SingleNodeMultiWriter
+                      direct:
+                        description: Set if direct attach has made or adopted the admission.
+                        type: object
+                        required: [id, pod]
+                        properties:
+                          id:
+                            description: What the node names when it has let go of the volume.
+                            type: string
+                            maxLength: 64
+                          pod:
+                            description: The pod for which the node was admitted.
+                            type: object
+                            required: [namespace, name, uid]
+                            properties:
+                              namespace:
+                                type: string
+                                maxLength: 63
+                              name:
+                                type: string
+                                maxLength: 253
+                              uid:
+                                type: string
+                                maxLength: 64
+                          ending:
+                            description: Whether no pod of the node uses the volume any more. The node is fenced when it has let go.
+                            type: boolean
                 publishedInitiators:
                   description: The host NQNs that the target has admitted and not yet fenced.
                   type: array

@@ -24,3 +24,9 @@ pub mod registration {
 pub mod trace {
     tonic::include_proto!("zvolt.v1");
 }
+
+/// Package `zvolt.channel.v1`: the channel between the controller and the nodes.
+#[allow(clippy::all, clippy::pedantic, missing_docs, reason = "generated")]
+pub mod channel {
+    tonic::include_proto!("zvolt.channel.v1");
+}

@@ -126,7 +126,7 @@ Example, on every machine that uses volumes:
     zvolt node --node-id node0 --endpoint unix:///run/zvolt/csi.sock
 
 Needs root and the kernel module nvme-tcp.")]
-    Node(options::Node),
+    Node(options::NodeCommand),
     /// Bring Volume and Snapshot objects in line with the pools of this host: after the loss of a cluster, a move of a
     /// pool, or zpool reguid, or to use a replica
     #[command(after_help = "\
@@ -396,7 +396,7 @@ mod tests {
         let domain_of = |line: &str| match parse(line).unwrap().command {
             Command::Standalone(options) => options.node.network.network_domain,
             Command::Agent(options) => options.network.network_domain,
-            Command::Node(options) => options.network.network_domain,
+            Command::Node(options) => options.node.network.network_domain,
             _ => panic!("{line}"),
         };
         for line in [
@@ -467,7 +467,7 @@ mod tests {
             panic!("node")
         };
         assert_eq!(
-            options.config().nr_io_queues,
+            options.node.config().nr_io_queues,
             None,
             "0 leaves it to the kernel"
         );

@@ -51,6 +51,10 @@ pub(super) struct Controller {
     /// exist. Default: none
     #[arg(long, value_name = "NAME", env = "ZVOLT_PORTALS_CONFIG_MAP", value_parser = parse_config_map)]
     pub(super) portals_config_map: Option<String>,
+    /// Admit a node as soon as a pod is bound to it, without Kubernetes' attach step, and serve the channel to the nodes on this
+    /// address. :PORT listens on every address. It needs the Service, Secret and ConfigMap zvolt-channel. Default: off
+    #[arg(long, value_name = "ADDR:PORT", env = "ZVOLT_DIRECT_ATTACH")]
+    pub(super) direct_attach: Option<healthz::Address>,
     /// Socket on which CSI calls are served
     #[arg(
         long,
@@ -65,6 +69,17 @@ pub(super) struct Controller {
     pub(super) telemetry: Telemetry,
     #[command(flatten)]
     pub(super) timeouts: Timeouts,
+}
+
+/// Options of `zvolt node`.
+#[derive(Debug, Args)]
+pub(super) struct NodeCommand {
+    #[command(flatten)]
+    pub(super) node: Node,
+    /// For direct attach: the folder with the files `address` and `key` of the controller's channel, and this node's `token`.
+    /// Default: every call must have a publish context
+    #[arg(long, value_name = "DIR", env = "ZVOLT_CHANNEL", value_parser = parse_directory)]
+    pub(super) channel: Option<PathBuf>,
 }
 
 /// Options of `zvolt agent`.

@@ -163,10 +163,11 @@ pub(super) enum Either<D, S> {
     Share(S),
 }
 
-pub(super) fn stage(
+/// Checks what can be checked before the node is admitted. Returns the handle, the staging path and the capability.
+pub(super) fn stage_without_context(
     request: &csi::NodeStageVolumeRequest,
     kubelet_dir: &KubeletDir,
-) -> Result<Either<StageRequest, StageShare>, Refusal> {
+) -> Result<(String, PathBuf, Capability), Refusal> {
     let volume = handle(&request.volume_id)?;
     let staging_path = kubelet_path(
         "staging_target_path",
@@ -174,6 +175,14 @@ pub(super) fn stage(
         kubelet_dir,
     )?;
     let capability = capability(request.volume_capability.as_ref())?;
+    Ok((volume, staging_path, capability))
+}
+
+pub(super) fn stage(
+    request: &csi::NodeStageVolumeRequest,
+    kubelet_dir: &KubeletDir,
+) -> Result<Either<StageRequest, StageShare>, Refusal> {
+    let (volume, staging_path, capability) = stage_without_context(request, kubelet_dir)?;
     let target = match Published::from_context(&request.publish_context)? {
         Published::Device(target) => target,
         Published::Share(target) => {
@@ -228,10 +237,11 @@ fn mount_flags(capability: Capability) -> Vec<String> {
     flags
 }
 
-pub(super) fn publish(
+/// Checks what can be checked before the node is admitted. Returns the handle, the staging and the target path, and the capability.
+pub(super) fn publish_without_context(
     request: &csi::NodePublishVolumeRequest,
     kubelet_dir: &KubeletDir,
-) -> Result<Either<PublishRequest, PublishShare>, Refusal> {
+) -> Result<(String, [PathBuf; 2], Capability), Refusal> {
     let volume = handle(&request.volume_id)?;
     let target_path = kubelet_path("target_path", &request.target_path, kubelet_dir)?;
     let capability = capability(request.volume_capability.as_ref())?;
@@ -248,6 +258,15 @@ pub(super) fn publish(
         &request.staging_target_path,
         kubelet_dir,
     )?;
+    Ok((volume, [staging_path, target_path], capability))
+}
+
+pub(super) fn publish(
+    request: &csi::NodePublishVolumeRequest,
+    kubelet_dir: &KubeletDir,
+) -> Result<Either<PublishRequest, PublishShare>, Refusal> {
+    let (volume, [staging_path, target_path], capability) =
+        publish_without_context(request, kubelet_dir)?;
     let target = match Published::from_context(&request.publish_context)? {
         Published::Device(target) => target,
         Published::Share(target) => {

@@ -1,5 +1,6 @@
 //! The gRPC front end: checks requests, runs each call with its lock and deadline, and turns errors into codes.
 
+mod admissions;
 mod attach_limit;
 mod calls;
 mod check;
@@ -9,6 +10,7 @@ pub mod fuzz;
 pub mod healthz;
 mod identity;
 mod node;
+mod notice;
 pub mod recreated_socket;
 pub mod registration;
 mod requests;
@@ -20,4 +22,4 @@ mod tests;
 pub mod topology;
 pub mod trace;
 
-pub use controller::{AgentMetrics, follow_owners};
+pub use controller::{AgentMetrics, follow_owners, serve_direct_attach};

@@ -1,8 +1,11 @@
 //! The Node service. The kernel interfaces block, so each call runs on a blocking thread.
 
+use std::collections::HashMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
+use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
 use tracing::Span;
 use zvolt_kernel::mount::Amount;
@@ -13,12 +16,15 @@ use zvolt_proto::csi::node_service_capability::{self, Type};
 use zvolt_proto::csi::volume_health::VolumeHealthEntry;
 use zvolt_proto::csi::volume_usage::Unit;
 
+use super::admissions::{Admissions, Permit};
 use super::calls::{self, Calls, Work};
 use super::check::{self, Either};
-use super::status::Refusal;
+use super::status::{Kind, Refusal};
 use super::topology;
 use crate::node::health::{HealthProblem, Severity};
-use crate::node::{self, KubeletDir, Node, Stats};
+use crate::node::{
+    self, KubeletDir, Node, PublishRequest, PublishShare, StageRequest, StageShare, Stats,
+};
 
 const CAPABILITIES: [Rpc; 6] = [
     Rpc::StageUnstageVolume,
@@ -35,6 +41,8 @@ pub(super) struct NodeService {
     pub(super) node_id: String,
     pub(super) network_domain: Option<String>,
     pub(super) calls: Calls,
+    /// What the controller has told this node; `None` without direct attach.
+    pub(super) admissions: Option<Arc<Admissions>>,
 }
 
 impl NodeService {
@@ -42,16 +50,48 @@ impl NodeService {
     fn on_volume<T: Send + 'static>(
         &self,
         volume: String,
-        act: impl FnOnce(&Node, Instant) -> Result<T, node::Error> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
     ) -> Work<T> {
         let node = self.node.clone();
-        Work::on_volume(volume, |deadline| run_blocking(node, deadline, act))
+        let Some(admissions) = self.admissions.clone() else {
+            return Work::on_volume(volume, |deadline| run_blocking(node, deadline, act));
+        };
+        Work::on_volume(volume.clone(), move |deadline| async move {
+            let turn = admissions.turn(&volume, deadline).await?;
+            let outcome = run_blocking(node, deadline, move |node, deadline| {
+                let _turn = turn;
+                act(node, deadline)
+            });
+            let outcome = outcome.await;
+            admissions.look_again(&volume);
+            outcome
+        })
+    }
+
+    /// The same with direct attach, as soon as the node is admitted. The wait ends when the sender of `caller` is dropped, so that
+    /// the call of a kubelet that has restarted does not keep the volume locked.
+    fn when_admitted<T: Send + 'static>(
+        &self,
+        admissions: &Arc<Admissions>,
+        (volume, context): (String, HashMap<String, String>),
+        caller: oneshot::Receiver<()>,
+        act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Refusal> + Send + 'static,
+    ) -> Work<T> {
+        let (node, admissions) = (self.node.clone(), admissions.clone());
+        Work::on_volume(volume.clone(), move |deadline| async move {
+            let permit = tokio::select! {
+                biased;
+                permit = admissions.permit(&volume, &context, deadline) => permit?,
+                _ = caller => return Err(Refusal::new(Kind::Aborted, "the caller has gone")),
+            };
+            run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await
+        })
     }
 
     /// Runs `act` on a blocking thread, without a lock.
     fn read_only<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&Node, Instant) -> Result<T, node::Error> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
     ) -> Work<T> {
         let node = self.node.clone();
         Work::read_only(|deadline| run_blocking(node, deadline, act))
@@ -62,14 +102,60 @@ impl NodeService {
     }
 }
 
-async fn run_blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static, E: Into<Refusal> + Send + 'static>(
     node: Arc<Node>,
     deadline: Instant,
-    act: impl FnOnce(&Node, Instant) -> Result<T, node::Error> + Send + 'static,
+    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, E> + Send + 'static,
 ) -> Result<T, Refusal> {
     let span = Span::current();
     let done = tokio::task::spawn_blocking(move || span.in_scope(|| act(&node, deadline)));
-    Ok(done.await.map_err(|error| calls::task_failed(&error))??)
+    let outcome = done.await.map_err(|error| calls::task_failed(&error))?;
+    outcome.map_err(Into::into)
+}
+
+fn stage(
+    node: &Arc<Node>,
+    request: Either<StageRequest, StageShare>,
+    deadline: Instant,
+) -> Result<(), node::Error> {
+    match request {
+        Either::Device(stage) => {
+            node.stage(&stage, deadline)?;
+            if !stage.target.other_portals.is_empty() {
+                node.clone().add_paths(stage);
+            }
+            Ok(())
+        }
+        Either::Share(stage) => node.stage_share(&stage, deadline),
+    }
+}
+
+fn publish(
+    node: &Node,
+    request: &Either<PublishRequest, PublishShare>,
+    deadline: Instant,
+) -> Result<(), node::Error> {
+    match request {
+        Either::Device(publish) => node.publish(publish, deadline),
+        Either::Share(publish) => node.publish_share(publish, deadline),
+    }
+}
+
+/// Stages the volume of a publish, which kubelet takes for staged.
+fn stage_again(
+    node: &Arc<Node>,
+    request: &Either<PublishRequest, PublishShare>,
+    deadline: Instant,
+) -> Result<(), node::Error> {
+    let request = match request {
+        Either::Device(publish) => Either::Device(publish.stage.clone()),
+        Either::Share(publish) => Either::Share(publish.stage.clone()),
+    };
+    match stage(node, request, deadline) {
+        // It is staged with the other access. The publish knows what to do about that.
+        Err(error) if error.kind() == node::ErrorKind::AlreadyExists => Ok(()),
+        outcome => outcome,
+    }
 }
 
 fn to_i64(number: u64) -> i64 {
@@ -130,23 +216,28 @@ impl csi::node_server::Node for NodeService {
         &self,
         request: Request<csi::NodeStageVolumeRequest>,
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
+        let (_waiting, caller) = oneshot::channel();
         self.calls
-            .serve(request, |message| {
-                let volume = check::handle(&message.volume_id)?;
-                let stage = check::stage(&message, self.kubelet_dir())?;
-                let shared_node = self.node.clone();
-                Ok(self.on_volume(volume, move |node, deadline| {
-                    match stage {
-                        Either::Device(stage) => {
-                            node.stage(&stage, deadline)?;
-                            if !stage.target.other_portals.is_empty() {
-                                shared_node.add_paths(stage);
-                            }
-                        }
-                        Either::Share(stage) => node.stage_share(&stage, deadline)?,
-                    }
-                    Ok(csi::NodeStageVolumeResponse {})
-                }))
+            .serve(request, |mut message| {
+                let (volume, ..) = check::stage_without_context(&message, self.kubelet_dir())?;
+                let Some(admissions) = &self.admissions else {
+                    let request = check::stage(&message, self.kubelet_dir())?;
+                    return Ok(self.on_volume(volume, move |node, deadline| {
+                        stage(node, request, deadline).map(|()| csi::NodeStageVolumeResponse {})
+                    }));
+                };
+                let asked = (volume, take(&mut message.publish_context));
+                Ok(self.when_admitted(
+                    admissions,
+                    asked,
+                    caller,
+                    move |node, mut permit, deadline| {
+                        message.publish_context = take(&mut permit.context);
+                        stage(node, check::stage(&message, node.kubelet_dir())?, deadline)?;
+                        permit.set_staged();
+                        Ok(csi::NodeStageVolumeResponse {})
+                    },
+                ))
             })
             .await
     }
@@ -175,17 +266,33 @@ impl csi::node_server::Node for NodeService {
         &self,
         request: Request<csi::NodePublishVolumeRequest>,
     ) -> Result<Response<csi::NodePublishVolumeResponse>, Status> {
+        let (_waiting, caller) = oneshot::channel();
         self.calls
-            .serve(request, |message| {
-                let volume = check::handle(&message.volume_id)?;
-                let publish = check::publish(&message, self.kubelet_dir())?;
-                Ok(self.on_volume(volume, move |node, deadline| {
-                    match &publish {
-                        Either::Device(publish) => node.publish(publish, deadline)?,
-                        Either::Share(publish) => node.publish_share(publish, deadline)?,
-                    }
-                    Ok(csi::NodePublishVolumeResponse {})
-                }))
+            .serve(request, |mut message| {
+                let (volume, ..) = check::publish_without_context(&message, self.kubelet_dir())?;
+                let Some(admissions) = &self.admissions else {
+                    let request = check::publish(&message, self.kubelet_dir())?;
+                    return Ok(self.on_volume(volume, move |node, deadline| {
+                        publish(node, &request, deadline)
+                            .map(|()| csi::NodePublishVolumeResponse {})
+                    }));
+                };
+                let asked = (volume, take(&mut message.publish_context));
+                Ok(self.when_admitted(
+                    admissions,
+                    asked,
+                    caller,
+                    move |node, mut permit, deadline| {
+                        message.publish_context = take(&mut permit.context);
+                        let request = check::publish(&message, node.kubelet_dir())?;
+                        if !permit.is_staged() {
+                            stage_again(node, &request, deadline)?;
+                            permit.set_staged();
+                        }
+                        publish(node, &request, deadline)?;
+                        Ok(csi::NodePublishVolumeResponse {})
+                    },
+                ))
             })
             .await
     }

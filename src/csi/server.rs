@@ -1,5 +1,6 @@
 //! The gRPC server: the services of one process, and its orderly stop.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use zvolt_proto::csi::identity_server::IdentityServer;
 use zvolt_proto::csi::node_server::NodeServer;
 use zvolt_proto::trace::trace_server::TraceServer;
 
+use super::admissions::{self, Admissions};
 use super::attach_limit::AttachLimit;
 use super::calls::Calls;
 use super::controller::{Controller, ControllerConfig, ControllerService};
@@ -51,6 +53,8 @@ pub struct ControllerBackend<S> {
     /// CSI node IDs that may have volumes, besides the owner; empty allows every node.
     pub consumers: Vec<String>,
     pub topology: Topology,
+    /// Whether this process also serves direct attach.
+    pub has_direct_attach: bool,
 }
 
 /// What the Node service needs.
@@ -60,6 +64,8 @@ pub struct NodeBackend {
     pub node_id: String,
     /// The network domain that the node is in, if any.
     pub network_domain: Option<String>,
+    /// The folder that says how to reach the controller, for direct attach.
+    pub channel: Option<PathBuf>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -112,6 +118,7 @@ pub async fn serve<S: Store>(
                 owner: side.owner,
                 consumers: side.consumers.into_iter().collect(),
                 topology: side.topology,
+                has_direct_attach: side.has_direct_attach,
             };
             if let Some(limit) = &attach_limit {
                 tokio::spawn(limit.clone().follow(side.store.clone()));
@@ -126,7 +133,19 @@ pub async fn serve<S: Store>(
         })
         .unzip();
     let node = services.node.map(|side| {
+        let admissions = side.channel.map(|folder| {
+            let admissions = Arc::new(Admissions::new(services.journal.clone()));
+            let node = (side.node.clone(), side.node_id.clone());
+            tokio::spawn(admissions::follow(
+                admissions.clone(),
+                node,
+                folder,
+                stop.clone(),
+            ));
+            admissions
+        });
         NodeServer::new(NodeService {
+            admissions,
             node: side.node,
             node_id: side.node_id,
             network_domain: side.network_domain,

@@ -66,6 +66,7 @@ fn node(dir: &Path, journal: Journal) -> NodeBackend {
         node: Node::start(config, journal).unwrap(),
         node_id: "storage0".into(),
         network_domain: None,
+        channel: None,
     }
 }
 
@@ -75,6 +76,7 @@ fn controller(dir: &Path, owner: Option<&str>) -> ControllerBackend<DirStore> {
         owner: owner.map(str::to_owned),
         consumers: Vec::new(),
         topology: Topology::Flat,
+        has_direct_attach: false,
     }
 }
 

@@ -18,6 +18,7 @@ use super::snapshot::Snapshot;
 use super::storage_node::{PoolStatus, StorageNode};
 use super::volume::{self, Volume};
 use super::volume_import::VolumeImport;
+use super::workload::PodRef;
 use super::write_cache;
 
 /// Reasons that only Events have. Others are the reason of a condition.
@@ -37,10 +38,13 @@ pub mod reason {
         /// The volume has another [write cache mode](outages.md#write-caches), after a change of `sync` or an upgrade.
         WRITE_CACHE_CHANGED = "WriteCacheChanged", on "Volume",
             remedy "nothing";
-        /// A node was refused, because another node has the volume. The controller reports it.
-        HELD = "HeldByAnotherNode", on "Volume",
-            remedy "release the volume on the other node: look for its VolumeAttachment";
-        /// A node has lost its access, by ControllerUnpublishVolume or because the volume is being deleted.
+        /// A node was refused or has to wait, because another node has the volume. The controller reports it.
+        HELD = "HeldByAnotherNode", on "Volume, pod",
+            remedy "end the pod on the other node; without direct attach, look for its VolumeAttachment";
+        /// With direct attach, a pod waits because its node cannot be admitted to a volume.
+        NOT_ADMITTED = "NotAdmitted", on "pod",
+            remedy "see the note";
+        /// A node has lost its access, because its admission has ended or the volume is being deleted.
         NODE_FENCED = "NodeFenced", on "Volume",
             remedy "nothing; if the node still runs the pod, find out why the volume was detached";
         /// The ext4 filesystem had errors, and was repaired when no node used it any more.
@@ -110,6 +114,11 @@ pub enum Kind {
     VolumeImport,
     /// A PersistentVolumeClaim.
     Claim {
+        /// Its namespace.
+        namespace: String,
+    },
+    /// A pod.
+    Pod {
         /// Its namespace.
         namespace: String,
     },
@@ -339,6 +348,18 @@ pub fn access_denied(volume: &Volume, node: &str, why: &str) -> Event {
         node: Some(node.to_owned()),
         ..Event::warning("Publish", reason::HELD, note, subject)
     }
+}
+
+/// The Event for a pod that waits for a volume, with direct attach.
+pub fn pod_waits(pod: &PodRef, reason: &str, note: String) -> Event {
+    let subject = Subject {
+        kind: Kind::Pod {
+            namespace: pod.namespace.clone(),
+        },
+        name: pod.name.clone(),
+        uid: pod.uid.clone(),
+    };
+    Event::warning("Admit", reason, note, subject)
 }
 
 /// The Events for a repaired filesystem. It is repaired when no node uses the volume any more.

@@ -25,6 +25,7 @@ pub mod subsystem;
 mod values;
 pub mod volume;
 pub mod volume_import;
+pub mod workload;
 pub mod write_cache;
 
 /// The name of the driver and of its CSIDriver object, and the group of its custom resources.

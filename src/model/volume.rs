@@ -11,6 +11,7 @@ use super::names::{self, Identity};
 pub use super::object::{Condition, Metadata};
 use super::object::{Object, object_parts};
 use super::subsystem::Subsystem;
+use super::workload::PodRef;
 use super::write_cache::{self, CacheMode};
 
 mod admission;
@@ -78,6 +79,22 @@ pub struct MappedInitiator {
     /// The access mode that was requested.
     #[serde(default)]
     pub access_mode: AccessMode,
+    /// Set if direct attach has made or adopted the admission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub direct: Option<DirectAdmission>,
+}
+
+/// An admission of direct attach. It lasts while a pod of the node uses the volume, and then until the node has let go of it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectAdmission {
+    /// What the node names when it has let go. An ending admission that a pod needs again gets a new one, so that a release which is
+    /// on its way does not count any more.
+    pub id: String,
+    /// The pod for which the node was admitted. Other pods of the node may use the volume too, also after this one has ended.
+    pub pod: PodRef,
+    /// Whether no pod of the node uses the volume any more.
+    #[serde(default)]
+    pub ending: bool,
 }
 
 /// The state of Namespace Write Protect (NVMe base spec, feature 84h) as the agent reports it.

@@ -23,6 +23,7 @@ mod pins;
 mod plan;
 mod portals;
 mod refused;
+mod release;
 mod request_size;
 mod shares;
 mod stats;
@@ -53,6 +54,7 @@ use crate::ops::{self, Journal, RunError, Step as _, Timeline};
 pub use metrics::Controllers;
 pub use paths::KubeletDir;
 pub use preflight::{KUBELET_DIR, Roots};
+pub use release::StagingMount;
 pub use shares::{PublishShare, StageShare};
 pub use stats::Stats;
 pub use udev::RULES_DIR;
@@ -281,7 +283,18 @@ impl Node {
         staging_path: &Path,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.run_operation("NodeUnstageVolume", volume, deadline, |timeline| {
+        self.unstage_as("NodeUnstageVolume", volume, staging_path, deadline)
+    }
+
+    /// The same as an operation with this name.
+    fn unstage_as(
+        &self,
+        operation: &'static str,
+        volume: &str,
+        staging_path: &Path,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        self.run_operation(operation, volume, deadline, |timeline| {
             let staging = self.paths.resolve_if_present(staging_path)?;
             let observe = || self.observer().for_unstage(volume, staging.as_ref());
             let mut observed = timeline.step("observe", observe)?;
@@ -447,6 +460,11 @@ impl Node {
                 ),
             ),
         }
+    }
+
+    /// A path below the kubelet directory that does not exist, for the unstage of a volume that is not mounted.
+    fn no_staging_path(&self) -> PathBuf {
+        self.config.kubelet_dir.join("plugins/none/globalmount")
     }
 
     fn observer(&self) -> Observer<'_> {

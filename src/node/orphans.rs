@@ -135,10 +135,10 @@ impl Node {
         }
     }
 
-    /// The staging path for the call. An orphan without one gets a path below the kubelet directory that does not exist.
+    /// The staging path for the call.
     fn staging_path_of(&self, orphan: &Orphan) -> PathBuf {
         match orphan.path.as_os_str().is_empty() {
-            true => self.config.kubelet_dir.join("plugins/none/globalmount"),
+            true => self.no_staging_path(),
             false => orphan.path.clone(),
         }
     }

@@ -101,6 +101,13 @@ impl Timeline {
         outcome
     }
 
+    /// Records a wait that has lasted from the end of the last step until now.
+    pub fn waited(&mut self, name: &'static str) {
+        let last = self.operation.steps.last();
+        let begin = last.map_or(0, |step| step.offset + step.duration);
+        self.record(name, Duration::from_nanos(begin), &Ok::<(), &str>(()));
+    }
+
     fn record<T, E: fmt::Display>(
         &mut self,
         name: &'static str,

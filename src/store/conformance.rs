@@ -36,6 +36,7 @@ pub fn initiator(node: &str) -> MappedInitiator {
         attached_at: super::time::now(),
         read_only: false,
         access_mode: Default::default(),
+        direct: None,
     }
 }
 

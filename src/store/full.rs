@@ -16,13 +16,14 @@ use crate::model::snapshot::{
 };
 use crate::model::storage_node::{PoolStatus, StorageNode, StorageNodeSpec, StorageNodeStatus};
 use crate::model::volume::{
-    self, Admission, AttachMode, BlockTransport, Claim, Condition, DeletionPolicy, FsType,
-    MappedInitiator, Metadata, Provenance, Provisioning, State, Tuning, Volume, VolumeMode,
+    self, Admission, AttachMode, BlockTransport, Claim, Condition, DeletionPolicy, DirectAdmission,
+    FsType, MappedInitiator, Metadata, Provenance, Provisioning, State, Tuning, Volume, VolumeMode,
     VolumeSpec, VolumeStatus, VolumeType, WriteProtect,
 };
 use crate::model::volume_import::{
     ImportState, VolumeImport, VolumeImportSpec, VolumeImportStatus,
 };
+use crate::model::workload::PodRef;
 
 fn metadata(name: &str, finalizer: Option<&str>) -> Metadata {
     Metadata {
@@ -110,6 +111,15 @@ pub fn volume(name: &str) -> Volume {
                 attached_at: time::now(),
                 read_only: true,
                 access_mode: AccessMode::MultiNodeReaderOnly,
+                direct: Some(DirectAdmission {
+                    id: "5f0c".into(),
+                    pod: PodRef {
+                        namespace: "shop".into(),
+                        name: "db-0".into(),
+                        uid: "77".into(),
+                    },
+                    ending: true,
+                }),
             }],
             published_initiators: vec![host_nqn("node0")],
             admissions: vec![Admission {

@@ -31,7 +31,7 @@ use crate::csi::recreated_socket::RecreatedSocket;
 use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
 use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::csi::topology::Topology;
-use crate::csi::{AgentMetrics, follow_owners};
+use crate::csi::{AgentMetrics, follow_owners, serve_direct_attach};
 use crate::model::portals;
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
@@ -81,6 +81,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             owner: Some(node_id),
             consumers: options.consumers.consumers,
             topology: Topology::of(options.node.network.network_domain.as_deref()),
+            has_direct_attach: false,
         };
         let metrics = metrics(&journal, Some(controllers()), Some(agent.pools()), None);
         let services = services(
@@ -98,7 +99,8 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
 }
 
 /// Serves the node service of a machine that uses volumes.
-pub(super) fn node(options: options::Node) -> Result<Exit> {
+pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
+    let (channel, options) = (options.channel, options.node);
     let endpoint = options.endpoint.resolve()?;
     preflight::load_node_modules(&Roots::default());
     if !is_fit(&preflight::node(&Roots::default(), &options.kubelet_dir)) {
@@ -112,7 +114,7 @@ pub(super) fn node(options: options::Node) -> Result<Exit> {
         let metrics = metrics(&journal, Some(controllers()), None, None);
         let services = services(
             None::<ControllerBackend<DirStore>>,
-            Some(node),
+            Some(NodeBackend { channel, ..node }),
             journal.clone(),
             &options.timeouts,
         );
@@ -156,9 +158,10 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
         let imports = store.clone();
         tokio::spawn(async move { imports.publish_imports().await });
         let controller = ControllerBackend {
-            store,
+            store: store.clone(),
             owner: None,
-            consumers: options.consumers.consumers,
+            consumers: options.consumers.consumers.clone(),
+            has_direct_attach: options.direct_attach.is_some(),
             topology: match options.topology {
                 true => Topology::Domains,
                 false => Topology::Flat,
@@ -173,10 +176,17 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             mode: "controller",
             host: host_name(),
         };
-        let side_services = SideServices::start(&server.endpoint, healthz, None)
+        let mut side_services = SideServices::start(&server.endpoint, healthz, None)
             .await?
             .with_telemetry(metrics, (&journal, instance), &options.telemetry)
             .await?;
+        if let Some(address) = &options.direct_attach {
+            let listener = address.listen().await.with_context(|| {
+                format!("listen on {address}: choose another address or port by --direct-attach")
+            })?;
+            let consumers = options.consumers.consumers;
+            side_services.add(serve_direct_attach(store, listener, consumers, journal));
+        }
         server.run(signals, None, side_services).await
     })
 }
@@ -243,6 +253,7 @@ async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend)> {
         node,
         node_id: options.node_id.clone(),
         network_domain: options.network.network_domain.clone(),
+        channel: None,
     };
     Ok((journal, backend))
 }

@@ -70,6 +70,11 @@ impl SideServices {
         Ok(self)
     }
 
+    /// Adds a service that never ends by itself.
+    pub(super) fn add(&mut self, service: impl Future<Output = Result<()>> + Send + 'static) {
+        self.tasks.spawn(service);
+    }
+
     async fn serve_healthz(&mut self, csi: Endpoint, address: &Address) -> Result<()> {
         let listener = address.listen().await;
         let listener = listener.with_context(|| {
@@ -97,7 +102,9 @@ impl SideServices {
         match self.tasks.join_next().await {
             None => std::future::pending().await,
             Some(Ok(Ok(()))) => {
-                anyhow!("registration, --healthz or --metrics has stopped without being asked to")
+                anyhow!(
+                    "registration, --healthz, --metrics or --direct-attach has stopped without being asked to"
+                )
             }
             Some(Ok(Err(error))) => error,
             Some(Err(error)) => error.into(),

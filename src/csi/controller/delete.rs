@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::holders::holders;
-use super::wait::{delete_and_wait, within};
+use super::wait::{delete_and_wait, wait_until, within};
 use super::{Controller, finish};
 use crate::csi::status::{Kind, Refusal};
 use crate::model::volume::Volume;
@@ -27,11 +27,32 @@ impl<S: Store> Controller<S> {
     ) -> Result<(), Refusal> {
         let volumes = self.store.volumes();
         let mut watch = volumes.watch(Some(handle));
-        let Some(volume) = within(deadline, volumes.get(handle)).await? else {
+        let mut found = within(deadline, volumes.get(handle)).await?;
+        if found
+            .as_ref()
+            .is_some_and(|volume| self.is_being_released(volume))
+        {
+            let what = "has not been released by its nodes";
+            let released = wait_until(&mut watch, found, deadline, what, |volume| {
+                let must_wait = volume.is_some_and(|volume| self.is_being_released(volume));
+                (!must_wait).then(|| Ok(volume.cloned()))
+            });
+            found = timeline.wait("volume.await-fenced", released).await?;
+        }
+        let Some(volume) = found else {
             return Ok(());
         };
         let delete = delete_and_wait(volumes, &mut watch, volume, check_unpublished, deadline);
         timeline.wait("volume.delete", delete).await
+    }
+
+    /// Whether direct attach is taking the volume from all nodes that still have it. Kubernetes does not know of these, and deletes a
+    /// volume as soon as its last pod and its claim are gone.
+    fn is_being_released(&self, volume: &Volume) -> bool {
+        let mut mapped = volume.status.mapped_initiators.iter();
+        self.config.has_direct_attach
+            && !holders(volume).is_empty()
+            && mapped.all(|mapping| mapping.direct.as_ref().is_some_and(|direct| direct.ending))
     }
 }
 

@@ -38,6 +38,12 @@ impl Consumer {
         (self.capability.mode, self.read_only)
     }
 
+    /// Whether an admission allows the same access.
+    pub(super) fn has_access_of(&self, mapped: &MappedInitiator) -> bool {
+        let (mode, read_only) = access(mapped);
+        mode.canonical() == self.capability.mode.canonical() && read_only == self.read_only
+    }
+
     /// The entry for `mappedInitiators`.
     pub(super) fn mapping(&self) -> MappedInitiator {
         MappedInitiator {
@@ -46,6 +52,7 @@ impl Consumer {
             attached_at: time::now(),
             read_only: self.read_only.is_set(),
             access_mode: self.capability.mode,
+            direct: None,
         }
     }
 }
@@ -58,9 +65,7 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
     let mapped = &volume.status.mapped_initiators;
     if let Some(same) = mapped.iter().find(|m| m.initiator_id == consumer.host) {
         let (mode, read_only) = access(same);
-        if mode.canonical() != consumer.capability.mode.canonical()
-            || read_only != consumer.read_only
-        {
+        if !consumer.has_access_of(same) {
             return Err(Refusal::new(
                 Kind::AlreadyExists,
                 format!(
@@ -96,11 +101,16 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
     }
 }
 
-/// The refusal, if another node's access excludes this one's.
-pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Refusal> {
+/// Another node whose access excludes this one's.
+pub(super) fn blocker<'a>(volume: &'a Volume, consumer: &Consumer) -> Option<&'a MappedInitiator> {
     let mapped = volume.status.mapped_initiators.iter();
     let mut others = mapped.filter(|m| m.initiator_id != consumer.host);
-    let other = others.find(|other| !may_share(access(other), consumer.access()))?;
+    others.find(|other| !may_share(access(other), consumer.access()))
+}
+
+/// The refusal, if another node's access excludes this one's.
+pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Refusal> {
+    let other = blocker(volume, consumer)?;
     let (mode, read_only) = access(other);
     Some(Refusal::new(
         Kind::FailedPrecondition,
@@ -229,7 +239,7 @@ fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
 pub(super) fn matches_host(
     volume: &Volume,
     host: Option<&str>,
-    is_in: fn(&Volume, &str) -> bool,
+    is_in: impl Fn(&Volume, &str) -> bool,
 ) -> bool {
     match host {
         Some(host) => is_in(volume, host),
@@ -303,12 +313,25 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Refusa
             read_only: consumer.read_only,
             has_write_cache: volume.spec.volume_mode == VolumeMode::Block
                 && volume.has_write_cache(),
-            owner_node: volume.spec.owner_node.clone(),
+            owner_node: owner_for(volume, consumer),
             dataset: status.dataset_path.clone()?,
             authentication: admission.authentication,
         })
     };
     target().ok_or_else(|| incomplete_status(volume, consumer))
+}
+
+/// The storage host in a publish context. A node that finds its own name there uses the zvol itself. One that got the volume over the
+/// network before the pool came to it has to go on like that, and with direct attach it gets a new context after the move.
+fn owner_for(volume: &Volume, consumer: &Consumer) -> String {
+    let is_direct = |m: &MappedInitiator| m.initiator_id == consumer.host && m.direct.is_some();
+    let keeps_network = consumer.host == volume.local_host()
+        && volume.local_consumer().is_none()
+        && volume.status.mapped_initiators.iter().any(is_direct);
+    match keeps_network {
+        true => "this host".into(),
+        false => volume.spec.owner_node.clone(),
+    }
 }
 
 fn incomplete_status(volume: &Volume, consumer: &Consumer) -> Refusal {

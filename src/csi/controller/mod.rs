@@ -10,6 +10,7 @@ mod capacity;
 mod change;
 mod create;
 mod delete;
+mod direct;
 mod group;
 mod health;
 mod holders;
@@ -34,6 +35,7 @@ use std::time::Instant;
 pub use self::agent_metrics::AgentMetrics;
 #[cfg(debug_assertions)]
 pub(super) use self::create::WantedVolume;
+pub use self::direct::serve_direct_attach;
 pub use self::owners::follow_owners;
 pub(super) use self::service::ControllerService;
 use self::wait::within;
@@ -64,6 +66,8 @@ pub(super) struct ControllerConfig {
     /// CSI node IDs that may have volumes; empty allows every node.
     pub(super) consumers: BTreeSet<String>,
     pub(super) topology: Topology,
+    /// Whether direct attach runs, and ends the admissions that it has made or adopted.
+    pub(super) has_direct_attach: bool,
 }
 
 impl ControllerConfig {

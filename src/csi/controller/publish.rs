@@ -13,7 +13,7 @@ use crate::csi::status::{Kind, Refusal};
 use crate::model::event;
 use crate::model::names;
 use crate::model::quote;
-use crate::model::volume::{MAPPED_INITIATORS, State, Volume};
+use crate::model::volume::{DirectAdmission, MAPPED_INITIATORS, MappedInitiator, State, Volume};
 use crate::ops::Timeline;
 use crate::store::{Objects, Store, Watch};
 
@@ -105,7 +105,8 @@ impl<S: Store> Controller<S> {
         }
     }
 
-    /// Unmaps the node, or all nodes, and waits until the agent has fenced them.
+    /// Unmaps the node, or all nodes, and waits until the agent has fenced them. An admission of direct attach is left to that: while
+    /// a cluster changes its mode, Kubernetes detaches volumes that pods still use.
     pub(super) async fn unpublish(
         &self,
         handle: &str,
@@ -147,22 +148,28 @@ impl<S: Store> Controller<S> {
             return Ok(());
         }
         let what = format!("has not been taken from node {}", node.unwrap_or("any"));
-        let fenced = wait_until(
-            watch,
-            Some(volume),
-            deadline,
-            &what,
-            |volume| match volume {
-                Some(volume)
-                    if matches_host(volume, host, Volume::is_mapped)
-                        || matches_host(volume, host, Volume::is_published) =>
-                {
-                    None
-                }
-                _ => Some(Ok(())),
-            },
-        );
+        let fenced = wait_until(watch, Some(volume), deadline, &what, |volume| {
+            // An ending admission is waited for. If direct attach is turned off before its fence, the retry makes that.
+            let must_end = |volume: &Volume, host: &str| {
+                let direct = self.direct_admission(volume, host);
+                (volume.is_mapped(host) || volume.is_published(host))
+                    && direct.is_none_or(|direct| direct.ending)
+            };
+            let is_left = volume.is_some_and(|v| matches_host(v, host, must_end));
+            (!is_left).then_some(Ok(()))
+        });
         timeline.wait("volume.await-fenced", fenced).await
+    }
+
+    /// The host's admission, if direct attach is in charge of it.
+    pub(super) fn direct_admission<'a>(
+        &self,
+        volume: &'a Volume,
+        host: &str,
+    ) -> Option<&'a DirectAdmission> {
+        let mut mapped = volume.status.mapped_initiators.iter();
+        let direct = mapped.find(|m| m.initiator_id == host)?.direct.as_ref();
+        direct.filter(|_| self.config.has_direct_attach)
     }
 
     /// Checks whether the node may have the volume now. If another node keeps it out, an event of the volume says so.
@@ -228,8 +235,11 @@ impl<S: Store> Controller<S> {
     ) -> Result<(), Refusal> {
         loop {
             let found = within(deadline, self.store.volumes().get(handle)).await?;
-            let Some(mut volume) = found.filter(|v| v.is_mapped(host) && !v.is_published(host))
-            else {
+            let Some(mut volume) = found.filter(|v| {
+                v.is_mapped(host)
+                    && !v.is_published(host)
+                    && self.direct_admission(v, host).is_none()
+            }) else {
                 return Ok(());
             };
             let mapped = &mut volume.status.mapped_initiators;
@@ -251,11 +261,15 @@ impl<S: Store> Controller<S> {
             let Some(mut volume) = within(deadline, self.store.volumes().get(handle)).await? else {
                 return Ok(None);
             };
-            if !matches_host(&volume, host, Volume::is_mapped) {
+            let mut kept = volume.status.mapped_initiators.clone();
+            kept.retain(|MappedInitiator { initiator_id, .. }| {
+                host.is_some_and(|host| initiator_id != host)
+                    || self.direct_admission(&volume, initiator_id).is_some()
+            });
+            if kept == volume.status.mapped_initiators {
                 return Ok(Some(volume));
             }
-            let mapped = &mut volume.status.mapped_initiators;
-            mapped.retain(|initiator| host.is_some_and(|host| initiator.initiator_id != host));
+            volume.status.mapped_initiators = kept;
             if let Some(written) = self.write_mappings(volume, deadline).await? {
                 return Ok(Some(written));
             }

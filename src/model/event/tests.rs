@@ -143,6 +143,7 @@ fn a_fence_is_reported_with_its_cause_and_a_publish_is_not() {
         attached_at: String::new(),
         read_only: false,
         access_mode: Default::default(),
+        direct: None,
     }];
     let mut published = before.clone();
     published.status.published_initiators = vec![names::host_nqn("node0")];

@@ -1,6 +1,7 @@
 //! The API requests for one kind of object, and the interpretation of their answers.
 
 use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use tokio_stream::Stream;
+use tokio_stream::{Stream, StreamExt as _};
 
 use super::super::reported::Reported;
 use super::super::{Error, ObjectList};
@@ -252,35 +253,14 @@ impl<T: Resource> Endpoint<T> {
         Ok(())
     }
 
-    /// Watches all objects or one for changes after `version`. The server ends the watch after some time, usually half
-    /// an hour or more.
+    /// Watches all objects or one for changes after `version`.
     pub(super) async fn watch(
         &self,
         name: Option<&str>,
         version: &str,
-    ) -> Result<impl Stream<Item = Result<WatchEvent<Value>, Error>> + use<T>, Error> {
-        use tokio_stream::StreamExt as _;
-        let target = format!(
-            "{}?watch=true&allowWatchBookmarks=true&resourceVersion={version}&{}",
-            self.path,
-            selector(name)
-        );
-        let (info, request) = request(Method::GET, &target, None, None)?;
-        let events = timeout(ANSWER_TIMEOUT, self.client.request_events(request))
-            .await
-            .map_err(|_| timed_out(&info))?
-            .map_err(|e| info.object_error::<T>(&e))?;
-        Ok(events.map(move |event| event.map_err(|e| info.object_error::<T>(&e))))
-    }
-
-    /// Converts an error that arrived as an event of a watch.
-    pub(super) fn watch_error(&self, status: &Status) -> Error {
-        let info = RequestInfo {
-            verb: Method::GET.to_string(),
-            path: self.path.clone(),
-            name: None,
-        };
-        info.object_rejection::<T>(status)
+    ) -> Result<Events<Value>, Error> {
+        let target = format!("{}?{}&", self.path, selector(name));
+        watch(&self.client, &target, version).await
     }
 
     async fn send_for_object(
@@ -327,20 +307,57 @@ pub(super) async fn write(
     (content, body): (&str, &Value),
 ) -> Result<(), Error> {
     let target = format!("{path}?{WRITE}");
-    let (info, request) = request(verb, &target, None, Some((content, body)))?;
-    let answer = timeout(ANSWER_TIMEOUT, client.request::<IgnoredAny>(request))
-        .await
-        .map_err(|_| timed_out(&info))?;
-    answer.map(drop).map_err(|e| info.plain_error(&e))
+    let answer = send::<IgnoredAny>(client, verb, &target, Some((content, body)));
+    answer.await.map(drop)
 }
 
 /// Reads an object that does not belong to the store.
 pub(super) async fn read(client: &Client, path: &str) -> Result<Value, Error> {
-    let (info, request) = request(Method::GET, path, None, None)?;
+    read_as(client, path).await
+}
+
+/// The same as a type of its own.
+pub(super) async fn read_as<R: DeserializeOwned>(
+    client: &Client,
+    target: &str,
+) -> Result<R, Error> {
+    send(client, Method::GET, target, None).await
+}
+
+/// Sends a request that is not about an object of the store.
+pub(super) async fn send<R: DeserializeOwned>(
+    client: &Client,
+    verb: Method,
+    target: &str,
+    body: Option<(&str, &Value)>,
+) -> Result<R, Error> {
+    let (info, request) = request(verb, target, None, body)?;
     let answer = timeout(ANSWER_TIMEOUT, client.request(request)).await;
     answer
         .map_err(|_| timed_out(&info))?
         .map_err(|e| info.plain_error(&e))
+}
+
+/// The events of a watch. An error that the server sends as an event is an `Err`.
+pub(super) type Events<T> = Pin<Box<dyn Stream<Item = Result<WatchEvent<T>, Error>> + Send>>;
+
+/// Watches a list for changes after `version`. `target` is its path with the beginning of a query. The server ends the watch after
+/// some time, usually half an hour or more.
+pub(super) async fn watch<T: Clone + DeserializeOwned + Send + 'static>(
+    client: &Client,
+    target: &str,
+    version: &str,
+) -> Result<Events<T>, Error> {
+    let target = format!("{target}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
+    let (info, request) = request(Method::GET, &target, None, None)?;
+    let events = timeout(ANSWER_TIMEOUT, client.request_events(request))
+        .await
+        .map_err(|_| timed_out(&info))?
+        .map_err(|e| info.plain_error(&e))?;
+    Ok(Box::pin(events.map(move |event| match event {
+        Ok(WatchEvent::Error(status)) => Err(info.rejection(&status)),
+        event => event.map_err(|e| info.plain_error(&e)),
+    })))
 }
 
 fn request(

@@ -136,7 +136,7 @@ impl EventWriter {
     async fn write(&mut self, event: &Event, when: SystemTime) -> Result<(), Error> {
         let (key, now) = (SeriesKey::of(event), Instant::now());
         let namespace = match &event.subject.kind {
-            Kind::Claim { namespace } => namespace,
+            Kind::Claim { namespace } | Kind::Pod { namespace } => namespace,
             _ => &self.namespace,
         };
         check_name(namespace)?;
@@ -204,18 +204,21 @@ fn regarding(Subject { kind, name, uid }: &Subject, namespace: &str) -> Value {
         Kind::Pool => (group_version.as_str(), Pool::API_KIND),
         Kind::VolumeImport => (group_version.as_str(), VolumeImport::API_KIND),
         Kind::Claim { .. } => ("v1", "PersistentVolumeClaim"),
+        Kind::Pod { .. } => ("v1", "Pod"),
     };
     json!({"apiVersion": version, "kind": kind, "namespace": namespace, "name": name, "uid": uid})
 }
 
 /// Identifies repetitions of an Event. The note is not part of it, because it may contain changing numbers. Neither is
-/// the uid, because a volume that cannot be created gets a new one at each attempt.
+/// the uid, because a volume that cannot be created gets a new one at each attempt. That of a pod is: `kubectl describe` would not
+/// show the Event of an earlier pod with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct SeriesKey {
     kind: Kind,
     name: String,
     reason: String,
     node: Option<String>,
+    pod: Option<String>,
 }
 
 impl SeriesKey {
@@ -225,6 +228,7 @@ impl SeriesKey {
             name: event.subject.name.clone(),
             reason: event.reason.clone(),
             node: event.node.clone(),
+            pod: matches!(event.subject.kind, Kind::Pod { .. }).then(|| event.subject.uid.clone()),
         }
     }
 }

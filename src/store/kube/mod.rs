@@ -6,6 +6,7 @@
 //! a field.
 
 mod api;
+mod channel;
 mod claim;
 #[cfg(test)]
 mod crds;
@@ -14,6 +15,7 @@ mod imports;
 mod leases;
 mod portals;
 mod watch;
+mod workloads;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,10 +1,9 @@
-//! Watches custom resources. A watch starts at the resource version of a list, and is resumed from the last version
+//! Watches objects. A watch starts at the resource version of a list, and is resumed from the last version
 //! when it breaks. A new list is made when the server no longer has that version (410 Gone), or does not seem to have
 //! reached it yet: an etcd that was restored from a backup continues from an older version. Subscribers then learn what
 //! has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use uuid::Uuid;
 
 use super::super::{Change, Error, Watch};
 use super::Resource;
-use super::api::{Endpoint, metadata_of, name_of};
+use super::api::{Endpoint, Events, metadata_of, name_of};
 use crate::model::object::Object;
 
 /// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, either the server
@@ -41,17 +40,12 @@ pub(super) fn start<T: Resource>(
     mut closed: Receiver<()>,
 ) -> Watch<T> {
     let (sender, receiver) = mpsc::unbounded_channel();
-    let name = name.map(str::to_owned);
-    let mut task = WatchTask {
+    let mut task = WatchTask::new(Changes {
         endpoint,
-        name,
+        name: name.map(str::to_owned),
         sender: sender.clone(),
         last: LastReported::default(),
-        position: String::new(),
-        next: Next::List,
-        idle_timeout: IDLE_TIMEOUT,
-        timeouts: 0,
-    };
+    });
     runtime.spawn(async move {
         tokio::select! {
             () = task.run() => {}
@@ -62,11 +56,26 @@ pub(super) fn start<T: Resource>(
     Watch(receiver)
 }
 
-struct WatchTask<T> {
-    endpoint: Arc<Endpoint<T>>,
-    name: Option<String>,
-    sender: UnboundedSender<Change<T>>,
-    last: LastReported,
+/// What a watch is about, and what becomes of its events.
+pub(super) trait Follower: Send + Sync {
+    type Item: Send;
+    /// The kind of the objects, for the log.
+    const KIND: &'static str;
+
+    /// Lists all objects, and returns the version of the list. `before` is the newest version that was seen so far.
+    fn list(&mut self, before: &str) -> impl Future<Output = Result<String, Error>> + Send;
+    fn watch(
+        &self,
+        version: &str,
+    ) -> impl Future<Output = Result<Events<Self::Item>, Error>> + Send;
+    fn version_of(item: &Self::Item) -> &str;
+    fn stored(&mut self, item: Self::Item);
+    fn removed(&mut self, item: Self::Item);
+}
+
+/// Keeps a watch going. That of kube's runtime would not notice a restore of etcd.
+pub(super) struct WatchTask<F> {
+    follower: F,
     /// The newest version that the server has sent; empty before the first list.
     position: String,
     next: Next,
@@ -85,8 +94,19 @@ enum Next {
     List,
 }
 
-impl<T: Resource> WatchTask<T> {
-    async fn run(&mut self) {
+impl<F: Follower> WatchTask<F> {
+    pub(super) fn new(follower: F) -> Self {
+        Self {
+            follower,
+            position: String::new(),
+            next: Next::List,
+            idle_timeout: IDLE_TIMEOUT,
+            timeouts: 0,
+        }
+    }
+
+    /// Runs for ever.
+    pub(super) async fn run(&mut self) {
         let mut failures = 0_u32;
         loop {
             let begin = Instant::now();
@@ -94,10 +114,12 @@ impl<T: Resource> WatchTask<T> {
             if begin.elapsed() > PAUSE.1 {
                 failures = 0;
             }
-            if let Err(error) = outcome
-                && failures.is_power_of_two()
-            {
-                tracing::warn!(kind = T::KIND, name = self.name, failures, %error, "the watch has failed and is retried");
+            match outcome {
+                Err(Error::Refused { code: GONE, .. }) => self.next = Next::List,
+                Err(error) if failures.is_power_of_two() => {
+                    tracing::warn!(kind = F::KIND, failures, %error, "the watch has failed and is retried");
+                }
+                _ => {}
             }
             pause(failures).await;
             failures += 1;
@@ -107,82 +129,37 @@ impl<T: Resource> WatchTask<T> {
     /// Runs one watch until it ends.
     async fn run_once(&mut self) -> Result<(), Error> {
         if self.next == Next::List {
-            self.list().await?;
+            self.position = self.follower.list(&self.position).await?;
+            self.next = Next::Resume;
         }
-        let name = self.name.as_deref();
-        let mut events = match self.endpoint.watch(name, &self.position).await {
-            Ok(events) => pin!(events),
-            Err(Error::Refused { code: GONE, .. }) => {
-                self.next = Next::List;
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        };
+        let mut events = self.follower.watch(&self.position).await?;
         while self.next == Next::Resume {
             let limit = self.idle_timeout * 2_u32.pow(self.timeouts.min(MAX_DOUBLINGS));
             let Ok(event) = timeout(limit, events.next()).await else {
                 tracing::info!(
-                    kind = T::KIND,
-                    name = self.name,
+                    kind = F::KIND,
                     "the watch has been silent for too long: listing the objects again"
                 );
                 self.next = Next::List;
                 self.timeouts += 1;
                 return Ok(());
             };
-            match event {
-                None => return Ok(()),
-                Some(event) => match event? {
-                    WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                        self.handle_stored(&object)
-                    }
-                    WatchEvent::Deleted(object) => self.handle_removed(&object),
-                    WatchEvent::Bookmark(mark) => self.advance_to(&mark.metadata.resource_version),
-                    WatchEvent::Error(status) if status.code == GONE => self.next = Next::List,
-                    WatchEvent::Error(status) => return Err(self.endpoint.watch_error(&status)),
-                },
+            match event.transpose()? {
+                None | Some(WatchEvent::Error(_)) => return Ok(()),
+                Some(WatchEvent::Added(item) | WatchEvent::Modified(item)) => {
+                    self.advance_to(F::version_of(&item));
+                    self.follower.stored(item);
+                }
+                Some(WatchEvent::Deleted(item)) => {
+                    self.advance_to(F::version_of(&item));
+                    self.follower.removed(item);
+                }
+                Some(WatchEvent::Bookmark(mark)) => {
+                    self.advance_to(&mark.metadata.resource_version)
+                }
             }
         }
         Ok(())
-    }
-
-    async fn list(&mut self) -> Result<(), Error> {
-        let list = self.endpoint.list_items(self.name.as_deref()).await?;
-        let version = list.metadata.resource_version;
-        if is_before(&version, &self.position) {
-            tracing::warn!(
-                kind = T::KIND,
-                name = self.name,
-                version,
-                before = self.position,
-                "the API server is at an older version than before, as after a restore of etcd: all objects are reported again"
-            );
-            self.last.forget_versions();
-        }
-        let endpoint = &self.endpoint;
-        let changes = self
-            .last
-            .apply_list(&list.items, |item| endpoint.read_or_report(item));
-        changes.into_iter().for_each(|change| self.send(change));
-        self.position = version;
-        self.next = Next::Resume;
-        Ok(())
-    }
-
-    fn handle_stored(&mut self, object: &Value) {
-        let changes = self
-            .last
-            .record(object, self.endpoint.read_or_report(object));
-        changes.into_iter().for_each(|change| self.send(change));
-        self.advance_to(metadata_of(object, "resourceVersion"));
-    }
-
-    fn handle_removed(&mut self, object: &Value) {
-        let name = name_of(object);
-        if self.last.remove(name) {
-            self.send(Change::Removed(name.to_owned()));
-        }
-        self.advance_to(metadata_of(object, "resourceVersion"));
     }
 
     /// Records the version that the server has reached. If it is older than the last one, a new list is necessary.
@@ -193,10 +170,68 @@ impl<T: Resource> WatchTask<T> {
             false => version.clone_into(&mut self.position),
         }
     }
+}
 
-    fn send(&self, change: Change<T>) {
-        // If the receiver is gone, the task ends anyway.
-        let _ = self.sender.send(change);
+/// Reports the changes of the store's objects of one kind, each of them once.
+struct Changes<T> {
+    endpoint: Arc<Endpoint<T>>,
+    name: Option<String>,
+    sender: UnboundedSender<Change<T>>,
+    last: LastReported,
+}
+
+impl<T: Resource> Follower for Changes<T> {
+    type Item = Value;
+    const KIND: &'static str = T::KIND;
+
+    async fn list(&mut self, before: &str) -> Result<String, Error> {
+        let list = self.endpoint.list_items(self.name.as_deref()).await?;
+        let version = list.metadata.resource_version;
+        if is_before(&version, before) {
+            tracing::warn!(
+                kind = T::KIND,
+                name = self.name,
+                version,
+                before,
+                "the API server is at an older version than before, as after a restore of etcd: all objects are reported again"
+            );
+            self.last.forget_versions();
+        }
+        let endpoint = &self.endpoint;
+        let changes = self
+            .last
+            .apply_list(&list.items, |item| endpoint.read_or_report(item));
+        self.send(changes);
+        Ok(version)
+    }
+
+    async fn watch(&self, version: &str) -> Result<Events<Value>, Error> {
+        self.endpoint.watch(self.name.as_deref(), version).await
+    }
+
+    fn version_of(item: &Value) -> &str {
+        metadata_of(item, "resourceVersion")
+    }
+
+    fn stored(&mut self, item: Value) {
+        let changes = self.last.record(&item, self.endpoint.read_or_report(&item));
+        self.send(changes);
+    }
+
+    fn removed(&mut self, item: Value) {
+        let name = name_of(&item);
+        if self.last.remove(name) {
+            self.send([Change::Removed(name.to_owned())]);
+        }
+    }
+}
+
+impl<T> Changes<T> {
+    fn send(&self, changes: impl IntoIterator<Item = Change<T>>) {
+        for change in changes {
+            // If the receiver is gone, the task ends anyway.
+            let _ = self.sender.send(change);
+        }
     }
 }
 
@@ -395,16 +430,13 @@ mod tests {
     /// Runs a watch until its receiver has got `count` changes.
     async fn changes_from(client: Client, idle_timeout: Duration, count: usize) -> Vec<String> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
-        let mut task = WatchTask::<Volume> {
+        let mut task = WatchTask::new(Changes::<Volume> {
             endpoint: Arc::new(Endpoint::new(client, "ns")),
             name: None,
             sender,
             last: LastReported::default(),
-            position: String::new(),
-            next: Next::List,
-            idle_timeout,
-            timeouts: 0,
-        };
+        });
+        task.idle_timeout = idle_timeout;
         let receive = async {
             let mut changes = Vec::new();
             while changes.len() < count {

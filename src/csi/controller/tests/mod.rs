@@ -71,6 +71,7 @@ impl Cluster {
                 owner: Some("storage0".into()),
                 consumers: consumers.iter().map(|node| (*node).to_owned()).collect(),
                 topology: Topology::Flat,
+                has_direct_attach: false,
             },
         )
     }
@@ -86,6 +87,7 @@ impl Cluster {
                 owner: None,
                 consumers: Default::default(),
                 topology,
+                has_direct_attach: false,
             },
         )
     }

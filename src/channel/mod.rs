@@ -1,0 +1,128 @@
+//! The channel between zvolt's processes: gRPC over TLS, without a certificate authority. A server makes its key itself, and clients
+//! know the public half.
+
+mod tls;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_rustls::server::TlsStream;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::{Channel, Endpoint, Server};
+
+pub use self::tls::{PublicKey, ServerKey};
+
+/// The metadata in which a node sends its node ID.
+pub const NODE_ID_KEY: &str = "zvolt-node-bin";
+/// How long it may take to connect, with the handshake of TLS.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often each side asks whether the other is still there, and how long it waits for the answer.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// How many handshakes a server runs at a time.
+const MAX_HANDSHAKES: usize = 256;
+/// The pause after `accept` has failed, as it does while the process has no free file descriptor.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
+
+/// A server for the connections of [`accept`].
+pub fn server() -> Server {
+    Server::builder()
+        .max_concurrent_streams(4)
+        .http2_keepalive_interval(Some(KEEP_ALIVE))
+        .http2_keepalive_timeout(Some(KEEP_ALIVE))
+}
+
+/// The connections that have completed their handshake. Each is made with the newest key; while there is none, they are refused.
+pub fn accept(
+    listener: TcpListener,
+    key: watch::Receiver<Option<ServerKey>>,
+) -> impl Stream<Item = io::Result<TlsStream<TcpStream>>> {
+    let (sender, accepted) = mpsc::channel(1);
+    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    tokio::spawn(async move {
+        while let Ok(permit) = handshakes.clone().acquire_owned().await {
+            let (stream, peer) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "a connection to the channel was not accepted");
+                    sleep_until(Instant::now() + ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            let Some(acceptor) = key.borrow().as_ref().map(ServerKey::acceptor) else {
+                continue;
+            };
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let _permit = permit;
+                let handshake = async {
+                    stream.set_nodelay(true)?;
+                    acceptor.accept(stream).await
+                };
+                match in_time(handshake).await {
+                    Ok(stream) => drop(sender.send(Ok(stream)).await),
+                    Err(error) => tracing::debug!(%peer, %error, "a handshake has failed"),
+                }
+            });
+        }
+    });
+    ReceiverStream::new(accepted)
+}
+
+/// Connects to the server that has this key. The connection is not made again when it breaks.
+pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel> {
+    let handshake = async {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        key.connector()?.connect(address.ip().into(), stream).await
+    };
+    let mut stream = Some(TokioIo::new(in_time(handshake).await?));
+    let once = tower::service_fn(move |_| {
+        std::future::ready(
+            stream
+                .take()
+                .ok_or(io::Error::from(io::ErrorKind::NotConnected)),
+        )
+    });
+    Endpoint::from_static("http://zvolt")
+        .http2_keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
+        .connect_with_connector(once)
+        .await
+        .map_err(io::Error::other)
+}
+
+async fn in_time<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let outcome = timeout(CONNECT_TIMEOUT, handshake).await;
+    outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_stream::StreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_connects_only_to_the_server_whose_key_it_knows() {
+        let [key, other] = [(); 2].map(|()| ServerKey::generate().unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stored = ServerKey::parse(key.private()).unwrap();
+        let (_sender, receiver) = watch::channel(Some(stored));
+        let mut accepted = Box::pin(accept(listener, receiver));
+
+        let refused = connect(address, other.public()).await.unwrap_err();
+        assert!(refused.to_string().contains("another key"), "{refused}");
+
+        let published = format!("{}\n", key.public()).parse().unwrap();
+        let _channel = connect(address, &published).await.unwrap();
+        assert!(accepted.next().await.unwrap().is_ok());
+    }
+}

@@ -1,0 +1,153 @@
+//! TLS 1.3 with a raw public key (RFC 7250) in the place of a certificate. Nothing expires, and no name has to match.
+
+use std::str::FromStr;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use ring::rand::SystemRandom;
+use ring::signature::Ed25519KeyPair;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::sign::any_eddsa_type;
+use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::AlwaysResolvesServerRawPublicKeys;
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use zeroize::Zeroizing;
+
+/// The name of HTTP/2 in a handshake.
+const HTTP2: &[u8] = b"h2";
+
+#[expect(deprecated, reason = "the other one needs a C compiler and CMake")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// The Ed25519 key of a server. It has no `Debug`, so that it is never printed (rule 11).
+#[derive(Clone)]
+pub struct ServerKey {
+    private: Zeroizing<Vec<u8>>,
+    public: PublicKey,
+    config: Arc<ServerConfig>,
+}
+
+impl ServerKey {
+    /// Makes a new key.
+    pub fn generate() -> Result<Self, Error> {
+        let made = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
+        Self::parse(made.map_err(|_| Error::FailedToGetRandomBytes)?.as_ref())
+    }
+
+    /// Reads what [`Self::private`] has returned.
+    pub fn parse(private: &[u8]) -> Result<Self, Error> {
+        let key = any_eddsa_type(&private.into())?;
+        let public = key.public_key().map(|public| public.to_vec());
+        let public = public.ok_or(Error::General("the key has no public half".into()))?;
+        let certified = CertifiedKey::new(vec![public.clone().into()], key);
+        let resolver = AlwaysResolvesServerRawPublicKeys::new(Arc::new(certified));
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(resolver));
+        config.alpn_protocols = vec![HTTP2.into()];
+        Ok(Self {
+            private: Zeroizing::new(private.to_vec()),
+            public: PublicKey(public),
+            config: Arc::new(config),
+        })
+    }
+
+    /// The whole key, as PKCS #8.
+    pub fn private(&self) -> &[u8] {
+        &self.private
+    }
+
+    pub fn public(&self) -> &PublicKey {
+        &self.public
+    }
+
+    pub(super) fn acceptor(&self) -> TlsAcceptor {
+        self.config.clone().into()
+    }
+}
+
+/// The public half of a server's key. Its text form is the SubjectPublicKeyInfo in Base64.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicKey(Vec<u8>);
+
+impl PublicKey {
+    pub(super) fn connector(&self) -> io::Result<TlsConnector> {
+        let mut config = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self.clone()))
+            .with_no_client_auth();
+        config.alpn_protocols = vec![HTTP2.into()];
+        Ok(Arc::new(config).into())
+    }
+}
+
+impl fmt::Display for PublicKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&BASE64.encode(&self.0))
+    }
+}
+
+impl FromStr for PublicKey {
+    type Err = base64::DecodeError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        BASE64.decode(text.trim()).map(Self)
+    }
+}
+
+/// Accepts the server that proves that it has this key, and no other.
+impl ServerCertVerifier for PublicKey {
+    fn verify_server_cert(
+        &self,
+        presented: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match presented.as_ref() == self.0 {
+            true => Ok(ServerCertVerified::assertion()),
+            false => Err(Error::General(
+                "the server has another key than the one that was published".into(),
+            )),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(Error::General("the channel needs TLS 1.3".into()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        _: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls13_signature_with_raw_key(message, &self.0[..].into(), signature, &algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}

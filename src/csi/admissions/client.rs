@@ -1,0 +1,133 @@
+//! A node's connection to the controller. It is made again whenever it ends.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep_until, timeout};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
+use uuid::Uuid;
+use zvolt_proto::channel::admissions_client::AdmissionsClient;
+
+use super::{Admissions, Link, release};
+use crate::channel::{self, NODE_ID_KEY};
+use crate::csi::notice::Notice;
+use crate::model::names::is_handle;
+use crate::node::Node;
+
+/// The longest message of the controller, in bytes.
+const MESSAGE_MAX: usize = 64 << 10;
+/// How long the controller may take to accept the node.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least time from one attempt to connect to the next. Up to as much again is added at random.
+const ATTEMPT_PERIOD: Duration = Duration::from_millis(750);
+
+/// Keeps `admissions` up to date until `stop` turns true. `folder` has the files `address`, `key` and `token`.
+pub(in crate::csi) async fn follow(
+    admissions: Arc<Admissions>,
+    (node, node_id): (Arc<Node>, String),
+    folder: PathBuf,
+    mut stop: watch::Receiver<bool>,
+) {
+    let attempts = async {
+        loop {
+            let began = Instant::now();
+            let why = match follow_once(&admissions, (&node, &node_id), &folder).await {
+                Ok(()) => "the controller has ended the connection".to_owned(),
+                Err(error) => format!("{error:#}"),
+            };
+            admissions.disconnected(why);
+            let share = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
+            sleep_until((began + ATTEMPT_PERIOD.mul_f64(1.0 + share)).into()).await;
+        }
+    };
+    tokio::select! {
+        () = attempts => {}
+        _ = stop.wait_for(|stop| *stop) => {}
+    }
+    admissions.link.send_replace(Link::Closed);
+}
+
+impl Admissions {
+    pub(super) fn disconnected(&self, why: String) {
+        self.link.send_if_modified(|link| {
+            let since = match link {
+                Link::Down(_, known) if *known == why => return false,
+                Link::Down(since, _) => *since,
+                _ => Instant::now(),
+            };
+            tracing::warn!(why, "no connection to the controller: pods with volumes cannot start here until there is one");
+            *link = Link::Down(since, why);
+            true
+        });
+    }
+}
+
+async fn follow_once(
+    admissions: &Arc<Admissions>,
+    (node, node_id): (&Arc<Node>, &str),
+    folder: &Path,
+) -> Result<()> {
+    let address = read(folder, "address").await?.parse();
+    let address = address.context("the file `address` has no ADDR:PORT")?;
+    let key = read(folder, "key").await?.parse();
+    let key = key.context("the file `key` has no public key")?;
+    let token = format!("Bearer {}", read(folder, "token").await?);
+    let mut token = MetadataValue::try_from(token).context("the file `token` has no token")?;
+    token.set_sensitive(true);
+
+    let connection = channel::connect(address, &key).await;
+    let connection = connection.with_context(|| format!("connect to {address}"))?;
+    let mut client = AdmissionsClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
+    let (answers, outgoing) = mpsc::unbounded_channel();
+    let mut request = Request::new(UnboundedReceiverStream::new(outgoing));
+    let metadata = request.metadata_mut();
+    metadata.insert("authorization", token);
+    metadata.insert_bin(NODE_ID_KEY, MetadataValue::from_bytes(node_id.as_bytes()));
+    let failed = |status: Status| anyhow!("{address}: {}", status.message());
+    let welcome = timeout(WELCOME_TIMEOUT, client.follow(request)).await;
+    let welcome = welcome.with_context(|| format!("{address} does not answer"))?;
+    let mut notices = welcome.map_err(failed)?.into_inner();
+    tracing::info!(%address, "connected to the controller");
+    admissions.link.send_replace(Link::Up(HashMap::new()));
+
+    // They end with the connection. The next one is told again which admissions are ending.
+    let mut releases = JoinSet::new();
+    while let Some(message) = notices.message().await.map_err(failed)? {
+        let (volume, notice) = Notice::decode(message);
+        ensure!(
+            is_handle(&volume),
+            "{address} has sent a notice about no volume"
+        );
+        admissions.update(&volume, notice.clone());
+        while releases.try_join_next().is_some() {}
+        if let Some(Notice::Ending(id)) = notice {
+            let (admissions, node, answers) = (admissions.clone(), node.clone(), answers.clone());
+            releases.spawn(async move {
+                let handle = volume.clone();
+                let let_go = move |staging, deadline| node.release(&handle, staging, deadline);
+                if let Some(released) = release::run(&admissions, volume, id, let_go).await {
+                    let _ = answers.send(released);
+                }
+            });
+        }
+    }
+    Ok(())
+}
+
+async fn read(folder: &Path, name: &str) -> Result<String> {
+    let path = folder.join(name);
+    let text = tokio::fs::read_to_string(&path).await.with_context(|| {
+        format!(
+            "read {}, which kubelet provides up to two minutes after the controller's first start",
+            path.display()
+        )
+    })?;
+    Ok(text.trim().to_owned())
+}

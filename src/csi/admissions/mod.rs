@@ -1,0 +1,208 @@
+//! A node's side of direct attach: what the controller has told it, and the calls that wait for that.
+//!
+//! The calls of a volume and its release take turns. A call stages only an admission that is active during its turn, and a release
+//! answers only one that is ending during its turn. So nothing is mounted between a release and the fence (rule 4).
+
+mod client;
+mod release;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
+use tokio::time::timeout_at;
+
+pub(super) use self::client::follow;
+use super::notice::Notice;
+use super::status::{Kind, Refusal};
+use crate::ops::{Journal, Timeline};
+
+/// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
+const UNCONNECTED_WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Admissions {
+    link: watch::Sender<Link>,
+    slots: Mutex<HashMap<String, Arc<Slot>>>,
+    journal: Journal,
+}
+
+#[derive(Debug)]
+enum Link {
+    /// The newest notice about each volume. They count only while the connection lasts: without one, the node would not learn that
+    /// it was fenced, and nothing but this keeps it from a zvol of its own pools.
+    Up(HashMap<String, Notice>),
+    /// Since when there has been no connection, and why.
+    Down(Instant, String),
+    /// The driver stops.
+    Closed,
+}
+
+/// What the calls of one volume and its release share.
+#[derive(Debug, Default)]
+struct Slot {
+    /// The ID of the admission with which this process has last staged the volume.
+    staged: Arc<AsyncMutex<Option<String>>>,
+    /// Tells a release that a call has removed a mount.
+    unmounted: Notify,
+}
+
+/// The turn of one call. It belongs to the thread that does the work.
+#[derive(Debug)]
+pub(super) struct Turn {
+    staged: OwnedMutexGuard<Option<String>>,
+    _slot: Arc<Slot>,
+}
+
+/// The right to stage and publish a volume.
+#[derive(Debug)]
+pub(super) struct Permit {
+    pub(super) context: HashMap<String, String>,
+    /// `None` for an admission that ControllerPublishVolume has made.
+    id: Option<String>,
+    turn: Turn,
+}
+
+impl Permit {
+    /// Whether the volume has been staged with this admission. kubelet may think so although a release has unstaged it, or a fence
+    /// has made its mount useless.
+    pub(super) fn is_staged(&self) -> bool {
+        self.id.is_none() || *self.turn.staged == self.id
+    }
+
+    pub(super) fn set_staged(&mut self) {
+        self.turn.staged.clone_from(&self.id);
+    }
+}
+
+impl Admissions {
+    pub(super) fn new(journal: Journal) -> Self {
+        let link = Link::Down(Instant::now(), "the driver has just started".into());
+        Self {
+            link: watch::Sender::new(link),
+            slots: Mutex::default(),
+            journal,
+        }
+    }
+
+    /// Waits until the node is admitted to the volume, and then for the volume's turn. It waits inside the call, because after a
+    /// failure kubelet pauses ever longer. `given` is the publish context of the call, which counts only if the controller has said
+    /// nothing about the volume: with direct attach, that of a VolumeAttachment may be out of date.
+    pub(super) async fn permit(
+        &self,
+        volume: &str,
+        given: &HashMap<String, String>,
+        deadline: Instant,
+    ) -> Result<Permit, Refusal> {
+        let (mut link, began) = (self.link.subscribe(), Instant::now());
+        let mut waiting: Option<Timeline> = None;
+        let outcome = loop {
+            let turn = self.turn(volume, deadline).await?;
+            let (end, refusal) = match judge(&link.borrow_and_update(), volume, given) {
+                Ok((id, context)) => break Ok(Permit { context, id, turn }),
+                Err(Unadmitted::Closed) => (began, "the driver stops: try again".to_owned()),
+                Err(Unadmitted::Because(why)) => (deadline, why),
+                Err(Unadmitted::Unconnected(since, why)) => {
+                    (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
+                }
+            };
+            drop(turn);
+            waiting.get_or_insert_with(|| {
+                Timeline::start("node.await-admission", volume, Some(&self.journal))
+            });
+            if timeout_at(end.into(), link.changed()).await.is_err() {
+                break Err(Refusal::new(Kind::Unavailable, refusal));
+            }
+        };
+        if let Some(mut timeline) = waiting {
+            timeline.waited("admission.await");
+            timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
+        }
+        outcome
+    }
+
+    /// Waits until neither a release nor another call works on the volume.
+    pub(super) async fn turn(&self, volume: &str, deadline: Instant) -> Result<Turn, Refusal> {
+        let slot = self.slot(volume);
+        let staged = timeout_at(deadline.into(), slot.staged.clone().lock_owned()).await;
+        let staged = staged.map_err(|_| {
+            let problem = format!("the release of volume {volume} has not ended yet: try again");
+            Refusal::new(Kind::Aborted, problem)
+        })?;
+        Ok(Turn {
+            staged,
+            _slot: slot,
+        })
+    }
+
+    /// Has a release that waits look at the kernel again.
+    pub(super) fn look_again(&self, volume: &str) {
+        self.slot(volume).unmounted.notify_one();
+    }
+
+    fn slot(&self, volume: &str) -> Arc<Slot> {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.entry(volume.to_owned()).or_default().clone()
+    }
+
+    /// Takes note of a notice, or of its end.
+    fn update(&self, volume: &str, notice: Option<Notice>) {
+        self.link.send_modify(|link| {
+            let Link::Up(notices) = link else { return };
+            if let Some(notice) = notice {
+                notices.insert(volume.to_owned(), notice);
+                return;
+            }
+            notices.remove(volume);
+            let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            slots
+                .retain(|volume, slot| notices.contains_key(volume) || Arc::strong_count(slot) > 1);
+        });
+    }
+
+    fn is_ending(&self, volume: &str, id: &str) -> bool {
+        let Link::Up(notices) = &*self.link.borrow() else {
+            return false;
+        };
+        matches!(notices.get(volume), Some(Notice::Ending(ending)) if ending == id)
+    }
+}
+
+/// Why a call cannot go on yet, with the message for its caller.
+#[derive(Debug, PartialEq, Eq)]
+enum Unadmitted {
+    Because(String),
+    Unconnected(Instant, String),
+    Closed,
+}
+
+/// The ID and the publish context of the admission with which a call may go on.
+fn judge(
+    link: &Link,
+    volume: &str,
+    given: &HashMap<String, String>,
+) -> Result<(Option<String>, HashMap<String, String>), Unadmitted> {
+    let notice = match link {
+        Link::Up(notices) => notices.get(volume),
+        Link::Down(..) | Link::Closed => None,
+    };
+    let why = match (notice, link) {
+        (Some(Notice::Admitted { id, context }), _) => {
+            return Ok((Some(id.clone()), context.clone()));
+        }
+        (None, _) if !given.is_empty() => return Ok((None, given.clone())),
+        (Some(Notice::Waiting(why)), _) => why,
+        (_, Link::Up(_)) => "the controller knows of no pod on this node that uses it",
+        (_, Link::Closed) => return Err(Unadmitted::Closed),
+        (_, Link::Down(since, why)) => {
+            let message = format!("this node has no connection to zvolt's controller: {why}");
+            return Err(Unadmitted::Unconnected(*since, message));
+        }
+    };
+    Err(Unadmitted::Because(format!(
+        "this node is not admitted to volume {volume}: {why}"
+    )))
+}

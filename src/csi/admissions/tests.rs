@@ -1,0 +1,120 @@
+//! Tests of the order between calls and releases. The kernel is a flag here; `tests/k8s/claims/` has the real one.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::task::{JoinHandle, yield_now};
+use zvolt_proto::channel::Released;
+
+use super::*;
+use crate::node::{self, ErrorKind};
+
+const VOLUME: &str = "pvc-1";
+
+fn connected() -> Arc<Admissions> {
+    let admissions = Admissions::new(Journal::new(8));
+    admissions.link.send_replace(Link::Up(HashMap::new()));
+    Arc::new(admissions)
+}
+
+fn context(text: &str) -> HashMap<String, String> {
+    HashMap::from([("of".to_owned(), text.to_owned())])
+}
+
+fn admitted(id: &str) -> Option<Notice> {
+    Some(Notice::Admitted {
+        id: id.into(),
+        context: context(id),
+    })
+}
+
+async fn permit_within(admissions: &Admissions, millis: u64) -> Result<Permit, Refusal> {
+    let deadline = Instant::now() + Duration::from_millis(millis);
+    admissions.permit(VOLUME, &HashMap::new(), deadline).await
+}
+
+/// Ends the admission, and starts its release.
+fn end(
+    admissions: &Arc<Admissions>,
+    id: &str,
+    is_mounted: &Arc<AtomicBool>,
+) -> JoinHandle<Option<Released>> {
+    admissions.update(VOLUME, Some(Notice::Ending(id.into())));
+    let (admissions, id, is_mounted) = (admissions.clone(), id.to_owned(), is_mounted.clone());
+    let let_go = move |_, _| match is_mounted.load(Ordering::SeqCst) {
+        true => Err(node::Error::new(ErrorKind::FailedPrecondition, "mounted")),
+        false => Ok(()),
+    };
+    tokio::spawn(async move { release::run(&admissions, VOLUME.into(), id, let_go).await })
+}
+
+#[tokio::test]
+async fn a_call_waits_for_its_admission_and_says_why_at_its_deadline() {
+    let admissions = connected();
+    admissions.update(VOLUME, Some(Notice::Waiting("node b has it".into())));
+    let refusal = permit_within(&admissions, 20).await.unwrap_err();
+    assert_eq!(refusal.kind, Kind::Unavailable);
+    assert!(refusal.message.ends_with("node b has it"), "{refusal}");
+
+    let admit = async {
+        yield_now().await;
+        admissions.update(VOLUME, admitted("1"));
+    };
+    let (permit, ()) = tokio::join!(permit_within(&admissions, 10_000), admit);
+    assert_eq!(permit.unwrap().context, context("1"));
+    drop(permit_within(&admissions, 20).await.unwrap());
+    let waits = admissions.journal.operations(None);
+    assert_eq!(waits.len(), 2, "the last call has not waited");
+}
+
+#[tokio::test]
+async fn rule_04_a_release_waits_for_a_running_stage_and_no_stage_follows_it() {
+    let (admissions, is_mounted) = (connected(), Arc::new(AtomicBool::new(false)));
+    admissions.update(VOLUME, admitted("1"));
+    let mut staging = permit_within(&admissions, 20).await.unwrap();
+    let mut release = end(&admissions, "1", &is_mounted);
+    let is_pending = async |release: &mut JoinHandle<_>| {
+        let soon = Instant::now() + Duration::from_millis(50);
+        timeout_at(soon.into(), release).await.is_err()
+    };
+    assert!(is_pending(&mut release).await, "the stage runs");
+    is_mounted.store(true, Ordering::SeqCst);
+    staging.set_staged();
+    drop(staging);
+    assert!(is_pending(&mut release).await, "it is mounted");
+
+    is_mounted.store(false, Ordering::SeqCst);
+    admissions.look_again(VOLUME);
+    assert_eq!(release.await.unwrap().unwrap().id, "1");
+    assert!(permit_within(&admissions, 20).await.is_err());
+    admissions.update(VOLUME, admitted("2"));
+    assert!(!permit_within(&admissions, 20).await.unwrap().is_staged());
+}
+
+#[tokio::test]
+async fn rule_04_an_admission_that_is_active_again_is_not_released() {
+    let admissions = connected();
+    let release = end(&admissions, "1", &Arc::default());
+    admissions.update(VOLUME, admitted("2"));
+    assert_eq!(release.await.unwrap(), None);
+}
+
+#[test]
+fn the_publish_context_of_a_call_counts_only_if_the_controller_has_said_nothing() {
+    let given = context("attachment");
+    let with = |notice: Option<Notice>| {
+        let notices = notice.map(|notice| (VOLUME.to_owned(), notice));
+        judge(&Link::Up(notices.into_iter().collect()), VOLUME, &given)
+    };
+    assert_eq!(with(None), Ok((None, given.clone())));
+    assert_eq!(with(admitted("1")), Ok((Some("1".into()), context("1"))));
+    assert!(with(Some(Notice::Ending("1".into()))).is_err());
+}
+
+#[tokio::test]
+async fn a_node_without_a_connection_forgets_its_admissions() {
+    let admissions = connected();
+    admissions.update(VOLUME, admitted("1"));
+    admissions.disconnected("connection refused".into());
+    let refusal = permit_within(&admissions, 20).await.unwrap_err();
+    assert!(refusal.message.ends_with("connection refused"), "{refusal}");
+}

@@ -1,0 +1,212 @@
+//! Direct attach: the controller admits a node as soon as a pod is bound to it, and fences it when it has let go.
+//!
+//! Every replica does this, without a leader. Each admits only the nodes that are connected to it, and a write fails if the Volume
+//! has changed since it was read.
+
+mod plan;
+mod reconcile;
+mod service;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use self::plan::{Facts, NodeFacts};
+use self::service::Connection;
+use self::view::View;
+use crate::channel::{self, ServerKey};
+use crate::model::volume::Volume;
+use crate::model::workload::ClusterUpdate;
+use crate::ops::Journal;
+use crate::store::Store as _;
+use crate::store::agents::Agents;
+use crate::store::kube::KubeStore;
+
+/// How many volumes are reconciled at a time. Each needs a connection to the API server.
+const PARALLEL_VOLUMES: usize = 24;
+/// How often the channel's key and address are compared with the Secret, the Service and the ConfigMap.
+const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
+/// The pause after that has failed.
+const PUBLISH_AGAIN: Duration = Duration::from_secs(2);
+
+/// Serves the channel on `listener`, and admits and fences nodes. Only returns if the server fails.
+pub async fn serve_direct_attach(
+    store: Arc<KubeStore>,
+    listener: TcpListener,
+    consumers: Vec<String>,
+    journal: Journal,
+) -> Result<()> {
+    let direct = Arc::new(DirectAttach {
+        store: store.clone(),
+        consumers: consumers.into_iter().collect(),
+        journal,
+        state: Mutex::default(),
+        is_complete: watch::Sender::new(false),
+        turns: Semaphore::new(PARALLEL_VOLUMES),
+    });
+    let (key, newest_key) = watch::channel(None);
+    let serving = channel::server()
+        .add_service(service::server(direct.clone()))
+        .serve_with_incoming(channel::accept(listener, newest_key));
+    let follower = direct.clone();
+    let background = async {
+        tokio::join!(
+            store.follow_workloads(move |update| follower.take_note(update)),
+            publish_key(&store, key),
+            direct.disconnect_while_cut_off(),
+        )
+    };
+    tokio::select! {
+        served = serving => served.context("serve the channel"),
+        _ = background => Ok(()),
+    }
+}
+
+/// Keeps the shared key in `key`, and its public half in the ConfigMap.
+async fn publish_key(store: &KubeStore, key: watch::Sender<Option<ServerKey>>) {
+    let mut has_warned = false;
+    loop {
+        let pause = match publish_key_once(store, &key).await {
+            Ok(()) => {
+                has_warned = false;
+                PUBLISH_PERIOD
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "nodes may not find the channel; this is tried again"
+                    );
+                }
+                PUBLISH_AGAIN
+            }
+        };
+        sleep_until(Instant::now() + pause).await;
+    }
+}
+
+async fn publish_key_once(store: &KubeStore, key: &watch::Sender<Option<ServerKey>>) -> Result<()> {
+    // If the Secret was emptied, it gets the key again that the nodes know.
+    let known = key.borrow().clone();
+    let offer = known.map_or_else(ServerKey::generate, Ok)?;
+    let stored = ServerKey::parse(&store.channel_key(offer.private()).await?)
+        .context("the Secret of the channel has no Ed25519 key: remove its entry `key`")?;
+    let public = stored.public().to_string();
+    key.send_replace(Some(stored));
+    Ok(store.publish_channel(&public).await?)
+}
+
+struct DirectAttach {
+    store: Arc<KubeStore>,
+    /// The nodes that may have volumes; empty allows every node.
+    consumers: BTreeSet<String>,
+    journal: Journal,
+    state: Mutex<State>,
+    /// Turns true when the view has all kinds of objects.
+    is_complete: watch::Sender<bool>,
+    turns: Semaphore,
+}
+
+#[derive(Default)]
+struct State {
+    view: View,
+    /// The nodes that are connected to this controller, by name.
+    connections: HashMap<String, Connection>,
+    /// How many connections there have been. Each has its number.
+    connections_made: u64,
+    /// Wakes the task of a volume. A volume has one while something is under way.
+    tasks: HashMap<String, mpsc::Sender<()>>,
+    /// The nodes that the failover policy has given up.
+    given_up: BTreeSet<String>,
+}
+
+impl State {
+    /// The connected nodes that were last told something about the volume.
+    fn told_of(&self, handle: &str) -> impl Iterator<Item = &String> {
+        let connections = self.connections.iter();
+        connections.filter_map(move |(node, c)| c.knows(handle).then_some(node))
+    }
+
+    /// Whether this controller may have to do something for the volume, or to tell a node about it.
+    fn is_concerned(&self, handle: &str) -> bool {
+        let is_connected = |user: &view::User| self.connections.contains_key(&user.pod.node);
+        self.view.has_admissions(handle)
+            || self.view.users(handle).iter().any(is_connected)
+            || self.told_of(handle).next().is_some()
+    }
+}
+
+impl DirectAttach {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_note(self: &Arc<Self>, update: ClusterUpdate) {
+        let mut state = self.lock();
+        let mut handles = state.view.apply(update);
+        // With a part of the view, pods that live would seem to be gone.
+        if !state.view.is_complete() {
+            return;
+        }
+        if !*self.is_complete.borrow() {
+            handles = state.view.admitted();
+            self.is_complete.send_replace(true);
+        }
+        for handle in handles {
+            self.wake(&mut state, handle);
+        }
+    }
+
+    /// Has the volume reconciled soon.
+    fn wake(self: &Arc<Self>, state: &mut State, handle: String) {
+        // A full channel has a wake-up already. A closed one belongs to a task that has panicked.
+        if let Some(task) = state.tasks.get(&handle).filter(|task| !task.is_closed()) {
+            let _ = task.try_send(());
+        } else if state.is_concerned(&handle) {
+            let (task, wake_ups) = mpsc::channel(1);
+            state.tasks.insert(handle.clone(), task);
+            tokio::spawn(reconcile::run(self.clone(), handle, wake_ups));
+        }
+    }
+
+    fn facts(&self, handle: &str, volume: Option<&Volume>) -> Facts {
+        let state = self.lock();
+        let users = state.view.users(handle);
+        let mapped = volume.iter().flat_map(|v| &v.status.mapped_initiators);
+        let names = (users.iter().map(|user| &user.pod.node))
+            .chain(mapped.map(|mapping| &mapping.node_name))
+            .chain(state.told_of(handle));
+        let facts_of = |name: &String| {
+            let connection = state.connections.get(name);
+            let facts = NodeFacts {
+                object: state.view.node(name),
+                is_connected: connection.is_some(),
+                is_consumer: self.consumers.is_empty() || self.consumers.contains(name),
+                is_given_up: state.given_up.contains(name),
+                released: connection.and_then(|c| c.released(handle)),
+            };
+            (name.clone(), facts)
+        };
+        let nodes = names.map(facts_of).collect();
+        Facts { users, nodes }
+    }
+
+    /// Ends all connections when the API server does not answer this controller. Another replica may still reach it, and a node can
+    /// only connect to one that does, since its token has to be checked.
+    async fn disconnect_while_cut_off(&self) {
+        let mut agents = self.store.agents();
+        while agents.changed().await.is_ok() {
+            if *agents.borrow_and_update() == Agents::Unknown {
+                self.lock().connections.clear();
+            }
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Decides which admissions of a volume begin and end, and what each node is told. Pure.
+//!
+//! ```text
+//! none ──a pod is bound──▶ active ──its last pod ends──▶ ending ──the node has let go──▶ none (fenced)
+//!                            ▲──a pod comes back: new ID──┘
+//! ```
+//!
+//! Only an ending admission is ever fenced, and none becomes active again under the same ID (rule 4).
+
+use std::collections::BTreeMap;
+
+use super::super::holders::{Consumer, blocker, check_publish, publish_context};
+use super::view::User;
+use crate::csi::notice::Notice;
+use crate::model::access::{AccessMode, ReadOnly};
+use crate::model::capability::{self, Capability, Form};
+use crate::model::event::reason;
+use crate::model::volume::{DirectAdmission, MappedInitiator, Volume};
+use crate::model::workload::{Node, OUT_OF_SERVICE, PersistentVolume, PodRef};
+
+/// What is known besides the Volume.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Facts {
+    /// The live pods that use the volume. The oldest comes first.
+    pub(super) users: Vec<User>,
+    /// The nodes of these pods, and those that are admitted.
+    pub(super) nodes: BTreeMap<String, NodeFacts>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct NodeFacts {
+    /// `None` if the Node is deleted.
+    pub(super) object: Option<Node>,
+    /// Whether its driver is connected to this controller.
+    pub(super) is_connected: bool,
+    /// Whether `--consumer` allows it.
+    pub(super) is_consumer: bool,
+    /// Whether the failover policy has given it up.
+    pub(super) is_given_up: bool,
+    /// The ID of the admission that it has let go of.
+    pub(super) released: Option<String>,
+}
+
+impl Facts {
+    pub(super) fn node(&self, name: &str) -> NodeFacts {
+        self.nodes.get(name).cloned().unwrap_or_default()
+    }
+
+    /// The oldest pod of a node. One that is terminating comes last, since it needs no new admission.
+    fn user_on(&self, node: &str) -> Option<&User> {
+        let users = self.users.iter().filter(|user| user.pod.node == node);
+        users.min_by_key(|user| user.pod.is_terminating)
+    }
+}
+
+/// One change of `mappedInitiators`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Change {
+    /// Admits a node for a pod.
+    Admit(MappedInitiator, PodRef),
+    /// Keeps an admission for a pod: one that was ending, or one that ControllerPublishVolume has made.
+    Keep(String, PodRef),
+    /// Marks the admission that a node has got for this pod as ending.
+    End(String, PodRef),
+    /// Removes the ending admission of a node, so that the agent fences it.
+    Fence(String, FenceReason),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FenceReason {
+    Released,
+    OutOfService,
+    NodeDeleted,
+    GivenUp,
+}
+
+impl Change {
+    pub(super) fn node(&self) -> &str {
+        match self {
+            Self::Admit(mapping, _) => &mapping.node_name,
+            Self::Keep(node, _) | Self::End(node, _) | Self::Fence(node, _) => node,
+        }
+    }
+
+    /// Makes the change. `new_id` has never been used.
+    pub(super) fn apply(&self, volume: &mut Volume, new_id: String) {
+        let mapped = &mut volume.status.mapped_initiators;
+        let admission = |pod: &PodRef| DirectAdmission {
+            id: new_id,
+            pod: pod.clone(),
+            ending: false,
+        };
+        let own = mapped.iter_mut().find(|m| m.node_name == self.node());
+        match (self, own) {
+            (Self::Admit(mapping, pod), _) => mapped.push(MappedInitiator {
+                direct: Some(admission(pod)),
+                ..mapping.clone()
+            }),
+            (Self::Keep(_, pod), Some(own)) => own.direct = Some(admission(pod)),
+            (Self::End(..), Some(own)) => own.direct.iter_mut().for_each(|d| d.ending = true),
+            (Self::Fence(node, _), _) => mapped.retain(|m| m.node_name != *node),
+            (Self::Keep(..) | Self::End(..), None) => {}
+        }
+    }
+}
+
+/// The changes that are due, the most urgent first. Each is right for this state of the volume, and only one of them may be made.
+pub(super) fn changes(volume: &Volume, facts: &Facts) -> Vec<Change> {
+    let mapped = volume.status.mapped_initiators.iter();
+    let mut changes: Vec<_> = mapped.filter_map(|m| change_of(m, facts)).collect();
+    for user in &facts.users {
+        let node = &user.pod.node;
+        // A node without a driver could never say that it has let go, and would keep the volume from all others.
+        if facts.node(node).is_connected
+            && !user.pod.is_terminating
+            && mapping_of(volume, node).is_none()
+            && let Ok(consumer) = may_admit(volume, facts, user)
+        {
+            changes.push(Change::Admit(consumer.mapping(), user.pod.id.clone()));
+        }
+    }
+    changes
+}
+
+fn change_of(mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
+    let name = mapping.node_name.clone();
+    let (node, user) = (facts.node(&name), facts.user_on(&name));
+    let keep = |user: &User| {
+        node.is_connected
+            .then(|| Change::Keep(name.clone(), user.pod.id.clone()))
+    };
+    let Some(direct) = &mapping.direct else {
+        return keep(user?);
+    };
+    if !direct.ending {
+        return user
+            .is_none()
+            .then(|| Change::End(name, direct.pod.clone()));
+    }
+    if node.released.as_ref() == Some(&direct.id) {
+        return Some(Change::Fence(name, FenceReason::Released));
+    }
+    if let Some(user) = user {
+        // A pod that needs the volume in another way gets a new admission after this one.
+        let is_same = |wanted: Consumer| wanted.has_access_of(mapping);
+        return keep(user).filter(|_| consumer_of(user).is_ok_and(is_same));
+    }
+    let reason = match node.object {
+        None => FenceReason::NodeDeleted,
+        Some(object) if object.is_out_of_service => FenceReason::OutOfService,
+        Some(_) if node.is_given_up => FenceReason::GivenUp,
+        Some(_) => return None,
+    };
+    Some(Change::Fence(name, reason))
+}
+
+/// Why a pod has to wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Wait {
+    /// The reason of an Event.
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+impl Wait {
+    fn new(message: impl ToString) -> Self {
+        Self {
+            reason: reason::NOT_ADMITTED,
+            message: message.to_string(),
+        }
+    }
+}
+
+/// Checks a new admission as ControllerPublishVolume does.
+fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Consumer, Wait> {
+    let (handle, node) = (&volume.metadata.name, &user.pod.node);
+    if !facts.node(node).is_consumer {
+        return Err(Wait::new(format!(
+            "node {node} is not among the consumers of this storage: add it by --consumer"
+        )));
+    }
+    let consumer = consumer_of(user)?;
+    if let Some(holder) = blocker(volume, &consumer) {
+        return Err(held_by(handle, holder, facts));
+    }
+    check_publish(volume, &consumer).map_err(Wait::new)?;
+    if volume.is_published(&consumer.host) {
+        return Err(Wait::new(format!(
+            "the last admission of node {node} to volume {handle} is still being fenced"
+        )));
+    }
+    Ok(consumer)
+}
+
+fn held_by(handle: &str, holder: &MappedInitiator, facts: &Facts) -> Wait {
+    let node = &holder.node_name;
+    let message = match (facts.user_on(node), &holder.direct) {
+        (Some(user), _) => format!(
+            "volume {handle} is used by pod {} on node {node}, and its access mode allows no second node",
+            user.pod.id
+        ),
+        (None, Some(_)) => format!(
+            "volume {handle} has no pod on node {node} any more, but that node has not let go of it yet; if it is shut down, give it \
+             the taint {OUT_OF_SERVICE}"
+        ),
+        (None, None) => format!(
+            "volume {handle} was published to node {node} without direct attach: look for its VolumeAttachment"
+        ),
+    };
+    Wait {
+        reason: reason::HELD,
+        message,
+    }
+}
+
+/// What external-attacher would ask for.
+fn consumer_of(user: &User) -> Result<Consumer, Wait> {
+    let source = &user.source;
+    let form = match source.is_raw {
+        true => Form::Block,
+        false => Form::Mount {
+            fs_type: &source.fs_type,
+            flags: &source.mount_options,
+            group: "",
+        },
+    };
+    let capability = capability::check(access_mode(source)?.as_str(), form).map_err(Wait::new)?;
+    Ok(Consumer::new(
+        &user.pod.node,
+        capability,
+        source.is_read_only,
+    ))
+}
+
+fn access_mode(source: &PersistentVolume) -> Result<AccessMode, Wait> {
+    let has = |mode: &str| source.access_modes.iter().any(|one| one == mode);
+    match (has("ReadWriteOnce"), has("ReadOnlyMany")) {
+        _ if has("ReadWriteOncePod") => Ok(AccessMode::SingleNodeSingleWriter),
+        _ if has("ReadWriteMany") => Ok(AccessMode::MultiNodeMultiWriter),
+        (true, false) => Ok(AccessMode::SingleNodeMultiWriter),
+        (false, true) => Ok(AccessMode::MultiNodeReaderOnly),
+        _ => Err(Wait::new(format!(
+            "the PersistentVolume of volume {} has the access modes {}: give it either ReadWriteOnce or ReadOnlyMany",
+            source.handle,
+            source.access_modes.join(" and ")
+        ))),
+    }
+}
+
+pub(super) fn mapping_of<'a>(volume: &'a Volume, node: &str) -> Option<&'a MappedInitiator> {
+    let mut mapped = volume.status.mapped_initiators.iter();
+    mapped.find(|mapping| mapping.node_name == node)
+}
+
+/// What a node is told about the volume; `None` if it neither has an admission nor a pod that wants one.
+pub(super) fn notice(volume: Option<&Volume>, facts: &Facts, node: &str) -> Option<Notice> {
+    let mapped = volume.and_then(|volume| Some((volume, mapping_of(volume, node)?)));
+    if let Some((volume, mapping)) = mapped
+        && let Some(DirectAdmission { id, ending, .. }) = &mapping.direct
+    {
+        if *ending {
+            return Some(Notice::Ending(id.clone()));
+        }
+        if let Ok(notice) = admitted(volume, mapping, id) {
+            return Some(notice);
+        }
+    }
+    let wait = wait(volume, facts, facts.user_on(node)?);
+    Some(Notice::Waiting(wait.map_or_else(
+        || "the controller is admitting this node".into(),
+        |wait| wait.message,
+    )))
+}
+
+/// What a pod waits for; `None` if its node is admitted, or is about to be.
+pub(super) fn wait(volume: Option<&Volume>, facts: &Facts, user: &User) -> Option<Wait> {
+    let (handle, node) = (&user.source.handle, &user.pod.node);
+    let Some(volume) = volume else {
+        return Some(Wait::new(format!("volume {handle} does not exist")));
+    };
+    let Some(mapping) = mapping_of(volume, node) else {
+        return may_admit(volume, facts, user).err();
+    };
+    match mapping.direct.as_ref()? {
+        direct if direct.ending => Some(Wait::new(format!(
+            "node {node} has not let go of its last admission to volume {handle} yet"
+        ))),
+        direct => admitted(volume, mapping, &direct.id).err(),
+    }
+}
+
+fn admitted(volume: &Volume, mapping: &MappedInitiator, id: &str) -> Result<Notice, Wait> {
+    let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
+    if !volume.is_published(&mapping.initiator_id) {
+        let why = volume
+            .why_not_ready()
+            .unwrap_or("see whether it is running");
+        return Err(Wait::new(format!(
+            "the agent on {owner} has not exported volume {handle} to node {} yet: {why}",
+            mapping.node_name
+        )));
+    }
+    let capability = Capability {
+        mode: mapping.access_mode,
+        ..Capability::default()
+    };
+    let mut consumer = Consumer::new(&mapping.node_name, capability, false);
+    consumer.read_only = ReadOnly::of(mapping.access_mode, mapping.read_only);
+    Ok(Notice::Admitted {
+        id: id.to_owned(),
+        context: publish_context(volume, &consumer).map_err(Wait::new)?,
+    })
+}

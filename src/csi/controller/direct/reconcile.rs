@@ -1,0 +1,243 @@
+//! The task of one volume: it reads the Volume, makes the changes that the plan asks for, and tells the nodes.
+//!
+//! A node is told only what was read from the API server after it had connected, and one read follows the other. So it never learns
+//! an older state after a newer one, also not from another replica, and never stages an admission that it has released.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use super::DirectAttach;
+use super::plan::{self, Change, Facts, FenceReason, Wait};
+use crate::model::volume::{MAPPED_INITIATORS, Volume};
+use crate::model::{event, names};
+use crate::ops::Timeline;
+use crate::store::{Error, Objects as _, Store as _};
+
+/// The first and the longest pause after a request has failed, or has contradicted the view.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
+/// How long a pod waits before it gets an Event. When it moves, the old node usually lets go sooner.
+const QUIET_WAIT: Duration = Duration::from_secs(3);
+
+/// Reconciles the volume whenever it is woken, and ends when nothing is under way.
+pub(super) async fn run(
+    direct: Arc<DirectAttach>,
+    handle: String,
+    mut wake_ups: mpsc::Receiver<()>,
+) {
+    let mut task = Task {
+        direct: &direct,
+        handle: &handle,
+        admitting: HashMap::new(),
+        fencing: HashMap::new(),
+        waits: HashMap::new(),
+    };
+    let mut pause = Duration::ZERO;
+    loop {
+        let turn = direct.turns.acquire().await;
+        let _ = wake_ups.try_recv();
+        let outcome = task.reconcile().await;
+        drop(turn);
+        if let Err(error) = &outcome
+            && pause.is_zero()
+        {
+            tracing::warn!(volume = handle, %error, "the admissions of the volume were not updated; this is tried again");
+        }
+        pause = match outcome {
+            Ok(Outcome::Done) => Duration::ZERO,
+            _ => (pause * 2).clamp(PAUSE.0, PAUSE.1),
+        };
+        let retry = (!pause.is_zero()).then(|| Instant::now() + pause);
+        match retry.or_else(|| task.next_event()) {
+            Some(due) => drop(timeout_at(due, wake_ups.recv()).await),
+            None if task.is_under_way() => drop(wake_ups.recv().await),
+            None => {
+                let mut state = direct.lock();
+                if wake_ups.is_empty() {
+                    state.tasks.remove(&handle);
+                    return;
+                }
+            }
+        }
+    }
+}
+
+enum Outcome {
+    Done,
+    /// The view asks for a change that the API server does not bear out.
+    Contradicted,
+}
+
+struct Task<'a> {
+    direct: &'a DirectAttach,
+    handle: &'a str,
+    /// The operations that wait for the agent, by node.
+    admitting: HashMap<String, Timeline>,
+    fencing: HashMap<String, Timeline>,
+    /// The pods that wait, by uid: since when, and what their last Event has said.
+    waits: HashMap<String, (Instant, Option<Wait>)>,
+}
+
+impl Task<'_> {
+    async fn reconcile(&mut self) -> Result<Outcome, Error> {
+        'read: loop {
+            let connected_before = self.direct.lock().connections_made;
+            let mut volume = self.direct.store.volumes().get(self.handle).await?;
+            'plan: loop {
+                let facts = self.direct.facts(self.handle, volume.as_ref());
+                self.tell(volume.as_ref(), &facts, connected_before);
+                self.finish_operations(volume.as_ref());
+                let mut outcome = Outcome::Done;
+                if let Some(current) = &volume {
+                    for change in plan::changes(current, &facts) {
+                        match self.make(&change, current, &facts).await {
+                            Ok(Some(written)) => {
+                                volume = Some(written);
+                                continue 'plan;
+                            }
+                            Ok(None) => outcome = Outcome::Contradicted,
+                            Err(Error::Conflict(..) | Error::NotFound(..)) => continue 'read,
+                            Err(error) => return Err(error),
+                        }
+                    }
+                }
+                self.report_waits(volume.as_ref(), &facts);
+                return Ok(outcome);
+            }
+        }
+    }
+
+    /// Writes a change, and returns the new state; `None` if the change does not hold any more.
+    async fn make(
+        &mut self,
+        change: &Change,
+        volume: &Volume,
+        facts: &Facts,
+    ) -> Result<Option<Volume>, Error> {
+        let (operation, step) = match change {
+            Change::Admit(..) => ("controller.admit", "volume.map"),
+            Change::Keep(..) => ("controller.admit", "admission.keep"),
+            Change::End(..) => ("controller.end-admission", "admission.end"),
+            Change::Fence(..) => ("controller.release", "volume.unmap"),
+        };
+        let mut timeline = Timeline::start(operation, self.handle, Some(&self.direct.journal));
+        let write = async {
+            if !timeline.wait("observe", self.holds(change, facts)).await? {
+                return Ok(None);
+            }
+            let mut changed = volume.clone();
+            change.apply(&mut changed, Uuid::new_v4().simple().to_string());
+            let volumes = self.direct.store.volumes();
+            let written = volumes.update_status_field(changed, MAPPED_INITIATORS);
+            timeline.wait(step, written).await.map(Some)
+        };
+        let outcome = write.await;
+        let node = change.node().to_owned();
+        match (&outcome, change) {
+            // Nothing has happened, and the volume is planned again.
+            (Ok(None) | Err(Error::Conflict(..)), _) => drop(timeline.end(Ok(()))),
+            (Err(error), _) => timeline.finish(Err(error.to_string())),
+            (Ok(_), Change::Admit(..)) => drop(self.admitting.insert(node, timeline)),
+            (Ok(_), Change::Keep(..) | Change::End(..)) => timeline.finish(Ok(())),
+            (Ok(_), Change::Fence(_, reason)) => {
+                if *reason != FenceReason::Released {
+                    tracing::warn!(
+                        volume = self.handle,
+                        node,
+                        ?reason,
+                        "the node is fenced though it has not let go: what it has not synced is lost"
+                    );
+                }
+                self.fencing.insert(node, timeline);
+            }
+        }
+        outcome
+    }
+
+    /// Reads what the change rests on from the API server. Without this, a replica whose view lags would undo what another has done.
+    async fn holds(&self, change: &Change, facts: &Facts) -> Result<bool, Error> {
+        let store = &self.direct.store;
+        let known = facts.node(change.node()).object;
+        Ok(match change {
+            Change::Admit(_, pod) | Change::Keep(_, pod) => store.pod(pod).await?.is_some(),
+            Change::End(_, pod) => !store.pod(pod).await?.is_some_and(|p| p.is_live_on(known)),
+            Change::Fence(_, FenceReason::Released) => true,
+            Change::Fence(node, reason) => match (store.node(node).await?, reason) {
+                (None, _) => true,
+                (Some(node), FenceReason::GivenUp) => !node.is_ready,
+                (Some(node), _) => node.is_out_of_service,
+            },
+        })
+    }
+
+    /// Tells the nodes whose connections are not newer than `connected_before`. The others have woken this task again.
+    fn tell(&self, volume: Option<&Volume>, facts: &Facts, connected_before: u64) {
+        let connections = &mut self.direct.lock().connections;
+        for node in facts.nodes.keys() {
+            if let Some(connection) = connections.get_mut(node)
+                && connection.number <= connected_before
+                && !connection.tell(self.handle, plan::notice(volume, facts, node))
+            {
+                connections.remove(node);
+            }
+        }
+    }
+
+    /// Ends the timelines of what the agent has done.
+    fn finish_operations(&mut self, volume: Option<&Volume>) {
+        let is_mapped = |node: &str| volume.is_some_and(|v| plan::mapping_of(v, node).is_some());
+        let is_published =
+            |node: &str| volume.is_some_and(|v| v.is_published(&names::host_nqn(node)));
+        let admitted = self
+            .admitting
+            .extract_if(|node, _| is_published(node) || !is_mapped(node));
+        for (node, mut timeline) in admitted {
+            timeline.waited("volume.await-admitted");
+            timeline.finish(match is_published(&node) {
+                true => Ok(()),
+                false => Err("the admission has ended before the agent made it".into()),
+            });
+        }
+        let fenced = self
+            .fencing
+            .extract_if(|node, _| !is_published(node) || is_mapped(node));
+        for (_, mut timeline) in fenced {
+            timeline.waited("volume.await-fenced");
+            timeline.finish(Ok(()));
+        }
+    }
+
+    /// Gives each pod that has waited for some time an Event, and another one when the reason changes.
+    fn report_waits(&mut self, volume: Option<&Volume>, facts: &Facts) {
+        let mut before = std::mem::take(&mut self.waits);
+        for user in &facts.users {
+            let pod = &user.pod;
+            let is_ours = facts.node(&pod.node).is_connected && !pod.is_terminating;
+            let Some(wait) = plan::wait(volume, facts, user).filter(|_| is_ours) else {
+                continue;
+            };
+            let (since, mut reported) =
+                before.remove(&pod.id.uid).unwrap_or((Instant::now(), None));
+            if since.elapsed() >= QUIET_WAIT && reported.as_ref() != Some(&wait) {
+                let event = event::pod_waits(&pod.id, wait.reason, wait.message.clone());
+                self.direct.store.publish_event(event);
+                reported = Some(wait);
+            }
+            self.waits.insert(pod.id.uid.clone(), (since, reported));
+        }
+    }
+
+    /// When the next pod gets its first Event.
+    fn next_event(&self) -> Option<Instant> {
+        let unreported = self.waits.values().filter(|(_, told)| told.is_none());
+        unreported.map(|(since, _)| *since + QUIET_WAIT).min()
+    }
+
+    fn is_under_way(&self) -> bool {
+        !(self.admitting.is_empty() && self.fencing.is_empty() && self.waits.is_empty())
+    }
+}

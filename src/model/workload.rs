@@ -1,0 +1,132 @@
+//! What direct attach needs to know about Kubernetes' own objects: which pod uses which volume, and on which node.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The taint by which an administrator says that a node is shut down.
+pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+
+/// Identifies a pod.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodRef {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// Its uid, which tells it from earlier and later pods with this name.
+    pub uid: String,
+}
+
+impl fmt::Display for PodRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// A pod that has claims, is bound to a node, and has neither succeeded nor failed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pod {
+    /// Which pod it is.
+    pub id: PodRef,
+    /// The name of its node.
+    pub node: String,
+    /// When it was created, RFC 3339, UTC.
+    pub created: String,
+    /// Whether its deletion has been requested. Its containers may still run.
+    pub is_terminating: bool,
+    /// The claims of its volumes.
+    pub claims: Vec<PodClaim>,
+}
+
+/// A claim that a pod uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodClaim {
+    /// `namespace/name`.
+    pub key: String,
+    /// Whether it is that of a generic ephemeral volume. Such a claim counts only if the pod owns it.
+    pub is_ephemeral: bool,
+}
+
+/// A PersistentVolumeClaim that names its PersistentVolume.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Claim {
+    /// Its uid.
+    pub uid: String,
+    /// The name of the PersistentVolume.
+    pub volume: String,
+    /// The uid of the object that controls it.
+    pub owner: Option<String>,
+}
+
+/// A PersistentVolume of this driver that is bound to a claim.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PersistentVolume {
+    /// The volume's handle.
+    pub handle: String,
+    /// The claim, as `namespace/name`.
+    pub claim: String,
+    /// The uid of the claim. A volume that was retained still names a claim that is gone, and another one may have its name.
+    pub claim_uid: String,
+    /// The access modes, by their names in Kubernetes.
+    pub access_modes: Vec<String>,
+    /// Whether pods get the raw device.
+    pub is_raw: bool,
+    /// The filesystem's type; empty if none is named.
+    pub fs_type: String,
+    /// Mount options.
+    pub mount_options: Vec<String>,
+    /// Whether nodes may only read.
+    pub is_read_only: bool,
+}
+
+/// A Node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Node {
+    /// Whether its condition Ready is true.
+    pub is_ready: bool,
+    /// Whether it has the taint [`OUT_OF_SERVICE`].
+    pub is_out_of_service: bool,
+}
+
+impl Pod {
+    /// Whether the pod may still use its volumes. Nobody ends a terminating pod on a node that is shut down, and Kubernetes removes
+    /// it within 20 seconds.
+    pub fn is_live_on(&self, node: Option<Node>) -> bool {
+        let is_shut_down = node.is_some_and(|node| node.is_out_of_service && !node.is_ready);
+        !(self.is_terminating && is_shut_down)
+    }
+}
+
+/// A Volume, as far as it is followed all the time.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeSummary {
+    /// Its resource version.
+    pub version: String,
+    /// The nodes that have an admission of direct attach.
+    pub nodes: Vec<String>,
+}
+
+/// News about the objects of one kind. Their keys are `namespace/name` for pods and claims, and else the name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Update<T> {
+    /// These are all that there are.
+    All(Vec<(String, T)>),
+    /// The newest state of one; `None` if it is gone, or does not concern the driver.
+    One(String, Option<T>),
+}
+
+/// News about the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClusterUpdate {
+    /// About pods.
+    Pods(Update<Pod>),
+    /// About PersistentVolumeClaims.
+    Claims(Update<Claim>),
+    /// About PersistentVolumes.
+    PersistentVolumes(Update<PersistentVolume>),
+    /// About Nodes.
+    Nodes(Update<Node>),
+    /// About the driver's Volumes.
+    Volumes(Update<VolumeSummary>),
+}

@@ -1,0 +1,135 @@
+//! What the channel between controller and nodes needs from the API: a place for the controllers' key, a way to tell nodes where to
+//! connect, and the check of their tokens.
+
+use std::net::{IpAddr, SocketAddr};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use http::Method;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use super::KubeStore;
+use super::api::{JSON, MERGE_PATCH, metadata_of, read, send, write};
+use crate::model::DRIVER_NAME;
+use crate::store::Error;
+
+/// The name of the channel's Service, Secret and ConfigMap.
+const NAME: &str = "zvolt-channel";
+/// The service account of the nodes' driver.
+const NODE_ACCOUNT: &str = "zvolt-node";
+/// The field of a TokenReview with the node to which the token's pod is bound.
+const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+
+impl KubeStore {
+    /// The private key that all controllers share. If the Secret has none, it gets `offer`. This is the one key that zvolt writes to
+    /// the API, an exception to rule 11: it opens no volume.
+    pub async fn channel_key(&self, offer: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
+        let path = self.channel_object("secrets");
+        loop {
+            let secret = read(&self.client, &path).await?;
+            let stored = secret["data"]["key"].as_str().unwrap_or_default();
+            if let Some(key) = BASE64.decode(stored).ok().filter(|key| !key.is_empty()) {
+                return Ok(Zeroizing::new(key));
+            }
+            let change = json!({
+                "metadata": {"resourceVersion": metadata_of(&secret, "resourceVersion")},
+                "data": {"key": BASE64.encode(offer)},
+            });
+            match write(&self.client, Method::PATCH, &path, (MERGE_PATCH, &change)).await {
+                // Another controller was faster.
+                Err(Error::Refused { code: 409, .. }) => {}
+                written => return written.map(|()| Zeroizing::new(offer.to_vec())),
+            }
+        }
+    }
+
+    /// Writes the address of the Service and the public key to the ConfigMap, which kubelet gives to the nodes as files. With the
+    /// address itself they need no DNS.
+    pub async fn publish_channel(&self, public_key: &str) -> Result<(), Error> {
+        let path = self.channel_object("services");
+        let address = address_of(&read(&self.client, &path).await?).ok_or(Error::Failed {
+            verb: Method::GET.to_string(),
+            path,
+            problem: "the Service has no cluster IP, or no port".into(),
+        })?;
+        let path = self.channel_object("configmaps");
+        let data = json!({"address": address.to_string(), "key": public_key});
+        if read(&self.client, &path).await?["data"] == data {
+            return Ok(());
+        }
+        let change = json!({"data": data});
+        write(&self.client, Method::PATCH, &path, (MERGE_PATCH, &change)).await
+    }
+
+    /// The node to whose driver the token belongs. The inner error says why it is no such token.
+    pub async fn node_of_token(&self, token: &str) -> Result<Result<String, String>, Error> {
+        let review = json!({
+            "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
+            "spec": {"token": token, "audiences": [audience()]},
+        });
+        let path = "/apis/authentication.k8s.io/v1/tokenreviews";
+        let answer: Value = send(&self.client, Method::POST, path, Some((JSON, &review))).await?;
+        Ok(node_in_review(&answer["status"], &self.namespace))
+    }
+
+    fn channel_object(&self, plural: &str) -> String {
+        format!("/api/v1/namespaces/{}/{plural}/{NAME}", self.namespace)
+    }
+}
+
+/// The audience of the nodes' tokens. The API server does not accept such a token itself.
+fn audience() -> String {
+    format!("{DRIVER_NAME}/channel")
+}
+
+fn address_of(service: &Value) -> Option<SocketAddr> {
+    let address: IpAddr = service["spec"]["clusterIP"].as_str()?.parse().ok()?;
+    let port = service["spec"]["ports"][0]["port"].as_u64()?;
+    Some(SocketAddr::new(address, port.try_into().ok()?))
+}
+
+fn node_in_review(status: &Value, namespace: &str) -> Result<String, String> {
+    let (user, audience) = (&status["user"], audience());
+    let mut audiences = status["audiences"].as_array().into_iter().flatten();
+    if status["authenticated"] != true || !audiences.any(|one| *one == audience) {
+        return Err(format!(
+            "the token is not valid, or not made for the audience {audience}"
+        ));
+    }
+    if user["username"] != format!("system:serviceaccount:{namespace}:{NODE_ACCOUNT}") {
+        return Err(format!(
+            "the token is not one of service account {NODE_ACCOUNT} in namespace {namespace}"
+        ));
+    }
+    let node = user["extra"][NODE_NAME][0].as_str().map(str::to_owned);
+    node.ok_or_else(|| "the token is not bound to a pod on a node".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_token_of_the_nodes_account_for_this_audience_names_a_node() {
+        let status = json!({
+            "authenticated": true, "audiences": [audience()],
+            "user": {"username": "system:serviceaccount:zvolt:zvolt-node", "extra": {NODE_NAME: ["a"]}},
+        });
+        assert_eq!(node_in_review(&status, "zvolt"), Ok("a".into()));
+        assert!(node_in_review(&status, "other").is_err());
+        for (field, value) in [
+            ("/authenticated", json!(false)),
+            ("/audiences", json!(["https://kubernetes.default.svc"])),
+            (
+                "/user/username",
+                json!("system:serviceaccount:zvolt:default"),
+            ),
+            ("/user/extra", json!({})),
+        ] {
+            let mut other = status.clone();
+            *other.pointer_mut(field).unwrap() = value;
+            assert!(node_in_review(&other, "zvolt").is_err(), "{other}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Follows the pods, claims, PersistentVolumes and Nodes of the whole cluster, for direct attach.
+
+mod parse;
+
+use std::sync::Arc;
+
+use kube::Client;
+use serde::Deserialize;
+
+use self::parse::{ApiClaim, ApiNode, ApiObject, ApiPersistentVolume, ApiPod, ApiVolume};
+use super::api::{self, Events};
+use super::watch::{Follower, WatchTask};
+use super::{KubeStore, VERSION};
+use crate::model::DRIVER_NAME;
+use crate::model::workload::{ClusterUpdate, Node, Pod, PodRef, Update};
+use crate::store::Error;
+
+/// How many objects one answer of a list has. A whole answer is in memory at once.
+const PAGE: usize = 200;
+/// Leaves out the pods that have no node yet, and those that have ended.
+const RUNNING_PODS: &str =
+    "fieldSelector=spec.nodeName!%3D,status.phase!%3DSucceeded,status.phase!%3DFailed&";
+
+type Receiver = Arc<dyn Fn(ClusterUpdate) + Send + Sync>;
+
+impl KubeStore {
+    /// Reports all objects of each kind to `receive`, and then their changes, for as long as the future runs.
+    pub async fn follow_workloads(&self, receive: impl Fn(ClusterUpdate) + Send + Sync + 'static) {
+        let receive: Receiver = Arc::new(receive);
+        let namespace = &self.namespace;
+        let pods = format!("/api/v1/pods?{RUNNING_PODS}");
+        let claims = "/api/v1/persistentvolumeclaims?";
+        let persistent = "/api/v1/persistentvolumes?";
+        let volumes = format!("/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/volumes?");
+        tokio::join!(
+            self.follow::<ApiPod>(&pods, ClusterUpdate::Pods, &receive),
+            self.follow::<ApiClaim>(claims, ClusterUpdate::Claims, &receive),
+            self.follow::<ApiPersistentVolume>(
+                persistent,
+                ClusterUpdate::PersistentVolumes,
+                &receive
+            ),
+            self.follow::<ApiNode>("/api/v1/nodes?", ClusterUpdate::Nodes, &receive),
+            self.follow::<ApiVolume>(&volumes, ClusterUpdate::Volumes, &receive),
+        );
+    }
+
+    async fn follow<T: ApiObject<Summary: Send>>(
+        &self,
+        target: &str,
+        wrap: fn(Update<T::Summary>) -> ClusterUpdate,
+        receive: &Receiver,
+    ) {
+        let follower = Summaries::<T> {
+            client: self.client.clone(),
+            target: target.to_owned(),
+            wrap,
+            receive: receive.clone(),
+        };
+        WatchTask::new(follower).run().await;
+    }
+
+    /// Reads the newest state of a pod; `None` if it is gone or has ended.
+    pub async fn pod(&self, id: &PodRef) -> Result<Option<Pod>, Error> {
+        let path = format!("/api/v1/namespaces/{}/pods/{}", id.namespace, id.name);
+        let found = self.summary::<ApiPod>(&path).await?;
+        Ok(found.filter(|pod| pod.id.uid == id.uid))
+    }
+
+    /// Reads the newest state of a Node; `None` if it is gone.
+    pub async fn node(&self, name: &str) -> Result<Option<Node>, Error> {
+        self.summary::<ApiNode>(&format!("/api/v1/nodes/{name}"))
+            .await
+    }
+
+    async fn summary<T: ApiObject>(&self, path: &str) -> Result<Option<T::Summary>, Error> {
+        match api::read_as::<T>(&self.client, path).await {
+            Ok(object) => Ok(object.summarize()),
+            // A proxy in front of the API server may answer 404 too, but not with this reason.
+            Err(Error::Refused { reason, .. }) if reason == "NotFound" => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Reports the summaries of the objects of one kind.
+struct Summaries<T: ApiObject> {
+    client: Client,
+    /// The path of the list, with the beginning of its query.
+    target: String,
+    wrap: fn(Update<T::Summary>) -> ClusterUpdate,
+    receive: Receiver,
+}
+
+#[derive(Deserialize)]
+struct Page<T> {
+    metadata: PageMetadata,
+    items: Vec<T>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PageMetadata {
+    resource_version: String,
+    /// Where the next page begins, in the URL-safe form of Base64; empty on the last page.
+    #[serde(default)]
+    r#continue: String,
+}
+
+impl<T: ApiObject<Summary: Send>> Follower for Summaries<T> {
+    type Item = T;
+    const KIND: &'static str = T::KIND;
+
+    async fn list(&mut self, _: &str) -> Result<String, Error> {
+        let (mut all, mut next) = (Vec::new(), String::new());
+        loop {
+            let target = format!("{}limit={PAGE}&continue={next}", self.target);
+            let page: Page<T> = api::read_as(&self.client, &target).await?;
+            let items = page.items.into_iter();
+            all.extend(items.filter_map(|item| Some((item.key(), item.summarize()?))));
+            next = page.metadata.r#continue;
+            if next.is_empty() {
+                (self.receive)((self.wrap)(Update::All(all)));
+                return Ok(page.metadata.resource_version);
+            }
+        }
+    }
+
+    async fn watch(&self, version: &str) -> Result<Events<T>, Error> {
+        api::watch(&self.client, &self.target, version).await
+    }
+
+    fn version_of(item: &T) -> &str {
+        &item.metadata().resource_version
+    }
+
+    fn stored(&mut self, item: T) {
+        (self.receive)((self.wrap)(Update::One(item.key(), item.summarize())));
+    }
+
+    fn removed(&mut self, item: T) {
+        (self.receive)((self.wrap)(Update::One(item.key(), None)));
+    }
+}

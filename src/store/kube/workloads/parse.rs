@@ -1,0 +1,330 @@
+//! The few fields of Kubernetes' objects that direct attach reads. All others are skipped while parsing, so that a cluster with many
+//! pods needs little memory.
+
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use crate::model::DRIVER_NAME;
+use crate::model::workload::{
+    Claim, Node, OUT_OF_SERVICE, PersistentVolume, Pod, PodClaim, PodRef, VolumeSummary,
+};
+
+/// An object as the API server sends it.
+pub(super) trait ApiObject: DeserializeOwned + Clone + Send + 'static {
+    type Summary;
+    /// The kind, for the log.
+    const KIND: &'static str;
+
+    fn metadata(&self) -> &Metadata;
+    /// The key by which others refer to it.
+    fn key(&self) -> String {
+        self.metadata().name.clone()
+    }
+    /// What matters of it; `None` if it does not concern the driver.
+    fn summarize(self) -> Option<Self::Summary>;
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Object<Spec, Status = IgnoredAny> {
+    metadata: Metadata,
+    spec: Spec,
+    status: Status,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Metadata {
+    namespace: String,
+    name: String,
+    uid: String,
+    pub(super) resource_version: String,
+    creation_timestamp: Option<String>,
+    deletion_timestamp: Option<String>,
+    owner_references: Vec<Owner>,
+}
+
+impl Metadata {
+    fn namespaced_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Owner {
+    uid: String,
+    controller: bool,
+}
+
+pub(super) type ApiPod = Object<PodSpec, PodStatus>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct PodSpec {
+    node_name: String,
+    volumes: Vec<PodVolume>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodVolume {
+    name: String,
+    persistent_volume_claim: Option<ClaimSource>,
+    ephemeral: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimSource {
+    claim_name: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct PodStatus {
+    phase: String,
+}
+
+impl ApiObject for ApiPod {
+    type Summary = Pod;
+    const KIND: &'static str = "pod";
+
+    fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    fn key(&self) -> String {
+        self.metadata.namespaced_name()
+    }
+
+    fn summarize(self) -> Option<Pod> {
+        let Self { metadata, spec, .. } = self;
+        let claim_of = |volume: PodVolume| {
+            let name = match (volume.persistent_volume_claim, volume.ephemeral) {
+                (Some(source), _) => source.claim_name,
+                (None, Some(_)) => format!("{}-{}", metadata.name, volume.name),
+                (None, None) => return None,
+            };
+            Some(PodClaim {
+                key: format!("{}/{name}", metadata.namespace),
+                is_ephemeral: volume.ephemeral.is_some(),
+            })
+        };
+        let claims: Vec<_> = spec.volumes.into_iter().filter_map(claim_of).collect();
+        let has_ended = matches!(self.status.phase.as_str(), "Succeeded" | "Failed");
+        (!claims.is_empty() && !spec.node_name.is_empty() && !has_ended).then(|| Pod {
+            id: PodRef {
+                namespace: metadata.namespace,
+                name: metadata.name,
+                uid: metadata.uid,
+            },
+            node: spec.node_name,
+            created: metadata.creation_timestamp.unwrap_or_default(),
+            is_terminating: metadata.deletion_timestamp.is_some(),
+            claims,
+        })
+    }
+}
+
+pub(super) type ApiClaim = Object<ClaimSpec>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ClaimSpec {
+    volume_name: String,
+}
+
+impl ApiObject for ApiClaim {
+    type Summary = Claim;
+    const KIND: &'static str = "claim";
+
+    fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    fn key(&self) -> String {
+        self.metadata.namespaced_name()
+    }
+
+    fn summarize(self) -> Option<Claim> {
+        let mut owners = self.metadata.owner_references.into_iter();
+        (!self.spec.volume_name.is_empty()).then(|| Claim {
+            uid: self.metadata.uid,
+            volume: self.spec.volume_name,
+            owner: owners.find(|owner| owner.controller).map(|owner| owner.uid),
+        })
+    }
+}
+
+pub(super) type ApiPersistentVolume = Object<PersistentVolumeSpec>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct PersistentVolumeSpec {
+    access_modes: Vec<String>,
+    claim_ref: Option<Metadata>,
+    csi: Option<CsiSource>,
+    mount_options: Vec<String>,
+    volume_mode: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CsiSource {
+    driver: String,
+    volume_handle: String,
+    fs_type: String,
+    read_only: bool,
+}
+
+impl ApiObject for ApiPersistentVolume {
+    type Summary = PersistentVolume;
+    const KIND: &'static str = "persistent volume";
+
+    fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    fn summarize(self) -> Option<PersistentVolume> {
+        let spec = self.spec;
+        let csi = spec.csi.filter(|csi| csi.driver == DRIVER_NAME)?;
+        let claim = spec.claim_ref?;
+        Some(PersistentVolume {
+            handle: csi.volume_handle,
+            claim: claim.namespaced_name(),
+            claim_uid: claim.uid,
+            access_modes: spec.access_modes,
+            is_raw: spec.volume_mode == "Block",
+            fs_type: csi.fs_type,
+            mount_options: spec.mount_options,
+            is_read_only: csi.read_only,
+        })
+    }
+}
+
+pub(super) type ApiNode = Object<NodeSpec, NodeStatus>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeSpec {
+    taints: Vec<Taint>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Taint {
+    key: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeStatus {
+    conditions: Vec<NodeCondition>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct NodeCondition {
+    r#type: String,
+    status: String,
+}
+
+impl ApiObject for ApiNode {
+    type Summary = Node;
+    const KIND: &'static str = "node";
+
+    fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    fn summarize(self) -> Option<Node> {
+        let mut conditions = self.status.conditions.iter();
+        Some(Node {
+            is_ready: conditions.any(|c| c.r#type == "Ready" && c.status == "True"),
+            is_out_of_service: self.spec.taints.iter().any(|t| t.key == OUT_OF_SERVICE),
+        })
+    }
+}
+
+pub(super) type ApiVolume = Object<IgnoredAny, VolumeStatus>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct VolumeStatus {
+    mapped_initiators: Vec<Mapping>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Mapping {
+    node_name: String,
+    direct: Option<IgnoredAny>,
+}
+
+impl ApiObject for ApiVolume {
+    type Summary = VolumeSummary;
+    const KIND: &'static str = "volume";
+
+    fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    fn summarize(self) -> Option<VolumeSummary> {
+        let mappings = self.status.mapped_initiators.into_iter();
+        let direct = mappings.filter(|mapping| mapping.direct.is_some());
+        Some(VolumeSummary {
+            version: self.metadata.resource_version,
+            nodes: direct.map(|mapping| mapping.node_name).collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn summary<T: ApiObject>(object: &Value) -> Option<T::Summary> {
+        T::deserialize(object).unwrap().summarize()
+    }
+
+    #[test]
+    fn a_pod_counts_while_it_has_a_node_and_claims_and_has_not_ended() {
+        let pod = json!({
+            "metadata": {"namespace": "shop", "name": "db", "uid": "1", "creationTimestamp": null},
+            "spec": {"nodeName": "a", "volumes": [
+                {"name": "token", "projected": {}},
+                {"name": "data", "persistentVolumeClaim": {"claimName": "orders"}},
+                {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {}}},
+            ]},
+            "status": {"phase": "Pending"},
+        });
+        let claims = summary::<ApiPod>(&pod).unwrap().claims;
+        let claims: Vec<_> = claims.iter().map(|c| (&*c.key, c.is_ephemeral)).collect();
+        assert_eq!(claims, [("shop/orders", false), ("shop/db-scratch", true)]);
+        for (field, value) in [
+            ("/status/phase", json!("Succeeded")),
+            ("/status/phase", json!("Failed")),
+            ("/spec/nodeName", json!("")),
+            ("/spec/volumes", json!([{"name": "a", "emptyDir": {}}])),
+        ] {
+            let mut other = pod.clone();
+            *other.pointer_mut(field).unwrap() = value;
+            assert_eq!(summary::<ApiPod>(&other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn persistent_volumes_of_other_drivers_are_left_out() {
+        let of = |driver: &str| {
+            summary::<ApiPersistentVolume>(&json!({"spec": {
+                "csi": {"driver": driver, "volumeHandle": "pvc-1"},
+                "claimRef": {"namespace": "shop", "name": "orders", "uid": "2"},
+            }}))
+        };
+        assert_eq!(of("other.example"), None);
+        assert_eq!(of(DRIVER_NAME).unwrap().claim, "shop/orders");
+    }
+}
