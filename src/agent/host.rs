@@ -465,7 +465,7 @@ impl Host for KernelHost {
         self.zvols.open_known(dataset)
     }
 
-    fn open_admitted_zvol(&self, dataset: &str) -> Option<Opened> {
+    fn hold_zvol(&self, dataset: &str) -> Option<Opened> {
         self.zvols.find_unless_suspended(dataset).ok().flatten()
     }
 

@@ -357,8 +357,8 @@ pub trait Host: Target + Snapshots + PoolHost + KeyHost {
     fn is_linked(&self, dataset: &str) -> bool;
     /// Opens a zvol; `None` when its device is not where it was last or where its link points.
     fn open_zvol(&self, dataset: &str) -> Option<Opened>;
-    /// Opens a zvol for an admission; `None` also while a pool is suspended, since the open might hang.
-    fn open_admitted_zvol(&self, dataset: &str) -> Option<Opened>;
+    /// Opens a zvol for the time of an admission or of its format; `None` also while a pool is suspended, since the open might hang.
+    fn hold_zvol(&self, dataset: &str) -> Option<Opened>;
     /// Observes the dataset and its pool.
     fn storage(&self, dataset: &str) -> Result<Storage, Failure>;
     /// At start, reads in who may use filesystem volumes.

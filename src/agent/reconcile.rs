@@ -255,8 +255,8 @@ pub(super) struct Pass<'a, S, H> {
     pool_lock: Option<PoolLock>,
     /// Zvols of deleted volumes that this pass may have made unnecessary.
     pub(super) to_collect: Vec<String>,
-    /// Keeps the zvol of a volume open while a node is admitted to it, since a first open is slow.
-    pub(super) admitted_zvol: Option<Opened>,
+    /// Keeps the zvol of a volume open while it is formatted or a node is admitted to it: a first open and a last close are slow.
+    pub(super) held_zvol: Option<Opened>,
     pub(super) effects: Effects,
     /// The resource versions that were read or written, oldest first.
     pub(super) versions: Vec<String>,
@@ -270,7 +270,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             deadline: Instant::now() + DEADLINE,
             pool_lock: None,
             to_collect: Vec::new(),
-            admitted_zvol: None,
+            held_zvol: None,
             effects: Effects::default(),
             versions: Vec::new(),
         }
@@ -325,7 +325,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
     fn plan_and_run<T: Reconciled>(&mut self, object: &mut Arc<T>) -> Result<bool, ReconcileError> {
         let journal = &self.reconciler.journal;
         // An open zvol could not be destroyed.
-        self.admitted_zvol = None;
+        self.held_zvol = None;
         match object.plan(self)? {
             None => return Ok(true),
             Some(Work::Run(operation, steps)) => {

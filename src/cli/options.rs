@@ -409,7 +409,7 @@ pub(super) struct Node {
     pub(super) priority: Priority,
     /// Install no udev rules. By default the driver installs rules, until the next boot, by which udev neither probes
     /// nor watches zvolt's namespaces: they get no links below /dev/disk, and LVM activates nothing that it finds on
-    /// them
+    /// them. Nor does it watch zvolt's zvols
     #[arg(long, env = "ZVOLT_STOCK_UDEV")]
     pub(super) stock_udev: bool,
     #[command(flatten)]

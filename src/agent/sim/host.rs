@@ -224,7 +224,7 @@ impl Host for SimHost {
         None
     }
 
-    fn open_admitted_zvol(&self, _: &str) -> Option<Opened> {
+    fn hold_zvol(&self, _: &str) -> Option<Opened> {
         None
     }
 

@@ -33,6 +33,37 @@ fn reservation(vm: &Vm, mib: i64) -> String {
     value
 }
 
+/// For the zvol, its properties, its intent log and the record of the format. A last close in between would make it eight, three of
+/// them empty.
+#[test]
+fn a_new_volume_waits_for_four_transaction_groups_and_udev_does_not_watch_it() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    storage.ok("udevadm control --reload").unwrap();
+    let open_group = || -> u64 {
+        let last = storage.ok("tail -n 1 /proc/spl/kstat/zfs/tank/txgs");
+        let last = last.unwrap();
+        last.split(' ').next().unwrap().parse().unwrap()
+    };
+    // ZFS also begins one every five seconds, and the first volume of a pool needs its parents.
+    let groups = (0..6).map(|number| {
+        storage.ok("udevadm settle; zpool sync").unwrap();
+        let before = open_group();
+        let _volume = fleet.create(&Wanted::named(&format!("pvc-new-{number}")));
+        open_group() - before
+    });
+    assert_eq!(groups.min(), Some(4));
+    let is_watched = |zvol: &str| {
+        let number = format!("$(stat -Lc %Hr:%Lr /dev/zvol/{zvol})");
+        let test = format!("udevadm settle; test -L /run/udev/watch/b{number}");
+        storage.run(&test).unwrap().status == 0
+    };
+    storage.ok("zfs create -s -V 16M tank/other").unwrap();
+    let watched = ["tank/csi/block/pvc-new-5", "tank/other"].map(is_watched);
+    storage.ok("zfs destroy tank/other").unwrap();
+    assert_eq!(watched, [false, true]);
+}
+
 #[test]
 fn thick_thin_and_tuning_are_what_zfs_has() {
     let fleet = Fleet::fresh();

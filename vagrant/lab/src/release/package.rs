@@ -87,8 +87,9 @@ fn fill(tree: &Path, contents: &Contents<'_>) -> Result<()> {
             &tree.join(format!("debian/zvolt.zvolt-{mode}.service")),
         )?;
     }
-    let rules = "60-nvme-zvolt.rules";
-    copy(&packages.join(rules), &tree.join(rules))?;
+    for rules in ["60-nvme-zvolt.rules", "61-zvol-zvolt.rules"] {
+        copy(&packages.join(rules), &tree.join(rules))?;
+    }
     copy(
         &packages.join("modules.conf"),
         &tree.join("modules-load.d/zvolt.conf"),
