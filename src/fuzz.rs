@@ -13,7 +13,7 @@ use zvolt_kernel::nvme::NQN_MAX_BYTES;
 
 pub use crate::agent::fuzz::dataset;
 use crate::agent::fuzz::plan;
-pub use crate::csi::fuzz::{create_volume, node_volume};
+pub use crate::csi::fuzz::{channel, create_volume, node_volume};
 use crate::csi::socket::Endpoint;
 use crate::model::authentication::Authentication;
 use crate::model::encryption::{Encryption, KeyRef};
@@ -34,7 +34,8 @@ use crate::model::{event, portals, quote, truncate};
 use crate::store::time;
 
 /// The targets of this crate.
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
+    ("channel", channel),
     ("create_volume", create_volume),
     ("dataset", dataset),
     ("names", names),

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use prost::Message as _;
 use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::{
     AccessMode, AccessType, BlockVolume, MountVolume, access_mode::Mode,
@@ -11,7 +12,9 @@ use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource
 
 use super::check::{self, Either};
 use super::controller::WantedVolume;
+use super::notice::Notice;
 use super::topology;
+use crate::channel::{PublicKey, ServerKey};
 use crate::model::capability::MOUNT_FLAG_MAX;
 use crate::model::names::is_handle;
 use crate::model::parameters::DEFAULT_BLOCK;
@@ -181,4 +184,21 @@ fn check_path(path: &Path) {
     let mut parts = below.components();
     assert!(parts.all(|part| matches!(part, std::path::Component::Normal(_))));
     assert!(below.components().count() > 0);
+}
+
+/// Any bytes as a key of the channel, and as a message on it.
+pub fn channel(data: &[u8]) {
+    if let Ok(key) = String::from_utf8_lossy(data).parse::<PublicKey>() {
+        assert_eq!(key.to_string().parse(), Ok(key));
+    }
+    drop(ServerKey::parse(data));
+    drop(zvolt_proto::channel::Released::decode(data));
+    let Ok(message) = zvolt_proto::channel::Notice::decode(data) else {
+        return;
+    };
+    let (volume, notice) = Notice::decode(message.clone());
+    if let Some(Notice::Admitted { context, .. }) = &notice {
+        drop(Published::from_context(context));
+    }
+    assert_eq!(Notice::encode(&volume, notice), message);
 }

@@ -76,6 +76,16 @@ impl Cluster {
         )
     }
 
+    pub(super) fn with_direct_attach() -> Self {
+        let config = ControllerConfig {
+            owner: Some("storage0".into()),
+            consumers: Default::default(),
+            topology: Topology::Flat,
+            has_direct_attach: true,
+        };
+        Self::with_config(Agent::Succeeds, config)
+    }
+
     pub(super) fn without_owner(agent: Agent) -> Self {
         Self::in_network(agent, Topology::Flat)
     }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::access::ReadOnly;
 use crate::model::publish::Content;
-use crate::model::volume::{FsType, reason};
+use crate::model::volume::{DirectAdmission, FsType, reason};
 
 #[tokio::test]
 async fn rule_04_one_writer_until_it_is_fenced() {
@@ -289,4 +289,48 @@ async fn only_configured_consumers_get_volumes() {
         .publish("storage0")
         .await
         .expect("the owner is always allowed");
+}
+
+/// Publishes the volume to node0, and has direct attach adopt the admission.
+async fn adopt(cluster: &Cluster, ending: bool) {
+    cluster.create_default().await;
+    cluster.publish("node0").await.unwrap();
+    let adopt = |volume: &mut Volume| {
+        volume.status.mapped_initiators[0].direct = Some(DirectAdmission {
+            id: "1".into(),
+            pod: Default::default(),
+            ending,
+        });
+    };
+    cluster.edit_status(adopt).await;
+}
+
+#[tokio::test]
+async fn rule_04_an_unpublish_fences_an_admission_of_direct_attach_only_if_that_is_off() {
+    for (cluster, stays) in [
+        (Cluster::with_direct_attach(), true),
+        (Cluster::new(Agent::Succeeds), false),
+    ] {
+        adopt(&cluster, false).await;
+        cluster.unpublish("node0").await.unwrap();
+        let every_node = cluster.controller.unpublish("pvc-1", None, deadline());
+        every_node.await.unwrap();
+        let volume = cluster.volume().await.unwrap();
+        assert_eq!(volume.is_published(&names::host_nqn("node0")), stays);
+    }
+}
+
+#[tokio::test]
+async fn unpublish_and_delete_wait_for_the_release_of_an_ending_admission() {
+    let cluster = Cluster::with_direct_attach();
+    adopt(&cluster, true).await;
+    let controller = &cluster.controller;
+    let unpublish = controller.unpublish("pvc-1", Some("node0"), short_deadline());
+    let (unpublished, deleted) =
+        tokio::join!(unpublish, controller.delete("pvc-1", short_deadline()));
+    assert_refused(unpublished, Kind::DeadlineExceeded, "node0");
+    assert_refused(deleted, Kind::DeadlineExceeded, "released");
+    let release = cluster.edit_status(|volume| volume.status.mapped_initiators.clear());
+    let (deleted, ()) = tokio::join!(cluster.delete("pvc-1"), release);
+    deleted.unwrap();
 }

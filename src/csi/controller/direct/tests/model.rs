@@ -1,0 +1,258 @@
+//! The handshake in random orders: the real plan, in two replicas, with simulated nodes, kubelets and an agent.
+//!
+//! Everything that can lag does. A replica's pods are those of some time ago, and it never checks them against the API server. A
+//! write can come long after its read, messages wait in queues, and any process can die. kubelet mounts for pods that are gone, and
+//! may forget to unstage.
+
+use std::collections::VecDeque;
+
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+
+use super::super::plan::{self, Change};
+use super::*;
+use crate::csi::notice::Notice;
+use crate::model::names::host_nqn;
+
+const NODES: [&str; 2] = ["a", "b"];
+
+#[derive(Default)]
+struct Replica {
+    pods: Vec<Pod>,
+    /// The state that its task has read, with its version and the number of connections that there had been before.
+    read: Option<(Volume, u64, u64)>,
+    /// What it is about to write.
+    planned: Option<Change>,
+}
+
+#[derive(Default)]
+struct Connection {
+    replica: usize,
+    number: u64,
+    told: Option<Notice>,
+    released: Option<String>,
+    to_node: VecDeque<Option<Notice>>,
+    to_controller: VecDeque<String>,
+    /// What the node has received last.
+    received: Option<Notice>,
+}
+
+#[derive(Default)]
+struct Machine {
+    connection: Option<Connection>,
+    is_staged: bool,
+    is_published: bool,
+}
+
+struct World {
+    volume: Volume,
+    version: u64,
+    pods: Vec<Pod>,
+    replicas: [Replica; 2],
+    machines: [Machine; 2],
+    /// The source of numbers for pods, connections and IDs.
+    count: u64,
+    fences: u64,
+}
+
+impl World {
+    fn number(&mut self) -> u64 {
+        self.count += 1;
+        self.count
+    }
+
+    /// What users and failures do.
+    fn disturb(&mut self, random: &mut ChaCha8Rng) {
+        let one = random.random_range(0..2);
+        match random.random_range(0..6) {
+            0 | 1 if self.pods.len() < 3 => {
+                let name = format!("{:05}", self.number());
+                self.pods.push(pod(&name, NODES[one]));
+            }
+            2 | 3 if !self.pods.is_empty() => {
+                self.pods.remove(random.random_range(0..self.pods.len()));
+            }
+            4 => self.machines[one].connection = None,
+            5 => {
+                self.replicas[one] = Replica::default();
+                for machine in &mut self.machines {
+                    machine.connection.take_if(|c| c.replica == one);
+                }
+            }
+            // kubelet has not noticed yet that the pod is gone.
+            _ => self.mount(one),
+        }
+    }
+
+    /// One step of one process.
+    fn step(&mut self, random: &mut ChaCha8Rng) {
+        let one = random.random_range(0..2);
+        match random.random_range(0..11) {
+            0 => self.replicas[one].pods.clone_from(&self.pods),
+            1..=4 => self.reconcile(one),
+            5 => self.agent(),
+            6 if self.machines[one].connection.is_none() => {
+                self.machines[one].connection = Some(Connection {
+                    replica: random.random_range(0..2),
+                    number: self.number(),
+                    ..Connection::default()
+                });
+            }
+            6 | 7 => self.deliver(one),
+            8 if self.pods.iter().any(|pod| pod.node == NODES[one]) => self.mount(one),
+            8 | 9 if self.pods.iter().all(|pod| pod.node != NODES[one]) => {
+                self.machines[one].is_published = false;
+                self.machines[one].is_staged &= random.random::<bool>();
+            }
+            _ => self.release(one),
+        }
+    }
+
+    fn reconcile(&mut self, replica: usize) {
+        let Some((mut volume, version, connected_before)) = self.replicas[replica].read.take()
+        else {
+            self.replicas[replica].read = Some((self.volume.clone(), self.version, self.count));
+            return;
+        };
+        if let Some(change) = self.replicas[replica].planned.take() {
+            if version == self.version {
+                change.apply(&mut volume, self.number().to_string());
+                (self.volume, self.version) = (volume.clone(), version + 1);
+                self.replicas[replica].read = Some((volume, self.version, connected_before));
+            }
+            return;
+        }
+        let mut facts = facts(&self.replicas[replica].pods);
+        for (name, machine) in NODES.into_iter().zip(&mut self.machines) {
+            let connection = machine.connection.as_mut().filter(|c| c.replica == replica);
+            let node = facts.nodes.get_mut(name).unwrap();
+            node.is_connected = connection.is_some();
+            node.released = connection.as_ref().and_then(|c| c.released.clone());
+            let notice = plan::notice(Some(&volume), &facts, name);
+            if let Some(c) = connection.filter(|c| c.number <= connected_before && c.told != notice)
+            {
+                (c.told, c.released) = (notice.clone(), None);
+                c.to_node.push_back(notice);
+            }
+        }
+        if let Some(change) = plan::changes(&volume, &facts).into_iter().next() {
+            self.replicas[replica].read = Some((volume, version, connected_before));
+            self.replicas[replica].planned = Some(change);
+        }
+    }
+
+    fn agent(&mut self) {
+        let before = self.volume.status.published_initiators.clone();
+        run_agent(&mut self.volume);
+        if before != self.volume.status.published_initiators {
+            self.version += 1;
+            self.fences += u64::from(!before.is_empty());
+        }
+    }
+
+    fn deliver(&mut self, node: usize) {
+        let Some(c) = &mut self.machines[node].connection else {
+            return;
+        };
+        if let Some(notice) = c.to_node.pop_front() {
+            c.received = notice;
+        } else if let Some(id) = c.to_controller.pop_front()
+            && c.told == Some(Notice::Ending(id.clone()))
+        {
+            c.released = Some(id);
+        }
+    }
+
+    fn mount(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        let received = machine
+            .connection
+            .as_ref()
+            .and_then(|c| c.received.as_ref());
+        if let Some(Notice::Admitted { .. }) = received {
+            (machine.is_staged, machine.is_published) = (true, true);
+        }
+    }
+
+    fn release(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        if let Some(c) = &mut machine.connection
+            && let Some(Notice::Ending(id)) = &c.received
+            && !machine.is_published
+            && !c.to_controller.contains(id)
+        {
+            machine.is_staged = false;
+            c.to_controller.push_back(id.clone());
+        }
+    }
+
+    fn check(&self, seed: u64) {
+        let status = &self.volume.status;
+        let mut hosts = status.published_initiators.clone();
+        hosts.extend(
+            status
+                .mapped_initiators
+                .iter()
+                .map(|m| m.initiator_id.clone()),
+        );
+        hosts.dedup();
+        assert!(hosts.len() <= 1, "seed {seed}: two writers");
+        for (name, machine) in NODES.into_iter().zip(&self.machines) {
+            let host = host_nqn(name);
+            let has_access = self.volume.is_mapped(&host) && self.volume.is_published(&host);
+            assert!(
+                has_access || !machine.is_staged,
+                "seed {seed}: {name} is fenced while it has a mount"
+            );
+        }
+    }
+
+    fn calm_down(&mut self, random: &mut ChaCha8Rng, seed: u64) {
+        for _ in 0..1500 {
+            self.step(random);
+            self.check(seed);
+        }
+    }
+}
+
+#[test]
+fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission() {
+    let mut fences = 0;
+    for seed in 0..100 {
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
+        let mut world = World {
+            volume: ready_volume(),
+            version: 0,
+            pods: Vec::new(),
+            replicas: Default::default(),
+            machines: Default::default(),
+            count: 0,
+            fences: 0,
+        };
+        for _ in 0..4000 {
+            match random.random_ratio(1, 4 << (seed % 4)) {
+                true => world.disturb(&mut random),
+                false => world.step(&mut random),
+            }
+            world.check(seed);
+        }
+        fences += world.fences;
+
+        world.calm_down(&mut random, seed);
+        let has_pod = |node: &str| world.pods.iter().any(|pod| pod.node == node);
+        let mut machines = NODES.into_iter().zip(&world.machines);
+        let runs = machines.any(|(name, machine)| machine.is_published && has_pod(name));
+        assert_eq!(
+            runs,
+            !world.pods.is_empty(),
+            "seed {seed}: no pod has the volume"
+        );
+
+        world.pods.clear();
+        world.calm_down(&mut random, seed);
+        let status = &world.volume.status;
+        let is_free = status.mapped_initiators.is_empty() && status.published_initiators.is_empty();
+        assert!(is_free, "seed {seed}: an admission is left");
+    }
+    assert!(fences > 100, "only {fences} admissions have ended");
+}
