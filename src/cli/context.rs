@@ -12,19 +12,21 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 use zvolt_kernel::mount::Access;
 
+use super::driver::DriverSocket;
 use super::options::{host_name, parse_directory};
 use crate::agent::adopt;
 use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::{Content, Published, Target};
 use crate::model::volume::{Volume, VolumeMode};
+use crate::node::KUBELET_DIR;
 
 /// Where to read the publish context.
 #[derive(Debug, Args)]
 pub(super) struct ContextSource {
-    /// File with the publish context as JSON, or - for standard input. In a cluster the VolumeAttachment has it, and is
-    /// accepted as it is: kubectl get volumeattachment NAME -o json. Not needed on the storage host of the volume,
-    /// where it is read from the zvol
+    /// File with the publish context as JSON, or - for standard input. With Kubernetes' attach step the VolumeAttachment has it,
+    /// and is accepted as it is: kubectl get volumeattachment NAME -o json. Not needed on the storage host of the volume, where it is
+    /// read from the zvol, nor on a node that direct attach has admitted, where the driver has it
     #[arg(long, value_name = "FILE")]
     context: Option<PathBuf>,
 }
@@ -62,7 +64,12 @@ impl ContextSource {
                 let text = read(file).with_context(|| file.display().to_string())?;
                 parse(&text).with_context(|| file.display().to_string())
             }
-            None => target_from_zvol(volume, node_id).map(Published::Device),
+            None => match target_from_zvol(volume, node_id) {
+                Ok(target) => Ok(Published::Device(target)),
+                Err(error) => Ok(Published::from_context(
+                    &context_from_driver(volume).ok_or(error)?,
+                )?),
+            },
         }
     }
 
@@ -112,11 +119,21 @@ fn parse(text: &str) -> Result<Published> {
     Ok(Published::from_context(&context)?)
 }
 
+/// The publish context that direct attach has given this node.
+fn context_from_driver(volume: &str) -> Option<HashMap<String, String>> {
+    let channel = DriverSocket::default().channel(Path::new(KUBELET_DIR))?;
+    let admission = channel
+        .admissions
+        .into_iter()
+        .find(|a| a.volume == volume)?;
+    Some(admission.publish_context).filter(|context| !context.is_empty())
+}
+
 /// Reads the target from the properties of the zvol, on the storage host itself.
 fn target_from_zvol(volume: &str, node_id: &str) -> Result<Target> {
     let missing = || {
         anyhow!(
-            "no pool of {} has volume {volume}: on any other node, --context is needed",
+            "no pool of {} has volume {volume}: on any other node, --context is needed, unless direct attach has admitted it",
             host_name()
         )
     };

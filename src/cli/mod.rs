@@ -5,6 +5,7 @@ mod bench;
 mod by_hand;
 mod context;
 mod doctor;
+mod driver;
 mod explain;
 mod holders;
 mod import;

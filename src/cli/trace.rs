@@ -10,6 +10,8 @@ use tonic::transport::Channel;
 use zvolt_proto::trace::ListOperationsRequest;
 use zvolt_proto::trace::trace_client::TraceClient;
 
+use super::driver::{DriverSocket, MAX_ANSWER};
+use super::machine::Kubelet;
 use super::options::parse_handle;
 use super::output::{Output, print, print_json, try_print};
 use super::{current_thread_runtime, waterfall};
@@ -17,8 +19,6 @@ use crate::csi::socket::Endpoint;
 use crate::csi::trace::from_proto;
 use crate::ops::{Journal, Operation, Timeline};
 
-/// The limit in bytes for an answer. tonic's default is 4 MiB; a full journal is a few hundred KiB.
-const MAX_ANSWER: usize = 64 << 20;
 /// How long the process may take to answer. With --follow it answers after this time even when no operation has ended,
 /// and is asked again.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,14 +29,10 @@ pub(super) struct Options {
     /// Show only the operations on this volume
     #[arg(value_name = "VOLUME", value_parser = parse_handle)]
     volume: Option<String>,
-    /// Socket of the zvolt process
-    #[arg(
-        long,
-        value_name = "SOCKET",
-        default_value = "unix:///run/zvolt/csi.sock",
-        env = "ZVOLT_ENDPOINT"
-    )]
-    endpoint: Endpoint,
+    #[command(flatten)]
+    socket: DriverSocket,
+    #[command(flatten)]
+    kubelet: Kubelet,
     /// Show at most this many operations, the newest; 0: all that the process keeps
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: u32,
@@ -56,8 +52,10 @@ pub(super) fn run(options: &Options) -> Result<()> {
     if options.overhead {
         return print(&format!("{}\n", measure_overhead().as_nanos()));
     }
+    let endpoint = options.socket.endpoint(&options.kubelet.kubelet_dir);
+    let endpoint = endpoint.map_err(anyhow::Error::msg)?;
     current_thread_runtime()?.block_on(async {
-        let mut process = Process::connect(&options.endpoint).await?;
+        let mut process = Process::connect(&endpoint).await?;
         let operations = process.next_operations(options).await?;
         if options.follow {
             return follow(options, process, operations).await;

@@ -5,6 +5,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use super::output::wrap;
+use crate::node::pod_wait::owner_of;
 use crate::ops::Operation;
 
 const WIDTH: usize = 80;
@@ -16,7 +18,11 @@ const INDENT: usize = 2 + 9 + 1 + 9 + 2 + BAR + 2;
 pub(super) fn render(operations: &[Operation]) -> String {
     let mut out: String = operations.iter().map(render_operation).collect();
     let mut totals: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-    for step in operations.iter().flat_map(|operation| &operation.steps) {
+    // The wait of a pod consists of the other operations.
+    let own = operations
+        .iter()
+        .filter(|operation| operation.pod.is_none());
+    for step in own.flat_map(|operation| &operation.steps) {
         let total = totals.entry(&step.name).or_default();
         *total = (total.0 + 1, total.1 + step.duration);
     }
@@ -61,8 +67,32 @@ pub(super) fn render_operation(operation: &Operation) -> String {
     if let Some(error) = &operation.error {
         let _ = writeln!(out, "  ! {}", fit(error, WIDTH - 4));
     }
+    out.extend(describe_wait(operation).map(|text| wrap("  ", &text)));
     out.push('\n');
     out
+}
+
+/// Says how long a pod has waited, from when, and whose the parts were, the longest first; `None` for other operations.
+pub(super) fn describe_wait(operation: &Operation) -> Option<String> {
+    let pod = operation.pod.as_ref()?;
+    let since = match operation.since.as_deref()? {
+        "binding" => "its binding",
+        _ => "its arrival at kubelet",
+    };
+    let mut owners: BTreeMap<&str, u64> = BTreeMap::new();
+    for step in &operation.steps {
+        *owners.entry(owner_of(&step.name)).or_default() += step.duration;
+    }
+    let mut owners = Vec::from_iter(owners);
+    owners.sort_by_key(|(_, time)| std::cmp::Reverse(*time));
+    let parts = owners
+        .iter()
+        .map(|(owner, time)| format!("{} ms for {owner}", time / 1_000_000));
+    Some(format!(
+        "{pod} waited {} ms from {since} to its mount: {}",
+        operation.total / 1_000_000,
+        Vec::from_iter(parts).join(", ")
+    ))
 }
 
 fn write_header(out: &mut String, operation: &Operation) {
@@ -127,14 +157,13 @@ mod tests {
         Operation {
             name: "NodeStageVolume".into(),
             volume: "pvc-1".into(),
-            started: 0,
             total: 120_000_000,
-            error: None,
             steps: vec![
                 step("observe", 0, 12),
                 step("fabrics.connect", 12, 6000),
                 step("mount.attach", 6012, 5988),
             ],
+            ..Operation::default()
         }
     }
 
@@ -152,6 +181,31 @@ NodeStageVolume  pvc-1  120.00 ms  ok
           1      0.12  observe
 ";
         assert_eq!(render(&[stage()]), expected);
+    }
+
+    #[test]
+    fn the_wait_of_a_pod_is_summed_by_owner_and_not_among_the_steps() {
+        let wait = Operation {
+            name: "pod.wait".into(),
+            pod: Some("shop/db-0".into()),
+            since: Some("binding".into()),
+            steps: vec![
+                step("kubelet.first-call", 0, 3000),
+                step("node.stage", 3000, 5000),
+                step("kubelet.next-call", 8000, 4000),
+            ],
+            ..stage()
+        };
+        let expected = "\
+pod.wait  pvc-1  120.00 ms  ok
+       0.00     30.00  ######                    kubelet.first-call
+      30.00     50.00  ......##########          node.stage
+      80.00     40.00  ................########  kubelet.next-call
+  shop/db-0 waited 120 ms from its binding to its mount: 70 ms for kubelet, 50
+  ms for zvolt's node driver
+
+";
+        assert_eq!(render(&[wait]), expected);
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub mod healthz;
 mod identity;
 mod node;
 mod notice;
+mod pod_waits;
 pub mod recreated_socket;
 pub mod registration;
 mod requests;
@@ -22,4 +23,5 @@ mod tests;
 pub mod topology;
 pub mod trace;
 
+pub use admissions::NodeChannel;
 pub use controller::{AgentMetrics, follow_owners, serve_direct_attach};

@@ -19,6 +19,7 @@ use zvolt_proto::csi::volume_usage::Unit;
 use super::admissions::{Admissions, Permit};
 use super::calls::{self, Calls, Work};
 use super::check::{self, Either};
+use super::pod_waits::{PodCall, PodWaits};
 use super::status::{Kind, Refusal};
 use super::topology;
 use crate::node::health::{HealthProblem, Severity};
@@ -41,6 +42,7 @@ pub(super) struct NodeService {
     pub(super) node_id: String,
     pub(super) network_domain: Option<String>,
     pub(super) calls: Calls,
+    pub(super) pod_waits: Arc<PodWaits>,
     /// What the controller has told this node; `None` without direct attach.
     pub(super) admissions: Option<Arc<Admissions>>,
 }
@@ -267,7 +269,9 @@ impl csi::node_server::Node for NodeService {
         request: Request<csi::NodePublishVolumeRequest>,
     ) -> Result<Response<csi::NodePublishVolumeResponse>, Status> {
         let (_waiting, caller) = oneshot::channel();
-        self.calls
+        let pod_call = PodCall::of(request.get_ref());
+        let answer = self
+            .calls
             .serve(request, |mut message| {
                 let (volume, ..) = check::publish_without_context(&message, self.kubelet_dir())?;
                 let Some(admissions) = &self.admissions else {
@@ -294,7 +298,11 @@ impl csi::node_server::Node for NodeService {
                     },
                 ))
             })
-            .await
+            .await?;
+        if let Some(call) = pod_call {
+            self.pod_waits.record_later(call);
+        }
+        Ok(answer)
     }
 
     async fn node_unpublish_volume(

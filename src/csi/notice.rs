@@ -23,6 +23,7 @@ impl Notice {
     pub(super) fn encode(volume: &str, notice: Option<Self>) -> proto::Notice {
         proto::Notice {
             volume: volume.to_owned(),
+            waits: None,
             state: notice.map(|notice| match notice {
                 Self::Waiting(reason) => State::Waiting(proto::Waiting { reason }),
                 Self::Admitted { id, context } => State::Admitted(proto::Admitted {

@@ -66,4 +66,5 @@ rpc_requests! {
     csi::NodeGetInfoRequest = "NodeGetInfo";
 
     trace::ListOperationsRequest = "ListOperations", volume;
+    trace::GetChannelRequest = "GetChannel";
 }

@@ -1,6 +1,5 @@
 //! The gRPC server: the services of one process, and its orderly stop.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,12 +12,13 @@ use zvolt_proto::csi::identity_server::IdentityServer;
 use zvolt_proto::csi::node_server::NodeServer;
 use zvolt_proto::trace::trace_server::TraceServer;
 
-use super::admissions::{self, Admissions};
+use super::admissions::{self, NodeChannel};
 use super::attach_limit::AttachLimit;
 use super::calls::Calls;
 use super::controller::{Controller, ControllerConfig, ControllerService};
 use super::identity::{self, IdentityService};
 use super::node::NodeService;
+use super::pod_waits::PodWaits;
 use super::recreated_socket::RecreatedSocket;
 use super::socket;
 use super::topology::Topology;
@@ -64,8 +64,8 @@ pub struct NodeBackend {
     pub node_id: String,
     /// The network domain that the node is in, if any.
     pub network_domain: Option<String>,
-    /// The folder that says how to reach the controller, for direct attach.
-    pub channel: Option<PathBuf>,
+    /// The channel to the controller, for direct attach.
+    pub channel: Option<NodeChannel>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -132,9 +132,13 @@ pub async fn serve<S: Store>(
             )
         })
         .unzip();
+    let channel = services
+        .node
+        .as_ref()
+        .and_then(|side| side.channel.as_ref());
+    let admissions = channel.map(|channel| channel.admissions.clone());
     let node = services.node.map(|side| {
-        let admissions = side.channel.map(|folder| {
-            let admissions = Arc::new(Admissions::new(services.journal.clone()));
+        let admissions = side.channel.map(|NodeChannel { folder, admissions }| {
             let node = (side.node.clone(), side.node_id.clone());
             tokio::spawn(admissions::follow(
                 admissions.clone(),
@@ -144,7 +148,9 @@ pub async fn serve<S: Store>(
             ));
             admissions
         });
+        let (journal, kubelet_dir) = (services.journal.clone(), side.node.kubelet_dir().clone());
         NodeServer::new(NodeService {
+            pod_waits: Arc::new(PodWaits::new(journal, kubelet_dir, admissions.clone())),
             admissions,
             node: side.node,
             node_id: side.node_id,
@@ -153,6 +159,7 @@ pub async fn serve<S: Store>(
         })
     });
     let trace = TraceService {
+        admissions,
         journal: services.journal,
         calls: calls(),
         stop: stop.clone(),

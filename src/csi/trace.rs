@@ -1,10 +1,13 @@
 //! The Trace service: the timelines of finished operations, and their conversion for the wire and back.
 
+use std::sync::Arc;
+
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 use zvolt_proto::trace as proto;
 
+use super::admissions::Admissions;
 use super::calls::{Calls, Work};
 use super::check;
 use crate::ops::{Journal, Operation, timeline::StepRecord};
@@ -13,6 +16,8 @@ use crate::ops::{Journal, Operation, timeline::StepRecord};
 pub(super) struct TraceService {
     pub(super) journal: Journal,
     pub(super) calls: Calls,
+    /// Only on a node with direct attach.
+    pub(super) admissions: Option<Arc<Admissions>>,
     /// Turns true when the server stops.
     pub(super) stop: watch::Receiver<bool>,
 }
@@ -61,6 +66,15 @@ impl proto::trace_server::Trace for TraceService {
             })
             .await
     }
+
+    async fn get_channel(
+        &self,
+        request: Request<proto::GetChannelRequest>,
+    ) -> Result<Response<proto::GetChannelResponse>, Status> {
+        let channel = self.admissions.as_ref().map(|all| all.report());
+        let answer = proto::GetChannelResponse { channel };
+        self.calls.serve(request, |_| Ok(Work::Done(answer))).await
+    }
 }
 
 fn to_proto(operation: Operation) -> proto::Operation {
@@ -70,6 +84,8 @@ fn to_proto(operation: Operation) -> proto::Operation {
         started_unix_nanos: operation.started,
         total_nanos: operation.total,
         error: operation.error.unwrap_or_default(),
+        pod: operation.pod.unwrap_or_default(),
+        since: operation.since.unwrap_or_default(),
         steps: operation
             .steps
             .into_iter()
@@ -85,13 +101,15 @@ fn to_proto(operation: Operation) -> proto::Operation {
 
 /// Converts an operation that a client has received.
 pub fn from_proto(operation: proto::Operation) -> Operation {
-    let error = |text: String| Some(text).filter(|text| !text.is_empty());
+    let present = |text: String| Some(text).filter(|text| !text.is_empty());
     Operation {
         name: operation.name.into(),
         volume: operation.volume,
         started: operation.started_unix_nanos,
         total: operation.total_nanos,
-        error: error(operation.error),
+        error: present(operation.error),
+        pod: present(operation.pod),
+        since: present(operation.since),
         steps: operation
             .steps
             .into_iter()
@@ -99,7 +117,7 @@ pub fn from_proto(operation: proto::Operation) -> Operation {
                 name: step.name.into(),
                 offset: step.offset_nanos,
                 duration: step.duration_nanos,
-                error: error(step.error),
+                error: present(step.error),
             })
             .collect(),
     }
@@ -115,7 +133,11 @@ mod tests {
         let mut timeline = Timeline::start("Test", "pvc-1", None);
         let _ = timeline.step("fine", || Ok::<_, String>(()));
         let _ = timeline.step("not", || Err::<(), _>("no"));
-        let operation = timeline.end(Err("no".into()));
+        let operation = Operation {
+            pod: Some("shop/db-0".into()),
+            since: Some("binding".into()),
+            ..timeline.end(Err("no".into()))
+        };
         assert_eq!(from_proto(to_proto(operation.clone())), operation);
     }
 }

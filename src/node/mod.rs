@@ -21,6 +21,7 @@ mod owner;
 mod paths;
 mod pins;
 mod plan;
+pub mod pod_wait;
 mod portals;
 mod refused;
 mod release;

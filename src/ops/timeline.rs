@@ -29,6 +29,12 @@ pub struct Operation {
     pub error: Option<String>,
     /// The steps, in the order in which they ran.
     pub steps: Vec<StepRecord>,
+    /// Only in the wait of a pod: the pod, as `namespace/name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+    /// Only in the wait of a pod: where it begins, at the pod's `binding`, or when kubelet made its `directory`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since: Option<String>,
 }
 
 /// One step of an operation.
@@ -61,14 +67,9 @@ impl Timeline {
             operation: Operation {
                 name: Cow::Borrowed(name),
                 volume: volume.to_owned(),
-                started: nanos(
-                    SystemTime::now()
-                        .duration_since(UNIX_EPOCH)
-                        .unwrap_or_default(),
-                ),
-                total: 0,
-                error: None,
+                started: unix_nanos(SystemTime::now()),
                 steps: Vec::with_capacity(12),
+                ..Operation::default()
             },
             began: Instant::now(),
             journal: journal.cloned(),
@@ -154,7 +155,13 @@ impl Drop for Timeline {
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
+/// A moment in nanoseconds since the Unix epoch.
+pub fn unix_nanos(moment: SystemTime) -> u64 {
+    nanos(moment.duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+/// A duration in nanoseconds.
+pub fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -205,6 +212,13 @@ impl Journal {
         (ring.iter().skip(known).cloned().collect(), ended)
     }
 
+    /// The moment until which operations that have ended may have been dropped, in nanoseconds since the Unix epoch; 0 if none was.
+    pub fn forgotten_until(&self) -> u64 {
+        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let oldest = ring.front().filter(|_| ring.len() == self.capacity);
+        oldest.map_or(0, |oldest| oldest.started + oldest.total)
+    }
+
     /// Returns once more than `after` operations have ended.
     pub async fn wait_for_more_than(&self, after: u64) {
         let mut ended = self.ended.subscribe();
@@ -238,6 +252,8 @@ mod tests {
             .map(|o| o.volume)
             .collect();
         assert_eq!(kept, ["b", "c"]);
+        let oldest = journal.operations(None).remove(0);
+        assert_eq!(journal.forgotten_until(), oldest.started + oldest.total);
         assert_eq!(journal.operations(Some("c")).len(), 1);
     }
 

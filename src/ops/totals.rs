@@ -85,7 +85,7 @@ impl Totals {
     pub fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "operation_duration",
-            "How long CSI calls and the agents' operations took",
+            "How long CSI calls, the agents' operations and the waits of pods (pod.wait) took",
             Unit::Seconds,
             self.operations.clone(),
         );

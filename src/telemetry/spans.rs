@@ -122,12 +122,20 @@ fn spans(operation: &Operation) -> Vec<Span> {
                 ..Default::default()
             }
         };
-    let parent = span(
+    let mut parent = span(
         &operation.name,
         &[],
         (0, operation.total),
         operation.error.as_ref(),
     );
+    for (key, value) in [
+        ("zvolt.pod", &operation.pod),
+        ("zvolt.since", &operation.since),
+    ] {
+        parent
+            .attributes
+            .extend(value.as_ref().map(|value| attribute(key, value)));
+    }
     let steps = operation.steps.iter().map(|step| {
         let interval = (step.offset, step.duration);
         span(&step.name, &parent.span_id, interval, step.error.as_ref())

@@ -2,6 +2,7 @@
 //! neither the driver nor an API server.
 
 mod auto_assembled;
+mod channel;
 mod kernels;
 mod machine;
 mod nfs;
@@ -21,6 +22,7 @@ use zvolt_kernel::clock;
 use zvolt_kernel::preflight::{self, Finding, Roots, Severity};
 
 use super::Exit;
+use super::driver::DriverSocket;
 use super::machine::Kubelet;
 use super::options::parse_portal;
 pub(super) use report::describe_elsewhere;
@@ -42,6 +44,8 @@ pub(super) struct Options {
     portals: Vec<SocketAddr>,
     #[command(flatten)]
     kubelet: Kubelet,
+    #[command(flatten)]
+    socket: DriverSocket,
     /// Output format
     #[arg(long, short, value_enum, default_value = "table")]
     output: Output,
@@ -77,6 +81,9 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     if roles.contains(&Role::Node) {
         findings.extend(node::findings(&machine));
     }
+    // Whatever the roles: a storage host that has not used a volume yet is not taken for a node.
+    let channel = options.socket.channel(&machine.kubelet_dir);
+    findings.extend(channel.as_ref().and_then(channel::finding));
     findings.extend(probes.iter().filter_map(portals::PortalProbe::finding));
     let report = Report::new(&machine, roles, probes, cached, findings);
     match options.output {

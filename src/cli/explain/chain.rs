@@ -15,6 +15,8 @@ use crate::model::subsystem::Subsystem;
 use crate::node::kubelet::Role;
 use crate::node::survey::{self, Connection, Device, State, VolumePath};
 
+const NO_NODE: &str = "no node is let in: the controller does that when a pod needs the volume";
+
 /// The result of checking a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,7 +33,8 @@ pub(in crate::cli) enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(in crate::cli) struct Link {
-    /// `zvol` or `dataset`, `namespace`, `portal`, `nodes`; `connection`, `device`, `staging`, `pod`, `filesystem`.
+    /// `zvol` or `dataset`, `namespace`, `portal`, `nodes`; `channel`, `admission`, `connection`, `device`, `staging`,
+    /// `pod`, `filesystem`.
     pub(super) link: &'static str,
     pub(super) verdict: Verdict,
     /// A name for the problem, in CamelCase.
@@ -45,7 +48,7 @@ pub(in crate::cli) struct Link {
 }
 
 impl Link {
-    fn fine(link: &'static str, found: impl Into<String>) -> Self {
+    pub(super) fn fine(link: &'static str, found: impl Into<String>) -> Self {
         Self {
             link,
             verdict: Verdict::Fine,
@@ -55,14 +58,14 @@ impl Link {
         }
     }
 
-    fn idle(link: &'static str, found: impl Into<String>) -> Self {
+    pub(super) fn idle(link: &'static str, found: impl Into<String>) -> Self {
         Self {
             verdict: Verdict::Idle,
             ..Self::fine(link, found)
         }
     }
 
-    fn broken(
+    pub(super) fn broken(
         link: &'static str,
         reason: &'static str,
         found: impl Into<String>,
@@ -129,10 +132,7 @@ pub(in crate::cli) fn check_export(
         ),
     }];
     if volume.exports.is_empty() {
-        chain.push(Link::idle(
-            "nodes",
-            "no node is let in: ControllerPublishVolume does that",
-        ));
+        chain.push(Link::idle("nodes", NO_NODE));
     }
     for export in &volume.exports {
         chain.extend(export_links(export, volume.zvol.as_ref(), restart_agent));
@@ -157,10 +157,7 @@ fn shared_links(shared: &SharedDataset) -> Vec<Link> {
 
 /// The link of a dataset that no node has.
 pub(super) fn unused_dataset(dataset: &str) -> Link {
-    Link::idle(
-        "dataset",
-        format!("{dataset}: no node is let in: ControllerPublishVolume does that"),
-    )
+    Link::idle("dataset", format!("{dataset}: {NO_NODE}"))
 }
 
 /// The broken link of a dataset whose pool does not work.
@@ -260,10 +257,7 @@ fn export_links(export: &Export, zvol: Option<&Zvol>, restart_agent: &str) -> Ve
             ),
             restart_agent,
         ),
-        (true, false) => Link::idle(
-            "nodes",
-            "no node is let in: ControllerPublishVolume does that",
-        ),
+        (true, false) => Link::idle("nodes", NO_NODE),
     };
     vec![namespace, portal, nodes]
 }
@@ -455,8 +449,8 @@ fn no_device_link(
                 "connection",
                 "NamespaceMissing",
                 format!(
-                    "{} to {host} is live, but has no namespace of this volume: ControllerPublishVolume has not let this \
-                     node in, or the namespace is disabled",
+                    "{} to {host} is live, but has no namespace of this volume: this node is not admitted, \
+                     or the namespace is disabled",
                     connection.controller
                 ),
                 format!("zvolt explain {handle}    # on {host}"),

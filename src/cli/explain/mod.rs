@@ -1,6 +1,7 @@
 //! `zvolt explain`: checks each link between the zvol of a volume and its pods, as far as this machine has them, and
 //! shows which is broken.
 
+mod admission;
 mod chain;
 mod plan;
 mod portal;
@@ -14,19 +15,24 @@ use anyhow::Result;
 use clap::Args;
 use serde::Serialize;
 use zvolt_kernel::zfs::Zfs;
+use zvolt_proto::trace::{Admission, Channel};
 
 use super::Exit;
 use super::context::ContextSource;
 use super::doctor::describe_elsewhere;
+use super::driver::DriverSocket;
 use super::machine::{FoundVolume, Kubelet, Machine, inspect};
 use super::options::host_name;
 use super::output::{Output, print, print_json, wrap};
 use super::subject::{Subject, SubjectArgs};
+use super::waterfall::describe_wait;
 use super::write_cache::WriteCache;
 use crate::agent::seen_pools;
 use crate::model::names;
 use crate::node::survey::Connection;
+use crate::ops::Operation;
 
+use admission::{admission_of, check_admission};
 pub(super) use chain::first_broken;
 use chain::{Link, Verdict};
 use plan::{Call, Plan, plan_call};
@@ -34,6 +40,9 @@ use portal::{PortalAnswer, probe_portal};
 
 /// The socket of an agent in a cluster. An agent that is part of `zvolt standalone` has none.
 const AGENT_SOCKET: &str = "/run/zvolt/agent.sock";
+
+/// How many waits of pods are shown for a volume. `zvolt trace` has the others.
+const WAITS_SHOWN: usize = 3;
 
 /// Options of `zvolt explain`.
 #[derive(Debug, Args)]
@@ -47,6 +56,8 @@ pub(super) struct Options {
     context: ContextSource,
     #[command(flatten)]
     kubelet: Kubelet,
+    #[command(flatten)]
+    socket: DriverSocket,
     /// Output format
     #[arg(long, short, value_enum, default_value = "table")]
     output: Output,
@@ -63,14 +74,33 @@ struct Explanation<'a> {
     /// What the call in `--as` would do, for each path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     plans: Vec<Plan>,
+    /// The last waits of pods for it, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    waits: Vec<&'a Operation>,
 }
 
 pub(super) fn run(options: &Options) -> Result<Exit> {
     let subject = options.subject.resolve()?;
     let machine = inspect(&options.kubelet, Some(&subject))?;
+    let channel = options.socket.channel(&options.kubelet.kubelet_dir);
+    let waits = options.socket.pod_waits(&options.kubelet.kubelet_dir);
+    let mut volumes = machine.find(&subject);
+    // A pod that waits for its admission may have nothing in the kernel or in its directory yet.
+    for admission in channel.iter().flat_map(|channel| &channel.admissions) {
+        let handle = Some(&*admission.volume);
+        if is_about(&subject, admission) && volumes.iter().all(|v| v.handle != handle) {
+            volumes.push(FoundVolume {
+                handle,
+                ..FoundVolume::default()
+            });
+        }
+    }
     let mut explanations = Vec::new();
-    for volume in &machine.find(&subject) {
+    for volume in &volumes {
         let mut chain = check_volume(&machine, volume, probe_portal);
+        if let Some(channel) = &channel {
+            add_admission(&mut chain, channel, volume);
+        }
         if chain.is_empty() {
             continue;
         }
@@ -92,6 +122,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
                 )?,
                 None => Vec::new(),
             },
+            waits: last_waits(&waits, volume.handle),
         });
     }
     if let Subject::Handle(handle) = &subject
@@ -103,6 +134,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             reason: link.reason,
             chain: vec![link],
             plans: Vec::new(),
+            waits: Vec::new(),
         });
     }
     match options.output {
@@ -117,6 +149,12 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             "zvolt: {subject} is not on {}: run this command on the node of the pod, or on the storage host",
             host_name()
         );
+        if let Some(channel) = channel.as_ref().filter(|channel| !channel.is_connected) {
+            eprintln!(
+                "zvolt: this node has no connection to the controller: {}",
+                channel.why_down.escape_debug()
+            );
+        }
         if Path::new("/dev/zfs").exists() {
             eprint!("{}", describe_elsewhere(&seen_pools("/sys".as_ref())));
         }
@@ -127,6 +165,37 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         true => Exit::Success,
         false => Exit::Failed,
     })
+}
+
+/// Whether the subject is the volume of this admission, or the directory of one of its pods.
+fn is_about(subject: &Subject, admission: &Admission) -> bool {
+    let is_pod_dir = |path: &Path, uid| path.ends_with(Path::new("pods").join(uid));
+    match subject {
+        Subject::Handle(handle) => *handle == admission.volume,
+        Subject::Path(path) => admission.pod_uids.iter().any(|uid| is_pod_dir(path, uid)),
+        Subject::Device(_) | Subject::Claim(..) => false,
+    }
+}
+
+/// Puts the links of direct attach before the other links of a node, which depend on them.
+fn add_admission(chain: &mut Vec<Link>, channel: &Channel, volume: &FoundVolume<'_>) {
+    let Some(handle) = volume.handle else { return };
+    let places = volume.node.map_or(&[][..], |node| &node.places);
+    // A storage host is a node, too, but most of its volumes are those of other nodes.
+    if places.is_empty() && admission_of(channel, handle).is_none() {
+        return;
+    }
+    let at = chain.iter().position(|link| link.link == "connection");
+    let at = at.unwrap_or(chain.len());
+    chain.splice(at..at, check_admission(channel, handle, places));
+}
+
+fn last_waits<'a>(waits: &'a [Operation], handle: Option<&str>) -> Vec<&'a Operation> {
+    let mut own: Vec<_> = waits
+        .iter()
+        .filter(|w| Some(&*w.volume) == handle)
+        .collect();
+    own.split_off(own.len().saturating_sub(WAITS_SHOWN))
 }
 
 /// The write cache of a volume whose zvol is on this machine, if ZFS tells in time.
@@ -205,6 +274,13 @@ fn render(explanation: &Explanation<'_>) -> String {
         if let Some(next) = link.next.as_ref().filter(|_| std::mem::take(&mut is_first)) {
             text.push_str(&format!("{:22}next: {next}\n", ""));
         }
+    }
+    for wait in explanation
+        .waits
+        .iter()
+        .filter_map(|wait| describe_wait(wait))
+    {
+        text.push_str(&format!("\n{}", wrap("  ", &wait)));
     }
     for plan in &explanation.plans {
         let head = format!("\n  {} of {}\n", plan.call, plan.path.display());

@@ -47,7 +47,7 @@ fn device(connections: Vec<Connection>) -> Device {
     }
 }
 
-fn place(role: Role, state: State) -> VolumePath {
+pub(super) fn place(role: Role, state: State) -> VolumePath {
     VolumePath {
         path: PathBuf::from("/k/mount"),
         role,

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::super::serve::metrics::metrics;
 use super::{code, format_table};
 use crate::agent::Pools;
-use crate::csi::AgentMetrics;
+use crate::csi::{AgentMetrics, NodeChannel};
 use crate::model::storage_node::PoolStatus;
 use crate::node::Controllers;
 use crate::ops::{Journal, Timeline};
@@ -23,7 +23,7 @@ pub(super) fn table() -> String {
         };
         let labels = labels_of(&text, &name);
         assert!(
-            !labels.is_empty(),
+            text.lines().any(|line| line.starts_with(&name)),
             "{name} has no sample: add one to report()"
         );
         let help = help.strip_suffix('.').unwrap_or(help);
@@ -52,7 +52,8 @@ fn report() -> String {
     let sys = "/nowhere".into();
     let agents = Some(AgentMetrics::example());
     let metrics = metrics(&journal, Some(Controllers { sys }), Some(pools), agents);
-    metrics.encode().unwrap()
+    let channel = NodeChannel::new("/nowhere".into(), journal);
+    metrics.with_collector(channel).encode().unwrap()
 }
 
 fn kind_of<'a>(text: &'a str, name: &str) -> &'a str {
@@ -69,6 +70,9 @@ fn labels_of(text: &str, name: &str) -> String {
     let names = labels
         .split(',')
         .filter_map(|label| label.split('=').next());
-    let names: Vec<String> = names.filter(|name| *name != "le").map(code).collect();
+    let names: Vec<String> = names
+        .filter(|name| !["", "le"].contains(name))
+        .map(code)
+        .collect();
     names.join(", ")
 }

@@ -22,7 +22,8 @@ pub(super) const NODE_CALLS: [&str; 4] = [
 ];
 
 /// All metrics that a process can have: those of its operations, of the connections of a node, of the pools of a
-/// storage host, and of a cluster's agents. Every mode gets its metrics here, so that docs/observability.md lists all of them.
+/// storage host, and of a cluster's agents. Every mode gets its metrics here, but for that of a node's channel, so that
+/// docs/observability.md lists all of them.
 pub(in crate::cli) fn metrics(
     journal: &Journal,
     controllers: Option<Controllers>,

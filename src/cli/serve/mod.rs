@@ -31,7 +31,7 @@ use crate::csi::recreated_socket::RecreatedSocket;
 use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
 use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::csi::topology::Topology;
-use crate::csi::{AgentMetrics, follow_owners, serve_direct_attach};
+use crate::csi::{AgentMetrics, NodeChannel, follow_owners, serve_direct_attach};
 use crate::model::portals;
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
@@ -111,7 +111,11 @@ pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
     run_until_signal(async move |signals| {
         let (journal, node) = start_node(&options).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
-        let metrics = metrics(&journal, Some(controllers()), None, None);
+        let mut metrics = metrics(&journal, Some(controllers()), None, None);
+        let channel = channel.map(|folder| NodeChannel::new(folder, journal.clone()));
+        if let Some(channel) = &channel {
+            metrics = metrics.with_collector(channel.clone());
+        }
         let services = services(
             None::<ControllerBackend<DirStore>>,
             Some(NodeBackend { channel, ..node }),

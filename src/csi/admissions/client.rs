@@ -95,16 +95,21 @@ async fn follow_once(
     let welcome = welcome.with_context(|| format!("{address} does not answer"))?;
     let mut notices = welcome.map_err(failed)?.into_inner();
     tracing::info!(%address, "connected to the controller");
+    admissions.progress.clear();
     admissions.link.send_replace(Link::Up(HashMap::new()));
 
     // They end with the connection. The next one is told again which admissions are ending.
     let mut releases = JoinSet::new();
-    while let Some(message) = notices.message().await.map_err(failed)? {
+    while let Some(mut message) = notices.message().await.map_err(failed)? {
+        let waits = message.waits.take().unwrap_or_default();
         let (volume, notice) = Notice::decode(message);
         ensure!(
             is_handle(&volume),
             "{address} has sent a notice about no volume"
         );
+        admissions
+            .progress
+            .take_note(&volume, notice.as_ref(), waits);
         admissions.update(&volume, notice.clone());
         while releases.try_join_next().is_some() {}
         if let Some(Notice::Ending(id)) = notice {

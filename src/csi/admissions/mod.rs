@@ -4,7 +4,9 @@
 //! answers only one that is ending during its turn. So nothing is mounted between a release and the fence (rule 4).
 
 mod client;
+mod progress;
 mod release;
+mod report;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +18,8 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
 use tokio::time::timeout_at;
 
 pub(super) use self::client::follow;
+use self::progress::Progress;
+pub use self::report::NodeChannel;
 use super::notice::Notice;
 use super::status::{Kind, Refusal};
 use crate::ops::{Journal, Timeline};
@@ -28,6 +32,7 @@ pub(super) struct Admissions {
     link: watch::Sender<Link>,
     slots: Mutex<HashMap<String, Arc<Slot>>>,
     journal: Journal,
+    progress: Progress,
 }
 
 #[derive(Debug)]
@@ -85,7 +90,12 @@ impl Admissions {
             link: watch::Sender::new(link),
             slots: Mutex::default(),
             journal,
+            progress: Progress::default(),
         }
+    }
+
+    pub(super) fn progress(&self) -> &Progress {
+        &self.progress
     }
 
     /// Waits until the node is admitted to the volume, and then for the volume's turn. It waits inside the call, because after a

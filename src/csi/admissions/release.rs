@@ -39,7 +39,9 @@ pub(super) async fn run(
             *staged = None;
             let_go(staging, Instant::now() + ATTEMPT_TIMEOUT).map_err(|error| error.to_string())
         });
-        match attempt.await.unwrap_or_else(|error| Err(error.to_string())) {
+        let outcome = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
+        admissions.progress.take_note_of_release(&volume, &outcome);
+        match outcome {
             Ok(()) => return Some(Released { volume, id }),
             Err(why) if staging == StagingMount::Remove && why != logged => {
                 tracing::warn!(

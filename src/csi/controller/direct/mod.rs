@@ -3,6 +3,7 @@
 //! Every replica does this, without a leader. Each admits only the nodes that are connected to it, and a write fails if the Volume
 //! has changed since it was read.
 
+mod bindings;
 mod plan;
 mod reconcile;
 mod service;
@@ -19,6 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use self::bindings::Bindings;
 use self::plan::{Facts, NodeFacts};
 use self::service::Connection;
 use self::view::View;
@@ -118,6 +120,7 @@ struct DirectAttach {
 #[derive(Default)]
 struct State {
     view: View,
+    bindings: Bindings,
     /// The nodes that are connected to this controller, by name.
     connections: HashMap<String, Connection>,
     /// How many connections there have been. Each has its number.
@@ -151,6 +154,9 @@ impl DirectAttach {
 
     fn take_note(self: &Arc<Self>, update: ClusterUpdate) {
         let mut state = self.lock();
+        if let ClusterUpdate::Pods(pods) = &update {
+            state.bindings.take_note(pods, Instant::now().into_std());
+        }
         let mut handles = state.view.apply(update);
         // With a part of the view, pods that live would seem to be gone.
         if !state.view.is_complete() {

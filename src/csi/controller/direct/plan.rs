@@ -47,7 +47,7 @@ impl Facts {
     }
 
     /// The oldest pod of a node. One that is terminating comes last, since it needs no new admission.
-    fn user_on(&self, node: &str) -> Option<&User> {
+    pub(super) fn user_on(&self, node: &str) -> Option<&User> {
         let users = self.users.iter().filter(|user| user.pod.node == node);
         users.min_by_key(|user| user.pod.is_terminating)
     }

@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use super::DirectAttach;
 use super::plan::{self, Change, Facts, FenceReason, Wait};
+use super::{DirectAttach, State};
 use crate::model::volume::{MAPPED_INITIATORS, Volume};
 use crate::model::{event, names};
 use crate::ops::Timeline;
@@ -176,11 +176,19 @@ impl Task<'_> {
 
     /// Tells the nodes whose connections are not newer than `connected_before`. The others have woken this task again.
     fn tell(&self, volume: Option<&Volume>, facts: &Facts, connected_before: u64) {
-        let connections = &mut self.direct.lock().connections;
+        let State {
+            connections,
+            bindings,
+            ..
+        } = &mut *self.direct.lock();
         for node in facts.nodes.keys() {
             if let Some(connection) = connections.get_mut(node)
                 && connection.number <= connected_before
-                && !connection.tell(self.handle, plan::notice(volume, facts, node))
+                && !connection.tell(
+                    self.handle,
+                    plan::notice(volume, facts, node),
+                    bindings.waits(volume, facts, node),
+                )
             {
                 connections.remove(node);
             }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
@@ -15,6 +15,7 @@ use zvolt_proto::channel as proto;
 use zvolt_proto::channel::admissions_server::{Admissions, AdmissionsServer};
 
 use super::DirectAttach;
+use super::bindings::Waits;
 use crate::channel::NODE_ID_KEY;
 use crate::csi::notice::Notice;
 use crate::model::quote;
@@ -36,6 +37,8 @@ pub(super) struct Connection {
     notices: mpsc::Sender<proto::Notice>,
     /// The last notice about each volume, and whether the node has answered it with a release.
     told: HashMap<String, (Notice, bool)>,
+    /// The newest binding that the node was told with each of them.
+    told_bindings: HashMap<String, Instant>,
     _open: oneshot::Sender<()>,
 }
 
@@ -53,15 +56,26 @@ impl Connection {
     }
 
     /// Sends a notice, unless the node has it already. Returns false if it cannot be sent: the connection has to end then.
-    pub(super) fn tell(&mut self, handle: &str, notice: Option<Notice>) -> bool {
-        if self.told.get(handle).map(|(told, _)| told) == notice.as_ref() {
+    pub(super) fn tell(&mut self, handle: &str, notice: Option<Notice>, waits: Waits) -> bool {
+        let binding = waits.newest_binding();
+        // The node answers an ending admission, so that is not sent twice.
+        let has_new_pod = binding > self.told_bindings.get(handle).copied()
+            && !matches!(notice, Some(Notice::Ending(_)));
+        if self.told.get(handle).map(|(told, _)| told) == notice.as_ref() && !has_new_pod {
             return true;
         }
+        match binding {
+            Some(binding) => self.told_bindings.insert(handle.to_owned(), binding),
+            None => self.told_bindings.remove(handle),
+        };
         match &notice {
             Some(notice) => self.told.insert(handle.to_owned(), (notice.clone(), false)),
             None => self.told.remove(handle),
         };
-        let message = Notice::encode(handle, notice);
+        let message = proto::Notice {
+            waits: Some(waits.encode()),
+            ..Notice::encode(handle, notice)
+        };
         self.notices.try_send(message).is_ok()
     }
 
@@ -163,6 +177,7 @@ impl DirectAttach {
             number,
             notices,
             told: HashMap::new(),
+            told_bindings: HashMap::new(),
             _open: open,
         };
         state.connections.insert(node.to_owned(), connection);

@@ -1,0 +1,60 @@
+//! What a node says about its end of the channel: to `zvolt explain` and `zvolt doctor`, and as a metric.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+use zvolt_proto::trace::Channel;
+
+use super::{Admissions, Link};
+use crate::ops::Journal;
+use crate::ops::timeline::nanos;
+
+/// A node's end of the channel. Clones share it.
+#[derive(Debug, Clone)]
+pub struct NodeChannel {
+    /// The folder that says how to reach the controller.
+    pub(in crate::csi) folder: PathBuf,
+    pub(in crate::csi) admissions: Arc<Admissions>,
+}
+
+impl NodeChannel {
+    /// One that is not connected yet. `folder` has the files `address`, `key` and `token`.
+    pub fn new(folder: PathBuf, journal: Journal) -> Self {
+        let admissions = Arc::new(Admissions::new(journal));
+        Self { folder, admissions }
+    }
+}
+
+impl Collector for NodeChannel {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let is_up = matches!(*self.admissions.link.borrow(), Link::Up(_));
+        let help = "From a node with direct attach: 1 while it is connected to the controller. Without that, no pod gets a volume there";
+        let mut gauge =
+            encoder.encode_descriptor("channel_connected", help, None, MetricType::Gauge)?;
+        gauge.encode_gauge(&i64::from(is_up))
+    }
+}
+
+impl Admissions {
+    pub(in crate::csi) fn report(&self) -> Channel {
+        let mut channel = Channel::default();
+        match &*self.link.borrow() {
+            Link::Up(notices) => {
+                let each = notices.iter();
+                let each = each.map(|(volume, notice)| self.progress.describe(volume, notice));
+                channel.admissions = each.collect();
+                channel.is_connected = true;
+            }
+            Link::Down(since, why) => {
+                channel.down_nanos = nanos(since.elapsed());
+                channel.why_down.clone_from(why);
+            }
+            Link::Closed => channel.why_down = "the driver stops".into(),
+        }
+        channel
+    }
+}
