@@ -23,6 +23,8 @@ pub use self::tls::{PublicKey, ServerKey};
 pub const NODE_ID_KEY: &str = "zvolt-node-bin";
 /// How long it may take to connect, with the handshake of TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long TCP alone may take, with one packet lost. A Service may lead to a replica on a dead machine, and the next attempt to another.
+const TCP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How often each side asks whether the other is still there, and how long it waits for the answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How many handshakes a server runs at a time.
@@ -65,7 +67,7 @@ pub fn accept(
                     stream.set_nodelay(true)?;
                     acceptor.accept(stream).await
                 };
-                match in_time(handshake).await {
+                match within(CONNECT_TIMEOUT, handshake).await {
                     Ok(stream) => drop(sender.send(Ok(stream)).await),
                     Err(error) => tracing::debug!(%peer, %error, "a handshake has failed"),
                 }
@@ -78,11 +80,11 @@ pub fn accept(
 /// Connects to the server that has this key. The connection is not made again when it breaks.
 pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel> {
     let handshake = async {
-        let stream = TcpStream::connect(address).await?;
+        let stream = within(TCP_TIMEOUT, TcpStream::connect(address)).await?;
         stream.set_nodelay(true)?;
         key.connector()?.connect(address.ip().into(), stream).await
     };
-    let mut stream = Some(TokioIo::new(in_time(handshake).await?));
+    let mut stream = Some(TokioIo::new(within(CONNECT_TIMEOUT, handshake).await?));
     let once = tower::service_fn(move |_| {
         std::future::ready(
             stream
@@ -98,8 +100,8 @@ pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel
         .map_err(io::Error::other)
 }
 
-async fn in_time<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let outcome = timeout(CONNECT_TIMEOUT, handshake).await;
+async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let outcome = timeout(limit, work).await;
     outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::mem::take;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -72,15 +73,25 @@ impl NodeService {
 
     /// The same with direct attach, as soon as the node is admitted. The wait ends when the sender of `caller` is dropped, so that
     /// the call of a kubelet that has restarted does not keep the volume locked.
-    fn when_admitted<T: Send + 'static>(
+    ///
+    /// After its restart, kubelet repeats the calls for running pods, and restarts none of their containers until these succeed. So a
+    /// call whose `path` has the volume already needs no connection to the controller.
+    fn when_admitted<T: Default + Send + 'static>(
         &self,
         admissions: &Arc<Admissions>,
-        (volume, context): (String, HashMap<String, String>),
+        (volume, path, context): (String, PathBuf, HashMap<String, String>),
         caller: oneshot::Receiver<()>,
         act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Refusal> + Send + 'static,
     ) -> Work<T> {
         let (node, admissions) = (self.node.clone(), admissions.clone());
         Work::on_volume(volume.clone(), move |deadline| async move {
+            if !admissions.is_connected() {
+                let volume = volume.clone();
+                let is_done = move |node: &Arc<Node>, _| node.has_volume_at(&volume, &path);
+                if run_blocking(node.clone(), deadline, is_done).await? {
+                    return Ok(T::default());
+                }
+            }
             let permit = tokio::select! {
                 biased;
                 permit = admissions.permit(&volume, &context, deadline) => permit?,
@@ -221,14 +232,14 @@ impl csi::node_server::Node for NodeService {
         let (_waiting, caller) = oneshot::channel();
         self.calls
             .serve(request, |mut message| {
-                let (volume, ..) = check::stage_without_context(&message, self.kubelet_dir())?;
+                let (volume, path, _) = check::stage_without_context(&message, self.kubelet_dir())?;
                 let Some(admissions) = &self.admissions else {
                     let request = check::stage(&message, self.kubelet_dir())?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
                         stage(node, request, deadline).map(|()| csi::NodeStageVolumeResponse {})
                     }));
                 };
-                let asked = (volume, take(&mut message.publish_context));
+                let asked = (volume, path, take(&mut message.publish_context));
                 Ok(self.when_admitted(
                     admissions,
                     asked,
@@ -273,7 +284,8 @@ impl csi::node_server::Node for NodeService {
         let answer = self
             .calls
             .serve(request, |mut message| {
-                let (volume, ..) = check::publish_without_context(&message, self.kubelet_dir())?;
+                let (volume, [_, path], _) =
+                    check::publish_without_context(&message, self.kubelet_dir())?;
                 let Some(admissions) = &self.admissions else {
                     let request = check::publish(&message, self.kubelet_dir())?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
@@ -281,7 +293,7 @@ impl csi::node_server::Node for NodeService {
                             .map(|()| csi::NodePublishVolumeResponse {})
                     }));
                 };
-                let asked = (volume, take(&mut message.publish_context));
+                let asked = (volume, path, take(&mut message.publish_context));
                 Ok(self.when_admitted(
                     admissions,
                     asked,

@@ -144,7 +144,7 @@ pub async fn serve<S: Store>(
                 admissions.clone(),
                 node,
                 folder,
-                stop.clone(),
+                (stop.clone(), running.clone()),
             ));
             admissions
         });

@@ -227,6 +227,8 @@ pub struct Node {
     pins: Pins,
     /// Volumes with a `statfs` that has not returned yet.
     usage_queries: Locks,
+    /// Devices with a flush that has not returned yet.
+    flushes: Locks,
     /// The portals of storage hosts whose portals are all used.
     path_portals: Mutex<BTreeSet<SocketAddr>>,
     /// NFS clients are made one after the other.
@@ -257,6 +259,7 @@ impl Node {
             paths,
             devices,
             usage_queries: Locks::default(),
+            flushes: Locks::default(),
             path_portals: Mutex::default(),
             new_clients: Turns::default(),
             journal,

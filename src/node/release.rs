@@ -1,14 +1,16 @@
 //! Lets go of a volume before its admission ends (direct attach). The kernel decides whether that is possible: kubelet may have
 //! removed the pod long before it unmounts, and after a restart it may never call NodeUnstageVolume.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use zvolt_kernel::block;
+use zvolt_kernel::block::{self, DevId};
 use zvolt_kernel::mount::Shown;
 
 use super::kubelet::{self, Role};
+use super::observe::{PathState, Source};
 use super::{Error, ErrorKind, Node};
+use crate::ops::locks::Held;
 
 /// What a release does with a staging mount that no pod uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +41,17 @@ impl Node {
                 format!("volume {volume} is still mounted on {}", path.display()),
             ));
         }
+        // Else each attempt would leave another thread behind while the storage host is away.
+        if self
+            .devices_of(volume)?
+            .into_iter()
+            .any(|device| self.flush_lock(device).is_none())
+        {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("volume {volume} still has data that the storage host has not accepted"),
+            ));
+        }
         // Where kubelet's directory is mounted at several places, the others have copies, which go with this one.
         let mut ours = mounts.iter();
         let staging = ours.find(|path| self.paths.kubelet_dir.below(path).is_some());
@@ -51,15 +64,43 @@ impl Node {
         }
     }
 
-    /// Where the volume's filesystem is mounted, or its device node is bound.
-    fn mounts_of(&self, volume: &str) -> Result<Vec<PathBuf>, Error> {
-        let observer = self.observer();
+    /// Whether the volume is staged or published on this path. Nothing is mounted on the staging path of a raw volume, so that counts
+    /// as staged while a pod has it.
+    pub fn has_volume_at(&self, volume: &str, path: &Path) -> Result<bool, Error> {
+        if kubelet::parse_path(path).role == Role::RawStaging {
+            return Ok(!self.mounts_of(volume)?.is_empty());
+        }
+        let Some(mount_point) = self.paths.resolve_if_present(path)? else {
+            return Ok(false);
+        };
+        Ok(match self.observer().path_state(&mount_point)? {
+            PathState::Mount(mounted) | PathState::BoundDevice(mounted) => {
+                matches!(mounted.source, Source::Volume(found) if found.owner.is_volume(volume))
+            }
+            _ => false,
+        })
+    }
+
+    /// The lock that a flush of the device holds; `None` while another one runs.
+    pub(super) fn flush_lock(&self, device: DevId) -> Option<Held> {
+        self.flushes
+            .take(&format!("{}:{}", device.major, device.minor))
+    }
+
+    /// The block devices of the volume.
+    fn devices_of(&self, volume: &str) -> Result<Vec<DevId>, Error> {
         let mut devices = Vec::new();
         for name in self.devices.blocks(volume) {
             devices.extend(block::number(&self.config.roots.sys, &name)?);
         }
         let zvol = self.devices.zvols().find_by_handle(volume)?;
         devices.extend(zvol.map(|zvol| zvol.id));
+        Ok(devices)
+    }
+
+    /// Where the volume's filesystem is mounted, or its device node is bound.
+    fn mounts_of(&self, volume: &str) -> Result<Vec<PathBuf>, Error> {
+        let (observer, devices) = (self.observer(), self.devices_of(volume)?);
         let mut mounts = Vec::new();
         for device in &devices {
             mounts.extend(observer.binds_of(*device)?);

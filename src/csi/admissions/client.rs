@@ -17,6 +17,7 @@ use zvolt_proto::channel::admissions_client::AdmissionsClient;
 
 use super::{Admissions, Link, release};
 use crate::channel::{self, NODE_ID_KEY};
+use crate::csi::calls::Running;
 use crate::csi::notice::Notice;
 use crate::model::names::is_handle;
 use crate::node::Node;
@@ -28,12 +29,12 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The least time from one attempt to connect to the next. Up to as much again is added at random.
 const ATTEMPT_PERIOD: Duration = Duration::from_millis(750);
 
-/// Keeps `admissions` up to date until `stop` turns true. `folder` has the files `address`, `key` and `token`.
+/// Keeps `admissions` up to date until `stop` has turned true and the last releases are done. `folder` has the files `address`, `key` and `token`.
 pub(in crate::csi) async fn follow(
     admissions: Arc<Admissions>,
     (node, node_id): (Arc<Node>, String),
     folder: PathBuf,
-    mut stop: watch::Receiver<bool>,
+    (mut stop, _running): (watch::Receiver<bool>, Running),
 ) {
     let attempts = async {
         loop {
@@ -47,9 +48,13 @@ pub(in crate::csi) async fn follow(
             sleep_until((began + ATTEMPT_PERIOD.mul_f64(1.0 + share)).into()).await;
         }
     };
+    let stopped = async {
+        let _ = stop.wait_for(|stop| *stop).await;
+        admissions.stop().await;
+    };
     tokio::select! {
         () = attempts => {}
-        _ = stop.wait_for(|stop| *stop) => {}
+        () = stopped => {}
     }
     admissions.link.send_replace(Link::Closed);
 }

@@ -11,7 +11,8 @@ mod report;
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
@@ -26,10 +27,13 @@ use crate::ops::{Journal, Timeline};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
 const UNCONNECTED_WAIT: Duration = Duration::from_secs(30);
+/// How long after a volume's last unmount a driver that stops waits for the end of its admission.
+const LINGER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Admissions {
     link: watch::Sender<Link>,
+    is_stopping: AtomicBool,
     slots: Mutex<HashMap<String, Arc<Slot>>>,
     journal: Journal,
     progress: Progress,
@@ -42,7 +46,7 @@ enum Link {
     Up(HashMap<String, Notice>),
     /// Since when there has been no connection, and why.
     Down(Instant, String),
-    /// The driver stops.
+    /// The driver has stopped.
     Closed,
 }
 
@@ -53,6 +57,8 @@ struct Slot {
     staged: Arc<AsyncMutex<Option<String>>>,
     /// Tells a release that a call has removed a mount.
     unmounted: Notify,
+    /// When a call has last done so.
+    unmounted_at: Mutex<Option<Instant>>,
 }
 
 /// The turn of one call. It belongs to the thread that does the work.
@@ -88,6 +94,7 @@ impl Admissions {
         let link = Link::Down(Instant::now(), "the driver has just started".into());
         Self {
             link: watch::Sender::new(link),
+            is_stopping: AtomicBool::new(false),
             slots: Mutex::default(),
             journal,
             progress: Progress::default(),
@@ -110,10 +117,14 @@ impl Admissions {
         let (mut link, began) = (self.link.subscribe(), Instant::now());
         let mut waiting: Option<Timeline> = None;
         let outcome = loop {
-            let turn = self.turn(volume, deadline).await?;
+            let mut turn = self.turn(volume, deadline).await?;
             let (end, refusal) = match judge(&link.borrow_and_update(), volume, given) {
-                Ok((id, context)) => break Ok(Permit { context, id, turn }),
-                Err(Unadmitted::Closed) => (began, "the driver stops: try again".to_owned()),
+                Ok((id, context)) => {
+                    // With the context of a VolumeAttachment, the call may replace the staging mount.
+                    turn.staged.take_if(|_| id.is_none());
+                    break Ok(Permit { context, id, turn });
+                }
+                Err(_) if self.is_stopping() => (began, "the driver stops: try again".to_owned()),
                 Err(Unadmitted::Because(why)) => (deadline, why),
                 Err(Unadmitted::Unconnected(since, why)) => {
                     (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
@@ -150,11 +161,51 @@ impl Admissions {
 
     /// Has a release that waits look at the kernel again.
     pub(super) fn look_again(&self, volume: &str) {
-        self.slot(volume).unmounted.notify_one();
+        let slot = self.slot(volume);
+        *lock(&slot.unmounted_at) = Some(Instant::now());
+        slot.unmounted.notify_one();
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        matches!(*self.link.borrow(), Link::Up(_))
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Ends the calls that wait, and returns when the volumes that were just unmounted have been released. At a shutdown, kubelet
+    /// stops the driver as soon as the pods' own mounts are gone, and their volumes would else be held until the machine is back.
+    async fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.link.send_modify(|_| {});
+        lock(&self.slots)
+            .values()
+            .for_each(|slot| slot.unmounted.notify_one());
+        let mut link = self.link.subscribe();
+        while let Some(end) = self.linger_until() {
+            let _ = timeout_at(end.into(), link.changed()).await;
+        }
+    }
+
+    /// When to look again whether a release may still come; `None` if none is expected.
+    fn linger_until(&self) -> Option<Instant> {
+        let (link, now) = (self.link.borrow(), Instant::now());
+        let slots = lock(&self.slots);
+        let held = slots.iter().filter(|(volume, _)| match &*link {
+            Link::Up(notices) => notices.contains_key(*volume),
+            Link::Down(..) | Link::Closed => true,
+        });
+        let ends = held.filter_map(|(_, slot)| match slot.staged.try_lock() {
+            Ok(_) => lock(&slot.unmounted_at).map(|at| at + LINGER),
+            // A call or a release is working on it.
+            Err(_) => Some(now + LINGER / 50),
+        });
+        ends.filter(|end| *end > now).min()
     }
 
     fn slot(&self, volume: &str) -> Arc<Slot> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = lock(&self.slots);
         slots.entry(volume.to_owned()).or_default().clone()
     }
 
@@ -167,7 +218,7 @@ impl Admissions {
                 return;
             }
             notices.remove(volume);
-            let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slots = lock(&self.slots);
             slots
                 .retain(|volume, slot| notices.contains_key(volume) || Arc::strong_count(slot) > 1);
         });
@@ -181,12 +232,15 @@ impl Admissions {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Why a call cannot go on yet, with the message for its caller.
 #[derive(Debug, PartialEq, Eq)]
 enum Unadmitted {
     Because(String),
     Unconnected(Instant, String),
-    Closed,
 }
 
 /// The ID and the publish context of the admission with which a call may go on.
@@ -206,7 +260,7 @@ fn judge(
         (None, _) if !given.is_empty() => return Ok((None, given.clone())),
         (Some(Notice::Waiting(why)), _) => why,
         (_, Link::Up(_)) => "the controller knows of no pod on this node that uses it",
-        (_, Link::Closed) => return Err(Unadmitted::Closed),
+        (_, Link::Closed) => "the driver has stopped",
         (_, Link::Down(since, why)) => {
             let message = format!("this node has no connection to zvolt's controller: {why}");
             return Err(Unadmitted::Unconnected(*since, message));

@@ -30,7 +30,7 @@ pub(super) async fn run(
         if !admissions.is_ending(&volume, &id) {
             return None;
         }
-        let staging = match began.elapsed() < KUBELETS_TIME {
+        let staging = match began.elapsed() < KUBELETS_TIME && !admissions.is_stopping() {
             true => StagingMount::Keep,
             false => StagingMount::Remove,
         };

@@ -118,3 +118,21 @@ async fn a_node_without_a_connection_forgets_its_admissions() {
     let refusal = permit_within(&admissions, 20).await.unwrap_err();
     assert!(refusal.message.ends_with("connection refused"), "{refusal}");
 }
+
+#[tokio::test]
+async fn a_driver_that_stops_waits_only_for_the_release_of_what_was_just_unmounted() {
+    let stops_soon = async |admissions: &Admissions| {
+        let soon = Instant::now() + Duration::from_millis(50);
+        timeout_at(soon.into(), admissions.stop()).await.is_ok()
+    };
+    let admissions = connected();
+    admissions.update(VOLUME, admitted("1"));
+    drop(permit_within(&admissions, 20).await.unwrap());
+    assert!(stops_soon(&admissions).await, "a pod runs");
+    admissions.look_again(VOLUME);
+    assert!(!stops_soon(&admissions).await, "its pod has just ended");
+    admissions.update(VOLUME, None);
+    assert!(stops_soon(&admissions).await, "it is released");
+    let refusal = permit_within(&admissions, 60_000).await.unwrap_err();
+    assert!(refusal.message.contains("stops"), "{refusal}");
+}

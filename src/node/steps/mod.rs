@@ -297,7 +297,9 @@ fn flush_device(node: &Node, id: DevId, deadline: Instant) -> Result<(), Error> 
     let roots = &node.config.roots;
     let device = block::node(&roots.sys, &roots.dev, id)?;
     let path = device.path.clone();
+    let lock = node.flush_lock(id);
     let flushed = bounded("flush", deadline, move || {
+        let _lock = lock;
         block::flush(&device.open()?, &device.path)
     })?;
     match flushed {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use self::bindings::Bindings;
 use self::plan::{Facts, NodeFacts};
@@ -38,6 +38,8 @@ const PARALLEL_VOLUMES: usize = 24;
 const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after that has failed.
 const PUBLISH_AGAIN: Duration = Duration::from_secs(2);
+/// How long the Leases of the agents must stay unreadable until this controller counts as cut off from the API server.
+const CUT_OFF: Duration = Duration::from_secs(25);
 
 /// Serves the channel on `listener`, and admits and fences nodes. Only returns if the server fails.
 pub async fn serve_direct_attach(
@@ -209,8 +211,9 @@ impl DirectAttach {
     /// only connect to one that does, since its token has to be checked.
     async fn disconnect_while_cut_off(&self) {
         let mut agents = self.store.agents();
-        while agents.changed().await.is_ok() {
-            if *agents.borrow_and_update() == Agents::Unknown {
+        while agents.wait_for(|a| *a == Agents::Unknown).await.is_ok() {
+            let is_back = agents.wait_for(|a| *a != Agents::Unknown);
+            if timeout(CUT_OFF, is_back).await.is_err() {
                 self.lock().connections.clear();
             }
         }
