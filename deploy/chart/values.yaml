@@ -40,9 +40,9 @@ attach:
   # With direct, the controller admits a node as soon as a pod is bound to it. With attacher, pods wait for Kubernetes to attach their
   # volumes. A cluster changes between the two by way of switching. With auto, `helm install` chooses direct, an upgrade keeps the
   # cluster's mode, and a chart that is only rendered (Argo CD, `helm template`) has attacher.
-  mode: attacher
+  mode: auto
   # Fences a node that has been dead for this many seconds, and deletes its pods that have volumes (docs/failover.md). If 0, they
-  # wait for the node or for an administrator. Needs direct attach.
+  # wait for the node or for an administrator. At least 20, and only with direct attach.
   failoverAfterSeconds: 0
 
 # The controller serves the sidecars, and writes to the API what they request. It needs neither root nor other privileges.

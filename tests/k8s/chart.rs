@@ -3,11 +3,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 use zvolt::model::DRIVER_NAME;
 use zvolt::model::parameters::{Changes, Parameters};
 use zvolt_lab::chart::{self, Helm};
+
+mod modes;
 
 /// Sets of values for which every rendered object must be right: the defaults, each example, and the switches of a cluster.
 pub(crate) fn value_sets() -> Vec<Vec<String>> {
@@ -17,6 +20,8 @@ pub(crate) fn value_sets() -> Vec<Vec<String>> {
         vec![],
         file("classes.yaml"),
         file("first.yaml"),
+        file("rendered.yaml"),
+        set("attach.mode=switching,metrics.enabled=true"),
         file("authentication.yaml"),
         file("storage-network.yaml"),
         file("network-domains.yaml"),
@@ -45,6 +50,23 @@ pub(crate) fn objects(values: &[String]) -> Vec<Value> {
 pub(crate) fn parse(text: &str) -> Vec<Value> {
     let all: Vec<Value> = serde_saphyr::from_multiple(text).unwrap();
     all.into_iter().filter(|object| !object.is_null()).collect()
+}
+
+/// A folder whose `deploy/chart` is that of the last release without attach modes.
+pub(crate) fn earlier_chart() -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = folder.path().join("chart.tar");
+    let mut git = Command::new("git");
+    git.current_dir(env!("CARGO_MANIFEST_DIR"));
+    git.args(["archive", "911c8b5", "deploy/chart", "deploy/crds", "-o"]);
+    assert!(
+        git.arg(&archive).status().unwrap().success(),
+        "a shallow clone needs `git fetch --unshallow` first"
+    );
+    let mut tar = Command::new("tar");
+    tar.current_dir(&folder).arg("-xf").arg(&archive);
+    assert!(tar.status().unwrap().success());
+    folder
 }
 
 fn examples() -> Vec<Value> {
@@ -147,6 +169,13 @@ fn wrong_values_are_refused_by_name() {
         ("nodes.kubeletDir=/k", "", "'nodes' not allowed"),
         ("node.kubeletDir=var", "/node/kubeletDir", "pattern"),
         ("node.kubeletDir=/var/", "/node/kubeletDir", "pattern"),
+        ("attach.mode=fast", "/attach/mode", "switching"),
+        (
+            "attach.failoverAfterSeconds=-1",
+            "/attach/failoverAfterSeconds",
+            "minimum",
+        ),
+        ("sidecars.kubeApiQps=0", "/sidecars/kubeApiQps", "minimum"),
         ("controller.replicas=0", "/controller/replicas", "minimum"),
         (
             "controller.extraArgs[0]=-v",

@@ -28,6 +28,8 @@ of releases that had no other, and nothing is checked. */}}
 {{- with int (dig "failoverAfterSeconds" 0 (.Values.attach | default dict)) }}
 {{- if not (include "zvolt.has-channel" $) }}
 {{- fail "attach.failoverAfterSeconds needs direct attach, but the mode is attacher. Set it to 0, or change the mode: docs/direct-attach.md" }}
+{{- else if lt . 20 }}
+{{- fail "attach.failoverAfterSeconds must be 0, or at least 20: in less time a node that lives can look dead" }}
 {{- end }}
 {{- . }}
 {{- end }}
@@ -51,7 +53,7 @@ That is empty if there is no installation, and none has left a volume attached. 
 {{- $direct := list }}
 {{- $others := list }}
 {{- /* A lookup of a kind that is not defined fails. */}}
-{{- if .Capabilities.APIVersions.Has (printf "%s/v1alpha1/Volume" $name) }}
+{{- if lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" (printf "volumes.%s" $name) }}
 {{- range $volume := (lookup (printf "%s/v1alpha1" $name) "Volume" .Release.Namespace "").items }}
 {{- range dig "status" "mappedInitiators" list $volume }}
 {{- $admission := dict "handle" $volume.spec.volumeID "node" .nodeName "name" (printf "%s on %s" $volume.metadata.name .nodeName) }}

@@ -1,8 +1,11 @@
 //! The rights of each service account of an installed chart, by SubjectAccessReview.
 
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 
-use super::fixture::Release;
+use super::fixture::{PROPAGATION_TIMEOUT, Release, chart_folder};
 
 fn pairs<'a>(verbs: &'a str, resources: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let verbs = verbs.split(' ');
@@ -11,7 +14,7 @@ fn pairs<'a>(verbs: &'a str, resources: &'a str) -> impl Iterator<Item = (&'a st
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_account_may_do_its_work_and_nothing_else() {
-    let release = Release::install("rights").await;
+    let release = Release::in_mode("rights", "attacher").await;
     let here = release.namespace;
     let ours = |resource: &str| format!("{DRIVER_NAME}:{resource}");
     // A resource is written `group:resource`, and `zfs` stands for the driver's group.
@@ -233,5 +236,56 @@ async fn each_account_may_do_its_work_and_nothing_else() {
             let is_allowed = release.may(account, verb, "events.k8s.io:events", namespace);
             assert!(!is_allowed.await, "{account} {verb} {namespace}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_controller_gains_rights_by_direct_attach_and_by_failover() {
+    let release = Release::in_mode("more-rights", "attacher").await;
+    let here = release.namespace;
+    let channel = "secrets=zvolt-channel configmaps=zvolt-channel";
+    // The first of the steps below that grants the right.
+    let never = usize::MAX;
+    let rights = [
+        (1, "get patch", channel, here),
+        (1, "get", "services=zvolt-channel", here),
+        (1, "get list watch", "pods", ""),
+        (1, "create", "authentication.k8s.io:tokenreviews", ""),
+        (2, "delete", "pods", ""),
+        (never, "get patch", channel, "kube-system"),
+        (never, "list watch create update delete", channel, here),
+        (never, "get list patch", "secrets secrets=other", here),
+        (never, "patch", "services=zvolt-channel", here),
+        (never, "create patch update", "pods pods/status nodes", ""),
+    ];
+    let steps = [
+        "attach.mode=attacher",
+        "attach.mode=switching",
+        "attach.failoverAfterSeconds=60",
+    ];
+    for (step, values) in steps.into_iter().enumerate() {
+        release.helm(
+            "upgrade",
+            &[&chart_folder(), "--reuse-values", "--set", values],
+        );
+        for (first, verbs, resources, namespace) in rights {
+            for (verb, resource) in pairs(verbs, resources) {
+                let may = |account| release.may(account, verb, resource, namespace);
+                let right = format!("{values}: {verb} {resource} in {namespace:?}");
+                if step >= first {
+                    let granted = async {
+                        while !may("controller").await {
+                            sleep(Duration::from_millis(50)).await;
+                        }
+                    };
+                    timeout(PROPAGATION_TIMEOUT, granted).await.expect(&right);
+                } else {
+                    assert!(!may("controller").await, "{right}");
+                }
+                assert!(!may("agent").await && !may("node").await, "{right}");
+            }
+        }
+        let may_report = release.may("controller", "create", "events.k8s.io:events", "");
+        assert_eq!(may_report.await, step >= 1, "{values}");
     }
 }

@@ -67,6 +67,10 @@ impl Release {
     }
 
     pub(super) fn helm(&self, verb: &str, more: &[&str]) -> String {
+        self.try_helm(verb, more).unwrap()
+    }
+
+    pub(super) fn try_helm(&self, verb: &str, more: &[&str]) -> Result<String, String> {
         let options = [
             "--namespace",
             self.namespace,
@@ -74,7 +78,8 @@ impl Release {
             &self.kubeconfig,
         ];
         let all = [&[verb, "zvolt"], more, &options].concat();
-        Helm::from_env().unwrap().run(&all).unwrap()
+        let outcome = Helm::from_env().unwrap().run(&all);
+        outcome.map_err(|error| format!("{error:#}"))
     }
 
     /// The name by which the API server knows an account.
@@ -82,8 +87,8 @@ impl Release {
         format!("system:serviceaccount:{}:zvolt-{component}", self.namespace)
     }
 
-    /// Whether an account may do this. `resource` is like `volumes`, `volumes/status` for a subresource, or
-    /// `apps:replicasets` with an API group.
+    /// Whether an account may do this. `resource` is like `volumes`, `volumes/status` for a subresource,
+    /// `apps:replicasets` with an API group, or `secrets=NAME` for one object.
     pub(super) async fn may(
         &self,
         component: &str,
@@ -91,6 +96,7 @@ impl Release {
         resource: &str,
         namespace: &str,
     ) -> bool {
+        let (resource, name) = resource.split_once('=').unwrap_or((resource, ""));
         let (group, resource) = resource.split_once(':').unwrap_or(("", resource));
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let review = json!({
@@ -100,7 +106,7 @@ impl Release {
                 "groups": ["system:serviceaccounts", "system:authenticated"],
                 "resourceAttributes": {
                     "verb": verb, "group": group, "resource": resource, "subresource": subresource,
-                    "namespace": namespace,
+                    "namespace": namespace, "name": name,
                 },
             },
         });

@@ -1,8 +1,10 @@
 //! Releases of the chart on a real API server.
 
 mod accounts;
+mod classes;
 mod events;
 pub(crate) mod fixture;
+mod modes;
 mod policies;
 mod pools;
 

@@ -1,0 +1,322 @@
+//! The attach mode that an installation and an upgrade choose, and the changes of it that the chart refuses.
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use zvolt::model::DRIVER_NAME;
+use zvolt_lab::chart::Helm;
+
+use super::fixture::{Release, chart_folder};
+use crate::plane::plane;
+
+const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
+const NODE: &str = "worker";
+const VOLUME: &str = "data";
+const DELETE_DRIVER: &str = "All else is ready, but attachRequired of the CSIDriver is immutable";
+
+#[derive(Clone, Copy)]
+enum Admission {
+    ByAttacher,
+    Direct,
+    Ending,
+}
+
+fn driver() -> String {
+    format!("/apis/storage.k8s.io/v1/csidrivers/{DRIVER_NAME}")
+}
+
+/// The name that Kubernetes gives to the VolumeAttachment.
+fn attachment() -> String {
+    let digest = Sha256::digest(format!("{VOLUME}{DRIVER_NAME}{NODE}"));
+    let digits: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("csi-{digits}")
+}
+
+impl Release {
+    pub(super) async fn in_mode(namespace: &'static str, mode: &str) -> Self {
+        let values = format!("dataPolicy.enabled=false,attach.mode={mode}");
+        Self::install_with(namespace, &["--set", &values]).await
+    }
+
+    /// Runs `helm install` or `helm upgrade` with no other values. Gives the notes, or the error.
+    fn choose(&self, verb: &str, mode: &str) -> Result<String, String> {
+        let values = format!("dataPolicy.enabled=false,attach.mode={mode}");
+        self.try_helm(verb, &[&chart_folder(), "--set", &values])
+    }
+
+    #[track_caller]
+    fn assert_refuses(&self, verb: &str, mode: &str, reason: &str) {
+        let error = self.choose(verb, mode).expect_err(reason);
+        assert!(error.contains(reason), "{error}");
+    }
+
+    /// What `helm template` says of a change of mode when it may ask the cluster, whose objects belong to no release of its name.
+    fn check_rendered(&self, mode: &str) -> Result<String, String> {
+        let kubeconfig = plane().kubeconfig("tests");
+        let rendered = Helm::from_env().unwrap().run(&[
+            "template",
+            "other",
+            &chart_folder(),
+            "--dry-run=server",
+            "--take-ownership",
+            &format!("--set=attach.mode={mode}"),
+            &format!("--namespace={}", self.namespace),
+            &format!("--kubeconfig={}", kubeconfig.display()),
+        ]);
+        rendered.map_err(|error| format!("{error:#}"))
+    }
+
+    fn workload(&self, plural: &str, name: &str) -> String {
+        let namespace = self.namespace;
+        format!("/apis/apps/v1/namespaces/{namespace}/{plural}/{name}")
+    }
+
+    fn core(&self, path: &str) -> String {
+        format!("/api/v1/namespaces/{}/{path}", self.namespace)
+    }
+
+    /// The mode by what Kubernetes and the driver's programs are told.
+    async fn mode(&self) -> &'static str {
+        let has = async |plural, name, option| {
+            let workload = self.api.get(&self.workload(plural, name)).await;
+            workload["spec"].to_string().contains(option)
+        };
+        let controller = has("deployments", "zvolt-controller", "--direct-attach=").await;
+        let node = has("daemonsets", "zvolt-node", "--channel=").await;
+        let is_required = self.api.get(&driver()).await["spec"]["attachRequired"] == true;
+        match (controller, node, is_required) {
+            (true, true, false) => "direct",
+            (true, true, true) => "switching",
+            (false, false, true) => "attacher",
+            other => panic!("{other:?} is no mode"),
+        }
+    }
+
+    async fn delete(&self, target: &str) {
+        let now = json!({"gracePeriodSeconds": 0});
+        let deleted = self.api.try_send("DELETE", target, Some(&now)).await;
+        deleted.unwrap();
+    }
+
+    async fn set_status(&self, target: &str, status: Value) {
+        let (target, body) = (format!("{target}/status"), json!({"status": status}));
+        self.api.send("PATCH", &target, &body).await;
+    }
+
+    async fn admit(&self, admission: Admission) {
+        let mut entry = json!({
+            "nodeName": NODE, "initiatorID": "nqn.2014-08.org.example:worker", "attachedAt": "2026-01-01T00:00:00Z",
+        });
+        if !matches!(admission, Admission::ByAttacher) {
+            entry["direct"] = json!({
+                "id": "7c9e6679-7425-40de-944b-e07fc1f90ae7", "ending": matches!(admission, Admission::Ending),
+                "pod": {"namespace": "default", "name": "writer", "uid": "16fd2706-8baf-433b-82eb-8c7fada847da"},
+            });
+        }
+        let volume = format!("{}/{VOLUME}", self.target("volumes"));
+        self.set_status(&volume, json!({"mappedInitiators": [entry]}))
+            .await;
+    }
+
+    /// Writes the VolumeAttachment, as the attach-detach controller and csi-attacher do.
+    async fn attach(&self, status: Value) {
+        let object = json!({
+            "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": attachment()},
+            "spec": {"attacher": DRIVER_NAME, "nodeName": NODE, "source": {"persistentVolumeName": VOLUME}},
+        });
+        self.api.apply(&object, "").await.unwrap();
+        self.set_status(&format!("{ATTACHMENTS}/{}", attachment()), status)
+            .await;
+    }
+
+    async fn detach(&self) {
+        self.delete(&format!("{ATTACHMENTS}/{}", attachment()))
+            .await;
+    }
+
+    /// Creates a running pod of a workload's present template.
+    async fn run_pod(&self, plural: &str, name: &str) {
+        let workload = self.api.get(&self.workload(plural, name)).await;
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+            "spec": workload["spec"]["template"]["spec"],
+        });
+        self.api.send("POST", &self.core("pods"), &pod).await;
+        let pod = self.core(&format!("pods/{name}"));
+        self.set_status(&pod, json!({"phase": "Running"})).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_installation_has_direct_attach_and_an_upgrade_keeps_every_mode() {
+    let release = Release::install("modes").await;
+    assert_eq!(release.mode().await, "direct");
+    for mode in ["direct", "switching", "attacher"] {
+        release.helm("uninstall", &[]);
+        release.choose("install", mode).unwrap();
+        let notes = release.choose("upgrade", "auto").unwrap();
+        assert_eq!(release.mode().await, mode);
+        assert!(
+            notes.contains(&format!("attach mode is {mode}.")),
+            "{notes}"
+        );
+        let pin = format!("set attach.mode={mode} in your values");
+        assert_eq!(notes.contains(&pin), mode != "attacher", "{notes}");
+
+        release.delete(&driver()).await;
+        release.choose("upgrade", "auto").unwrap();
+        assert_eq!(release.mode().await, mode, "without a CSIDriver");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_can_reuse_the_values_of_a_release_that_had_no_modes() {
+    let release = Release::in_mode("older", "attacher").await;
+    let earlier = crate::chart::earlier_chart();
+    let folder = earlier.path().join("deploy/chart");
+    let folder = folder.to_str().unwrap();
+    // Other tests need the definitions of this commit.
+    let values = "--set=dataPolicy.enabled=false,crds.install=false";
+    release.helm("upgrade", &[folder, values]);
+    release.helm("upgrade", &[&chart_folder(), "--reuse-values"]);
+    assert_eq!(release.mode().await, "attacher");
+    let controller = release.workload("deployments", "zvolt-controller");
+    let controller = release.api.get(&controller).await["spec"].to_string();
+    assert_eq!(controller.matches("--kube-api-qps=50").count(), 4);
+    let switch = "--set=attach.mode=switching";
+    release.helm("upgrade", &[&chart_folder(), "--reuse-values", switch]);
+    assert_eq!(release.mode().await, "switching");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_key_and_the_address_of_the_channel_outlive_upgrades() {
+    let release = Release::in_mode("keys", "switching").await;
+    let [secret, map, service] = ["secrets", "configmaps", "services"]
+        .map(|plural| release.core(&format!("{plural}/zvolt-channel")));
+    let data = json!({"data": {"key": "a2V5"}});
+    for target in [&secret, &map] {
+        release.api.send("PATCH", target, &data).await;
+    }
+    let address = async || release.api.get(&service).await["spec"]["clusterIP"].clone();
+    let before = address().await;
+    release.delete(&driver()).await;
+    release.choose("upgrade", "direct").unwrap();
+    // Releases that Helm 3 has installed are upgraded without server-side apply.
+    let again = [&chart_folder(), "--reuse-values", "--server-side=false"];
+    release.helm("upgrade", &again);
+    for target in [&secret, &map] {
+        assert_eq!(release.api.get(target).await["data"], data["data"]);
+    }
+    assert_eq!(address().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_04_direct_attach_waits_until_no_detach_can_fence_a_running_pod() {
+    let release = Release::in_mode("to-direct", "attacher").await;
+    release.volume(VOLUME, "storage0").await;
+    release.admit(Admission::ByAttacher).await;
+    release.attach(json!({"attached": true})).await;
+    let workloads = [
+        ("deployments", "zvolt-controller"),
+        ("daemonsets", "zvolt-node"),
+    ];
+    for (plural, name) in workloads {
+        release.run_pod(plural, name).await;
+    }
+    release.assert_refuses("upgrade", "direct", "Set attach.mode=switching first");
+    release.delete(&driver()).await;
+    release.assert_refuses("upgrade", "direct", "Set attach.mode=switching first");
+
+    release.choose("upgrade", "switching").unwrap();
+    for (plural, name) in workloads {
+        release.assert_refuses("upgrade", "direct", &format!("direct attach: {name}"));
+        release.delete(&release.core(&format!("pods/{name}"))).await;
+        release.run_pod(plural, name).await;
+    }
+    release.assert_refuses("upgrade", "direct", "not adopted: data on worker.");
+    let error = release.check_rendered("direct").unwrap_err();
+    assert!(error.contains("not adopted: data on worker."), "{error}");
+    release.admit(Admission::Direct).await;
+    release.assert_refuses("upgrade", "direct", DELETE_DRIVER);
+    assert_eq!(release.mode().await, "switching");
+
+    release.delete(&driver()).await;
+    let rendered = release.check_rendered("direct").unwrap();
+    assert!(rendered.contains("attachRequired: false"));
+    let notes = release.choose("upgrade", "direct").unwrap();
+    assert_eq!(release.mode().await, "direct");
+    assert!(notes.contains("kubectl delete volumeattachment"), "{notes}");
+    release.detach().await;
+    let notes = release.choose("upgrade", "direct").unwrap();
+    assert!(!notes.contains("volumeattachment"), "{notes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_attacher_takes_over_only_when_kubernetes_knows_every_volume_in_use() {
+    let release = Release::in_mode("to-attacher", "direct").await;
+    release.volume(VOLUME, "storage0").await;
+    release.admit(Admission::Direct).await;
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": NODE}});
+    release.api.apply(&node, "").await.unwrap();
+    let node = format!("/api/v1/nodes/{NODE}");
+    release.assert_refuses("upgrade", "attacher", "set attach.mode=switching first");
+    release.assert_refuses("upgrade", "switching", DELETE_DRIVER);
+    release.delete(&driver()).await;
+    release.assert_refuses("upgrade", "attacher", "Set attach.mode=switching first");
+
+    release.choose("upgrade", "switching").unwrap();
+    let wait = "data on worker. That takes up to four minutes. Restart no kubelet";
+    release.assert_refuses("upgrade", "attacher", wait);
+    release.attach(json!({"attached": true})).await;
+    release.assert_refuses("upgrade", "attacher", wait);
+    let name = format!("kubernetes.io/csi/{DRIVER_NAME}^{VOLUME}");
+    let attached = json!({"volumesAttached": [{"name": name, "devicePath": ""}]});
+    release.set_status(&node, attached).await;
+    release.assert_refuses("upgrade", "attacher", "worker. Restart kubelet");
+    let in_use = json!({"volumesInUse": [name]});
+    release.set_status(&node, in_use).await;
+    release.attach(json!({"attached": false})).await;
+    release.assert_refuses("upgrade", "attacher", wait);
+    release.attach(json!({"attached": true})).await;
+    release.admit(Admission::Ending).await;
+    release.assert_refuses("upgrade", "attacher", "are ending: data on worker.");
+
+    release.admit(Admission::Direct).await;
+    release.choose("upgrade", "attacher").unwrap();
+    assert_eq!(release.mode().await, "attacher");
+    // What is left of direct attach in the admission must not pass for an adoption.
+    release.assert_refuses("upgrade", "direct", "Set attach.mode=switching first");
+    release.detach().await;
+    release.delete(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_volumes_in_use_the_mode_changes_in_one_step() {
+    let release = Release::in_mode("unused", "attacher").await;
+    release.volume(VOLUME, "storage0").await;
+    for mode in ["direct", "attacher"] {
+        release.assert_refuses("upgrade", mode, DELETE_DRIVER);
+        release.delete(&driver()).await;
+        release.choose("upgrade", mode).unwrap();
+        assert_eq!(release.mode().await, mode);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reinstall_has_the_mode_that_the_volumes_in_use_need() {
+    let release = Release::install("again").await;
+    release.volume(VOLUME, "storage0").await;
+    for (admission, attached, refused, expected) in [
+        (Admission::ByAttacher, true, "direct", "attacher"),
+        (Admission::Direct, true, "attacher", "switching"),
+        // While there is no CSIDriver, Kubernetes creates VolumeAttachments that nobody serves.
+        (Admission::Direct, false, "attacher", "direct"),
+    ] {
+        release.helm("uninstall", &[]);
+        release.admit(admission).await;
+        release.attach(json!({"attached": attached})).await;
+        release.assert_refuses("install", refused, "Set attach.mode=switching first");
+        release.choose("install", "auto").unwrap();
+        assert_eq!(release.mode().await, expected);
+    }
+    release.detach().await;
+}
