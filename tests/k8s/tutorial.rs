@@ -25,9 +25,11 @@ fn the_tutorial_leads_from_an_empty_disk_to_a_restored_snapshot() {
     let shell = Shell::new();
     let mut times = Vec::new();
     let mut has_written = false;
+    let mut has_channel = false;
     for step in &steps {
         let begin = Instant::now();
         let output = shell.run(&step.commands);
+        has_channel = has_channel || kubernetes.forward_channel();
         times.push((begin.elapsed(), step));
         if let Some(line) = page::missing_line(&step.output, &output) {
             panic!(
@@ -40,6 +42,7 @@ fn the_tutorial_leads_from_an_empty_disk_to_a_restored_snapshot() {
             print_times("from the first command to the first write of a pod", &times);
         }
     }
+    assert!(has_channel, "the page installs no direct attach");
     assert!(has_written, "no command of the page runs in a pod");
     print_times("the whole tutorial", &times);
     kubernetes.assert_clean();

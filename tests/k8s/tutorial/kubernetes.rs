@@ -1,8 +1,8 @@
 //! A cluster as users have it before they install zvolt: a control plane, and two machines with containerd and kubelet, one of
 //! which has an empty disk.
 //!
-//! It differs from a user's in this: images are imported before the test, because there is no registry; pods reach their own
-//! machine and the API server, and no other pod.
+//! It differs from a user's in this: images are imported before the test, because there is no registry; there is no kube-proxy,
+//! so the test forwards the addresses of the two Services that are needed.
 
 use std::fs;
 use std::thread;
@@ -34,6 +34,8 @@ const SNAPSHOT_CONTROLLER: &str =
     "/apis/apps/v1/namespaces/kube-system/deployments/snapshot-controller";
 const NETWORK_PLUGIN: &str = "/opt/cni/bin/host";
 const NETWORK_PLUGIN_SCRIPT: &str = include_str!("../../../vagrant/kubernetes/pod-network.sh");
+/// The units on each machine that forward the Service `zvolt-channel`.
+const CHANNEL_PROXY: &str = "zvolt-tutorial-channel";
 /// Emulated machines are slow.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -62,6 +64,7 @@ impl Kubernetes {
             ))
             .unwrap();
             prepare(vm);
+            route_pods(vm);
         });
         let root = format!("--root-ca-file={}", plane().certificate().display());
         // Emulated nodes may be late with their heartbeats.
@@ -82,6 +85,36 @@ impl Kubernetes {
             controllers,
             _folder: folder,
         }
+    }
+
+    /// Forwards the address of the Service `zvolt-channel` to a pod of the controller on every machine, as kube-proxy would. Returns
+    /// `false` if there is no such Service yet.
+    pub(super) fn forward_channel(&self) -> bool {
+        let namespace = format!("/api/v1/namespaces/{}", chart::NAMESPACE);
+        let service = format!("{namespace}/services/zvolt-channel");
+        let Some(service) = self.objects.find(&service) else {
+            return false;
+        };
+        let address = service["spec"]["clusterIP"].as_str().unwrap();
+        let port = &service["spec"]["ports"][0]["port"];
+        let slices = format!(
+            "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices?labelSelector=kubernetes.io/service-name=zvolt-channel",
+            chart::NAMESPACE
+        );
+        let replica = self.objects.wait_for(&slices, "with a pod", |listed| {
+            let slice = &listed["items"][0];
+            let pod = slice["endpoints"][0]["addresses"][0].as_str()?;
+            Some(format!("{pod}:{}", slice["ports"][0]["port"]))
+        });
+        machine::on_all(|vm| {
+            vm.ok(&format!(
+                "ip address replace {address}/32 dev lo && \
+                 systemd-run --quiet --collect --unit={CHANNEL_PROXY} --socket-property=ListenStream={address}:{port} \
+                 /usr/lib/systemd/systemd-socket-proxyd {replica}"
+            ))
+            .unwrap();
+        });
+        true
     }
 
     /// Fails if the page leaves a volume behind.
@@ -118,7 +151,7 @@ impl Drop for Kubernetes {
         machine::on_all(|vm| {
             // The page has made a pool with other properties.
             vm.ok(&format!(
-                "rm -f {NETWORK}; {}; systemctl restart zvolt-lab-pool systemd-modules-load",
+                "systemctl stop {CHANNEL_PROXY}.socket {CHANNEL_PROXY}.service; rm -f {NETWORK}; {}; systemctl restart zvolt-lab-pool systemd-modules-load",
                 empty_disk()
             ))
             .unwrap();
@@ -165,6 +198,19 @@ fn prepare(vm: &Vm) {
         empty_disk(),
     ))
     .unwrap();
+}
+
+/// Lets a machine reach the pods of the others, whose addresses `pod-network.sh` derives from those of their machines.
+fn route_pods(vm: &Vm) {
+    vm.ok("echo 1 > /proc/sys/net/ipv4/ip_forward").unwrap();
+    for other in machine::machines().filter(|other| other.name() != vm.name()) {
+        let address = other.ipv4().to_string();
+        let (_, number) = address.rsplit_once('.').unwrap();
+        vm.ok(&format!(
+            "ip route replace 10.{number}.0.0/16 via {address}"
+        ))
+        .unwrap();
+    }
 }
 
 /// The commands that remove the pool of a storage host, and all that ZFS has written to its disk.
