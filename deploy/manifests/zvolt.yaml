@@ -1350,6 +1350,39 @@ spec:
                     attachedAt:
                       format: date-time
                       type: string
+                    direct:
+                      description: Set if direct attach has made or adopted the admission.
+                      properties:
+                        ending:
+                          description: Whether no pod of the node uses the volume
+                            any more. The node is fenced when it has let go.
+                          type: boolean
+                        id:
+                          description: What the node names when it has let go of the
+                            volume.
+                          maxLength: 64
+                          type: string
+                        pod:
+                          description: The pod for which the node was admitted.
+                          properties:
+                            name:
+                              maxLength: 253
+                              type: string
+                            namespace:
+                              maxLength: 63
+                              type: string
+                            uid:
+                              maxLength: 64
+                              type: string
+                          required:
+                          - namespace
+                          - name
+                          - uid
+                          type: object
+                      required:
+                      - id
+                      - pod
+                      type: object
                     initiatorID:
                       description: The host NQN of the node.
                       maxLength: 223
