@@ -5,9 +5,9 @@
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use zvolt_kernel::fuzz::Target;
 use zvolt_kernel::nvme::NQN_MAX_BYTES;
 
@@ -31,13 +31,14 @@ use crate::model::subsystem::Subsystem;
 use crate::model::volume::{Provisioning, Volume};
 use crate::model::volume_import::VolumeImport;
 use crate::model::{event, portals, quote, truncate};
-use crate::store::time;
+use crate::store::{connections, time};
 
 /// The targets of this crate.
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     ("channel", channel),
     ("create_volume", create_volume),
     ("dataset", dataset),
+    ("lease", lease),
     ("names", names),
     ("node_volume", node_volume),
     ("objects", objects),
@@ -133,6 +134,19 @@ pub fn objects(data: &[u8]) {
         let _ = import.spec.pool();
     }
     read::<Pool>(data);
+}
+
+/// The JSON of an agent's Lease, with its report of connections.
+pub fn lease(data: &[u8]) {
+    let lease: Value = serde_json::from_slice(data).unwrap_or_default();
+    let findings = connections::Findings {
+        at: Instant::now(),
+        silences: connections::silences_in(&lease).unwrap_or_default(),
+        seen: connections::seen_in(&lease),
+    };
+    let annotations = connections::annotations(Some(&findings), "t", findings.at);
+    let again = json!({"metadata": {"annotations": annotations}, "spec": {"renewTime": "t"}});
+    assert!(connections::silences_in(&again).is_none_or(|read| read == findings.silences));
 }
 
 /// Reads an object, which must stay the same in a file and in the API.

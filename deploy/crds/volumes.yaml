@@ -456,6 +456,13 @@ spec:
                           ending:
                             description: Whether no pod of the node uses the volume any more. The node is fenced when it has let go.
                             type: boolean
+                          addresses:
+                            description: The addresses that the node has told. By them, the storage host knows its connections.
+                            type: array
+                            maxItems: 32
+                            items:
+                              type: string
+                              maxLength: 45
                 publishedInitiators:
                   description: The host NQNs that the target has admitted and not yet fenced.
                   type: array

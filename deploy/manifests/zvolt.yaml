@@ -1353,6 +1353,14 @@ spec:
                     direct:
                       description: Set if direct attach has made or adopted the admission.
                       properties:
+                        addresses:
+                          description: The addresses that the node has told. By them,
+                            the storage host knows its connections.
+                          items:
+                            maxLength: 45
+                            type: string
+                          maxItems: 32
+                          type: array
                         ending:
                           description: Whether no pod of the node uses the volume
                             any more. The node is fenced when it has let go.

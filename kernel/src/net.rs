@@ -9,9 +9,10 @@
 //!
 //! `blackhole` drops what the target sends from an address until its exports are ready, `route` looks
 //! up the route to an address, `echo` tests whether large packets arrive, and [`OwnAddress`] moves
-//! between machines.
+//! between machines. [`connections()`] lists TCP connections.
 
 mod blackhole;
+pub(crate) mod connections;
 mod echo;
 mod ffi;
 mod netlink;
@@ -24,6 +25,8 @@ use std::pin::Pin;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use nix::errno::Errno;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
 use rtnetlink::MulticastGroup::{Ipv4Ifaddr, Ipv6Ifaddr};
 use rtnetlink::new_multicast_connection;
 use rtnetlink::packet_core::NetlinkPayload;
@@ -31,6 +34,7 @@ use tokio::runtime::Runtime;
 use tokio_stream::{Stream, StreamExt};
 
 pub use self::blackhole::{blackhole, is_blackholed, unblackhole};
+pub use self::connections::{Connection, connections};
 pub use self::echo::{Echo, echo};
 use self::netlink::{SUBJECT, io_error, runtime};
 pub use self::own_address::OwnAddress;
@@ -50,6 +54,23 @@ pub fn can_listen(address: SocketAddr) -> Result<bool, SysError> {
             errno => Err(SysError::new("bind", address, errno)),
         },
     }
+}
+
+/// The addresses from which this machine can connect to others: those of interfaces that are up, without loopback and link-local
+/// ones. kube-proxy keeps the addresses of all services on an interface that is down.
+pub fn source_addresses() -> Result<Vec<IpAddr>, SysError> {
+    let listed = getifaddrs().map_err(|errno| SysError::new("getifaddrs", SUBJECT, errno))?;
+    let up = listed.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
+    let addresses = up.filter_map(|entry| {
+        let address = entry.address?;
+        let v4 = address.as_sockaddr_in().map(|a| a.ip());
+        let v6 = address.as_sockaddr_in6().map(|a| a.ip());
+        let v4 = v4.filter(|ip| !ip.is_link_local()).map(IpAddr::from);
+        v4.or(v6
+            .filter(|ip| !ip.is_unicast_link_local())
+            .map(IpAddr::from))
+    });
+    Ok(addresses.filter(|ip| !ip.is_loopback()).collect())
 }
 
 /// A notification about the addresses of this machine.

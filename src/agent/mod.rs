@@ -8,6 +8,7 @@ pub mod adopt;
 mod collect;
 mod collected_pools;
 mod config;
+mod connections;
 mod controller_range;
 mod export;
 pub mod exports;
@@ -67,9 +68,11 @@ use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::{Volume, reason};
 use crate::model::volume_import::{ImportState, VolumeImport};
 use crate::ops::Journal;
+use crate::store::connections::Reporter;
 use crate::store::{self, Change, Objects, Store, Watch};
 use collected_pools::{CollectedPools, Search};
 pub use config::{AgentConfig, Roots};
+use connections::{Admitted, Sampler};
 pub use export::nfs::{has_shares as has_nfs_shares, is_server_taken as is_nfs_server_taken};
 use export::nvme::Namespaces;
 use host::KernelHost;
@@ -118,6 +121,7 @@ pub struct Agent<S, H = KernelHost> {
     host: H,
     pools: watch::Sender<Vec<PoolStatus>>,
     cache_modes: watch::Sender<CacheModes>,
+    reporter: Option<Reporter>,
 }
 
 impl<S: Store> Agent<S> {
@@ -165,7 +169,13 @@ impl<S: Store, H: Host> Agent<S, H> {
             host,
             pools: watch::Sender::default(),
             cache_modes: watch::Sender::default(),
+            reporter: None,
         })
+    }
+
+    /// Has the agent report which of its nodes it does not hear from, once it serves.
+    pub fn with_reporter(self, reporter: Option<Reporter>) -> Self {
+        Self { reporter, ..self }
     }
 
     /// This host's pools as they were last reported, for `/metrics`.
@@ -243,6 +253,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             collected_pools: CollectedPools::default(),
             port_holds: PortHolds::default(),
             next_key_try: None,
+            sampler: None,
             await_pools: self.config.await_pools,
             parallel,
             host_events,
@@ -254,6 +265,7 @@ impl<S: Store, H: Host> Agent<S, H> {
         }
         // The receiver may be gone: nobody has to wait for it.
         let _ = ready.send(());
+        agent.sampler = self.reporter.map(Sampler::start);
         loop {
             tokio::select! {
                 handled = agent.handle_next_event() => handled?,
@@ -304,6 +316,8 @@ struct AgentLoop<S, H> {
     port_holds: PortHolds,
     /// When volumes that lack their key are tried again.
     next_key_try: Option<Instant>,
+    /// Looks at the connections of nodes, if they are to be reported.
+    sampler: Option<Sampler>,
     /// How long start-up holds the ports for volumes that it cannot export yet.
     await_pools: Duration,
 }
@@ -355,6 +369,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.next_key_try = None;
                 self.volumes.reconcile_where(keys::lacks_key);
             }
+            () = wait_until(self.sampler.as_ref().map(|sampler| sampler.next_sample)) => self.sample_connections(),
             () = wait_until(self.movable.next_look) => self.look_at_pools(),
             () = wait_until(self.report_schedule.due()) => {
                 self.report_schedule.begin();
@@ -406,6 +421,20 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             }
         }
         Ok(())
+    }
+
+    fn sample_connections(&mut self) {
+        let (site, pools) = (&self.reconciler.site, self.pools.borrow());
+        let mut admitted = Admitted::default();
+        let own = self.volumes.all();
+        for volume in own.filter(|volume| volume.spec.owner_node == site.node) {
+            let works = |pool: &PoolStatus| pool.name == volume.spec.pool && pool.is_usable();
+            let is_open = *self.port_holds.of(&site.port_group(volume)) == PortHold::Open;
+            admitted.add(volume, is_open && pools.iter().any(works));
+        }
+        if let Some(sampler) = &mut self.sampler {
+            sampler.sample(admitted);
+        }
     }
 
     /// Opens held ports once nothing is left to link.

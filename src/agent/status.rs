@@ -121,6 +121,9 @@ pub fn cache_lost(volume: &Volume, admissions: Vec<Admission>, now: &str) -> Vol
         "the storage host stopped without flushing this write-back volume, which was found at {now}: pods that had it then \
          get I/O errors; delete them, so that they start again"
     );
+    // Its time is that of the last loss: failover restarts the pods that are older.
+    let conditions = &mut status.conditions;
+    conditions.retain(|c| c.kind != write_cache::LOST_CONDITION);
     let verdict = ("True", reason::WRITE_CACHE_LOST, message.as_str());
     let generation = volume.metadata.generation;
     set(

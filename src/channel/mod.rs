@@ -21,6 +21,8 @@ pub use self::tls::{PublicKey, ServerKey};
 
 /// The metadata in which a node sends its node ID.
 pub const NODE_ID_KEY: &str = "zvolt-node-bin";
+/// The metadata with the IP addresses of the node that calls, separated by commas.
+pub const ADDRESSES_KEY: &str = "zvolt-addresses";
 /// How long it may take to connect, with the handshake of TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long TCP alone may take, with one packet lost. A Service may lead to a replica on a dead machine, and the next attempt to another.

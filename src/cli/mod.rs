@@ -441,6 +441,8 @@ mod tests {
             "zvolt node --node-id n --kubelet-dir relative",
             "zvolt node --node-id n --kubelet-dir /a/../b",
             "zvolt node --node-id n --keep-alive-tmo 0",
+            "zvolt controller --namespace n --failover-after 60",
+            "zvolt controller --namespace n --direct-attach :9813 --failover-after 29",
             "zvolt node --node-id n --rpc-timeout 0",
             "zvolt node --node-id n --fast-io-fail-tmo -2",
             "zvolt node --portal 10.0.0.1:1",

@@ -15,9 +15,9 @@ use super::key_options::KeyOptions;
 use zvolt_kernel::net::OwnAddress;
 
 use crate::agent::{self, AgentConfig};
-use crate::csi::healthz;
 use crate::csi::registration;
 use crate::csi::socket::Endpoint;
+use crate::csi::{Failover, healthz};
 use crate::model::names;
 use crate::node::{KUBELET_DIR, NodeConfig, RULES_DIR};
 use crate::telemetry::spans::parse_collector;
@@ -55,6 +55,10 @@ pub(super) struct Controller {
     /// address. :PORT listens on every address. It needs the Service, Secret and ConfigMap zvolt-channel. Default: off
     #[arg(long, value_name = "ADDR:PORT", env = "ZVOLT_DIRECT_ATTACH")]
     pub(super) direct_attach: Option<healthz::Address>,
+    /// Fence a node, and delete its pods that have volumes, when it has been neither Ready nor connected to its storage hosts for
+    /// this time; at least 30. Also restart pods whose volume has lost its write cache. Agents need --report-connections. Default: off
+    #[arg(long, value_name = "SECONDS", env = "ZVOLT_FAILOVER_AFTER", requires = "direct_attach", value_parser = clap::value_parser!(u64).range(Failover::LEAST_SECONDS..=86_400))]
+    pub(super) failover_after: Option<u64>,
     /// Socket on which CSI calls are served
     #[arg(
         long,
@@ -97,6 +101,10 @@ pub(super) struct Agent {
     pub(super) network: Network,
     #[command(flatten)]
     pub(super) priority: Priority,
+    /// Report in the agent's Lease which nodes with volumes this host does not hear from, for --failover-after of the
+    /// controller
+    #[arg(long, env = "ZVOLT_REPORT_CONNECTIONS")]
+    pub(super) report_connections: bool,
     /// Socket that `zvolt trace` connects to
     #[arg(
         long,

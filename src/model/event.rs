@@ -21,6 +21,8 @@ use super::volume_import::VolumeImport;
 use super::workload::PodRef;
 use super::write_cache;
 
+pub mod failover;
+
 /// Reasons that only Events have. Others are the reason of a condition.
 pub mod reason {
     use crate::model::reason::reasons;
@@ -47,6 +49,18 @@ pub mod reason {
         /// A node has lost its access, because its admission has ended or the volume is being deleted.
         NODE_FENCED = "NodeFenced", on "Volume",
             remedy "nothing; if the node still runs the pod, find out why the volume was detached";
+        /// The [failover policy](failover.md) has deleted the pod, because its node is dead.
+        FAILED_OVER = "FailedOver", on "pod",
+            remedy "repair the node";
+        /// The pod's node is dead, but the failover policy cannot fence all of the pod's volumes.
+        FAILOVER_SKIPPED = "FailoverSkipped", on "pod",
+            remedy "if the node is shut down, give it the taint `out-of-service`";
+        /// So many nodes have failed at once that the failover policy does nothing.
+        FAILOVER_WITHHELD = "FailoverWithheld", on "Node",
+            remedy "repair the network, or give nodes that are shut down the taint `out-of-service`";
+        /// The failover policy has deleted the pod, because its volume has lost its write cache.
+        POD_RESTARTED = "PodRestarted", on "pod",
+            remedy "nothing";
         /// The ext4 filesystem had errors, and was repaired when no node used it any more.
         MENDED = "FilesystemMended", on "Volume, claim",
             remedy "check the data, and the pool: is it full, or suspended?";
@@ -117,6 +131,8 @@ pub enum Kind {
         /// Its namespace.
         namespace: String,
     },
+    /// A Node.
+    Node,
     /// A pod.
     Pod {
         /// Its namespace.
@@ -136,6 +152,16 @@ pub struct Subject {
 }
 
 impl Subject {
+    fn of_pod(pod: &PodRef) -> Self {
+        Self {
+            kind: Kind::Pod {
+                namespace: pod.namespace.clone(),
+            },
+            name: pod.name.clone(),
+            uid: pod.uid.clone(),
+        }
+    }
+
     fn of(kind: Kind, object: &impl Object) -> Self {
         let metadata = object.metadata();
         Self {
@@ -352,14 +378,7 @@ pub fn access_denied(volume: &Volume, node: &str, why: &str) -> Event {
 
 /// The Event for a pod that waits for a volume, with direct attach.
 pub fn pod_waits(pod: &PodRef, reason: &str, note: String) -> Event {
-    let subject = Subject {
-        kind: Kind::Pod {
-            namespace: pod.namespace.clone(),
-        },
-        name: pod.name.clone(),
-        uid: pod.uid.clone(),
-    };
-    Event::warning("Admit", reason, note, subject)
+    Event::warning("Admit", reason, note, Subject::of_pod(pod))
 }
 
 /// The Events for a repaired filesystem. It is repaired when no node uses the volume any more.

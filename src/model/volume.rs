@@ -3,6 +3,8 @@
 //! The group is `zfs.csi.randomvariable.co.uk`, the version `v1alpha1`. The controller writes `spec` and
 //! `status.mappedInitiators`; the agent writes everything else in `status`.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -95,6 +97,22 @@ pub struct DirectAdmission {
     /// Whether no pod of the node uses the volume any more.
     #[serde(default)]
     pub ending: bool,
+    /// The addresses that the node has told. By them, the storage host knows its connections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+}
+
+impl DirectAdmission {
+    /// How many addresses a node may tell.
+    pub const MOST_ADDRESSES: usize = 16;
+
+    /// Adds addresses. The last ones stay too: a controller that has not yet noticed the end of the node's last connection would
+    /// put them back, and so on.
+    pub fn add_addresses(&mut self, told: &[IpAddr]) {
+        self.addresses.retain(|address| !told.contains(address));
+        self.addresses.splice(..0, told.iter().copied());
+        self.addresses.truncate(2 * Self::MOST_ADDRESSES);
+    }
 }
 
 /// The state of Namespace Write Protect (NVMe base spec, feature 84h) as the agent reports it.
@@ -357,6 +375,21 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_admission_has_room_for_the_addresses_of_two_connections() {
+        let told = |net: u8| -> Vec<IpAddr> { (0..16).map(|n| [10, net, 0, n].into()).collect() };
+        let mut direct = DirectAdmission {
+            id: String::new(),
+            pod: PodRef::default(),
+            ending: false,
+            addresses: Vec::new(),
+        };
+        for net in [1, 2, 3, 3] {
+            direct.add_addresses(&told(net));
+        }
+        assert_eq!(direct.addresses, [told(3), told(2)].concat());
+    }
 
     /// Otherwise the agent would give the namespace other identifiers, and the node's kernel would drop it.
     #[test]

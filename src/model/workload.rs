@@ -35,8 +35,21 @@ pub struct Pod {
     pub created: String,
     /// Whether its deletion has been requested. Its containers may still run.
     pub is_terminating: bool,
+    /// Whether it was deleted without a grace period, and only a finalizer keeps it.
+    pub is_deleted_by_force: bool,
+    /// Whether something makes it again when it is deleted.
+    pub has_controller: bool,
     /// The claims of its volumes.
     pub claims: Vec<PodClaim>,
+}
+
+/// How a pod is deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deletion {
+    /// It stays until kubelet has stopped its containers.
+    Graceful,
+    /// It is removed at once.
+    Forced,
 }
 
 /// A claim that a pod uses.
@@ -85,6 +98,8 @@ pub struct PersistentVolume {
 pub struct Node {
     /// Whether its condition Ready is true.
     pub is_ready: bool,
+    /// When that condition has last changed, in seconds since 1970. It is only compared with itself.
+    pub ready_changed: Option<i64>,
     /// Whether it has the taint [`OUT_OF_SERVICE`].
     pub is_out_of_service: bool,
 }
@@ -105,6 +120,21 @@ pub struct VolumeSummary {
     pub version: String,
     /// The nodes that have an admission of direct attach.
     pub nodes: Vec<String>,
+    /// The nodes that have another admission.
+    pub other_nodes: Vec<String>,
+    /// Its storage host.
+    pub host: String,
+    /// Set while it has the condition `WritesLost`.
+    pub loss: Option<Loss>,
+}
+
+/// The loss of a volume's write cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Loss {
+    /// When the storage host has found it, RFC 3339, UTC.
+    pub found: String,
+    /// The nodes that may write to the volume over the network.
+    pub writers: Vec<String>,
 }
 
 /// News about the objects of one kind. Their keys are `namespace/name` for pods and claims, and else the name.

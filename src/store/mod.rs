@@ -7,6 +7,7 @@
 pub mod agents;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
+pub mod connections;
 pub mod dir;
 #[cfg(any(test, feature = "conformance"))]
 pub mod full;

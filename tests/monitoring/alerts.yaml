@@ -8,6 +8,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'zvolt_agent_up{instance="c",host="storage0"}', values: 1x60}
+      - {series: 'zvolt_failover_nodes{instance="c",state="withheld"}', values: 0x60}
+      - {series: 'zvolt_failover_nodes{instance="c",state="given-up"}', values: 1x60}
       - {series: 'zvolt_controllers{instance="node0",state="live"}', values: 2x60}
       - {series: 'zvolt_controllers{instance="node0",state="connecting"}', values: 0x60}
       - {series: 'zvolt_pool_health{instance="storage0",pool="tank",health="ONLINE"}', values: 1x60}
@@ -44,6 +46,17 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltAgentDown",alertstate="firing",host="storage0",severity="critical"}', value: 1}
+
+  - name: many nodes have failed, and a controller that has just started still counts
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_failover_nodes{instance="c",state="withheld"}', values: 0x5 3x10}
+      - {series: 'zvolt_failover_nodes{instance="d",state="withheld"}', values: 0x15}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 7m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltFailoverWithheld",alertstate="firing",severity="critical"}', value: 1}
 
   - name: a pool has lost a disk
     interval: 1m

@@ -28,8 +28,8 @@ of releases that had no other, and nothing is checked. */}}
 {{- with int (dig "failoverAfterSeconds" 0 (.Values.attach | default dict)) }}
 {{- if not (include "zvolt.has-channel" $) }}
 {{- fail "attach.failoverAfterSeconds needs direct attach, but the mode is attacher. Set it to 0, or change the mode: docs/direct-attach.md" }}
-{{- else if lt . 20 }}
-{{- fail "attach.failoverAfterSeconds must be 0, or at least 20: in less time a node that lives can look dead" }}
+{{- else if lt . 30 }}
+{{- fail "attach.failoverAfterSeconds must be 0, or at least 30: in less time a node that lives can look dead" }}
 {{- end }}
 {{- . }}
 {{- end }}

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::files::with_folder;
 use crate::nvme::{self, ConnectOptions, HostIdentity, Transport};
 use crate::probe::{self, Content};
-use crate::{nfsd, uevent, zfs};
+use crate::{net, nfsd, uevent, zfs};
 
 /// A datagram of the kernel's uevent socket.
 pub fn uevent(data: &[u8]) {
@@ -24,6 +24,18 @@ pub fn uevent(data: &[u8]) {
         again.push_str(&format!("{key}={value}\0"));
     }
     assert_eq!(again, String::from_utf8_lossy(data));
+}
+
+/// A datagram of the kernel's list of TCP connections.
+pub fn connections(data: &[u8]) {
+    let Ok(part) = net::connections::parse(data) else {
+        return;
+    };
+    // Each needs a header, a socket and its times.
+    assert!(part.connections.len() * 148 <= data.len());
+    for connection in part.connections {
+        assert_eq!(connection.peer, connection.peer.to_canonical());
+    }
 }
 
 /// The first 4 KiB of a device.

@@ -10,13 +10,14 @@ use std::fs;
 use std::path::Path;
 
 pub use files::{mountinfo, nfs_upcall, procfs, sysfs};
-pub use messages::{discovery, fabrics, nfs_requests, superblock, uevent, zfs_label};
+pub use messages::{connections, discovery, fabrics, nfs_requests, superblock, uevent, zfs_label};
 
 /// A target of the fuzzer: its name, which is also that of its folder of seeds, and its function.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// The targets of this crate whose seeds any machine can replay. That of [`zfs_label`] needs the libraries of ZFS.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
+    ("connections", connections),
     ("discovery", discovery),
     ("fabrics", fabrics),
     ("mountinfo", mountinfo),

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::super::serve::metrics::metrics;
 use super::{code, format_table};
 use crate::agent::Pools;
-use crate::csi::{AgentMetrics, NodeChannel};
+use crate::csi::{AgentMetrics, Failover, NodeChannel};
 use crate::model::storage_node::PoolStatus;
 use crate::node::Controllers;
 use crate::ops::{Journal, Timeline};
@@ -53,7 +53,9 @@ fn report() -> String {
     let agents = Some(AgentMetrics::example());
     let metrics = metrics(&journal, Some(Controllers { sys }), Some(pools), agents);
     let channel = NodeChannel::new("/nowhere".into(), journal);
-    metrics.with_collector(channel).encode().unwrap()
+    let metrics = metrics.with_collector(channel);
+    let failover = Failover::after(std::time::Duration::MAX).metrics();
+    metrics.with_collector(failover).encode().unwrap()
 }
 
 fn kind_of<'a>(text: &'a str, name: &str) -> &'a str {

@@ -10,6 +10,7 @@ use super::signals::Signals;
 use crate::agent::{self, Agent, AgentConfig, Pools};
 use crate::ops::Journal;
 use crate::store::Store;
+use crate::store::connections::Reporter;
 
 /// A running agent, and how to stop it.
 pub(super) struct AgentTask {
@@ -24,9 +25,10 @@ impl AgentTask {
         config: AgentConfig,
         store: Arc<S>,
         journal: Journal,
+        reporter: Option<Reporter>,
     ) -> Result<Self> {
         let agent = spawn_blocking(move || Agent::new(config, store, journal)).await?;
-        let agent = agent.context("start the agent")?;
+        let agent = agent.context("start the agent")?.with_reporter(reporter);
         let pools = agent.pools();
         let (ready, is_ready) = oneshot::channel();
         let (stop, stopped) = watch::channel(false);

@@ -31,13 +31,13 @@ use crate::csi::recreated_socket::RecreatedSocket;
 use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
 use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::csi::topology::Topology;
-use crate::csi::{AgentMetrics, NodeChannel, follow_owners, serve_direct_attach};
+use crate::csi::{AgentMetrics, Failover, NodeChannel, follow_owners, serve_direct_attach};
 use crate::model::portals;
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
-use crate::store::Store;
 use crate::store::dir::DirStore;
 use crate::store::kube::{KubeStore, Reporter};
+use crate::store::{Store, connections};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::ServiceInstance;
 
@@ -71,7 +71,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
         let store = spawn_blocking(move || DirStore::open(&store).context("open the store"));
         let store = Arc::new(store.await??);
         let config = options.storage.config(&node_id, &options.node.network);
-        let mut agent = AgentTask::start(config, store.clone(), journal.clone()).await?;
+        let mut agent = AgentTask::start(config, store.clone(), journal.clone(), None).await?;
         if !agent.wait_until_ready(signals).await? {
             return agent.stop().await;
         }
@@ -172,7 +172,14 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             },
         };
         let journal = Journal::new(JOURNAL_CAPACITY);
-        let metrics = metrics(&journal, None, None, Some(agents));
+        let mut metrics = metrics(&journal, None, None, Some(agents));
+        let failover = options
+            .failover_after
+            .map(Duration::from_secs)
+            .map(Failover::after);
+        if let Some(failover) = &failover {
+            metrics = metrics.with_collector(failover.metrics());
+        }
         let services = services(Some(controller), None, journal.clone(), &options.timeouts);
         let server = Server::start(services, endpoint).await?;
         let healthz = options.health.healthz.as_ref();
@@ -189,7 +196,9 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
                 format!("listen on {address}: choose another address or port by --direct-attach")
             })?;
             let consumers = options.consumers.consumers;
-            side_services.add(serve_direct_attach(store, listener, consumers, journal));
+            side_services.add(serve_direct_attach(
+                store, listener, consumers, failover, journal,
+            ));
         }
         server.run(signals, None, side_services).await
     })
@@ -215,9 +224,13 @@ pub(super) fn agent(options: options::Agent) -> Result<Exit> {
         // The socket comes first: a second agent on this host fails to bind it, and ends before it changes anything.
         let server = Server::start(services, options.endpoint).await?;
         let (leases, node) = (store.clone(), options.node_id.clone());
-        tokio::spawn(async move { leases.hold_lease(&node).await });
+        let (reporter, reports) = options
+            .report_connections
+            .then(connections::channel)
+            .unzip();
+        tokio::spawn(async move { leases.hold_lease(&node, reports).await });
         let config = options.storage.config(&options.node_id, &options.network);
-        let mut agent = AgentTask::start(config, store, journal.clone()).await?;
+        let mut agent = AgentTask::start(config, store, journal.clone(), reporter).await?;
         let metrics = metrics(&journal, None, Some(agent.pools()), None);
         // Telemetry starts before the agent is ready, so that it shows what delays the agent.
         let instance = ServiceInstance {

@@ -16,10 +16,11 @@ use uuid::Uuid;
 use zvolt_proto::channel::admissions_client::AdmissionsClient;
 
 use super::{Admissions, Link, release};
-use crate::channel::{self, NODE_ID_KEY};
+use crate::channel::{self, ADDRESSES_KEY, NODE_ID_KEY};
 use crate::csi::calls::Running;
 use crate::csi::notice::Notice;
 use crate::model::names::is_handle;
+use crate::model::volume::DirectAdmission;
 use crate::node::Node;
 
 /// The longest message of the controller, in bytes.
@@ -74,6 +75,16 @@ impl Admissions {
     }
 }
 
+/// This machine's addresses. Only failover needs them, so the node connects without them too.
+async fn own_addresses() -> String {
+    let found = tokio::task::spawn_blocking(zvolt_kernel::net::source_addresses).await;
+    let found = found.into_iter().flatten().flatten();
+    let each = found
+        .take(DirectAdmission::MOST_ADDRESSES)
+        .map(|a| a.to_string());
+    each.collect::<Vec<_>>().join(",")
+}
+
 async fn follow_once(
     admissions: &Arc<Admissions>,
     (node, node_id): (&Arc<Node>, &str),
@@ -94,6 +105,7 @@ async fn follow_once(
     let mut request = Request::new(UnboundedReceiverStream::new(outgoing));
     let metadata = request.metadata_mut();
     metadata.insert("authorization", token);
+    metadata.insert(ADDRESSES_KEY, own_addresses().await.try_into()?);
     metadata.insert_bin(NODE_ID_KEY, MetadataValue::from_bytes(node_id.as_bytes()));
     let failed = |status: Status| anyhow!("{address}: {}", status.message());
     let welcome = timeout(WELCOME_TIMEOUT, client.follow(request)).await;

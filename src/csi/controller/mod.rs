@@ -35,7 +35,7 @@ use std::time::Instant;
 pub use self::agent_metrics::AgentMetrics;
 #[cfg(debug_assertions)]
 pub(super) use self::create::WantedVolume;
-pub use self::direct::serve_direct_attach;
+pub use self::direct::{Failover, serve_direct_attach};
 pub use self::owners::follow_owners;
 pub(super) use self::service::ControllerService;
 use self::wait::within;

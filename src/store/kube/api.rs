@@ -304,11 +304,21 @@ pub(super) async fn write(
     client: &Client,
     verb: Method,
     path: &str,
-    (content, body): (&str, &Value),
+    body: (&str, &Value),
 ) -> Result<(), Error> {
+    let written = write_and_read::<IgnoredAny>(client, verb, path, body);
+    written.await.map(drop)
+}
+
+/// The same, and returns the object as it is then.
+pub(super) async fn write_and_read<R: DeserializeOwned>(
+    client: &Client,
+    verb: Method,
+    path: &str,
+    (content, body): (&str, &Value),
+) -> Result<R, Error> {
     let target = format!("{path}?{WRITE}");
-    let answer = send::<IgnoredAny>(client, verb, &target, Some((content, body)));
-    answer.await.map(drop)
+    send(client, verb, &target, Some((content, body))).await
 }
 
 /// Reads an object that does not belong to the store.

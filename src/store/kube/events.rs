@@ -137,6 +137,8 @@ impl EventWriter {
         let (key, now) = (SeriesKey::of(event), Instant::now());
         let namespace = match &event.subject.kind {
             Kind::Claim { namespace } | Kind::Pod { namespace } => namespace,
+            // The API server takes Events about objects without a namespace only there.
+            Kind::Node => "default",
             _ => &self.namespace,
         };
         check_name(namespace)?;
@@ -203,6 +205,7 @@ fn regarding(Subject { kind, name, uid }: &Subject, namespace: &str) -> Value {
         Kind::StorageNode => (group_version.as_str(), StorageNode::API_KIND),
         Kind::Pool => (group_version.as_str(), Pool::API_KIND),
         Kind::VolumeImport => (group_version.as_str(), VolumeImport::API_KIND),
+        Kind::Node => return json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}),
         Kind::Claim { .. } => ("v1", "PersistentVolumeClaim"),
         Kind::Pod { .. } => ("v1", "Pod"),
     };

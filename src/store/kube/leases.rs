@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use tokio::time::{sleep_until, timeout_at};
 
 use super::KubeStore;
-use super::api::{JSON, MERGE_PATCH, name_of, read, write};
+use super::api::{JSON, MERGE_PATCH, name_of, read, write_and_read};
 use crate::model::names;
 use crate::store::agents::{LEASE_DURATION, RENEWAL_PERIOD, Renewals};
+use crate::store::connections::{self, Findings, Renewal, Reports};
 use crate::store::{Error, time};
 
 fn lease_name(node: &str) -> String {
@@ -19,38 +20,60 @@ fn lease_name(node: &str) -> String {
 
 impl KubeStore {
     /// Renews the Lease of this host's agent for as long as the future runs. An agent that may not, as with the rights of an older
-    /// chart, works without one.
-    pub async fn hold_lease(&self, node: &str) {
+    /// chart, works without one. Each renewal carries the newest of `reports`.
+    pub async fn hold_lease(&self, node: &str, mut reports: Option<Reports>) {
         let mut has_warned = false;
         loop {
             let next = (Instant::now() + RENEWAL_PERIOD).into();
-            match timeout_at(next, self.renew_lease(node)).await {
-                Ok(Ok(())) => has_warned = false,
+            let findings = reports
+                .as_mut()
+                .map(|r| r.findings.borrow_and_update().clone());
+            match timeout_at(next, self.renew_with(node, findings.flatten())).await {
+                Ok(Ok(lease)) => {
+                    if let Some(inherited) = reports.as_mut().and_then(|r| r.inherited.take()) {
+                        // The agent may have stopped.
+                        drop(inherited.send(connections::seen_in(&lease)));
+                    }
+                    has_warned = false;
+                }
                 Ok(Err(error)) if !has_warned => {
                     tracing::warn!(%error, "the Lease of this agent was not renewed, so controllers cannot tell that it runs: this is tried again");
                     has_warned = true;
                 }
                 _ => {}
             }
-            sleep_until(next).await;
+            // A node that is heard again must not stay in the report for another period.
+            let news = async { reports.as_mut()?.findings.changed().await.ok() };
+            tokio::select! {
+                Some(()) = news => {}
+                () = sleep_until(next) => {}
+            }
         }
     }
 
     /// Renews the Lease of an agent once, and creates it if there is none.
     pub async fn renew_lease(&self, node: &str) -> Result<(), Error> {
+        self.renew_with(node, None).await.map(drop)
+    }
+
+    /// Returns the renewed Lease.
+    async fn renew_with(&self, node: &str, findings: Option<Findings>) -> Result<Value, Error> {
         let (leases, name) = (self.leases_path(), lease_name(node));
+        let renew_time = time::micros(SystemTime::now());
+        let annotations = connections::annotations(findings.as_ref(), &renew_time, Instant::now());
         let spec = json!({
             "holderIdentity": node,
             "leaseDurationSeconds": LEASE_DURATION.as_secs(),
-            "renewTime": time::micros(SystemTime::now()),
+            "renewTime": renew_time,
         });
-        let (path, change) = (format!("{leases}/{name}"), json!({"spec": spec}));
-        match write(&self.client, Method::PATCH, &path, (MERGE_PATCH, &change)).await {
+        let path = format!("{leases}/{name}");
+        let change = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        match write_and_read(&self.client, Method::PATCH, &path, (MERGE_PATCH, &change)).await {
             Err(Error::Refused { code: 404, .. }) => {
                 let lease = json!({
                     "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": spec,
                 });
-                write(&self.client, Method::POST, &leases, (JSON, &lease)).await
+                write_and_read(&self.client, Method::POST, &leases, (JSON, &lease)).await
             }
             renewed => renewed,
         }
@@ -85,6 +108,18 @@ impl KubeStore {
         let listed = read(&self.client, &self.leases_path()).await?;
         let leases = listed["items"].as_array().into_iter().flatten();
         Ok(leases.filter_map(renewal_in).collect())
+    }
+
+    /// The same, with what each agent has reported of its connections.
+    pub async fn connection_reports(&self) -> Result<BTreeMap<String, Renewal>, Error> {
+        let listed = read(&self.client, &self.leases_path()).await?;
+        let leases = listed["items"].as_array().into_iter().flatten();
+        let reports = leases.filter_map(|lease| {
+            let (host, time) = renewal_in(lease)?;
+            let silences = connections::silences_in(lease);
+            Some((host, Renewal { time, silences }))
+        });
+        Ok(reports.collect())
     }
 
     fn leases_path(&self) -> String {

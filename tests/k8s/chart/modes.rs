@@ -136,8 +136,8 @@ fn failover_is_off_by_default_and_needs_direct_attach() {
     for (wrong, reason) in [
         (failover, "needs direct attach"),
         (
-            "attach.mode=direct,attach.failoverAfterSeconds=19",
-            "at least 20",
+            "attach.mode=direct,attach.failoverAfterSeconds=29",
+            "at least 30",
         ),
     ] {
         let error = helm.template(chart::NAMESPACE, &["--set", wrong]);

@@ -4,6 +4,7 @@
 //! has changed since it was read.
 
 mod bindings;
+mod failover;
 mod plan;
 mod reconcile;
 mod service;
@@ -21,6 +22,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::bindings::Bindings;
+pub use self::failover::Failover;
+use self::failover::GivenUp;
 use self::plan::{Facts, NodeFacts};
 use self::service::Connection;
 use self::view::View;
@@ -46,6 +49,7 @@ pub async fn serve_direct_attach(
     store: Arc<KubeStore>,
     listener: TcpListener,
     consumers: Vec<String>,
+    failover: Option<Failover>,
     journal: Journal,
 ) -> Result<()> {
     let direct = Arc::new(DirectAttach {
@@ -54,6 +58,7 @@ pub async fn serve_direct_attach(
         journal,
         state: Mutex::default(),
         is_complete: watch::Sender::new(false),
+        view_changes: watch::Sender::new(()),
         turns: Semaphore::new(PARALLEL_VOLUMES),
     });
     let (key, newest_key) = watch::channel(None);
@@ -65,6 +70,11 @@ pub async fn serve_direct_attach(
         tokio::join!(
             store.follow_workloads(move |update| follower.take_note(update)),
             publish_key(&store, key),
+            async {
+                if let Some(failover) = failover {
+                    failover.run(direct.clone()).await;
+                }
+            },
             direct.disconnect_while_cut_off(),
         )
     };
@@ -116,6 +126,8 @@ struct DirectAttach {
     state: Mutex<State>,
     /// Turns true when the view has all kinds of objects.
     is_complete: watch::Sender<bool>,
+    /// Notified when a Node or a Volume has changed.
+    view_changes: watch::Sender<()>,
     turns: Semaphore,
 }
 
@@ -130,7 +142,7 @@ struct State {
     /// Wakes the task of a volume. A volume has one while something is under way.
     tasks: HashMap<String, mpsc::Sender<()>>,
     /// The nodes that the failover policy has given up.
-    given_up: BTreeSet<String>,
+    given_up: HashMap<String, GivenUp>,
 }
 
 impl State {
@@ -158,6 +170,9 @@ impl DirectAttach {
         let mut state = self.lock();
         if let ClusterUpdate::Pods(pods) = &update {
             state.bindings.take_note(pods, Instant::now().into_std());
+        }
+        if matches!(update, ClusterUpdate::Nodes(_) | ClusterUpdate::Volumes(_)) {
+            self.view_changes.send_replace(());
         }
         let mut handles = state.view.apply(update);
         // With a part of the view, pods that live would seem to be gone.
@@ -187,7 +202,9 @@ impl DirectAttach {
 
     fn facts(&self, handle: &str, volume: Option<&Volume>) -> Facts {
         let state = self.lock();
-        let users = state.view.users(handle);
+        let given_up = |node: &str| state.given_up.get(node).filter(|g| g.has_volume(handle));
+        let mut users = state.view.users(handle);
+        users.retain(|user| given_up(&user.pod.node).is_none_or(|g| g.waits_for(&user.pod)));
         let mapped = volume.iter().flat_map(|v| &v.status.mapped_initiators);
         let names = (users.iter().map(|user| &user.pod.node))
             .chain(mapped.map(|mapping| &mapping.node_name))
@@ -198,7 +215,8 @@ impl DirectAttach {
                 object: state.view.node(name),
                 is_connected: connection.is_some(),
                 is_consumer: self.consumers.is_empty() || self.consumers.contains(name),
-                is_given_up: state.given_up.contains(name),
+                is_given_up: given_up(name).is_some(),
+                addresses: connection.map(|c| c.addresses.clone()).unwrap_or_default(),
                 released: connection.and_then(|c| c.released(handle)),
             };
             (name.clone(), facts)

@@ -8,6 +8,7 @@
 //! Only an ending admission is ever fenced, and none becomes active again under the same ID (rule 4).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use super::super::holders::{Consumer, blocker, check_publish, publish_context};
 use super::view::User;
@@ -37,6 +38,8 @@ pub(super) struct NodeFacts {
     pub(super) is_consumer: bool,
     /// Whether the failover policy has given it up.
     pub(super) is_given_up: bool,
+    /// The addresses that it has told this controller.
+    pub(super) addresses: Vec<IpAddr>,
     /// The ID of the admission that it has let go of.
     pub(super) released: Option<String>,
 }
@@ -64,6 +67,8 @@ pub(super) enum Change {
     End(String, PodRef),
     /// Removes the ending admission of a node, so that the agent fences it.
     Fence(String, FenceReason),
+    /// Adds addresses to the admission of a node.
+    AddAddresses(String, Vec<IpAddr>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +83,10 @@ impl Change {
     pub(super) fn node(&self) -> &str {
         match self {
             Self::Admit(mapping, _) => &mapping.node_name,
-            Self::Keep(node, _) | Self::End(node, _) | Self::Fence(node, _) => node,
+            Self::Keep(node, _)
+            | Self::End(node, _)
+            | Self::Fence(node, _)
+            | Self::AddAddresses(node, _) => node,
         }
     }
 
@@ -89,6 +97,7 @@ impl Change {
             id: new_id,
             pod: pod.clone(),
             ending: false,
+            addresses: Vec::new(),
         };
         let own = mapped.iter_mut().find(|m| m.node_name == self.node());
         match (self, own) {
@@ -99,8 +108,18 @@ impl Change {
             (Self::Keep(_, pod), Some(own)) => own.direct = Some(admission(pod)),
             (Self::End(..), Some(own)) => own.direct.iter_mut().for_each(|d| d.ending = true),
             (Self::Fence(node, _), _) => mapped.retain(|m| m.node_name != *node),
+            (Self::AddAddresses(node, told), _) => add_addresses(volume, node, told),
             (Self::Keep(..) | Self::End(..), None) => {}
         }
+    }
+}
+
+/// Adds addresses to the admission of a node, if it has one.
+pub(super) fn add_addresses(volume: &mut Volume, node: &str, told: &[IpAddr]) {
+    let mut mapped = volume.status.mapped_initiators.iter_mut();
+    let own = mapped.find(|mapping| mapping.node_name == node);
+    if let Some(direct) = own.and_then(|mapping| mapping.direct.as_mut()) {
+        direct.add_addresses(told);
     }
 }
 
@@ -132,6 +151,10 @@ fn change_of(mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
     let Some(direct) = &mapping.direct else {
         return keep(user?);
     };
+    let has_new_address = node.addresses.iter().any(|a| !direct.addresses.contains(a));
+    if !direct.ending && user.is_some() && has_new_address {
+        return Some(Change::AddAddresses(name, node.addresses));
+    }
     if !direct.ending {
         return user
             .is_none()

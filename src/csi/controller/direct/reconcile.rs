@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::plan::{self, Change, Facts, FenceReason, Wait};
 use super::{DirectAttach, State};
 use crate::model::volume::{MAPPED_INITIATORS, Volume};
+use crate::model::workload::Pod;
 use crate::model::{event, names};
 use crate::ops::Timeline;
 use crate::store::{Error, Objects as _, Store as _};
@@ -121,6 +122,7 @@ impl Task<'_> {
         let (operation, step) = match change {
             Change::Admit(..) => ("controller.admit", "volume.map"),
             Change::Keep(..) => ("controller.admit", "admission.keep"),
+            Change::AddAddresses(..) => ("controller.update-admission", "admission.add-addresses"),
             Change::End(..) => ("controller.end-admission", "admission.end"),
             Change::Fence(..) => ("controller.release", "volume.unmap"),
         };
@@ -131,6 +133,9 @@ impl Task<'_> {
             }
             let mut changed = volume.clone();
             change.apply(&mut changed, Uuid::new_v4().simple().to_string());
+            // This saves a new admission a second write.
+            let told = facts.node(change.node()).addresses;
+            plan::add_addresses(&mut changed, change.node(), &told);
             let volumes = self.direct.store.volumes();
             let written = volumes.update_status_field(changed, MAPPED_INITIATORS);
             timeline.wait(step, written).await.map(Some)
@@ -142,7 +147,9 @@ impl Task<'_> {
             (Ok(None) | Err(Error::Conflict(..)), _) => drop(timeline.end(Ok(()))),
             (Err(error), _) => timeline.finish(Err(error.to_string())),
             (Ok(_), Change::Admit(..)) => drop(self.admitting.insert(node, timeline)),
-            (Ok(_), Change::Keep(..) | Change::End(..)) => timeline.finish(Ok(())),
+            (Ok(_), Change::Keep(..) | Change::End(..) | Change::AddAddresses(..)) => {
+                timeline.finish(Ok(()))
+            }
             (Ok(_), Change::Fence(_, reason)) => {
                 if *reason != FenceReason::Released {
                     tracing::warn!(
@@ -161,11 +168,14 @@ impl Task<'_> {
     /// Reads what the change rests on from the API server. Without this, a replica whose view lags would undo what another has done.
     async fn holds(&self, change: &Change, facts: &Facts) -> Result<bool, Error> {
         let store = &self.direct.store;
-        let known = facts.node(change.node()).object;
+        let known = facts.node(change.node());
+        let is_live = |pod: Pod| {
+            pod.is_live_on(known.object) && !(known.is_given_up && pod.is_deleted_by_force)
+        };
         Ok(match change {
             Change::Admit(_, pod) | Change::Keep(_, pod) => store.pod(pod).await?.is_some(),
-            Change::End(_, pod) => !store.pod(pod).await?.is_some_and(|p| p.is_live_on(known)),
-            Change::Fence(_, FenceReason::Released) => true,
+            Change::End(_, pod) => !store.pod(pod).await?.is_some_and(is_live),
+            Change::Fence(_, FenceReason::Released) | Change::AddAddresses(..) => true,
             Change::Fence(node, reason) => match (store.node(node).await?, reason) {
                 (None, _) => true,
                 (Some(node), FenceReason::GivenUp) => !node.is_ready,

@@ -1,6 +1,7 @@
 //! The controller's end of the channel: who a node is, what it is told, and what it has released.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,9 +17,10 @@ use zvolt_proto::channel::admissions_server::{Admissions, AdmissionsServer};
 
 use super::DirectAttach;
 use super::bindings::Waits;
-use crate::channel::NODE_ID_KEY;
+use crate::channel::{ADDRESSES_KEY, NODE_ID_KEY};
 use crate::csi::notice::Notice;
 use crate::model::quote;
+use crate::model::volume::DirectAdmission;
 
 /// The longest message of a node, in bytes.
 const MESSAGE_MAX: usize = 1 << 10;
@@ -34,6 +36,8 @@ const CONNECTION_MAX: Duration = Duration::from_secs(3600);
 /// A node that is connected. Dropping this ends the call.
 pub(super) struct Connection {
     pub(super) number: u64,
+    /// The addresses that the node has told.
+    pub(super) addresses: Vec<IpAddr>,
     notices: mpsc::Sender<proto::Notice>,
     /// The last notice about each volume, and whether the node has answered it with a release.
     told: HashMap<String, (Notice, bool)>,
@@ -125,6 +129,16 @@ impl Service {
     }
 }
 
+/// The addresses that a node tells. One that is left out only keeps the node from failing over.
+fn addresses_in(metadata: &MetadataMap) -> Vec<IpAddr> {
+    let text = metadata.get(ADDRESSES_KEY).and_then(|v| v.to_str().ok());
+    let each = text
+        .unwrap_or_default()
+        .split(',')
+        .take(DirectAdmission::MOST_ADDRESSES);
+    each.filter_map(|address| address.parse().ok()).collect()
+}
+
 #[tonic::async_trait]
 impl Admissions for Service {
     async fn follow(
@@ -143,7 +157,7 @@ impl Admissions for Service {
         }
         let (notices, outgoing) = mpsc::channel(BACKLOG_MAX);
         let (open, closed) = oneshot::channel();
-        let number = direct.connect(&node, notices, open);
+        let number = direct.connect(&node, addresses_in(&metadata), notices, open);
         tracing::info!(node, "a node has connected");
         tokio::spawn(async move {
             tokio::select! {
@@ -167,6 +181,7 @@ impl DirectAttach {
     fn connect(
         self: &Arc<Self>,
         node: &str,
+        addresses: Vec<IpAddr>,
         notices: mpsc::Sender<proto::Notice>,
         open: oneshot::Sender<()>,
     ) -> u64 {
@@ -175,6 +190,7 @@ impl DirectAttach {
         let number = state.connections_made;
         let connection = Connection {
             number,
+            addresses,
             notices,
             told: HashMap::new(),
             told_bindings: HashMap::new(),

@@ -7,7 +7,7 @@ use std::mem::{Discriminant, discriminant};
 
 use crate::model::names::is_handle;
 use crate::model::workload::{
-    Claim, ClusterUpdate, Node, PersistentVolume, Pod, Update, VolumeSummary,
+    Claim, ClusterUpdate, Node, PersistentVolume, Pod, PodClaim, Update, VolumeSummary,
 };
 
 /// How many kinds of objects are followed.
@@ -124,6 +124,28 @@ impl View {
         self.nodes.get(name).copied()
     }
 
+    pub(super) fn are_all_nodes_ready(&self) -> bool {
+        self.nodes.values().all(|node| node.is_ready)
+    }
+
+    pub(super) fn volume(&self, handle: &str) -> Option<&VolumeSummary> {
+        self.volumes.get(handle)
+    }
+
+    pub(super) fn volumes(&self) -> impl Iterator<Item = (&String, &VolumeSummary)> {
+        self.volumes.iter()
+    }
+
+    pub(super) fn pods_on(&self, node: &str) -> impl Iterator<Item = &Pod> {
+        self.pods.values().filter(move |pod| pod.node == node)
+    }
+
+    /// The handle of a claim's volume, if it has one of this driver.
+    pub(super) fn volume_of_claim(&self, claim: &PodClaim) -> Option<&str> {
+        let name = &self.claims.get(&claim.key)?.volume;
+        Some(&self.persistent_volumes.get(name)?.handle)
+    }
+
     /// Whether direct attach has admitted any node to the volume.
     pub(super) fn has_admissions(&self, handle: &str) -> bool {
         self.volumes
@@ -133,8 +155,7 @@ impl View {
 
     /// The volumes that a node is admitted to, or that one of its pods names.
     pub(super) fn volumes_of_node(&self, node: &str) -> BTreeSet<String> {
-        let pods = self.pods.values().filter(|pod| pod.node == node);
-        let named = pods.flat_map(|pod| self.volumes_of_pod(pod));
+        let named = self.pods_on(node).flat_map(|pod| self.volumes_of_pod(pod));
         let all = named.chain(self.admitted_to(node));
         all.filter(|handle| is_handle(handle)).collect()
     }

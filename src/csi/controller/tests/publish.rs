@@ -300,6 +300,7 @@ async fn adopt(cluster: &Cluster, ending: bool) {
             id: "1".into(),
             pod: Default::default(),
             ending,
+            addresses: Vec::new(),
         });
     };
     cluster.edit_status(adopt).await;

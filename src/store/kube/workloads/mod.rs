@@ -4,15 +4,17 @@ mod parse;
 
 use std::sync::Arc;
 
+use http::Method;
 use kube::Client;
 use serde::Deserialize;
+use serde_json::json;
 
 use self::parse::{ApiClaim, ApiNode, ApiObject, ApiPersistentVolume, ApiPod, ApiVolume};
 use super::api::{self, Events};
 use super::watch::{Follower, WatchTask};
 use super::{KubeStore, VERSION};
 use crate::model::DRIVER_NAME;
-use crate::model::workload::{ClusterUpdate, Node, Pod, PodRef, Update};
+use crate::model::workload::{ClusterUpdate, Deletion, Node, Pod, PodRef, Update};
 use crate::store::Error;
 
 /// How many objects one answer of a list has. A whole answer is in memory at once.
@@ -65,6 +67,24 @@ impl KubeStore {
         let path = format!("/api/v1/namespaces/{}/pods/{}", id.namespace, id.name);
         let found = self.summary::<ApiPod>(&path).await?;
         Ok(found.filter(|pod| pod.id.uid == id.uid))
+    }
+
+    /// Deletes this very pod, and no later one with its name. Returns false if it was gone already.
+    pub async fn delete_pod(&self, id: &PodRef, deletion: Deletion) -> Result<bool, Error> {
+        let path = format!("/api/v1/namespaces/{}/pods/{}", id.namespace, id.name);
+        let options = json!({
+            "apiVersion": "v1",
+            "kind": "DeleteOptions",
+            "preconditions": {"uid": id.uid},
+            "gracePeriodSeconds": (deletion == Deletion::Forced).then_some(0),
+        });
+        match api::write(&self.client, Method::DELETE, &path, (api::JSON, &options)).await {
+            Ok(()) => Ok(true),
+            Err(Error::Refused { reason, .. }) if matches!(&*reason, "NotFound" | "Conflict") => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Reads the newest state of a Node; `None` if it is gone.

@@ -6,8 +6,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::model::DRIVER_NAME;
 use crate::model::workload::{
-    Claim, Node, OUT_OF_SERVICE, PersistentVolume, Pod, PodClaim, PodRef, VolumeSummary,
+    Claim, Loss, Node, OUT_OF_SERVICE, PersistentVolume, Pod, PodClaim, PodRef, VolumeSummary,
 };
+use crate::model::write_cache::LOST_CONDITION;
+use crate::store::time;
 
 /// An object as the API server sends it.
 pub(super) trait ApiObject: DeserializeOwned + Clone + Send + 'static {
@@ -41,6 +43,7 @@ pub(super) struct Metadata {
     pub(super) resource_version: String,
     creation_timestamp: Option<String>,
     deletion_timestamp: Option<String>,
+    deletion_grace_period_seconds: Option<i64>,
     owner_references: Vec<Owner>,
 }
 
@@ -122,6 +125,8 @@ impl ApiObject for ApiPod {
             node: spec.node_name,
             created: metadata.creation_timestamp.unwrap_or_default(),
             is_terminating: metadata.deletion_timestamp.is_some(),
+            is_deleted_by_force: metadata.deletion_grace_period_seconds == Some(0),
+            has_controller: metadata.owner_references.iter().any(|o| o.controller),
             claims,
         })
     }
@@ -220,12 +225,13 @@ struct Taint {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeStatus {
-    conditions: Vec<NodeCondition>,
+    conditions: Vec<Condition>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct NodeCondition {
+#[serde(default, rename_all = "camelCase")]
+struct Condition {
+    last_transition_time: Option<String>,
     r#type: String,
     status: String,
 }
@@ -240,25 +246,35 @@ impl ApiObject for ApiNode {
 
     fn summarize(self) -> Option<Node> {
         let mut conditions = self.status.conditions.iter();
+        let ready = conditions.find(|c| c.r#type == "Ready");
         Some(Node {
-            is_ready: conditions.any(|c| c.r#type == "Ready" && c.status == "True"),
+            is_ready: ready.is_some_and(|c| c.status == "True"),
+            ready_changed: ready.and_then(|c| time::seconds(c.last_transition_time.as_ref()?)),
             is_out_of_service: self.spec.taints.iter().any(|t| t.key == OUT_OF_SERVICE),
         })
     }
 }
 
-pub(super) type ApiVolume = Object<IgnoredAny, VolumeStatus>;
+pub(super) type ApiVolume = Object<VolumeSpec, VolumeStatus>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct VolumeSpec {
+    owner_node: String,
+}
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct VolumeStatus {
     mapped_initiators: Vec<Mapping>,
+    conditions: Vec<Condition>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Mapping {
     node_name: String,
+    read_only: bool,
     direct: Option<IgnoredAny>,
 }
 
@@ -271,11 +287,23 @@ impl ApiObject for ApiVolume {
     }
 
     fn summarize(self) -> Option<VolumeSummary> {
-        let mappings = self.status.mapped_initiators.into_iter();
-        let direct = mappings.filter(|mapping| mapping.direct.is_some());
+        let host = self.spec.owner_node;
+        let nodes = |matches: &dyn Fn(&Mapping) -> bool| {
+            let mappings = self.status.mapped_initiators.iter().filter(|m| matches(m));
+            mappings.map(|m| m.node_name.clone()).collect()
+        };
+        let mut conditions = self.status.conditions.iter();
+        let lost = conditions.find(|c| c.r#type == LOST_CONDITION);
+        let loss = lost.map(|condition| Loss {
+            found: condition.last_transition_time.clone().unwrap_or_default(),
+            writers: nodes(&|m| !m.read_only && m.node_name != host),
+        });
         Some(VolumeSummary {
             version: self.metadata.resource_version,
-            nodes: direct.map(|mapping| mapping.node_name).collect(),
+            nodes: nodes(&|m| m.direct.is_some()),
+            other_nodes: nodes(&|m| m.direct.is_none()),
+            host,
+            loss,
         })
     }
 }
@@ -314,6 +342,20 @@ mod tests {
             *other.pointer_mut(field).unwrap() = value;
             assert_eq!(summary::<ApiPod>(&other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn a_lost_write_cache_concerns_those_that_write_over_the_network() {
+        let volume = summary::<ApiVolume>(&json!({"spec": {"ownerNode": "s"}, "status": {
+            "conditions": [{"type": "Ready"}, {"type": "WritesLost", "lastTransitionTime": "then"}],
+            "mappedInitiators": [
+                {"nodeName": "a", "direct": {}}, {"nodeName": "s", "direct": {}}, {"nodeName": "b", "readOnly": true},
+            ],
+        }}));
+        let volume = volume.unwrap();
+        assert!(volume.nodes == ["a", "s"] && volume.other_nodes == ["b"]);
+        let (found, writers) = ("then".into(), vec!["a".into()]);
+        assert_eq!(volume.loss, Some(Loss { found, writers }));
     }
 
     #[test]

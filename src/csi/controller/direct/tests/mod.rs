@@ -15,6 +15,7 @@ const HANDLE: &str = "pvc-1";
 const CLAIM: &str = "shop/orders";
 const READY: Node = Node {
     is_ready: true,
+    ready_changed: None,
     is_out_of_service: false,
 };
 
@@ -40,6 +41,8 @@ fn pod(name: &str, node: &str) -> Pod {
         node: node.into(),
         created: name.into(),
         is_terminating: false,
+        is_deleted_by_force: false,
+        has_controller: false,
         claims: vec![PodClaim {
             key: CLAIM.into(),
             is_ephemeral: false,

@@ -100,6 +100,7 @@ fn a_terminating_pod_is_live_unless_its_node_is_shut_down() {
         let node = Node {
             is_ready,
             is_out_of_service,
+            ..Node::default()
         };
         assert_eq!(pod.is_live_on(Some(node)), is_live, "{pod:?} {node:?}");
     }

@@ -1,0 +1,224 @@
+//! The established TCP connections of this network namespace, and when each has last received data (`NETLINK_SOCK_DIAG`,
+//! sock_diag(7); `tcp_get_info` in `net/ipv4/tcp.c`).
+//!
+//! The list has the sockets of the kernel's own servers too. It needs the module `tcp_diag`, which the kernel loads on demand,
+//! and no capability. `/proc/net/tcp` has no times, and a connection stays established for minutes after its peer has died.
+
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket,
+};
+
+use crate::error::SysError;
+
+const SUBJECT: &str = "NETLINK_SOCK_DIAG";
+
+/// Types of messages (`linux/netlink.h`, `linux/sock_diag.h`).
+const ERROR: u16 = 2;
+const DONE: u16 = 3;
+const BY_FAMILY: u16 = 20;
+/// `NLM_F_REQUEST | NLM_F_DUMP`.
+const DUMP: u16 = 0x301;
+/// The attribute with a `struct tcp_info` (`linux/inet_diag.h`).
+const INFO: u16 = 2;
+/// `TCP_ESTABLISHED`.
+const ESTABLISHED: u32 = 1;
+const IPV4: u8 = libc::AF_INET as u8;
+const IPV6: u8 = libc::AF_INET6 as u8;
+
+/// The lengths of `struct nlmsghdr`, `struct inet_diag_req_v2` and `struct inet_diag_msg`.
+const HEADER: usize = 16;
+const REQUEST: usize = 56;
+const SOCKET: usize = 72;
+/// Offsets in `struct inet_diag_msg`.
+const LOCAL_PORT: usize = 4;
+const LOCAL_ADDRESS: usize = 8;
+const PEER_ADDRESS: usize = 24;
+const UNREAD_BYTES: usize = 56;
+/// The offset of `tcpi_last_data_recv` in `struct tcp_info`.
+const LAST_DATA_RECEIVED: usize = 52;
+/// The kernel sends at most 32 KiB at once.
+const DATAGRAM_BYTES: usize = 64 << 10;
+
+/// An established TCP connection. IPv4 addresses are given as such, also those of an IPv6 socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Connection {
+    /// This machine's end.
+    pub local: SocketAddr,
+    /// The address of the other end.
+    pub peer: IpAddr,
+    /// The time since it has last received data. Mere acknowledgements do not count.
+    pub idle: Duration,
+    /// Whether data waits that this machine has not read.
+    pub has_unread_data: bool,
+}
+
+/// The connections to these local ports. Fails with `ENOENT` if the kernel has no `tcp_diag`.
+pub fn connections(ports: &[u16]) -> Result<Vec<Connection>, SysError> {
+    let failed = |call| move |errno| SysError::new(call, SUBJECT, errno);
+    let socket = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkSockDiag,
+    )
+    .map_err(failed("socket"))?;
+    let (fd, kernel) = (socket.as_raw_fd(), NetlinkAddr::new(0, 0));
+    let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES]);
+    for family in [IPV4, IPV6] {
+        sendto(fd, &request(family), &kernel, MsgFlags::empty()).map_err(failed("sendto"))?;
+        loop {
+            let length = recv(fd, &mut buffer, MsgFlags::empty()).map_err(failed("recv"))?;
+            let part = parse(&buffer[..length]).map_err(failed("recv"))?;
+            let listed = part.connections.into_iter();
+            found.extend(listed.filter(|c| ports.contains(&c.local.port())));
+            if part.is_last {
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn request(family: u8) -> Vec<u8> {
+    let mut message = Vec::new();
+    message.extend(((HEADER + REQUEST) as u32).to_ne_bytes());
+    message.extend(BY_FAMILY.to_ne_bytes());
+    message.extend(DUMP.to_ne_bytes());
+    message.resize(HEADER, 0);
+    message.extend([family, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0]);
+    message.extend((1_u32 << ESTABLISHED).to_ne_bytes());
+    message.resize(HEADER + REQUEST, 0);
+    message
+}
+
+/// One datagram of the answer.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub(crate) connections: Vec<Connection>,
+    is_last: bool,
+}
+
+/// A message that cannot be read is an error: the connection that it hides may be the only one of its peer.
+pub(crate) fn parse(mut datagram: &[u8]) -> Result<Part, Errno> {
+    let mut part = Part::default();
+    while !part.is_last && !datagram.is_empty() {
+        let (kind, body, rest) = split_message(datagram).ok_or(Errno::EBADMSG)?;
+        match kind {
+            DONE | ERROR => match bytes_at(body, 0).map(i32::from_ne_bytes) {
+                Some(0) if kind == DONE => part.is_last = true,
+                Some(code @ ..0) => return Err(Errno::from_raw(code.saturating_neg())),
+                _ => return Err(Errno::EBADMSG),
+            },
+            BY_FAMILY => {
+                let connection = parse_socket(body).ok_or(Errno::EBADMSG)?;
+                part.connections.push(connection);
+            }
+            _ => return Err(Errno::EBADMSG),
+        }
+        datagram = rest;
+    }
+    Ok(part)
+}
+
+/// The type and the body of the first message, and what follows it.
+fn split_message(data: &[u8]) -> Option<(u16, &[u8], &[u8])> {
+    let length = usize::try_from(u32::from_ne_bytes(bytes_at(data, 0)?)).ok()?;
+    let kind = u16::from_ne_bytes(bytes_at(data, 4)?);
+    Some((kind, data.get(HEADER..length)?, after(data, length)))
+}
+
+fn parse_socket(body: &[u8]) -> Option<Connection> {
+    let address_at = |offset| match *body.first()? {
+        IPV4 => bytes_at::<4>(body, offset).map(IpAddr::from),
+        IPV6 => bytes_at::<16>(body, offset).map(|bytes| IpAddr::from(bytes).to_canonical()),
+        _ => None,
+    };
+    let port = u16::from_be_bytes(bytes_at(body, LOCAL_PORT)?);
+    let info = attribute(body.get(SOCKET..)?, INFO)?;
+    let idle = u32::from_ne_bytes(bytes_at(info, LAST_DATA_RECEIVED)?);
+    Some(Connection {
+        local: SocketAddr::new(address_at(LOCAL_ADDRESS)?, port),
+        peer: address_at(PEER_ADDRESS)?,
+        idle: Duration::from_millis(idle.into()),
+        has_unread_data: u32::from_ne_bytes(bytes_at(body, UNREAD_BYTES)?) > 0,
+    })
+}
+
+fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let length = usize::from(u16::from_ne_bytes(bytes_at(attributes, 0)?));
+        let value = attributes.get(4..length)?;
+        if u16::from_ne_bytes(bytes_at(attributes, 2)?) == wanted {
+            return Some(value);
+        }
+        attributes = after(attributes, length);
+    }
+}
+
+/// What follows a message or an attribute of this length, which is padded to four bytes.
+fn after(data: &[u8], length: usize) -> &[u8] {
+    data.get(length.next_multiple_of(4)..).unwrap_or_default()
+}
+
+fn bytes_at<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
+    data.get(offset..)?.first_chunk().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::time::Instant;
+
+    use super::*;
+
+    /// This checks the offsets, which were written down by hand.
+    #[test]
+    fn a_connection_is_listed_with_the_time_since_it_has_received_data() {
+        let listener = TcpListener::bind("127.0.0.2:0").unwrap();
+        let local = listener.local_addr().unwrap();
+        assert_eq!(connections(&[local.port()]).unwrap(), []);
+        let mut client = TcpStream::connect(local).unwrap();
+        let (mut server, peer) = listener.accept().unwrap();
+        let listed = || {
+            let mut found = connections(&[local.port()]).unwrap();
+            found.retain(|connection| connection.local == local);
+            assert_eq!(found.len(), 1, "{found:?}");
+            found[0]
+        };
+        let (pause, tick) = (Duration::from_millis(300), Duration::from_millis(20));
+        server.set_read_timeout(Some(pause)).unwrap();
+        server.read_exact(&mut [0]).unwrap_err();
+        server.write_all(b"its acknowledgement is no data").unwrap();
+        let quiet = listed();
+        assert_eq!((quiet.peer, quiet.has_unread_data), (peer.ip(), false));
+        assert!(quiet.idle + tick >= pause, "{quiet:?}");
+
+        let sent = Instant::now();
+        client.write_all(b"x").unwrap();
+        server.set_read_timeout(None).unwrap();
+        server.peek(&mut [0]).unwrap();
+        let heard = listed();
+        assert!(heard.has_unread_data && heard.idle <= sent.elapsed() + tick);
+    }
+
+    #[test]
+    fn an_error_at_the_end_of_the_list_and_a_socket_without_times_are_errors() {
+        let message = |kind: u16, body: &[u8]| {
+            let length = u32::try_from(HEADER + body.len()).unwrap().to_ne_bytes();
+            [&length[..], &kind.to_ne_bytes(), &[0; 10], body].concat()
+        };
+        assert!(parse(&message(DONE, &[0; 4])).unwrap().is_last);
+        let missing = (-libc::ENOENT).to_ne_bytes();
+        assert_eq!(parse(&message(DONE, &missing)), Err(Errno::ENOENT));
+        assert_eq!(parse(&message(ERROR, &missing)), Err(Errno::ENOENT));
+        let bare = message(BY_FAMILY, &[IPV4; SOCKET]);
+        assert_eq!(parse(&bare), Err(Errno::EBADMSG));
+        assert_eq!(parse(&[0; HEADER]), Err(Errno::EBADMSG));
+    }
+}

@@ -1,0 +1,193 @@
+//! Failover by policy (`--failover-after`): deletes the pods of a dead node, so that its admissions end and are fenced.
+//!
+//! Nothing is stored, and each step can be repeated. If this process dies after it has deleted the pods, the node still has its
+//! admissions, so the next controller gives it up again and fences them. A node that comes back in between releases them itself.
+
+mod metrics;
+mod pods;
+mod policy;
+mod restart;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use prometheus_client::collector::Collector;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep_until, timeout_at};
+
+use self::metrics::FailoverMetrics;
+pub(super) use self::pods::GivenUp;
+use self::policy::{LONGEST_GAP, LOOK_PERIOD, Nodes, Policy, Verdict};
+use super::DirectAttach;
+use crate::model::event::failover as event;
+use crate::model::workload::{Deletion, PodRef};
+use crate::store::{Error, Store as _};
+
+/// The verdict on each node that is not Ready and has volumes.
+type Verdicts = BTreeMap<String, Verdict>;
+
+/// The failover policy of a controller.
+#[derive(Debug)]
+pub struct Failover {
+    after: Duration,
+    verdicts: watch::Sender<Verdicts>,
+}
+
+impl Failover {
+    /// The least time in seconds. An idle NFS client sends something every 10 s, so nodes that fail together seem to have failed that
+    /// far apart. The last of them must be reported as silent before the first is given up.
+    pub const LEAST_SECONDS: u64 = 30;
+
+    /// Gives a node up when it has been dead for this time.
+    pub fn after(after: Duration) -> Self {
+        let verdicts = watch::Sender::default();
+        Self { after, verdicts }
+    }
+
+    /// Its state, for `/metrics`.
+    pub fn metrics(&self) -> impl Collector + use<> {
+        FailoverMetrics(self.verdicts.subscribe())
+    }
+
+    /// Applies the policy for as long as the future runs.
+    pub(super) async fn run(self, direct: Arc<DirectAttach>) {
+        // With a part of the view, a pod would seem to have fewer volumes than it has.
+        drop(direct.is_complete.subscribe().wait_for(|is| *is).await);
+        let task = Task {
+            direct: direct.clone(),
+            policy: Policy::new(self.after),
+            failover: self,
+            deletions: JoinSet::new(),
+            deleting: HashSet::new(),
+        };
+        tokio::join!(task.run(), restart::run(&direct));
+    }
+}
+
+struct Task {
+    direct: Arc<DirectAttach>,
+    failover: Failover,
+    policy: Policy,
+    /// Each returns the uid of its pod. They run beside the looks, which must have no gap.
+    deletions: JoinSet<String>,
+    deleting: HashSet<String>,
+}
+
+impl Task {
+    async fn run(mut self) {
+        let mut changes = self.direct.view_changes.subscribe();
+        loop {
+            let (nodes, begun) = (self.nodes(), Instant::now());
+            let verdicts = self.look(&nodes, begun).await.unwrap_or_else(|| {
+                self.policy.forget();
+                let absent = nodes.absent.keys().cloned();
+                absent.map(|node| (node, Verdict::Waiting)).collect()
+            });
+            self.act(&nodes, verdicts);
+            let next = begun + LOOK_PERIOD;
+            let next = self
+                .policy
+                .next_deadline(begun)
+                .map_or(next, |d| d.min(next));
+            loop {
+                tokio::select! {
+                    () = sleep_until(next.into()), if !nodes.absent.is_empty() => break,
+                    _ = changes.changed() => if self.nodes().absent != nodes.absent { break },
+                    Some(Ok(uid)) = self.deletions.join_next() => drop(self.deleting.remove(&uid)),
+                }
+            }
+        }
+    }
+
+    fn nodes(&self) -> Nodes {
+        pods::nodes(&self.direct.lock().view)
+    }
+
+    /// Reads the reports and judges; `None` if there is nothing to judge, or the API server does not answer.
+    ///
+    /// It lists the Leases instead of watching them, since a watch does not tell that the API server is away.
+    async fn look(&mut self, nodes: &Nodes, begun: Instant) -> Option<Verdicts> {
+        if nodes.absent.is_empty() {
+            return None;
+        }
+        let (store, policy) = (&self.direct.store, &mut self.policy);
+        let look = async {
+            let renewals = store.connection_reports().await?;
+            let mut verdicts = policy.observe(nodes, renewals, (begun, Instant::now()));
+            for (name, verdict) in verdicts.iter_mut().filter(|(_, v)| **v == Verdict::GivenUp) {
+                // The watch may have missed that the node is back.
+                if !pods::is_still_absent(&nodes.absent[name], store.node(name).await?) {
+                    *verdict = Verdict::Waiting;
+                }
+            }
+            Ok::<_, Error>(verdicts)
+        };
+        let outcome = timeout_at((begun + LONGEST_GAP).into(), look).await.ok()?;
+        let failed = |error: &Error| tracing::debug!(%error, "failover begins to count anew");
+        outcome.inspect_err(failed).ok()
+    }
+
+    fn act(&mut self, nodes: &Nodes, verdicts: Verdicts) {
+        let direct = self.direct.clone();
+        let before = self.failover.verdicts.send_replace(verdicts.clone());
+        let mut state = direct.lock();
+        let mut given_up = std::mem::take(&mut state.given_up);
+        for (node, verdict) in &verdicts {
+            let is_news = before.get(node) != Some(verdict);
+            if is_news {
+                tracing::warn!(
+                    node,
+                    failover = verdict.name(),
+                    "a node with volumes is not Ready"
+                );
+            }
+            if is_news && *verdict == Verdict::Withheld {
+                let most = policy::most_at_once(nodes.count);
+                let event = event::withheld(node, most, nodes.count);
+                direct.store.publish_event(event);
+            }
+            if *verdict != Verdict::GivenUp {
+                continue;
+            }
+            let earlier = given_up.remove(node);
+            let plan = pods::plan(&state.view, node, earlier.as_ref());
+            for (pod, why) in plan.left.iter().filter(|_| is_news) {
+                direct.store.publish_event(event::skipped(pod, node, why));
+            }
+            for pod in plan.deleted {
+                if self.deleting.insert(pod.uid.clone()) {
+                    let deletion = delete(direct.clone(), pod, node.clone(), self.failover.after);
+                    self.deletions.spawn(deletion);
+                }
+            }
+            let has_changed = earlier.as_ref() != Some(&plan.given_up);
+            state.given_up.insert(node.clone(), plan.given_up);
+            if has_changed {
+                for handle in state.view.volumes_of_node(node) {
+                    direct.wake(&mut state, handle);
+                }
+            }
+        }
+    }
+}
+
+/// Deletes a pod by force, and returns its uid. If that fails, the next look finds the pod again.
+async fn delete(direct: Arc<DirectAttach>, pod: PodRef, node: String, after: Duration) -> String {
+    let _turn = direct.turns.acquire().await;
+    let is_back = direct.lock().view.node(&node).is_some_and(|n| n.is_ready);
+    if is_back {
+        return pod.uid;
+    }
+    match direct.store.delete_pod(&pod, Deletion::Forced).await {
+        Ok(true) => (direct.store).publish_event(event::failed_over(&pod, &node, after)),
+        Ok(false) => {}
+        Err(error) => {
+            tracing::warn!(%pod, node, %error, "a pod of a dead node was not deleted; this is tried again");
+        }
+    }
+    pod.uid
+}

@@ -1,0 +1,329 @@
+//! Which nodes are given up. Pure.
+//!
+//! It takes two witnesses: Kubernetes, for which the node is not Ready, and each of the node's storage hosts. All times are
+//! those of this process or of one agent; no two clocks are compared. Nothing is stored, so a controller that starts counts anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::store::agents::RENEWAL_PERIOD;
+use crate::store::connections::{Renewal, Silences};
+
+/// How often the reports are read while a node is not Ready.
+pub(super) const LOOK_PERIOD: Duration = Duration::from_secs(2);
+/// With more time between two looks that have succeeded, the API server or this process was away.
+pub(super) const LONGEST_GAP: Duration = Duration::from_secs(6);
+/// How old a report may be: the next one is due, and is found by the look after it.
+const REPORT_LIFETIME: Duration = RENEWAL_PERIOD.saturating_add(LONGEST_GAP);
+
+/// A node that is not Ready, and has volumes over the network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Absent {
+    /// Changes if the node was Ready in between.
+    pub(super) episode: Option<i64>,
+    /// The storage hosts of these volumes.
+    pub(super) hosts: BTreeSet<String>,
+}
+
+/// The nodes that have volumes over the network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Nodes {
+    /// How many there are, Ready or not.
+    pub(super) count: usize,
+    pub(super) absent: BTreeMap<String, Absent>,
+}
+
+/// What becomes of an absent node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It has not been absent for long enough.
+    Waiting,
+    /// One of its storage hosts has no fresh report.
+    Unreported,
+    /// One of its storage hosts has heard from it within the time, or cannot tell.
+    Connected,
+    /// It would be given up, but too many nodes are in the same state.
+    Withheld,
+    /// Its pods are deleted, and it is fenced.
+    GivenUp,
+}
+
+impl Verdict {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Waiting,
+        Self::Unreported,
+        Self::Connected,
+        Self::Withheld,
+        Self::GivenUp,
+    ];
+
+    /// Its name in the metric and in the log.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Unreported => "unreported",
+            Self::Connected => "connected",
+            Self::Withheld => "withheld",
+            Self::GivenUp => "given-up",
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Report {
+    renewal: Renewal,
+    /// When the last look began that did not find it yet; `None` if it can be of any age.
+    written_after: Option<Instant>,
+}
+
+/// What the controller has observed without a gap.
+#[derive(Debug)]
+pub(super) struct Policy {
+    after: Duration,
+    /// When the last look began.
+    last_look: Option<Instant>,
+    /// The episode of each absent node, and when it was first seen.
+    absences: BTreeMap<String, (Option<i64>, Instant)>,
+    reports: BTreeMap<String, Report>,
+}
+
+impl Policy {
+    /// Gives nodes up `after` this time.
+    pub(super) fn new(after: Duration) -> Self {
+        Self {
+            after,
+            last_look: None,
+            absences: BTreeMap::new(),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    /// Begins to count anew. While the API server is away, no node can say that it is Ready again.
+    pub(super) fn forget(&mut self) {
+        *self = Self::new(self.after);
+    }
+
+    /// Takes note of a look at the agents' Leases that has begun at `begun` and ends `now`.
+    pub(super) fn observe(
+        &mut self,
+        nodes: &Nodes,
+        renewals: BTreeMap<String, Renewal>,
+        (begun, now): (Instant, Instant),
+    ) -> BTreeMap<String, Verdict> {
+        if (self.last_look).is_some_and(|last| now.duration_since(last) > LONGEST_GAP) {
+            self.forget();
+        }
+        let last_look = self.last_look.replace(begun);
+        let before = std::mem::take(&mut self.reports);
+        for (host, renewal) in renewals {
+            let same = before.get(&host).filter(|r| r.renewal.time == renewal.time);
+            let written_after = same.map_or(last_look, |report| report.written_after);
+            let report = Report {
+                renewal,
+                written_after,
+            };
+            self.reports.insert(host, report);
+        }
+        let before = std::mem::take(&mut self.absences);
+        for (name, Absent { episode, .. }) in &nodes.absent {
+            let same = before.get(name).filter(|(known, _)| known == episode);
+            let since = same.map_or(now, |(_, since)| *since);
+            self.absences.insert(name.clone(), (*episode, since));
+        }
+        self.judge(nodes, now)
+    }
+
+    /// The first moment after `now` at which a node will have been absent for the whole time.
+    pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let deadlines = self.absences.values().map(|(_, since)| *since + self.after);
+        deadlines.filter(|deadline| *deadline > now).min()
+    }
+
+    fn judge(&self, nodes: &Nodes, now: Instant) -> BTreeMap<String, Verdict> {
+        // Nodes that fail together reach their time some seconds apart, so those count too that have not reached it yet.
+        let is_suspect = |(name, node): &(&String, &Absent)| {
+            let mut reports = node.hosts.iter().filter_map(|host| self.fresh(host, now));
+            reports.any(|silences| silences.of(name).is_some())
+        };
+        let are_many = nodes.absent.iter().filter(is_suspect).count() > most_at_once(nodes.count);
+        let verdict = |name: &String, node: &Absent| {
+            let is_due = |(_, since): &(Option<i64>, Instant)| now >= *since + self.after;
+            let is_lost = |report: &&Silences| report.of(name).is_some_and(|s| s >= self.after);
+            let reports = node.hosts.iter().map(|host| self.fresh(host, now));
+            match reports
+                .collect::<Option<Vec<_>>>()
+                .filter(|r| !r.is_empty())
+            {
+                _ if !self.absences.get(name).is_some_and(is_due) => Verdict::Waiting,
+                None => Verdict::Unreported,
+                Some(reports) if !reports.iter().all(is_lost) => Verdict::Connected,
+                Some(_) if are_many => Verdict::Withheld,
+                Some(_) => Verdict::GivenUp,
+            }
+        };
+        let each = nodes.absent.iter();
+        each.map(|(name, node)| (name.clone(), verdict(name, node)))
+            .collect()
+    }
+
+    fn fresh(&self, host: &str, now: Instant) -> Option<&Silences> {
+        let report = self.reports.get(host)?;
+        let is_fresh = now.duration_since(report.written_after?) <= REPORT_LIFETIME;
+        report.renewal.silences.as_ref().filter(|_| is_fresh)
+    }
+}
+
+/// How many of so many nodes may fail at once: one zone of three. If it is more, the fault is more likely in the network, and the
+/// others could not take all pods anyway.
+pub(super) fn most_at_once(nodes: usize) -> usize {
+    nodes.div_ceil(3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::*;
+    use super::*;
+
+    const AFTER: u64 = 30;
+
+    /// Six nodes with volumes of the hosts `s` and `t`.
+    struct Cluster {
+        policy: Policy,
+        nodes: Nodes,
+        /// What each agent reports; one that is missing has stopped, and its last renewal stays.
+        agents: BTreeMap<&'static str, Option<Vec<(&'static str, u64)>>>,
+        leases: BTreeMap<String, Renewal>,
+        begin: Instant,
+        seconds: u64,
+    }
+
+    impl Cluster {
+        /// One in which these nodes are absent, and both hosts have long lost them.
+        fn without(absent: &[&'static str]) -> Self {
+            let silent: Vec<_> = absent.iter().map(|node| (*node, 100)).collect();
+            let mut cluster = Self {
+                policy: Policy::new(Duration::from_secs(AFTER)),
+                nodes: Nodes {
+                    count: 6,
+                    absent: BTreeMap::new(),
+                },
+                agents: [("s", Some(silent.clone())), ("t", Some(silent))].into(),
+                leases: BTreeMap::new(),
+                begin: Instant::now(),
+                seconds: 0,
+            };
+            absent.iter().for_each(|node| cluster.lose(node, 1));
+            cluster
+        }
+
+        fn lose(&mut self, node: &str, episode: i64) {
+            let absent = Absent {
+                episode: Some(episode),
+                hosts: ["s".into(), "t".into()].into(),
+            };
+            self.nodes.absent.insert(node.into(), absent);
+        }
+
+        /// Looks now and for so many seconds. Returns the last verdict on `a`.
+        fn run(&mut self, seconds: u64) -> Verdict {
+            let end = self.seconds + seconds;
+            loop {
+                for (host, report) in &self.agents {
+                    let timed = |(node, s): &(&'static str, u64)| (*node, Duration::from_secs(*s));
+                    let renewal = Renewal {
+                        time: (self.seconds / RENEWAL_PERIOD.as_secs()).to_string(),
+                        silences: report.as_ref().map(|r| r.iter().map(timed).collect()),
+                    };
+                    self.leases.insert((*host).into(), renewal);
+                }
+                let now = self.begin + Duration::from_secs(self.seconds);
+                let verdicts = (self.policy).observe(&self.nodes, self.leases.clone(), (now, now));
+                if self.seconds >= end {
+                    return verdicts["a"];
+                }
+                self.seconds += LOOK_PERIOD.as_secs();
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_is_given_up_at_its_time_and_not_before() {
+        let mut cluster = Cluster::without(&["a"]);
+        assert_eq!(cluster.run(AFTER - 2), Waiting);
+        let deadline = cluster.begin + Duration::from_secs(AFTER);
+        assert_eq!(cluster.policy.next_deadline(cluster.begin), Some(deadline));
+        assert_eq!(cluster.run(2), GivenUp);
+        assert_eq!(cluster.policy.next_deadline(deadline), None);
+    }
+
+    #[test]
+    fn rule_04_every_host_must_have_lost_the_node_for_the_whole_time() {
+        for (report, verdict) in [
+            (Some(vec![]), Connected),
+            (Some(vec![("b", 100)]), Connected),
+            (Some(vec![("a", AFTER - 1)]), Connected),
+            (None, Unreported),
+            (Some(vec![("a", AFTER)]), GivenUp),
+        ] {
+            let mut cluster = Cluster::without(&["a"]);
+            cluster.agents.insert("t", report);
+            assert_eq!(cluster.run(600), verdict);
+        }
+    }
+
+    #[test]
+    fn rule_04_the_last_report_of_an_agent_that_has_stopped_does_not_count() {
+        let mut cluster = Cluster::without(&["a"]);
+        cluster.run(0);
+        cluster.agents.remove("t");
+        assert_eq!(cluster.run(AFTER), Unreported, "its age is unknown");
+
+        let mut cluster = Cluster::without(&["a"]);
+        cluster.run(10);
+        cluster.agents.remove("t");
+        assert_eq!(cluster.run(AFTER - 10), Unreported);
+
+        let mut cluster = Cluster::without(&["a"]);
+        cluster.agents.remove("t");
+        assert_eq!(cluster.run(AFTER), Unreported, "it has no Lease");
+    }
+
+    #[test]
+    fn rule_04_the_time_begins_anew_after_an_outage_a_pause_and_a_moment_of_readiness() {
+        let breaks: [fn(&mut Cluster); 3] = [
+            |cluster| cluster.policy.forget(),
+            |cluster| cluster.seconds += 600,
+            |cluster| cluster.lose("a", 2),
+        ];
+        for interrupt in breaks {
+            let mut cluster = Cluster::without(&["a"]);
+            assert_eq!(cluster.run(AFTER - 2), Waiting);
+            interrupt(&mut cluster);
+            assert_eq!(cluster.run(AFTER - 2), Waiting);
+            assert_eq!(cluster.run(2), GivenUp);
+        }
+    }
+
+    #[test]
+    fn of_many_nodes_not_even_the_first_is_given_up() {
+        assert_eq!(Cluster::without(&["a", "b"]).run(AFTER), GivenUp);
+        let mut cluster = Cluster::without(&["a", "b", "c"]);
+        cluster.nodes.absent.retain(|name, _| name == "a");
+        cluster.run(10);
+        cluster.lose("b", 1);
+        cluster.lose("c", 1);
+        assert_eq!(cluster.run(AFTER - 10), Withheld);
+        assert_eq!(cluster.run(600), Withheld);
+        cluster.nodes.absent.remove("c");
+        assert_eq!(cluster.run(2), GivenUp);
+        assert_eq!([1, 2, 3, 4, 1000].map(most_at_once), [1, 1, 1, 2, 334]);
+    }
+
+    #[test]
+    fn nodes_that_are_still_connected_do_not_hold_up_a_dead_one() {
+        let mut cluster = Cluster::without(&["a"]);
+        cluster.lose("b", 1);
+        cluster.lose("c", 1);
+        assert_eq!(cluster.run(AFTER), GivenUp);
+    }
+}

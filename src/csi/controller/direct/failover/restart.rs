@@ -1,0 +1,67 @@
+//! Restarts the pods of a volume that has lost its write cache: all their I/O fails (rule 14).
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use tokio::time::sleep_until;
+
+use super::super::DirectAttach;
+use super::super::view::View;
+use super::policy::LOOK_PERIOD;
+use crate::model::event::failover as event;
+use crate::model::workload::{Deletion, PodRef};
+use crate::store::Store as _;
+
+/// The time of the loss that was last dealt with, by volume. Pure.
+#[derive(Debug, Default)]
+pub(super) struct Losses(HashMap<String, String>);
+
+impl Losses {
+    /// The pods to restart for the losses that are new, each with its volume.
+    ///
+    /// The condition may outlast the restart, so a pod has to be older than the loss. That compares the clocks of the API server and
+    /// of a storage host that has just booted. So each loss is looked at only once: a wrong clock must not delete pod after pod.
+    pub(super) fn take_new(&mut self, view: &View) -> Vec<(PodRef, String)> {
+        let before = std::mem::take(&mut self.0);
+        let mut pods = Vec::new();
+        for (handle, volume) in view.volumes() {
+            let Some(loss) = &volume.loss else {
+                continue;
+            };
+            self.0.insert(handle.clone(), loss.found.clone());
+            if before.get(handle) == Some(&loss.found) {
+                continue;
+            }
+            for pod in view.users(handle).into_iter().map(|user| user.pod) {
+                let had_it = loss.writers.contains(&pod.node) && pod.created < loss.found;
+                if had_it && pod.has_controller && !pod.is_terminating {
+                    pods.push((pod.id, handle.clone()));
+                }
+            }
+        }
+        pods
+    }
+}
+
+pub(super) async fn run(direct: &DirectAttach) {
+    let mut changes = direct.view_changes.subscribe();
+    let (mut losses, mut due) = (Losses::default(), HashMap::new());
+    loop {
+        let new = losses.take_new(&direct.lock().view);
+        due.extend(new.into_iter().map(|entry| (entry.0.uid.clone(), entry)));
+        for (uid, (pod, volume)) in std::mem::take(&mut due) {
+            match direct.store.delete_pod(&pod, Deletion::Graceful).await {
+                Ok(true) => direct.store.publish_event(event::restarted(&pod, &volume)),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(%pod, volume, %error, "a pod whose volume has lost its write cache was not deleted; this is tried again");
+                    due.insert(uid, (pod, volume));
+                }
+            }
+        }
+        match due.is_empty() {
+            true => drop(changes.changed().await),
+            false => sleep_until((Instant::now() + LOOK_PERIOD).into()).await,
+        }
+    }
+}

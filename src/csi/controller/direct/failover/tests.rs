@@ -1,0 +1,192 @@
+//! What the policy makes of a view of the cluster. `policy.rs` has the tests of its times.
+
+use super::super::view::View;
+use super::pods::{self, Plan};
+use super::restart::Losses;
+use crate::model::workload::{
+    Claim, ClusterUpdate, Loss, Node, PersistentVolume, Pod, PodClaim, PodRef, Update,
+    VolumeSummary,
+};
+
+const BEFORE: &str = "2026-01-01T10:00:00Z";
+const FOUND: &str = "2026-01-01T11:00:00Z";
+const LATER: &str = "2026-01-01T12:00:00Z";
+
+/// Node `a` is not Ready, and `b` is. A volume, its PersistentVolume and its claim have one name.
+struct Cluster(View);
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self(View::default());
+        cluster.node("a", false);
+        cluster.node("b", true);
+        cluster
+    }
+
+    fn node(&mut self, name: &str, is_ready: bool) {
+        let node = Node {
+            is_ready,
+            ..Node::default()
+        };
+        let update = Update::One(name.into(), Some(node));
+        self.0.apply(ClusterUpdate::Nodes(update));
+    }
+
+    /// A volume of the host `s` to which `a` is admitted.
+    fn volume(&mut self, name: &str, change: impl FnOnce(&mut VolumeSummary)) {
+        let claim = Claim {
+            volume: name.into(),
+            ..Claim::default()
+        };
+        let source = PersistentVolume {
+            handle: name.into(),
+            claim: name.into(),
+            ..PersistentVolume::default()
+        };
+        let mut volume = VolumeSummary {
+            host: "s".into(),
+            nodes: vec!["a".into()],
+            ..VolumeSummary::default()
+        };
+        change(&mut volume);
+        for update in [
+            ClusterUpdate::Claims(Update::One(name.into(), Some(claim))),
+            ClusterUpdate::PersistentVolumes(Update::One(name.into(), Some(source))),
+            ClusterUpdate::Volumes(Update::One(name.into(), Some(volume))),
+        ] {
+            self.0.apply(update);
+        }
+    }
+
+    /// A pod on `a`.
+    fn pod(&mut self, name: &str, claims: &[&str], change: impl FnOnce(&mut Pod)) -> Pod {
+        let claim = |key: &&str| PodClaim {
+            key: (*key).into(),
+            is_ephemeral: false,
+        };
+        let mut pod = Pod {
+            id: PodRef {
+                namespace: "shop".into(),
+                name: name.into(),
+                uid: name.into(),
+            },
+            node: "a".into(),
+            created: BEFORE.into(),
+            has_controller: true,
+            claims: claims.iter().map(claim).collect(),
+            ..Pod::default()
+        };
+        change(&mut pod);
+        let update = Update::One(name.into(), Some(pod.clone()));
+        self.0.apply(ClusterUpdate::Pods(update));
+        pod
+    }
+}
+
+fn as_it_is<T>(_: &mut T) {}
+
+fn deleted(plan: &Plan) -> Vec<&str> {
+    plan.deleted.iter().map(|pod| pod.name.as_str()).collect()
+}
+
+#[test]
+fn every_host_of_a_node_is_asked_but_the_node_itself() {
+    let mut cluster = Cluster::new();
+    cluster.volume("local", |v| v.host = "a".into());
+    assert!(pods::nodes(&cluster.0).absent.is_empty());
+    cluster.volume("remote", |v| v.nodes.push("b".into()));
+    cluster.volume("attached", |v| {
+        v.host = "t".into();
+        v.other_nodes = std::mem::take(&mut v.nodes);
+    });
+    let nodes = pods::nodes(&cluster.0);
+    assert!(nodes.count == 2 && nodes.absent.keys().eq(["a"]));
+    let judged = &nodes.absent["a"];
+    assert!(judged.hosts.iter().eq(["s", "t"]));
+
+    let node = cluster.0.node("a").unwrap();
+    assert!(pods::is_still_absent(judged, Some(node)));
+    let was_back = Node {
+        ready_changed: Some(1),
+        ..node
+    };
+    for other in [None, cluster.0.node("b"), Some(was_back)] {
+        assert!(!pods::is_still_absent(judged, other), "{other:?}");
+    }
+}
+
+#[test]
+fn rule_04_a_pod_is_deleted_only_if_all_its_volumes_are_fenced() {
+    let mut cluster = Cluster::new();
+    for name in ["own", "orphan", "x", "y", "z", "beside-local"] {
+        cluster.volume(name, as_it_is);
+    }
+    cluster.volume("local", |v| v.host = "a".into());
+    cluster.volume("attached", |v| v.other_nodes = std::mem::take(&mut v.nodes));
+    cluster.volume("unadmitted", |v| v.nodes.clear());
+    cluster.pod("1-shares-with-2", &["y", "z"], as_it_is);
+    cluster.pod("2-shares-with-3", &["x", "y"], as_it_is);
+    cluster.pod("3-has-another-driver", &["x", "foreign"], as_it_is);
+    cluster.pod("4-local", &["local", "beside-local"], as_it_is);
+    cluster.pod("5-attached", &["attached"], as_it_is);
+    cluster.pod("6-not-ours", &["foreign"], as_it_is);
+    cluster.pod("7-evicted", &["own"], |pod| pod.is_terminating = true);
+    cluster.pod("8-never-started", &["unadmitted"], as_it_is);
+    cluster.pod("9-elsewhere", &["own"], |pod| pod.node = "b".into());
+    let plan = pods::plan(&cluster.0, "a", None);
+    assert_eq!(deleted(&plan), ["7-evicted", "8-never-started"]);
+    let left: Vec<_> = plan.left.iter().map(|(pod, _)| &pod.name[..1]).collect();
+    assert_eq!(left, ["3", "2", "1", "4", "5"]);
+    let all = cluster.0.volumes_of_node("a").into_iter();
+    let fenced: Vec<_> = all.filter(|v| plan.given_up.has_volume(v)).collect();
+    assert_eq!(fenced, ["orphan", "own", "unadmitted"]);
+}
+
+#[test]
+fn neither_a_finalizer_nor_a_pod_that_is_made_again_keeps_the_volume() {
+    let mut cluster = Cluster::new();
+    cluster.volume("v", as_it_is);
+    let first = cluster.pod("first", &["v"], as_it_is);
+    let plan = pods::plan(&cluster.0, "a", None);
+    assert!(deleted(&plan) == ["first"] && plan.given_up.waits_for(&first));
+    let retry = pods::plan(&cluster.0, "a", Some(&plan.given_up));
+    assert_eq!(retry, plan);
+
+    let first = cluster.pod("first", &["v"], |pod| pod.is_deleted_by_force = true);
+    let second = cluster.pod("second", &["v"], as_it_is);
+    let plan = pods::plan(&cluster.0, "a", Some(&plan.given_up));
+    assert!(plan.deleted.is_empty() && plan.given_up.has_volume("v"));
+    assert!(!plan.given_up.waits_for(&first) && !plan.given_up.waits_for(&second));
+}
+
+#[test]
+fn a_lost_write_cache_restarts_once_the_pods_that_had_it() {
+    let mut cluster = Cluster::new();
+    let lose = |cluster: &mut Cluster, found: &str| {
+        let (found, writers) = (found.into(), vec!["a".into()]);
+        cluster.volume("v", |v| v.loss = Some(Loss { found, writers }));
+    };
+    let restarted = |losses: &mut Losses, cluster: &Cluster| -> Vec<String> {
+        let pods = losses.take_new(&cluster.0).into_iter();
+        pods.map(|(pod, _)| pod.name).collect()
+    };
+    let mut losses = Losses::default();
+    cluster.volume("v", as_it_is);
+    cluster.pod("old", &["v"], as_it_is);
+    cluster.pod("bare", &["v"], |pod| pod.has_controller = false);
+    cluster.pod("reader", &["v"], |pod| pod.node = "b".into());
+    assert_eq!(restarted(&mut losses, &cluster), [""; 0]);
+    lose(&mut cluster, FOUND);
+    assert_eq!(restarted(&mut losses, &cluster), ["old"]);
+
+    cluster.pod("old", &["v"], |pod| pod.is_terminating = true);
+    cluster.pod("next", &["v"], as_it_is);
+    let by_a_wrong_clock = restarted(&mut losses, &cluster);
+    assert_eq!(by_a_wrong_clock, [""; 0]);
+    cluster.pod("next", &["v"], |pod| pod.created = FOUND.into());
+    let by_a_new_controller = restarted(&mut Losses::default(), &cluster);
+    assert_eq!(by_a_new_controller, [""; 0]);
+
+    lose(&mut cluster, LATER);
+    assert_eq!(restarted(&mut losses, &cluster), ["next"]);
+}
