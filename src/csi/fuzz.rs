@@ -193,9 +193,11 @@ pub fn channel(data: &[u8]) {
     }
     drop(ServerKey::parse(data));
     drop(zvolt_proto::channel::Released::decode(data));
-    let Ok(message) = zvolt_proto::channel::Notice::decode(data) else {
+    let Ok(mut message) = zvolt_proto::channel::Notice::decode(data) else {
         return;
     };
+    // They are no part of the notice.
+    message.waits = None;
     let (volume, notice) = Notice::decode(message.clone());
     if let Some(Notice::Admitted { context, .. }) = &notice {
         drop(Published::from_context(context));
