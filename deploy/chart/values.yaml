@@ -42,7 +42,7 @@ attach:
   # cluster's mode, and a chart that is only rendered (Argo CD, `helm template`) has attacher.
   mode: auto
   # Fences a node that has been dead for this many seconds, and deletes its pods that have volumes (docs/failover.md). If 0, they
-  # wait for the node or for an administrator. At least 20, and only with direct attach.
+  # wait for the node or for an administrator. At least 30, and only with direct attach.
   failoverAfterSeconds: 0
 
 # The controller serves the sidecars, and writes to the API what they request. It needs neither root nor other privileges.
