@@ -3,8 +3,6 @@
 //! The group is `zfs.csi.randomvariable.co.uk`, the version `v1alpha1`. The controller writes `spec` and
 //! `status.mappedInitiators`; the agent writes everything else in `status`.
 
-use std::net::IpAddr;
-
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -99,7 +97,7 @@ pub struct DirectAdmission {
     pub ending: bool,
     /// The addresses that the node has told. By them, the storage host knows its connections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub addresses: Vec<IpAddr>,
+    pub addresses: Vec<String>,
 }
 
 impl DirectAdmission {
@@ -108,9 +106,9 @@ impl DirectAdmission {
 
     /// Adds addresses. The last ones stay too: a controller that has not yet noticed the end of the node's last connection would
     /// put them back, and so on.
-    pub fn add_addresses(&mut self, told: &[IpAddr]) {
+    pub fn add_addresses(&mut self, told: &[String]) {
         self.addresses.retain(|address| !told.contains(address));
-        self.addresses.splice(..0, told.iter().copied());
+        self.addresses.splice(..0, told.iter().cloned());
         self.addresses.truncate(2 * Self::MOST_ADDRESSES);
     }
 }
@@ -378,7 +376,8 @@ mod tests {
 
     #[test]
     fn an_admission_has_room_for_the_addresses_of_two_connections() {
-        let told = |net: u8| -> Vec<IpAddr> { (0..16).map(|n| [10, net, 0, n].into()).collect() };
+        let told =
+            |net: u8| -> Vec<String> { (0..16).map(|n| format!("10.{net}.0.{n}")).collect() };
         let mut direct = DirectAdmission {
             id: String::new(),
             pod: PodRef::default(),

@@ -39,6 +39,8 @@ pub struct Pod {
     pub is_deleted_by_force: bool,
     /// Whether something makes it again when it is deleted.
     pub has_controller: bool,
+    /// Whether its spec names other network storage that it may write to, without a claim.
+    pub has_inline_storage: bool,
     /// The claims of its volumes.
     pub claims: Vec<PodClaim>,
 }

@@ -119,10 +119,7 @@ pub fn volume(name: &str) -> Volume {
                         uid: "77".into(),
                     },
                     ending: true,
-                    addresses: vec![
-                        [192, 0, 2, 1].into(),
-                        std::net::Ipv6Addr::from_bits(u128::MAX).into(),
-                    ],
+                    addresses: vec!["192.0.2.1".into(), "2001:db8::1".into()],
                 }),
             }],
             published_initiators: vec![host_nqn("node0")],

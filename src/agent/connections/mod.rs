@@ -9,7 +9,7 @@ mod silence;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use tokio::sync::mpsc;
@@ -35,14 +35,18 @@ impl Admitted {
         let of_admissions = status.admissions.iter().filter_map(|a| a.portal.as_ref());
         let portals = of_admissions.chain(&status.portal);
         let portals = portals.chain(&status.other_portals);
-        let portals = portals.filter_map(|portal| portal.parse::<SocketAddr>().ok());
-        self.ports.extend(portals.map(|portal| portal.port()));
+        let portals: Vec<SocketAddr> = portals.filter_map(|portal| portal.parse().ok()).collect();
         let is_served = is_reachable && volume.why_not_ready().is_none();
         let mapped = status.mapped_initiators.iter();
         for mapping in mapped.filter(|m| m.node_name != volume.spec.owner_node) {
             let node = self.nodes.entry(mapping.node_name.clone()).or_default();
             let told = mapping.direct.iter().flat_map(|direct| &direct.addresses);
-            node.addresses.extend(told);
+            node.addresses
+                .extend(told.filter_map(|a| a.parse::<IpAddr>().ok()));
+            node.portals.extend(portals.iter().map(SocketAddr::ip));
+            self.ports.extend(portals.iter().map(SocketAddr::port));
+            self.ports
+                .extend(volume.is_shared_filesystem().then_some(nfsd::PORT));
             node.is_kept_waiting |= !is_served || !volume.is_published(&mapping.initiator_id);
         }
     }
@@ -81,12 +85,17 @@ async fn report(mut samples: mpsc::Receiver<Admitted>, reporter: Reporter) {
     // This one has waited for the Lease, and may be old.
     drop(samples.try_recv());
     let (mut listener, mut has_warned) = (Listener::new(inherited), false);
+    let mut strangers = BTreeSet::new();
     while let Some(Admitted { nodes, ports }) = samples.recv().await {
-        let ports: Vec<u16> = ports.into_iter().chain([nfsd::PORT]).collect();
+        let ports: Vec<u16> = ports.into_iter().collect();
         let listed = spawn_blocking(move || (net::connections(&ports), Instant::now())).await;
         match listed {
             Ok((Ok(connections), now)) => {
                 let findings = listener.observe(&nodes, &connections, now);
+                let before = std::mem::replace(&mut strangers, listener.strangers());
+                for address in strangers.difference(&before) {
+                    tracing::info!(%address, "no admitted node has told this address: while it uses volumes, a silent node may count as connected");
+                }
                 reporter.findings.send_if_modified(|last| {
                     let is_same =
                         |last: &Findings| last.silences.has_same_nodes(&findings.silences);

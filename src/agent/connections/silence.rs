@@ -21,6 +21,8 @@ pub(super) const USUAL_SILENCE: Duration = Duration::from_secs(12);
 pub(super) struct AdmittedNode {
     /// The addresses that it has told.
     pub(super) addresses: BTreeSet<IpAddr>,
+    /// The addresses of this host at which it has its volumes.
+    pub(super) portals: BTreeSet<IpAddr>,
     /// Whether this host does not serve one of its volumes. Its silence then says nothing about it.
     pub(super) is_kept_waiting: bool,
 }
@@ -85,9 +87,7 @@ impl Listener {
         }
         self.update_peers(connections, &tellers, now);
         let strangers = self.peers.iter();
-        let strangers: Vec<_> = strangers
-            .filter(|(_, peer)| peer.has_volumes && !peer.is_known)
-            .collect();
+        let strangers: Vec<_> = strangers.filter(|(_, peer)| peer.is_stranger()).collect();
         self.nodes.retain(|name, _| admitted.contains_key(name));
         let (mut seen, mut silences) = (BTreeSet::new(), Vec::new());
         for (name, told) in admitted {
@@ -109,7 +109,9 @@ impl Listener {
                 }
             }
             for ((_, local), stranger) in &strangers {
-                node.hear_stranger(*local, stranger);
+                if told.portals.contains(local) {
+                    node.hear_stranger(*local, stranger);
+                }
             }
             // A connection that has ended between two looks may have received data until then.
             let silence = now.duration_since(node.silent_since + SAMPLE_PERIOD);
@@ -123,6 +125,12 @@ impl Listener {
             silences: silences.into_iter().collect(),
             seen,
         }
+    }
+
+    /// The addresses that use volumes, and that no node has told.
+    pub(super) fn strangers(&self) -> BTreeSet<IpAddr> {
+        let found = self.peers.iter().filter(|(_, peer)| peer.is_stranger());
+        found.map(|((address, _), _)| *address).collect()
     }
 
     fn update_peers(
@@ -150,6 +158,12 @@ impl Listener {
             });
             peer.heard = peer.heard.max(heard);
         }
+    }
+}
+
+impl Peer {
+    fn is_stranger(&self) -> bool {
+        self.has_volumes && !self.is_known
     }
 }
 

@@ -23,6 +23,9 @@ impl Host {
             let addresses = [address, "172.17.0.1"].map(|a| a.parse().unwrap());
             let node = AdmittedNode {
                 addresses: addresses.into(),
+                portals: [[192, 0, 2, 10], [198, 51, 100, 10]]
+                    .map(IpAddr::from)
+                    .into(),
                 is_kept_waiting: false,
             };
             (name.to_owned(), node)
@@ -159,8 +162,11 @@ fn neither_discovery_nor_a_node_whose_volumes_have_left_hides_a_silence() {
     let discovery = host.run_with(20, |_| vec![connection(PORTAL, "192.0.2.77")]);
     assert_eq!(discovery, Some(18));
     assert_eq!(host.run(10, &["192.0.2.2"]), Some(28));
+    let elsewhere = host.run_with(10, |_| vec![connection("203.0.113.10:2049", "203.0.113.1")]);
+    assert_eq!(elsewhere, Some(38), "it has no volume at that address");
+    host.run(2, &["192.0.2.2"]);
     host.nodes.remove("b");
-    assert_eq!(host.run(10, &["192.0.2.2"]), Some(38));
+    assert_eq!(host.run(10, &["192.0.2.2"]), Some(50));
 }
 
 #[test]

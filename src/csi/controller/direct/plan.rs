@@ -8,7 +8,6 @@
 //! Only an ending admission is ever fenced, and none becomes active again under the same ID (rule 4).
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use super::super::holders::{Consumer, blocker, check_publish, publish_context};
 use super::view::User;
@@ -39,7 +38,7 @@ pub(super) struct NodeFacts {
     /// Whether the failover policy has given it up.
     pub(super) is_given_up: bool,
     /// The addresses that it has told this controller.
-    pub(super) addresses: Vec<IpAddr>,
+    pub(super) addresses: Vec<String>,
     /// The ID of the admission that it has let go of.
     pub(super) released: Option<String>,
 }
@@ -68,7 +67,7 @@ pub(super) enum Change {
     /// Removes the ending admission of a node, so that the agent fences it.
     Fence(String, FenceReason),
     /// Adds addresses to the admission of a node.
-    AddAddresses(String, Vec<IpAddr>),
+    AddAddresses(String, Vec<String>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +114,7 @@ impl Change {
 }
 
 /// Adds addresses to the admission of a node, if it has one.
-pub(super) fn add_addresses(volume: &mut Volume, node: &str, told: &[IpAddr]) {
+pub(super) fn add_addresses(volume: &mut Volume, node: &str, told: &[String]) {
     let mut mapped = volume.status.mapped_initiators.iter_mut();
     let own = mapped.find(|mapping| mapping.node_name == node);
     if let Some(direct) = own.and_then(|mapping| mapping.direct.as_mut()) {

@@ -37,7 +37,7 @@ const CONNECTION_MAX: Duration = Duration::from_secs(3600);
 pub(super) struct Connection {
     pub(super) number: u64,
     /// The addresses that the node has told.
-    pub(super) addresses: Vec<IpAddr>,
+    pub(super) addresses: Vec<String>,
     notices: mpsc::Sender<proto::Notice>,
     /// The last notice about each volume, and whether the node has answered it with a release.
     told: HashMap<String, (Notice, bool)>,
@@ -130,13 +130,14 @@ impl Service {
 }
 
 /// The addresses that a node tells. One that is left out only keeps the node from failing over.
-fn addresses_in(metadata: &MetadataMap) -> Vec<IpAddr> {
+fn addresses_in(metadata: &MetadataMap) -> Vec<String> {
     let text = metadata.get(ADDRESSES_KEY).and_then(|v| v.to_str().ok());
     let each = text
         .unwrap_or_default()
         .split(',')
         .take(DirectAdmission::MOST_ADDRESSES);
-    each.filter_map(|address| address.parse().ok()).collect()
+    let valid = each.filter_map(|address| address.parse::<IpAddr>().ok());
+    valid.map(|address| address.to_string()).collect()
 }
 
 #[tonic::async_trait]
@@ -181,7 +182,7 @@ impl DirectAttach {
     fn connect(
         self: &Arc<Self>,
         node: &str,
-        addresses: Vec<IpAddr>,
+        addresses: Vec<String>,
         notices: mpsc::Sender<proto::Notice>,
         open: oneshot::Sender<()>,
     ) -> u64 {

@@ -75,6 +75,33 @@ struct PodVolume {
     name: String,
     persistent_volume_claim: Option<ClaimSource>,
     ephemeral: Option<IgnoredAny>,
+    /// A volume has only one source, so those of network storage share a field.
+    #[serde(
+        alias = "awsElasticBlockStore",
+        alias = "azureDisk",
+        alias = "azureFile",
+        alias = "cephfs"
+    )]
+    #[serde(
+        alias = "cinder",
+        alias = "fc",
+        alias = "flexVolume",
+        alias = "gcePersistentDisk"
+    )]
+    #[serde(
+        alias = "iscsi",
+        alias = "nfs",
+        alias = "portworxVolume",
+        alias = "rbd",
+        alias = "vsphereVolume"
+    )]
+    csi: Option<InlineSource>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct InlineSource {
+    read_only: bool,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -103,6 +130,8 @@ impl ApiObject for ApiPod {
 
     fn summarize(self) -> Option<Pod> {
         let Self { metadata, spec, .. } = self;
+        let mut inline = spec.volumes.iter().filter_map(|volume| volume.csi.as_ref());
+        let has_inline_storage = inline.any(|source| !source.read_only);
         let claim_of = |volume: PodVolume| {
             let name = match (volume.persistent_volume_claim, volume.ephemeral) {
                 (Some(source), _) => source.claim_name,
@@ -126,6 +155,7 @@ impl ApiObject for ApiPod {
             created: metadata.creation_timestamp.unwrap_or_default(),
             is_terminating: metadata.deletion_timestamp.is_some(),
             is_deleted_by_force: metadata.deletion_grace_period_seconds == Some(0),
+            has_inline_storage,
             has_controller: metadata.owner_references.iter().any(|o| o.controller),
             claims,
         })
@@ -341,6 +371,19 @@ mod tests {
             let mut other = pod.clone();
             *other.pointer_mut(field).unwrap() = value;
             assert_eq!(summary::<ApiPod>(&other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn inline_storage_counts_unless_it_is_read_only() {
+        for (volume, counts) in [
+            (json!({"nfs": {"server": "s"}}), true),
+            (json!({"csi": {"driver": "d"}}), true),
+            (json!({"csi": {"readOnly": true}}), false),
+            (json!({"emptyDir": {}}), false),
+        ] {
+            let pod = json!({"spec": {"nodeName": "a", "volumes": [volume, {"persistentVolumeClaim": {}}]}});
+            assert_eq!(summary::<ApiPod>(&pod).unwrap().has_inline_storage, counts);
         }
     }
 

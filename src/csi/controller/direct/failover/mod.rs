@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::collector::Collector;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout_at};
 
@@ -26,6 +26,9 @@ use super::DirectAttach;
 use crate::model::event::failover as event;
 use crate::model::workload::{Deletion, PodRef};
 use crate::store::{Error, Store as _};
+
+/// How many pods are deleted at a time. A webhook can make that slow, so admissions have turns of their own.
+const PARALLEL_DELETIONS: usize = 16;
 
 /// The verdict on each node that is not Ready and has volumes.
 type Verdicts = BTreeMap<String, Verdict>;
@@ -63,6 +66,7 @@ impl Failover {
             failover: self,
             deletions: JoinSet::new(),
             deleting: HashSet::new(),
+            turns: Arc::new(Semaphore::new(PARALLEL_DELETIONS)),
         };
         tokio::join!(task.run(), restart::run(&direct));
     }
@@ -75,6 +79,7 @@ struct Task {
     /// Each returns the uid of its pod. They run beside the looks, which must have no gap.
     deletions: JoinSet<String>,
     deleting: HashSet<String>,
+    turns: Arc<Semaphore>,
 }
 
 impl Task {
@@ -135,7 +140,8 @@ impl Task {
         let direct = self.direct.clone();
         let before = self.failover.verdicts.send_replace(verdicts.clone());
         let mut state = direct.lock();
-        let mut given_up = std::mem::take(&mut state.given_up);
+        let lasts = |node: &String, given_up: &mut GivenUp| given_up.lasts(nodes.absent.get(node));
+        state.given_up.retain(lasts);
         for (node, verdict) in &verdicts {
             let is_news = before.get(node) != Some(verdict);
             if is_news {
@@ -153,7 +159,7 @@ impl Task {
             if *verdict != Verdict::GivenUp {
                 continue;
             }
-            let earlier = given_up.remove(node);
+            let earlier = state.given_up.remove(node);
             let plan = pods::plan(&state.view, node, earlier.as_ref());
             for (pod, why) in plan.left.iter().filter(|_| is_news) {
                 direct.store.publish_event(event::skipped(pod, node, why));
@@ -161,7 +167,11 @@ impl Task {
             for pod in plan.deleted {
                 if self.deleting.insert(pod.uid.clone()) {
                     let deletion = delete(direct.clone(), pod, node.clone(), self.failover.after);
-                    self.deletions.spawn(deletion);
+                    let turns = self.turns.clone();
+                    self.deletions.spawn(async move {
+                        let _turn = turns.acquire().await;
+                        deletion.await
+                    });
                 }
             }
             let has_changed = earlier.as_ref() != Some(&plan.given_up);
@@ -177,7 +187,6 @@ impl Task {
 
 /// Deletes a pod by force, and returns its uid. If that fails, the next look finds the pod again.
 async fn delete(direct: Arc<DirectAttach>, pod: PodRef, node: String, after: Duration) -> String {
-    let _turn = direct.turns.acquire().await;
     let is_back = direct.lock().view.node(&node).is_some_and(|n| n.is_ready);
     if is_back {
         return pod.uid;

@@ -37,6 +37,8 @@ pub(super) fn is_still_absent(judged: &Absent, node: Option<Node>) -> bool {
 /// What a node loses that is given up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in super::super) struct GivenUp {
+    /// [`Absent::episode`].
+    episode: Option<i64>,
     /// The volumes from which it is fenced once its pods are deleted.
     volumes: BTreeSet<String>,
     /// The uids of the pods that it had when it was given up. A later one has never run there. Deleting it might never end: a
@@ -45,6 +47,12 @@ pub(in super::super) struct GivenUp {
 }
 
 impl GivenUp {
+    /// Whether this still holds. Pods that were deleted cannot be brought back, so their fence must follow even if a report is
+    /// missing or the node is heard again. Only a node that has been Ready since releases its volumes itself.
+    pub(super) fn lasts(&self, node: Option<&Absent>) -> bool {
+        node.is_some_and(|node| node.episode == self.episode)
+    }
+
     /// Whether the node is to be fenced from the volume.
     pub(in super::super) fn has_volume(&self, handle: &str) -> bool {
         self.volumes.contains(handle)
@@ -98,7 +106,11 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
     volumes.retain(|handle| is_remote(handle) && !kept.contains_key(handle.as_str()));
     let pods = all.iter().map(|pod| pod.id.uid.clone()).collect();
     Plan {
-        given_up: GivenUp { volumes, pods },
+        given_up: GivenUp {
+            episode: view.node(node).and_then(|node| node.ready_changed),
+            volumes,
+            pods,
+        },
         deleted: open.into_iter().map(|pod| pod.id.clone()).collect(),
         left,
     }
@@ -106,6 +118,9 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
 
 /// Why the policy cannot take one of its volumes from the pod.
 fn obstacle(view: &View, pod: &Pod) -> Option<String> {
+    if pod.has_inline_storage {
+        return Some("it has a volume of another driver".into());
+    }
     pod.claims.iter().find_map(|claim| {
         let key = &claim.key;
         let Some(handle) = view.volume_of_claim(claim) else {

@@ -129,6 +129,10 @@ fn rule_04_a_pod_is_deleted_only_if_all_its_volumes_are_fenced() {
     cluster.pod("3-has-another-driver", &["x", "foreign"], as_it_is);
     cluster.pod("4-local", &["local", "beside-local"], as_it_is);
     cluster.pod("5-attached", &["attached"], as_it_is);
+    cluster.volume("beside-inline", as_it_is);
+    cluster.pod("0-inline", &["beside-inline"], |pod| {
+        pod.has_inline_storage = true
+    });
     cluster.pod("6-not-ours", &["foreign"], as_it_is);
     cluster.pod("7-evicted", &["own"], |pod| pod.is_terminating = true);
     cluster.pod("8-never-started", &["unadmitted"], as_it_is);
@@ -136,7 +140,7 @@ fn rule_04_a_pod_is_deleted_only_if_all_its_volumes_are_fenced() {
     let plan = pods::plan(&cluster.0, "a", None);
     assert_eq!(deleted(&plan), ["7-evicted", "8-never-started"]);
     let left: Vec<_> = plan.left.iter().map(|(pod, _)| &pod.name[..1]).collect();
-    assert_eq!(left, ["3", "2", "1", "4", "5"]);
+    assert_eq!(left, ["0", "3", "2", "1", "4", "5"]);
     let all = cluster.0.volumes_of_node("a").into_iter();
     let fenced: Vec<_> = all.filter(|v| plan.given_up.has_volume(v)).collect();
     assert_eq!(fenced, ["orphan", "own", "unadmitted"]);
@@ -151,6 +155,10 @@ fn neither_a_finalizer_nor_a_pod_that_is_made_again_keeps_the_volume() {
     assert!(deleted(&plan) == ["first"] && plan.given_up.waits_for(&first));
     let retry = pods::plan(&cluster.0, "a", Some(&plan.given_up));
     assert_eq!(retry, plan);
+    let mut absent = pods::nodes(&cluster.0).absent.remove("a").unwrap();
+    assert!(plan.given_up.lasts(Some(&absent)) && !plan.given_up.lasts(None));
+    absent.episode = Some(1);
+    assert!(!plan.given_up.lasts(Some(&absent)));
 
     let first = cluster.pod("first", &["v"], |pod| pod.is_deleted_by_force = true);
     let second = cluster.pod("second", &["v"], as_it_is);

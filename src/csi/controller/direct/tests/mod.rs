@@ -43,6 +43,7 @@ fn pod(name: &str, node: &str) -> Pod {
         is_terminating: false,
         is_deleted_by_force: false,
         has_controller: false,
+        has_inline_storage: false,
         claims: vec![PodClaim {
             key: CLAIM.into(),
             is_ephemeral: false,
