@@ -7,7 +7,7 @@
 )]
 
 mod agent;
-mod channel;
+pub mod channel;
 mod cli;
 mod csi;
 #[cfg(debug_assertions)]

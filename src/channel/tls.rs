@@ -66,6 +66,7 @@ impl ServerKey {
         &self.private
     }
 
+    /// The half that clients know.
     pub fn public(&self) -> &PublicKey {
         &self.public
     }

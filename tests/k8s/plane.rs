@@ -107,6 +107,7 @@ fn is_established(definition: &Value) -> bool {
 }
 
 /// A client for requests of the tests themselves.
+#[derive(Clone)]
 pub(crate) struct Api(Client);
 
 /// An error of the API server.

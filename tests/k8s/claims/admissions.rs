@@ -7,6 +7,9 @@ use super::fixture::driver_objects;
 use super::objects::Objects;
 use crate::cluster::fixture::lab;
 
+/// The ANA group of a namespace that is fenced. The agent removes it a moment later.
+const INACCESSIBLE: u32 = 127;
+
 /// The path of a Volume.
 pub(super) fn volume_of(handle: &str) -> String {
     driver_objects(&format!("volumes/{handle}"))
@@ -24,13 +27,6 @@ pub(super) fn mapping<'a>(volume: &'a Value, node: &str) -> Option<&'a Value> {
 /// Whether the agent has admitted the node, and not fenced it yet.
 pub(super) fn is_published(volume: &Value, node: &str) -> bool {
     list(volume, "publishedInitiators").any(|host| *host == host_nqn(node))
-}
-
-/// Waits until the agent has admitted the node.
-pub(super) fn wait_until_admitted(objects: &Objects, handle: &str, node: &str) {
-    objects.wait_for(&volume_of(handle), &format!("given to {node}"), |volume| {
-        (mapping(volume, node).is_some() && is_published(volume, node)).then_some(())
-    });
 }
 
 /// Waits until the node has no admission any more.
@@ -54,7 +50,8 @@ pub(super) fn exports(handle: &str) -> Vec<Export> {
     let script = format!(
         "shopt -s nullglob; for n in /sys/kernel/config/nvmet/subsystems/*/namespaces/*; do \
            read -r device < $n/device_path && read -r is_enabled < $n/enable && read -r uuid < $n/device_uuid || continue; \
-           [[ $is_enabled == 1 && $device -ef /dev/zvol/tank/csi/block/{handle} ]] || continue; \
+           read -r group < $n/ana_grpid || continue; \
+           [[ $is_enabled == 1 && $group != {INACCESSIBLE} && $device -ef /dev/zvol/tank/csi/block/{handle} ]] || continue; \
            for host in $n/../../allowed_hosts/*; do echo ${{host##*/}} $uuid; done; \
          done; true"
     );

@@ -75,6 +75,11 @@ impl Cluster {
 
     /// The same in this mode.
     pub(super) fn fresh_in(mode: Attach, replicas: usize) -> Self {
+        Self::fresh_with(mode, replicas, &[])
+    }
+
+    /// The same with more arguments for Helm.
+    pub(super) fn fresh_with(mode: Attach, replicas: usize, more: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let objects = Objects::new();
         for name in ["node0", "node1", "storage0"] {
@@ -90,7 +95,7 @@ impl Cluster {
         // Tests taint and delete the other nodes, and a token ends with its pod.
         let place = r#"controller.nodeSelector={"kubernetes.io/hostname":"storage0"}"#;
         let values = ["--set", &replicas_wanted, "--set-json", place];
-        install(&objects, mode, &values);
+        install(&objects, mode, &[&values, more].concat());
         // Without kubelets no node sends a heartbeat.
         let controllers = start_controllers(
             folder.path(),
@@ -129,6 +134,18 @@ impl Cluster {
         let socket = drivers::start_node(&self.objects, &driver);
         self.nodes.insert(name, socket);
         self.drivers.insert(name, driver);
+    }
+
+    /// Kills the API server. No account of the release may have lacked a right so far.
+    pub(super) fn kill_api_server(&self) {
+        assert_eq!(forbidden_requests(), self.forbidden_before);
+        plane().kill_api_server().unwrap();
+    }
+
+    /// Starts it again. Until it has read the roles it forbids everything, which does not count.
+    pub(super) fn start_api_server(&mut self) {
+        plane().start_api_server().unwrap();
+        self.forbidden_before = forbidden_requests();
     }
 
     /// Fails when anything is left of a volume, on a machine or in the API, or when an account of the release lacked a right.
@@ -235,6 +252,8 @@ pub(crate) fn reset(objects: &Objects) {
         objects.delete(&format!("{POLICIES}/{plural}/zvolt-data"));
     }
     let now = json!({"gracePeriodSeconds": 0});
+    // There may be thousands.
+    let _ = objects.try_send("DELETE", &format!("{USERS}/pods"), Some(&now));
     let unprotected = json!({"metadata": {
         "finalizers": null, "annotations": {format!("{DRIVER}/destroy-data"): "yes"},
     }});

@@ -26,8 +26,11 @@ pub(super) const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments"
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// A pod that has a node, and whose claim is bound.
-pub(super) struct Pod<'a> {
-    cluster: &'a Cluster,
+pub(super) struct Pod {
+    objects: Objects,
+    is_attach_required: bool,
+    /// The driver of its node, if that has one.
+    driver: Option<Csi>,
     pub(super) name: String,
     pub(super) uid: String,
     pub(super) node: &'static str,
@@ -63,22 +66,30 @@ pub(super) fn create_pod(cluster: &Cluster, name: &str, claim: &str, node: Optio
     cluster.objects.create(&format!("{USERS}/pods"), &pod);
 }
 
-impl<'a> Pod<'a> {
+impl Pod {
     /// Creates a pod on a node, and mounts its volume there.
-    pub(super) fn run(cluster: &'a Cluster, claim: &str, node: &'static str) -> Self {
+    pub(super) fn run(cluster: &Cluster, claim: &str, node: &'static str) -> Self {
         let pod = Self::create(cluster, &format!("{claim}-on-{node}"), claim, node);
         pod.mount();
         pod
     }
 
     /// Creates a pod on a node.
-    pub(super) fn create(cluster: &'a Cluster, name: &str, claim: &str, node: &str) -> Self {
+    pub(super) fn create(cluster: &Cluster, name: &str, claim: &str, node: &str) -> Self {
         create_pod(cluster, name, claim, Some(node));
         Self::scheduled(cluster, name, claim)
     }
 
+    /// The same without the scheduler.
+    pub(super) fn placed(cluster: &Cluster, name: &str, claim: &str, node: &str) -> Self {
+        let mut pod = pod_object(name, claim, None);
+        pod["spec"]["nodeName"] = node.into();
+        cluster.objects.create(&format!("{USERS}/pods"), &pod);
+        Self::scheduled(cluster, name, claim)
+    }
+
     /// Waits until an existing pod has a node, and its claim a volume.
-    pub(super) fn scheduled(cluster: &'a Cluster, name: &str, claim: &str) -> Self {
+    pub(super) fn scheduled(cluster: &Cluster, name: &str, claim: &str) -> Self {
         let objects = &cluster.objects;
         let (pod, node) = objects.wait_for(&pod_at(name), "scheduled", |pod| {
             let mut machines = MACHINES.into_iter();
@@ -90,7 +101,9 @@ impl<'a> Pod<'a> {
         assert_eq!(spec["csi"]["driver"], DRIVER);
         let source = &pod["spec"]["volumes"][0]["persistentVolumeClaim"];
         Self {
-            cluster,
+            objects: objects.clone(),
+            is_attach_required: cluster.is_attach_required,
+            driver: cluster.nodes.get(node).cloned(),
             name: name.into(),
             uid: pod["metadata"]["uid"].as_str().unwrap().into(),
             node,
@@ -102,10 +115,10 @@ impl<'a> Pod<'a> {
 
     /// Waits for what external-attacher stores in the VolumeAttachment. With direct attach kubelet has no publish context.
     pub(super) fn publish_context(&self) -> HashMap<String, String> {
-        if !self.cluster.is_attach_required {
+        if !self.is_attach_required {
             return HashMap::new();
         }
-        let objects = &self.cluster.objects;
+        let objects = &self.objects;
         objects.wait_for(&self.attachment_at(), "attached", |attachment| {
             let status = &attachment["status"];
             (status["attached"] == true).then(|| strings(&status["attachmentMetadata"]))
@@ -131,7 +144,7 @@ impl<'a> Pod<'a> {
     }
 
     fn csi(&self) -> Csi {
-        self.cluster.nodes[self.node].within(DEADLINE)
+        self.driver.as_ref().unwrap().within(DEADLINE)
     }
 
     /// kubelet takes the first access mode of the PersistentVolume.
@@ -163,7 +176,7 @@ impl<'a> Pod<'a> {
             return HashMap::new();
         };
         let target = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
-        let entries = strings(&self.cluster.objects.get(&target)["data"]);
+        let entries = strings(&self.objects.get(&target)["data"]);
         let decode = |text| String::from_utf8(BASE64_STANDARD.decode(text).unwrap()).unwrap();
         entries.into_iter().map(|(k, v)| (k, decode(v))).collect()
     }
@@ -189,10 +202,7 @@ impl<'a> Pod<'a> {
             secrets: self.secrets("nodeStageSecretRef"),
             volume_context: strings(&self.spec["csi"]["volumeAttributes"]),
         };
-        let target = self.target();
-        let (parent, _) = target.rsplit_once('/').unwrap();
-        let folders = format!("mkdir -p {} {parent}", self.staging());
-        self.vm().ok(&folders).unwrap();
+        self.create_folders();
         self.update_volumes_in_use(|all, name| all.push(name));
         let csi = self.csi().within(deadline);
         csi.call(csi.node().node_stage_volume(csi.request(request)))
@@ -220,9 +230,17 @@ impl<'a> Pod<'a> {
             secrets: self.secrets("nodePublishSecretRef"),
             volume_context,
         };
+        self.create_folders();
         let csi = self.csi();
         csi.call(csi.node().node_publish_volume(csi.request(request)))
             .map(drop)
+    }
+
+    fn create_folders(&self) {
+        let target = self.target();
+        let (parent, _) = target.rsplit_once('/').unwrap();
+        let folders = format!("mkdir -p {} {parent}", self.staging());
+        self.vm().ok(&folders).unwrap();
     }
 
     /// Calls NodeUnpublishVolume.
@@ -257,7 +275,7 @@ impl<'a> Pod<'a> {
             "allocatedResourceStatuses": null,
         }});
         let target = format!("{}/status", claim_at(&self.volume.claim));
-        self.cluster.objects.patch(&target, &status);
+        self.objects.patch(&target, &status);
     }
 
     /// Unmounts the volume, deletes the pod, and waits until the node is fenced.
@@ -270,33 +288,33 @@ impl<'a> Pod<'a> {
     pub(super) fn delete(self) {
         self.remove_object();
         self.update_volumes_in_use(|all, name| all.retain(|other| *other != name));
-        self.objects().wait_until_gone(&self.attachment_at());
-        admissions::wait_until_fenced(self.objects(), &self.volume.handle, self.node);
+        self.objects.wait_until_gone(&self.attachment_at());
+        admissions::wait_until_fenced(&self.objects, &self.volume.handle, self.node);
     }
 
     /// Deletes the pod's object, whatever is mounted.
     pub(super) fn remove_object(&self) {
-        delete_pod(self.objects(), &self.name);
+        delete_pod(&self.objects, &self.name);
     }
 
-    pub(super) fn objects(&self) -> &'a Objects {
-        &self.cluster.objects
+    pub(super) fn objects(&self) -> &Objects {
+        &self.objects
     }
 
     /// Changes `volumesInUse` of the node. The attach-detach controller detaches no volume that is listed there. kubelet lists only
     /// volumes that are attached.
     fn update_volumes_in_use(&self, change: impl FnOnce(&mut Vec<String>, String)) {
-        if !self.cluster.is_attach_required {
+        if !self.is_attach_required {
             return;
         }
         let target = format!("/api/v1/nodes/{}", self.node);
-        let node = self.objects().get(&target);
+        let node = self.objects.get(&target);
         let mut all: Vec<String> =
             serde_json::from_value(node["status"]["volumesInUse"].clone()).unwrap_or_default();
         let name = format!("kubernetes.io/csi/{DRIVER}^{}", self.volume.handle);
         change(&mut all, name);
         let status = json!({"status": {"volumesInUse": all}});
-        self.objects().patch(&format!("{target}/status"), &status);
+        self.objects.patch(&format!("{target}/status"), &status);
     }
 
     /// Writes 8 MiB, synced; returns their checksum.

@@ -19,7 +19,7 @@ fn property(handle: &str, name: &str) -> String {
     value.trim().to_owned()
 }
 
-fn grow(objects: &Objects, pod: &Pod<'_>) {
+fn grow(objects: &Objects, pod: &Pod) {
     let change = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
     objects.patch(&claim_at(&pod.volume.claim), &change);
     objects.wait_for(&volume_at(&pod.volume.volume), "grown", |volume| {

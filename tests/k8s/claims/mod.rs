@@ -2,12 +2,11 @@
 //! snapshot controller. The containers of the controller's pod run as processes of this machine, with the arguments of the
 //! chart and the token of that pod; agent and nodes run in the lab's machines. Only kubelet is simulated.
 
-#![allow(dead_code, reason = "the tests of direct attach follow")]
-
 mod admissions;
 mod capacity;
 mod channel;
 mod density;
+mod direct;
 mod drivers;
 pub(crate) mod fixture;
 mod kubelet;

@@ -1,5 +1,6 @@
 //! Objects that users create, and waiting for their states.
 
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 
 /// A blocking client of the API server with all rights.
+#[derive(Clone)]
 pub(crate) struct Objects {
-    runtime: Runtime,
+    runtime: Arc<Runtime>,
     api: Api,
     timeout: Duration,
 }
@@ -46,7 +48,7 @@ impl Objects {
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let api = runtime.block_on(Api::new());
         Self {
-            runtime,
+            runtime: Arc::new(runtime),
             api,
             timeout,
         }

@@ -73,11 +73,12 @@ impl Replica {
         self.replace_driver(plane().port(), environment);
     }
 
-    /// Kills the driver, and starts it so that it reaches the API server by the relay that is returned.
-    pub(super) fn restart_driver_behind_relay(&mut self) -> Relay {
+    /// Kills all containers, and starts them again. The driver reaches the API server by the relay that is returned.
+    pub(super) fn restart_behind_relay(&mut self) -> Relay {
         let relay = Relay::start();
         relay.lead_to(plane().port());
         self.replace_driver(relay.port(), &[]);
+        self.restart_sidecars();
         relay
     }
 
@@ -102,6 +103,10 @@ impl Replica {
     /// Kills all containers, and starts them again.
     pub(crate) fn restart(&mut self) {
         self.restart_driver(&[]);
+        self.restart_sidecars();
+    }
+
+    fn restart_sidecars(&mut self) {
         let sidecars = self.containers.names().skip(1);
         for name in sidecars.map(str::to_owned).collect::<Vec<_>>() {
             self.restart_sidecar(&name, &[]);

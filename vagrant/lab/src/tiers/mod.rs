@@ -179,6 +179,7 @@ impl<'a> Scope<'a> {
                 let mut beginnings = gate::tests_of(tier).into_iter().flatten();
                 beginnings.any(|beginning| name.starts_with(beginning))
             }
+            Self::Tier(Tier::K8s, None) if name.contains("::slow_") => false,
             Self::Tier(_, Some(part)) => name.contains(part),
             Self::Tier(Tier::Vm, None) => !name.contains("::slow_"),
             Self::Tier(Tier::K8s, None) => !name.contains(k8s::DENSITY),

@@ -1,0 +1,120 @@
+//! Fences without the node's word. The node only seems dead: its pod writes on, as it would behind a broken network.
+
+use serde_json::{Value, json};
+
+use super::writer::{Writer, last_number};
+use super::{
+    A_WHILE, assert_stays_with, new_claim, run, scenarios, wait_for_event, wait_until_ending,
+};
+use crate::claims::admissions::assert_exported_only_to;
+use crate::claims::fixture::{Cluster, NODES, create_node};
+use crate::claims::kubelet::{Pod, pod_object};
+use crate::claims::objects::{USERS, pod_at};
+
+const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+
+#[test]
+fn rule_04_only_the_taint_or_its_deletion_fences_a_node_that_does_not_answer() {
+    run(scenarios![
+        a_node_that_is_not_ready_is_fenced_only_by_the_taint,
+        a_pod_on_a_tainted_node_is_fenced_once_it_is_terminating,
+        a_deleted_node_is_fenced_once_its_pod_is_gone,
+    ]);
+}
+
+fn set_ready(cluster: &Cluster, status: &str) {
+    let change = json!({"status": {"conditions": [{"type": "Ready", "status": status}]}});
+    let target = format!("{NODES}/node0/status");
+    cluster.objects.patch(&target, &change);
+}
+
+fn set_taints(cluster: &Cluster, taints: &Value) {
+    let change = json!({"spec": {"taints": taints}});
+    cluster.objects.patch(&format!("{NODES}/node0"), &change);
+}
+
+fn taint(cluster: &Cluster) {
+    let taint = json!({"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"});
+    set_taints(cluster, &json!([taint]));
+}
+
+/// Runs a pod on node0 that no taint evicts, lets the node seem dead, and creates a pod for the same claim on node1.
+fn lose_node(cluster: &Cluster, claim: &str) -> (Pod, Writer, Pod) {
+    new_claim(cluster, claim);
+    let mut object = pod_object(claim, claim, Some("node0"));
+    object["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
+    cluster.objects.create(&format!("{USERS}/pods"), &object);
+    let lost = Pod::scheduled(cluster, claim, claim);
+    lost.mount();
+    let writer = Writer::start(&lost);
+    cluster.channel.cut("node0");
+    set_ready(cluster, "Unknown");
+    let next = Pod::create(cluster, &format!("after-{claim}"), claim, "node1");
+    (lost, writer, next)
+}
+
+/// The next pod gets all that was acknowledged, and the lost one can write no more.
+fn assert_taken_over(lost: &Pod, writer: Writer, next: &Pod) {
+    next.mount();
+    assert_exported_only_to(&lost.volume.handle, "node1");
+    let found = last_number(next);
+    let acknowledged = writer.wait_for_failure();
+    // The last write may have arrived without its answer.
+    let is_complete = found == acknowledged || found == acknowledged + 1;
+    assert!(is_complete, "{found} of {acknowledged}");
+}
+
+/// The node comes back, and its kubelet cleans up while the next pod writes.
+fn bring_back(cluster: &Cluster, lost: &Pod, next: Pod) {
+    let writer = Writer::start(&next);
+    set_taints(cluster, &Value::Null);
+    set_ready(cluster, "True");
+    cluster.channel.restore("node0");
+    lost.unmount();
+    assert_eq!(writer.finish(), last_number(&next));
+    next.stop();
+    cluster.objects.delete_and_wait(&pod_at(&lost.name));
+    cluster.objects.delete_claim(&lost.volume);
+}
+
+fn a_node_that_is_not_ready_is_fenced_only_by_the_taint(cluster: &mut Cluster) {
+    let (lost, writer, next) = lose_node(cluster, "silent");
+    lost.remove_object();
+    wait_until_ending(&lost);
+    wait_for_event(&next, "HeldByAnotherNode", &["node0", OUT_OF_SERVICE]);
+    // Long enough for both ends of the channel to give up their connection.
+    assert_stays_with(&cluster.objects, &lost.volume, &["node0"], 12 * A_WHILE);
+    writer.wait_for_progress();
+    taint(cluster);
+    assert_taken_over(&lost, writer, &next);
+    bring_back(cluster, &lost, next);
+}
+
+fn a_pod_on_a_tainted_node_is_fenced_once_it_is_terminating(cluster: &mut Cluster) {
+    let (lost, writer, next) = lose_node(cluster, "tainted");
+    // Kubernetes would remove the object within 20 s, and the fence must not wait for that.
+    let finalizers = |all: Value| {
+        let change = json!({"metadata": {"finalizers": all}});
+        cluster.objects.patch(&pod_at(&lost.name), &change)
+    };
+    finalizers(json!(["example.com/kept"]));
+    taint(cluster);
+    assert_stays_with(&cluster.objects, &lost.volume, &["node0"], A_WHILE);
+    writer.wait_for_progress();
+    cluster.objects.delete(&pod_at(&lost.name));
+    assert_taken_over(&lost, writer, &next);
+    lost.remove_object();
+    finalizers(Value::Null);
+    bring_back(cluster, &lost, next);
+}
+
+fn a_deleted_node_is_fenced_once_its_pod_is_gone(cluster: &mut Cluster) {
+    let (lost, writer, next) = lose_node(cluster, "deleted");
+    cluster.objects.delete(&format!("{NODES}/node0"));
+    assert_stays_with(&cluster.objects, &lost.volume, &["node0"], A_WHILE);
+    // As the controller manager does after a minute.
+    lost.remove_object();
+    assert_taken_over(&lost, writer, &next);
+    create_node(&cluster.objects, "node0");
+    bring_back(cluster, &lost, next);
+}
