@@ -3,6 +3,7 @@
 //! chart and the token of that pod; agent and nodes run in the lab's machines. Only kubelet is simulated.
 
 mod admissions;
+mod bench;
 mod capacity;
 mod channel;
 mod density;
