@@ -9,6 +9,7 @@ mod channel;
 mod density;
 mod direct;
 mod drivers;
+mod failover;
 pub(crate) mod fixture;
 mod kubelet;
 mod leader;

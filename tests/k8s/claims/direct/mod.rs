@@ -9,7 +9,7 @@ mod handover;
 mod kinds;
 mod outages;
 mod replicas;
-mod writer;
+pub(super) mod writer;
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -8,7 +8,7 @@ use crate::claims::kubelet::Pod;
 const UNSYNCED: u64 = 20_000;
 
 /// Appends numbers to a file of the volume, each synced before the next. The first error ends it.
-pub(super) struct Writer {
+pub(in crate::claims) struct Writer {
     vm: &'static Vm,
     /// A folder on the machine with the file `on`, and `synced`, which has each number once it is acknowledged.
     notes: String,
@@ -17,7 +17,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Starts it, and waits until it has written something.
-    pub(super) fn start(pod: &Pod) -> Self {
+    pub(in crate::claims) fn start(pod: &Pod) -> Self {
         Self::start_in(pod, "numbers")
     }
 
@@ -50,7 +50,7 @@ impl Writer {
     }
 
     /// Waits until a write that has begun after this call is acknowledged.
-    pub(super) fn wait_for_progress(&self) {
+    pub(in crate::claims) fn wait_for_progress(&self) {
         let script = format!(
             "mapfile before < {0}/synced; for _ in {{1..240}}; do \
                mapfile now < {0}/synced; (( ${{#now[@]}} > ${{#before[@]}} + 1 )) && exit 0; sleep 0.25; \
@@ -70,7 +70,7 @@ impl Writer {
     }
 
     /// Waits until a write fails. Returns the last number that was acknowledged.
-    pub(super) fn wait_for_failure(mut self) -> u64 {
+    pub(in crate::claims) fn wait_for_failure(mut self) -> u64 {
         let ended = self.process.take().unwrap().wait().unwrap();
         assert_eq!(ended.status, 1, "a write must fail: {}", ended.stderr);
         self.acknowledged()
@@ -103,6 +103,6 @@ pub(super) fn last_number_in(pod: &Pod, file: &str) -> u64 {
 }
 
 /// The same for the file of [`Writer::start`] and [`write_unsynced`].
-pub(super) fn last_number(pod: &Pod) -> u64 {
+pub(in crate::claims) fn last_number(pod: &Pod) -> u64 {
     last_number_in(pod, "numbers")
 }
