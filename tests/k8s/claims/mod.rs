@@ -19,5 +19,6 @@ pub(crate) mod processes;
 mod relay;
 mod replica;
 mod retain;
+mod waits;
 
 pub(crate) use channel::{Channel, channel};
