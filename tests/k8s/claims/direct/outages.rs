@@ -114,17 +114,16 @@ fn move_through(cluster: &mut Cluster, claim: &str, outage: &Outage) {
     writer.finish();
 
     let last = write_unsynced(&first);
-    first.unpublish().unwrap();
     let has_driver = !matches!(outage, Outage::Driver);
     outage.during(cluster, |_| {
         if has_driver {
-            first.unstage().unwrap();
+            first.unmount();
         }
         // The node's word cannot arrive, and nothing else may end its admission.
         thread::sleep(A_WHILE);
         assert_eq!(assert_exported_only_to(handle, "node0"), uuid);
     });
-    first.unstage().unwrap();
+    first.unmount();
     mount_patiently(&next);
     assert_eq!(last_number(&next), last);
     next.unmount();
