@@ -16,6 +16,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 use zvolt_lab::bench::Effort;
+use zvolt_lab::bench::pods::{self, Part};
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
 use zvolt_lab::tiers::{self, Scope, Tier};
@@ -39,7 +40,9 @@ use zvolt_lab::{
                   ZVOLT_LAB_ACCEL   kvm, tcg or icount (a clock that counts instructions), instead of trying\n  \
                   ZVOLT_LAB_MIRROR  Debian mirror to build the image from\n  \
                   ZVOLT_LAB_SYSTEM  the machines' system: debian-13 (the default), debian-12 or debian-13-backports\n  \
-                  ZVOLT_LAB_ATTACH  per-volume: the driver's tests create such volumes, unless a test needs another kind\n\n\
+                  ZVOLT_LAB_ATTACH  per-volume: the driver's tests create such volumes, unless a test needs another kind\n  \
+                  ZVOLT_K8S_ATTACH  attacher: the tests with real kubelets use that mode instead of direct attach\n  \
+                  ZVOLT_K8S_PROGRAM the driver for tier k8s and `bench pods`, instead of one that is built\n\n\
                   Exit status: 0 done; 1 failed, or a test failed or did not run; 2 wrong usage;\n\
                   128+N ended by signal N after cleaning up. `ssh` ends with its command's own status."
 )]
@@ -97,7 +100,7 @@ enum Verb {
     Test {
         /// Run only this tier
         tier: Option<Tier>,
-        /// Run or show only tests that have this in their name
+        /// Run or show only tests that have this in their name; tiers vm and k8s take several, with commas between them
         name_filter: Option<String>,
         /// Run every test of every tier, which takes hours. A run that was stopped or has failed goes on where it was, if no file has
         /// changed
@@ -111,11 +114,14 @@ enum Verb {
     },
     /// Measure how long it takes to publish a volume: by the driver, by bare system calls and by child processes
     #[command(
+        args_conflicts_with_subcommands = true,
         after_help = "Prints one line for each figure: ok or short, name, value, bar. Writes report.json, report.md and plots.\n\n\
                       Examples:\n  cargo lab bench --quick\n  cargo lab bench --folder bench/results\n\n\
                       Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
     )]
     Bench {
+        #[command(subcommand)]
+        subject: Option<BenchSubject>,
         #[command(flatten)]
         size: BenchSize,
         /// Measure instead how fast a write-through volume writes, compared with a write-back one; takes five minutes
@@ -197,6 +203,35 @@ struct BenchSize {
     rounds: Option<u32>,
 }
 
+#[derive(Subcommand)]
+enum BenchSubject {
+    /// Measure how long pods wait for their volumes on real kubelets, with direct attach and with Kubernetes' attacher
+    #[command(
+        after_help = "Prints one line for each figure: ok, short or FAILED, name, value, bar. Writes pods.json, pods.md and pods.svg.\n\n\
+                      Examples:\n  cargo lab bench pods\n  cargo lab bench pods --quick --only start,move\n\n\
+                      Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
+    )]
+    Pods(PodsBench),
+}
+
+#[derive(Args)]
+struct PodsBench {
+    /// Start only four pods for a figure: enough to see that the measurement works
+    #[arg(long)]
+    quick: bool,
+    /// Pods for a figure; half as many move, and a sixth fail over; 30 unless --quick
+    #[arg(long, value_name = "N", conflicts_with = "quick", value_parser = clap::value_parser!(u16).range(1..=120))]
+    pods: Option<u16>,
+    /// Measure only these parts
+    #[arg(long, value_name = "PARTS", value_delimiter = ',')]
+    only: Vec<Part>,
+    /// Folder for the report
+    #[arg(long, value_name = "DIR", default_value = "target/bench")]
+    folder: PathBuf,
+    #[command(flatten)]
+    output: Output,
+}
+
 #[derive(Args)]
 struct Output {
     /// How to print data on standard output
@@ -257,6 +292,10 @@ fn run(verb: Verb) -> Result<ExitCode> {
             let tests = tiers::list(scope)?;
             print(&tests, output.output, || names_by_tier(&tests))?;
         }
+        Verb::Bench {
+            subject: Some(BenchSubject::Pods(options)),
+            ..
+        } => return Ok(exit_code(run_pods_bench(&options)?)),
         Verb::Bench {
             write_cache: true,
             output,
@@ -366,6 +405,19 @@ fn run_bench(size: &BenchSize, folder: &Path, format: Format) -> Result<bool> {
     bench::write(&report, folder)?;
     print(&report, format, || report.lines())?;
     progress::note(format!("the whole report: {}", folder.display()));
+    Ok(report.is_ok())
+}
+
+/// Runs the benchmark of pods. Gives whether all bars are met.
+fn run_pods_bench(options: &PodsBench) -> Result<bool> {
+    let usual = match options.quick {
+        true => pods::FEW_PODS,
+        false => pods::ALL_PODS,
+    };
+    let report = pods::run(&options.only, options.pods.unwrap_or(usual))?;
+    pods::write(&report, &options.folder)?;
+    print(&report, options.output.output, || report.lines())?;
+    progress::note(format!("the whole report: {}", options.folder.display()));
     Ok(report.is_ok())
 }
 

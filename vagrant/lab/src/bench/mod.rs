@@ -8,6 +8,7 @@ mod authenticated;
 mod figures;
 mod measure;
 mod plot;
+pub mod pods;
 mod report;
 mod scale;
 pub mod write_cache;

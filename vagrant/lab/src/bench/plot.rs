@@ -16,7 +16,7 @@ const LINE: i32 = 20;
 /// The name of what belongs to no step.
 const REST: &str = "rest";
 
-fn failed(error: impl std::fmt::Display) -> anyhow::Error {
+pub(super) fn failed(error: impl std::fmt::Display) -> anyhow::Error {
     anyhow!("draw a plot: {error}")
 }
 

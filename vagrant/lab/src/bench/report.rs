@@ -162,7 +162,7 @@ pub(super) fn name_of(side: Side) -> &'static str {
     }
 }
 
-fn date() -> Result<String> {
+pub(super) fn date() -> Result<String> {
     let date = run(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"]))?;
     Ok(date.trim().to_owned())
 }
@@ -175,7 +175,7 @@ fn cpus_per_machine(lab: &Lab) -> Result<u32> {
 }
 
 /// The number and model of this host's CPUs (proc_cpuinfo(5)).
-fn cpus() -> Result<String> {
+pub(super) fn cpus() -> Result<String> {
     let text = std::fs::read_to_string("/proc/cpuinfo").context("read /proc/cpuinfo")?;
     let models: Vec<&str> = text
         .lines()

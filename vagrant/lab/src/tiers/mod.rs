@@ -4,7 +4,7 @@
 mod beside;
 mod container;
 mod gate;
-mod k8s;
+pub(crate) mod k8s;
 mod libtest;
 mod lint;
 mod packages;
@@ -180,9 +180,9 @@ impl<'a> Scope<'a> {
                 beginnings.any(|beginning| name.starts_with(beginning))
             }
             Self::Tier(Tier::K8s, None) if name.contains("::slow_") => false,
-            Self::Tier(_, Some(part)) => name.contains(part),
+            Self::Tier(_, Some(parts)) => parts.split(',').any(|part| name.contains(part)),
             Self::Tier(Tier::Vm, None) => !name.contains("::slow_"),
-            Self::Tier(Tier::K8s, None) => !name.contains(k8s::DENSITY),
+            Self::Tier(Tier::K8s, None) => !k8s::measures(name),
             Self::Tier(_, None) | Self::All => true,
         }
     }
@@ -420,6 +420,14 @@ mod tests {
         assert_eq!(has("rules::rule_01_x"), [true; 4]);
         assert_eq!(has("paths::x"), [false, true, true, true]);
         assert_eq!(has("shares::slow_x"), [false, false, true, true]);
+    }
+
+    #[test]
+    fn commas_separate_several_names() {
+        let scope = Scope::Tier(Tier::K8s, Some("direct::,switch::"));
+        let tests = ["pods::direct::x", "pods::life::x", "pods::switch::x"];
+        let are_wanted = tests.map(|name| scope.has(Tier::K8s, name));
+        assert_eq!(are_wanted, [true, false, true]);
     }
 
     #[test]

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{fs, iter};
+use std::{env, fs, iter};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::{Counts, Selection, libtest};
 use crate::chart::{HELM_IN, Helm};
@@ -25,13 +25,23 @@ use crate::kubernetes::programs::{
 };
 use crate::machine::large_machines;
 use crate::started::with_lab;
-use crate::{cargo, container, host, logs, machines, progress};
+use crate::{Lab, cargo, container, host, logs, machines, progress};
 
 /// The variable with the file of the driver, for tests that run it on this host.
 pub const DRIVER_HERE: &str = "ZVOLT_K8S_DRIVER";
 
+/// The variable with a program that the tests take as the driver, so that none is built.
+pub(crate) const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
+
 /// Marks the tests that take as long as the machines can bear it.
-pub(super) const DENSITY: &str = "density::";
+const DENSITY: &str = "density::";
+/// Marks the tests that measure for `cargo lab bench pods`.
+pub(crate) const BENCH: &str = "bench::";
+
+/// Whether a test is a measurement. Those run only by name, or with all tests.
+pub(super) fn measures(test: &str) -> bool {
+    test.contains(DENSITY) || test.contains(BENCH)
+}
 
 /// What a test needs besides the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +79,7 @@ impl Needs {
             suite: tutorial || has("pods::suite::"),
             agnhost: has("pods::suite::"),
             tutorial,
-            release: tutorial || pods || test.contains(DENSITY),
+            release: tutorial || pods || measures(test),
         }
     }
 }
@@ -79,20 +89,36 @@ pub(super) fn test_program() -> Result<PathBuf> {
     cargo::test_program("k8s")
 }
 
-/// Runs some of the tests. Those with the same needs share a control plane and a lab.
+/// Runs some of the tests.
 pub(super) fn run(selection: &Selection<'_>, counts: &mut Counts) -> Result<()> {
+    for_each_group(selection.has, |command, lab| {
+        let failed = counts.failed;
+        let outcome = libtest::run_selected(command, selection, counts);
+        if let Some(lab) = lab.filter(|_| counts.failed > failed) {
+            logs::collect(lab);
+        }
+        outcome
+    })
+}
+
+/// Groups the wanted tests by their needs, so that they share a control plane and a lab. `run` gets the command of each group, and
+/// its lab if it has one.
+pub(crate) fn for_each_group(
+    is_wanted: &dyn Fn(&str) -> bool,
+    mut run: impl FnMut(Command, Option<&Lab>) -> Result<()>,
+) -> Result<()> {
     let tests = test_program()?;
     host::require(host::CONTROL_PLANE)?;
     let mut groups: BTreeMap<Needs, Vec<String>> = BTreeMap::new();
     for name in libtest::names(&tests)? {
-        if (selection.has)(&name) {
+        if is_wanted(&name) {
             groups.entry(Needs::of(&name)).or_default().push(name);
         }
     }
     for (needs, names) in groups {
         let mut command = killed_with_parent(&tests);
         command.args(libtest::ONE_BY_ONE).arg("--exact").args(names);
-        run_group(command, needs, selection, counts)?;
+        run_group(command, needs, &mut run)?;
     }
     Ok(())
 }
@@ -100,8 +126,7 @@ pub(super) fn run(selection: &Selection<'_>, counts: &mut Counts) -> Result<()> 
 fn run_group(
     mut command: Command,
     needs: Needs,
-    selection: &Selection<'_>,
-    counts: &mut Counts,
+    run: impl FnOnce(Command, Option<&Lab>) -> Result<()>,
 ) -> Result<()> {
     let data = TemporaryFolder::new("k8s")?;
     command
@@ -115,12 +140,9 @@ fn run_group(
             .env(SIDECARS_IN, SIDECARS.ensure()?);
     }
     if !needs.machines {
-        return libtest::run_selected(command, selection, counts);
+        return run(command, None);
     }
-    let driver = match needs.release {
-        true => cargo::release("zvolt")?,
-        false => cargo::driver()?,
-    };
+    let driver = driver(needs)?;
     command.env(DRIVER_HERE, &driver);
     if needs.suite {
         command.env(SUITE_IN, SUITES.ensure()?);
@@ -149,13 +171,19 @@ fn run_group(
             })?;
         }
         command.env("ZVOLT_LAB_RUN", lab.run_dir());
-        let failed = counts.failed;
-        let outcome = libtest::run_selected(command, selection, counts);
-        if counts.failed > failed {
-            logs::collect(lab);
-        }
-        outcome
+        run(command, Some(lab))
     })
+}
+
+/// The driver's program: the given one, or one that is built now.
+fn driver(needs: Needs) -> Result<PathBuf> {
+    if let Some(given) = env::var_os(GIVEN_DRIVER) {
+        return fs::canonicalize(&given).with_context(|| format!("{GIVEN_DRIVER} is {given:?}"));
+    }
+    match needs.release {
+        true => cargo::release("zvolt"),
+        false => cargo::driver(),
+    }
 }
 
 /// Builds kubelet, the container runtime and the images, and tells the tests where they are. The images go to `data`. Those of the
