@@ -58,7 +58,10 @@ impl Starts {
         let took = self.0.lock().unwrap()[number].begin.elapsed();
         let operations = drivers.map(|csi| csi.operations(handle).unwrap());
         let calls = CALLS.map(|name| {
-            let of_name = operations.iter().flatten().filter(|call| call.name == name);
+            // With direct attach, the controller does the work of that call by itself.
+            let direct = name.replace("ControllerPublishVolume", "controller.admit");
+            let all = operations.iter().flatten();
+            let of_name = all.filter(|call| call.name == name || call.name == direct);
             of_name
                 .map(|call| Duration::from_nanos(call.total_nanos))
                 .sum()

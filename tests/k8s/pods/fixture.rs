@@ -1,19 +1,21 @@
 //! The cluster: the control plane on this machine, kubelets in the lab's machines, and the chart.
 
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 use serde_json::{Value, json};
 use zvolt_lab::fleet::{KUBELET, leftovers, warm};
 use zvolt_lab::orchestrator::Csi;
 
+use super::heartbeat::Heartbeat;
 use super::machine;
 use crate::claims::fixture::{
     Attach, DRIVER, Replica, controller_pods, create_node, driver_objects, forbidden_requests,
-    in_release, install, reset, start_controllers,
+    in_release, install, reset, start_controllers, upgrade,
 };
 use crate::claims::objects::{Objects, USERS, VOLUMES};
 use crate::claims::processes::Process;
+use crate::claims::{Channel, channel};
 use crate::cluster::fixture::{MACHINES, lab};
 use crate::plane::plane;
 use crate::release::define_snapshots;
@@ -24,12 +26,41 @@ pub(super) const CONSUMERS: [&str; 2] = ["node0", "node1"];
 /// The node of the controller's pod, which is this machine.
 pub(super) const CONTROLLER_NODE: &str = "here";
 /// On emulated machines a container takes half a minute to start.
-const TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(600);
+/// The variable with the mode of the tests that work in both.
+const MODE: &str = "ZVOLT_K8S_ATTACH";
+
+/// How nodes get their volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Direct,
+    Attacher,
+}
+
+impl Mode {
+    /// The mode that the variable names, or that of a new installation.
+    pub(super) fn chosen() -> Self {
+        match env::var(MODE).ok().as_deref() {
+            None | Some("direct") => Self::Direct,
+            Some("attacher") => Self::Attacher,
+            Some(other) => panic!("{MODE} is {other:?}, but must be direct or attacher"),
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Attacher => "attacher",
+        }
+    }
+}
 
 /// A cluster with real nodes. Dropping the value stops the nodes and removes what is left in the API.
 pub(super) struct Cluster {
     pub(super) objects: Objects,
-    controller: Option<Replica>,
+    controller: Option<(Replica, Channel)>,
+    /// That of the controller's node.
+    heartbeat: Option<Heartbeat>,
     /// Requests that were forbidden before this test: at the end of a test, an agent runs on for a moment without its rights.
     forbidden_before: Vec<String>,
     controllers: Vec<Process>,
@@ -39,6 +70,12 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts nodes that are ready for pods, without the driver.
     pub(super) fn bare() -> Self {
+        // Emulated nodes may be late with their heartbeats.
+        Self::bare_with(&["--node-monitor-grace-period=30m"])
+    }
+
+    /// The same with only these options for the controller manager.
+    pub(super) fn bare_with(options: &[&str]) -> Self {
         machine::prepare_all();
         let folder = tempfile::tempdir().unwrap();
         let objects = Objects::with_timeout(TIMEOUT);
@@ -46,13 +83,13 @@ impl Cluster {
         // The snapshot controller exits when its definitions are missing for half a minute.
         objects.run(async |api| define_snapshots(api).await);
         let root = format!("--root-ca-file={}", plane().certificate().display());
-        // Emulated nodes may be late with their heartbeats.
-        let options = [root.as_str(), "--node-monitor-grace-period=30m"];
+        let options = [&[root.as_str()], options].concat();
         let controllers = start_controllers(folder.path(), &options);
         machine::start_all();
         let cluster = Self {
             objects,
             controller: None,
+            heartbeat: None,
             forbidden_before: forbidden_requests(),
             controllers,
             folder,
@@ -72,9 +109,19 @@ impl Cluster {
 
     /// The same with more arguments for Helm.
     pub(super) fn fresh_with(more: &[&str]) -> Self {
-        let mut cluster = Self::bare();
-        let objects = &cluster.objects;
+        Self::bare().with_release(Mode::chosen(), more)
+    }
+
+    /// Installs the chart in a bare cluster, and waits until the driver is ready on every node.
+    pub(super) fn with_release(mut self, mode: Mode, more: &[&str]) -> Self {
+        let objects = &self.objects;
         create_node(objects, CONTROLLER_NODE);
+        self.heartbeat = Some(Heartbeat::start(CONTROLLER_NODE));
+        let attach = match mode {
+            // It must be what a new installation gets.
+            Mode::Direct => Attach::Auto,
+            Mode::Attacher => Attach::Attacher,
+        };
         let controller =
             format!("controller.nodeSelector={{\"kubernetes.io/hostname\":\"{CONTROLLER_NODE}\"}}");
         let node = format!(
@@ -89,9 +136,9 @@ impl Cluster {
             "--set-json",
             &node,
         ];
-        install(objects, Attach::Attacher, &[&values, more].concat());
-        cluster.wait_for_drivers(&[]);
-        let objects = &cluster.objects;
+        install(objects, attach, &[&values, more].concat());
+        self.assert_mode(mode);
+        self.wait_for_drivers(&[]);
         for name in CONSUMERS {
             let target = format!("/apis/storage.k8s.io/v1/csinodes/{name}");
             objects.wait_for(&target, "registered with the driver", |node| {
@@ -107,12 +154,79 @@ impl Cluster {
         // The controller starts last, because external-provisioner asks for the capacity of network domains when it starts,
         // and then only once a minute.
         let pods = controller_pods(objects, 1);
-        cluster.controller = Some(Replica::start(objects, &pods[0], cluster.folder.path()));
-        cluster
-            .controllers
-            .iter_mut()
-            .for_each(Process::assert_runs);
-        cluster
+        self.start_controller(&pods[0]);
+        self.controllers.iter_mut().for_each(Process::assert_runs);
+        self
+    }
+
+    /// Runs a pod of the controller in the place of any other.
+    fn start_controller(&mut self, pod: &Value) {
+        let replica = Replica::start(&self.objects, pod, self.folder.path());
+        let channel = channel(&self.objects, &replica);
+        self.controller = Some((replica, channel));
+    }
+
+    pub(super) fn assert_mode(&self, mode: Mode) {
+        let target = format!("/apis/storage.k8s.io/v1/csidrivers/{DRIVER}");
+        let spec = &self.objects.get(&target)["spec"];
+        assert_eq!(spec["attachRequired"], mode == Mode::Attacher);
+    }
+
+    /// Upgrades the release with other values, and waits until every pod whose template has changed is replaced.
+    pub(super) fn upgrade(&mut self, values: &[&str]) {
+        let deployment = in_release("/apis/apps/v1", "deployments/zvolt-controller");
+        let template = |objects: &Objects| objects.get(&deployment)["spec"]["template"].take();
+        let before = template(&self.objects);
+        upgrade(values);
+        if template(&self.objects) != before {
+            self.replace_controller();
+        }
+        let sets = in_release("/apis/apps/v1", "daemonsets");
+        self.objects.wait_for(&sets, "rolled out", |sets| {
+            let is_done = |set: &Value| {
+                let status = &set["status"];
+                let is_all = |count| status[count] == status["desiredNumberScheduled"];
+                status["observedGeneration"] == set["metadata"]["generation"]
+                    && ["updatedNumberScheduled", "numberAvailable"]
+                        .into_iter()
+                        .all(is_all)
+            };
+            sets["items"].as_array()?.iter().all(is_done).then_some(())
+        });
+    }
+
+    /// Does kubelet's part in a rolling update of the controller.
+    fn replace_controller(&mut self) {
+        let at = |name: &str| in_release("/api/v1", &format!("pods/{name}"));
+        let old = self.controller.as_ref().unwrap().0.pod.clone();
+        let pods = controller_pods(&self.objects, 2);
+        let new = pods
+            .iter()
+            .find(|pod| pod["metadata"]["name"] != old)
+            .unwrap();
+        self.start_controller(new);
+        let objects = &self.objects;
+        let ready = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
+        let new = at(new["metadata"]["name"].as_str().unwrap());
+        objects.patch(&format!("{new}/status"), &ready);
+        objects.wait_for(&at(&old), "terminating", |pod| {
+            pod["metadata"].get("deletionTimestamp").map(drop)
+        });
+        let now = json!({"gracePeriodSeconds": 0});
+        objects.try_send("DELETE", &at(&old), Some(&now)).unwrap();
+    }
+
+    /// Cuts the power of a machine, and boots it.
+    pub(super) fn cut_power(&self, name: &str) {
+        lab().vm(name).kill().unwrap();
+        self.power_on(name);
+    }
+
+    /// Boots a machine that is off.
+    pub(super) fn power_on(&self, name: &str) {
+        machine::power_on(name);
+        let (_, channel) = self.controller.as_ref().unwrap();
+        channel.forward(&self.objects, name);
     }
 
     /// Waits until the pods of agent and nodes are ready and none of them is in `before`. Returns their UIDs.
@@ -155,7 +269,7 @@ impl Cluster {
 
     /// The socket of the controller.
     pub(super) fn controller(&self) -> &Csi {
-        &self.controller.as_ref().unwrap().csi
+        &self.controller.as_ref().unwrap().0.csi
     }
 
     /// Fails when anything is left of a volume, on a machine or in the API, or when an account of the release lacked a right.
@@ -185,7 +299,7 @@ impl Cluster {
 }
 
 /// Whether a pod or a node has the condition Ready.
-fn is_ready(object: &Value) -> bool {
+pub(super) fn is_ready(object: &Value) -> bool {
     let conditions = object["status"]["conditions"].as_array();
     conditions.is_some_and(|all| {
         all.iter()

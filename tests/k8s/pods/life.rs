@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::fixture::{Cluster, driver_on};
+use super::fixture::{Cluster, Mode, driver_on};
 use super::machine::KUBELET_ACCESS;
 use super::pod::{DATA, DEVICE, Pod, PodVolume, create_pod};
 use crate::claims::objects::{Bound, USERS, claim_at, pod_at, volume_at};
@@ -94,12 +94,11 @@ fn driver_share(cluster: &Cluster, bound: &Bound, running: Duration) -> f64 {
     let node = driver_on("node0");
     let operations =
         [cluster.controller(), &node].map(|csi| csi.operations(&bound.handle).unwrap());
-    let calls = [
-        "CreateVolume",
-        "ControllerPublishVolume",
-        STAGE,
-        "NodePublishVolume",
-    ];
+    let admit = match Mode::chosen() {
+        Mode::Direct => "controller.admit",
+        Mode::Attacher => "ControllerPublishVolume",
+    };
+    let calls = ["CreateVolume", admit, STAGE, "NodePublishVolume"];
     let mut sum = Duration::ZERO;
     let durations = calls.map(|name| {
         let of_name = operations.iter().flatten().filter(|call| call.name == name);

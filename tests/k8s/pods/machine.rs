@@ -116,7 +116,7 @@ fn install(vm: &Vm) {
     forward_api_service(vm);
     start_runtime(vm);
     let images = env::var(IMAGES).expect("run these tests by `cargo lab test k8s`");
-    for image in images.lines() {
+    for image in images.lines().filter(|image| needs(vm, image)) {
         let there = "/var/tmp/image.tar";
         put(Path::new(image), there);
         let script = format!("{CTR} images import --local {there} && rm {there}");
@@ -126,10 +126,17 @@ fn install(vm: &Vm) {
     vm.ok("sync").unwrap();
 }
 
-/// Cuts the power of a machine, boots it, and starts what would start with the boot.
-pub(super) fn cut_power(name: &str) {
+/// Whether pods on a machine use the image in this file. An import takes an emulated machine up to a minute.
+fn needs(vm: &Vm, image: &str) -> bool {
+    let file = image.rsplit('/').next().unwrap();
+    let is_for_agents = file.starts_with(concat!("zvolt-", env!("CARGO_PKG_VERSION")));
+    file.starts_with("zvolt-lab-small-") || is_for_agents == (vm.name() == "storage0")
+}
+
+/// Boots a machine that is off, and starts what would start with the boot.
+pub(super) fn power_on(name: &str) {
     let vm = lab().vm(name);
-    vm.reboot_hard().unwrap();
+    vm.start().unwrap();
     vm.wait_ready(BOOT_TIMEOUT).unwrap();
     vm.reverse_forward(plane().port()).unwrap();
     forward_api_service(vm);
@@ -141,6 +148,11 @@ pub(super) fn cut_power(name: &str) {
 /// Stops kubelet, but not its containers, as a crash of kubelet would.
 pub(super) fn stop_kubelet(name: &str) {
     lab().vm(name).ok("systemctl stop kubelet").unwrap();
+}
+
+/// Starts kubelet again.
+pub(super) fn start_kubelet(name: &str) {
+    start(lab().vm(name));
 }
 
 /// Forwards the service address of the API server, which is the only one that the pods need, as kube-proxy would.
@@ -234,10 +246,11 @@ fn start(vm: &Vm) {
 fn start_with(vm: &Vm, label: Option<&str>) {
     start_runtime(vm);
     let label = label.map(|label| format!("--node-labels={label}"));
+    // The benchmark takes its times from the log. Level 2 is what most clusters have.
     let script = format!(
         "systemd-run --quiet --collect --unit=kubelet --property=KillMode=process --setenv=PATH=$PATH \
          {PROGRAMS}/{KUBELET} --config={KUBELET_CONFIG} --kubeconfig={KUBELET_ACCESS} \
-         --hostname-override={} --node-ip={} {}",
+         --v=2 --vmodule=volume_manager=3 --hostname-override={} --node-ip={} {}",
         vm.name(),
         vm.ipv4(),
         label.unwrap_or_default()
@@ -248,7 +261,7 @@ fn start_with(vm: &Vm, label: Option<&str>) {
 /// Waits while kubelet ends the pods that are gone from the API, then stops it and removes the containers that are left.
 fn stop(vm: &Vm) {
     let script = format!(
-        "systemctl is-active --quiet kubelet && for second in $(seq 60); do \
+        "SECONDS=0; systemctl is-active --quiet kubelet && while [ $SECONDS -lt 45 ]; do \
            [ -z \"$({CTR} tasks ls -q)\" ] && break; sleep 1; \
          done; \
          systemctl stop kubelet 2>/dev/null; \

@@ -2,15 +2,21 @@
 //! DaemonSets of the chart run from the images that `cargo lab image` makes. Only the containers of the controller's pod run
 //! as processes of this machine, because the images of its sidecars are in a registry.
 
+mod admissions;
 mod authentication;
+mod bench;
 mod density;
+mod direct;
 mod domains;
 mod fixture;
+mod heartbeat;
 mod life;
 pub(crate) mod machine;
+mod numbers;
 mod outages;
 mod pod;
 pub(crate) mod proxy;
 mod shared;
 mod suite;
+mod switch;
 mod writer;

@@ -42,7 +42,7 @@ fn a_pod_writes_on_after_a_power_cut_of_its_storage_host() {
     let cluster = Cluster::fresh();
     let (pod, bound) = pod_with_volume(&cluster, "waiting");
     let writer = Writer::start(&pod);
-    machine::cut_power("storage0");
+    cluster.cut_power("storage0");
     writer.wait_for_progress();
     writer.finish();
     pod.stop();
@@ -78,7 +78,7 @@ fn rule_04_a_pod_on_a_node_out_of_service_can_write_no_more() {
     next.ok(&format!(
         "head -n {acknowledged} /data/log > /log; seq 1 {acknowledged} | cmp - /log"
     ));
-    machine::cut_power("node0");
+    cluster.cut_power("node0");
     objects.patch(node, &json!({"spec": {"taints": Value::Null}}));
     cluster.wait_for_node("node0");
     objects.wait_for(node, "without the volume of its old pod", |node| {

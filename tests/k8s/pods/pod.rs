@@ -27,6 +27,8 @@ pub(super) enum PodVolume<'a> {
     Device(&'a str),
     /// A generic ephemeral volume of this class.
     Ephemeral(&'a str),
+    /// A folder of the node.
+    EmptyDir,
 }
 
 /// A running pod, whose only program sleeps.
@@ -44,6 +46,13 @@ pub(super) fn create_pod<'n>(
     node: impl Into<Option<&'n str>>,
     volume: &PodVolume<'_>,
 ) {
+    let spec = pod_spec(node.into(), volume);
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
+    objects.create(&format!("{USERS}/pods"), &pod);
+}
+
+/// The spec of such a pod.
+pub(super) fn pod_spec(node: Option<&str>, volume: &PodVolume<'_>) -> Value {
     let mut container = json!({
         "name": "main", "image": small_image(), "imagePullPolicy": "Never",
         "command": ["/usr/bin/sleep", "1000000"],
@@ -68,19 +77,27 @@ pub(super) fn create_pod<'n>(
             });
             json!([{"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}}])
         }
+        PodVolume::EmptyDir => {
+            container["volumeMounts"] = mount;
+            json!([{"name": "data", "emptyDir": {}}])
+        }
     };
-    let mut pod = json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
-        "spec": {
-            "hostNetwork": true, "automountServiceAccountToken": false, "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": 1, "restartPolicy": "Never",
-            "containers": [container], "volumes": volumes,
-        },
+    let mut spec = json!({
+        "hostNetwork": true, "automountServiceAccountToken": false, "enableServiceLinks": false,
+        "terminationGracePeriodSeconds": 1, "restartPolicy": "Never",
+        "containers": [container], "volumes": volumes,
     });
-    if let Some(node) = node.into() {
-        pod["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
+    if let Some(node) = node {
+        spec["nodeSelector"] = json!({"kubernetes.io/hostname": node});
     }
-    objects.create(&format!("{USERS}/pods"), &pod);
+    spec
+}
+
+/// The ID of a pod's container, if that is ready.
+pub(super) fn container_of(pod: &Value) -> Option<String> {
+    let status = &pod["status"]["containerStatuses"][0];
+    let id = status["containerID"].as_str()?;
+    (status["ready"] == true).then(|| id.trim_start_matches("containerd://").to_owned())
 }
 
 impl<'a> Pod<'a> {
@@ -100,9 +117,7 @@ impl<'a> Pod<'a> {
         let container = objects.wait_for(&pod_at(name), "running", |pod| {
             let phase = &pod["status"]["phase"];
             assert!(phase != "Failed" && phase != "Succeeded", "{pod:#}");
-            let status = &pod["status"]["containerStatuses"][0];
-            let id = status["containerID"].as_str()?;
-            (status["ready"] == true).then(|| id.trim_start_matches("containerd://").to_owned())
+            container_of(pod)
         });
         Self {
             objects,

@@ -12,7 +12,7 @@ use serde_json::Value;
 use zvolt_lab::container::suite_image;
 use zvolt_lab::control_plane::{SUITE, SUITE_IN};
 
-use super::fixture::{CONSUMERS, Cluster};
+use super::fixture::{CONSUMERS, Cluster, Mode};
 use super::machine::CTR;
 use super::proxy;
 use crate::claims::processes::{path_from_env, unprivileged};
@@ -55,17 +55,32 @@ const SHARED_TESTS: [&str; 5] = [
 
 #[test]
 fn the_storage_suite_of_kubernetes_passes() {
-    assert_passes("driver.json", &TESTS);
+    assert_passes(Mode::chosen(), "driver.json", &TESTS);
 }
 
 #[test]
 fn the_storage_suite_of_kubernetes_passes_for_filesystem_volumes() {
-    assert_passes("shared.json", &SHARED_TESTS);
+    assert_passes(Mode::chosen(), "shared.json", &SHARED_TESTS);
+}
+
+/// The same with the attacher, so that a run of all tests has both modes.
+mod attacher {
+    use super::{Mode, SHARED_TESTS, TESTS, assert_passes};
+
+    #[test]
+    fn the_storage_suite_of_kubernetes_passes() {
+        assert_passes(Mode::Attacher, "driver.json", &TESTS);
+    }
+
+    #[test]
+    fn the_storage_suite_of_kubernetes_passes_for_filesystem_volumes() {
+        assert_passes(Mode::Attacher, "shared.json", &SHARED_TESTS);
+    }
 }
 
 /// Runs these tests, or those that the variable selects, with a description of the driver.
-fn assert_passes(driver: &str, tests: &[&str]) {
-    let cluster = Cluster::fresh();
+fn assert_passes(mode: Mode, driver: &str, tests: &[&str]) {
+    let cluster = Cluster::bare().with_release(mode, &[]);
     cluster.use_only_consumers();
     proxy::serve();
     let folder = tempfile::tempdir().unwrap();
