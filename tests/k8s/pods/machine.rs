@@ -204,6 +204,8 @@ fn kubelet_config() -> Value {
         "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
         "authorization": {"mode": "AlwaysAllow"},
         "failSwapOn": false,
+        // Otherwise no container starts on the machines of `cargo lab up`, which have no memory groups.
+        "singleProcessOOMKill": true,
         // The default is 110, whatever the machine can do.
         "maxPods": 2000,
         "resolvConf": "",

@@ -167,7 +167,7 @@ impl Spec {
     /// A kernel that panics boots again (`panic=-1`): emulated CPUs now and then do so at boot, because one runs code that another
     /// is changing.
     fn kernel_parameters(&self) -> String {
-        // Starting a program is a fifth faster without memory groups. kubelet needs them, and runs on large machines only.
+        // Starting a program is a fifth faster without memory groups. Large machines keep them, as real nodes have them.
         let groups = match self.cpus {
             1 => "cgroup_disable=memory",
             _ => "",
