@@ -1856,6 +1856,9 @@ spec:
         app.kubernetes.io/instance: zvolt
         app.kubernetes.io/component: agent
         zfs.csi.randomvariable.co.uk/set: default
+      # By this, a later upgrade tells the pod from those of releases that erase `direct` in a Volume's admissions.
+      annotations:
+        zfs.csi.randomvariable.co.uk/keeps-direct-admissions: "true"
     spec:
       serviceAccountName: zvolt-agent
       priorityClassName: system-node-critical

@@ -22,6 +22,7 @@ pub(crate) fn value_sets() -> Vec<Vec<String>> {
         file("first.yaml"),
         file("rendered.yaml"),
         set("attach.mode=switching,metrics.enabled=true"),
+        set("attach.mode=direct,attach.failoverAfterSeconds=30"),
         file("authentication.yaml"),
         file("storage-network.yaml"),
         file("network-domains.yaml"),

@@ -46,7 +46,8 @@ That is empty if there is no installation, and none has left a volume attached. 
 {{- range (lookup "storage.k8s.io/v1" "VolumeAttachment" "" "").items }}
 {{- if eq .spec.attacher $name }}
 {{- $isAttached := and (dig "status" "attached" false .) (not .metadata.deletionTimestamp) }}
-{{- $_ := set $attachments .metadata.name $isAttached }}
+{{- $context := dig "status" "attachmentMetadata" dict . }}
+{{- $_ := set $attachments .metadata.name (dict "isAttached" $isAttached "context" $context) }}
 {{- $isAnyAttached = or $isAnyAttached $isAttached }}
 {{- end }}
 {{- end }}
@@ -58,6 +59,13 @@ That is empty if there is no installation, and none has left a volume attached. 
 {{- range dig "status" "mappedInitiators" list $volume }}
 {{- $admission := dict "handle" $volume.spec.volumeID "node" .nodeName "name" (printf "%s on %s" $volume.metadata.name .nodeName) }}
 {{- if .direct }}
+{{- $_ := set $admission "placement" dict }}
+{{- $initiator := .initiatorID }}
+{{- range $volume.status.placements }}
+{{- if eq .initiatorID $initiator }}
+{{- $_ := set $admission "placement" . }}
+{{- end }}
+{{- end }}
 {{- $direct = append $direct (set $admission "ending" .direct.ending) }}
 {{- else }}
 {{- $others = append $others $admission }}
@@ -92,24 +100,35 @@ the CSIDriver comes last, so that nobody deletes it for an upgrade that is then 
 {{- $problem = include "zvolt.obstacle-to-direct" .root }}
 {{- else if and (eq .wanted "attacher") $isDirect (or $cluster.direct $cluster.others) }}
 {{- $problem = printf "Volumes are in use, and Kubernetes has no VolumeAttachments for them. Run `%s`, and set attach.mode=switching first." $delete }}
-{{- else if and (eq .wanted "attacher") (ne $cluster.mode "attacher") }}
+{{- else if and (eq .wanted "attacher") (or (ne $cluster.mode "attacher") (and (not $cluster.driver) $cluster.direct)) }}
+{{- /* After a rollback from direct, only the CSIDriver shows that mode, and once it is deleted, only the admissions. */}}
 {{- $problem = include "zvolt.obstacle-to-attacher" .root }}
 {{- end }}
 {{- if and (not $problem) $cluster.driver (ne $isDirect (eq .wanted "direct")) }}
 {{- $problem = printf "All else is ready, but attachRequired of the CSIDriver is immutable. Run `%s`, and then this command again." $delete }}
 {{- end }}
 {{- if $problem }}
-{{- fail (printf "attach.mode cannot change from %s to %s yet. %s See docs/direct-attach.md." $cluster.mode .wanted $problem) }}
+{{- fail (printf "attach.mode cannot change from %s to %s yet. %s See docs/direct-attach.md." ($cluster.mode | default "none") .wanted $problem) }}
 {{- end }}
 {{- end }}
 
 {{/* Without attachRequired, Kubernetes detaches every volume. That fences a running pod, unless its admission is adopted and the
-controller that gets the call knows what that means. */}}
+controller that gets the call knows what that means. An agent of an older release undoes an adoption with each write of a status. */}}
 {{- define "zvolt.obstacle-to-direct" -}}
 {{- $old := list }}
+{{- $oldAgents := list }}
+{{- $pods := (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- $mark := printf "%s/keeps-direct-admissions" (include "zvolt.driver" .) }}
+{{- range $pods }}
+{{- $isAgent := eq (.spec.serviceAccountName | default "") "zvolt-agent" }}
+{{- $hasEnded := has .status.phase (list "Succeeded" "Failed") }}
+{{- if and $isAgent (not $hasEnded) (not (dig "metadata" "annotations" $mark "" .)) }}
+{{- $oldAgents = append $oldAgents (dict "name" .metadata.name) }}
+{{- end }}
+{{- end }}
 {{- if eq .cluster.mode "switching" }}
 {{- $options := dict "zvolt-controller" "--direct-attach=" "zvolt-node" "--channel=" }}
-{{- range $pod := (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- range $pods }}
 {{- $option := get $options (.spec.serviceAccountName | default "") }}
 {{- /* The driver's pod on a dead node is terminating for ever, and fences nobody. */}}
 {{- $isLeaving := and (eq $option "--channel=") .metadata.deletionTimestamp }}
@@ -118,7 +137,9 @@ controller that gets the call knows what that means. */}}
 {{- end }}
 {{- end }}
 {{- end }}
-{{- if and (eq .cluster.mode "attacher") (or .cluster.attachments .cluster.direct .cluster.others) -}}
+{{- if $oldAgents -}}
+These agents are of an older release: {{ include "zvolt.some-names" $oldAgents }}. Upgrade without a change of the mode first, and wait until they are replaced.
+{{- else if and (eq .cluster.mode "attacher") (or .cluster.attachments .cluster.direct .cluster.others) -}}
 Volumes are attached, and their pods would lose them. Set attach.mode=switching first.
 {{- else if $old -}}
 These pods still run without direct attach: {{ include "zvolt.some-names" $old }}. Wait until they are replaced.
@@ -128,7 +149,8 @@ These admissions are not adopted: {{ include "zvolt.some-names" .cluster.others 
 {{- end }}
 
 {{/* Without direct attach, an admission ends only by its VolumeAttachment, and only volumesInUse makes that wait for the unmount.
-A kubelet that starts reports a mounted volume up to its unmount only if volumesAttached has it by then. */}}
+A kubelet that starts reports a mounted volume up to its unmount only if volumesAttached has it by then. A VolumeAttachment
+keeps its first publish context when its node is admitted anew, and without the channel a node has no other. */}}
 {{- define "zvolt.obstacle-to-attacher" -}}
 {{- $driver := include "zvolt.driver" . }}
 {{- $statuses := dict }}
@@ -137,15 +159,23 @@ A kubelet that starts reports a mounted volume up to its unmount only if volumes
 {{- end }}
 {{- $ending := list }}
 {{- $unattached := list }}
+{{- $outdated := list }}
 {{- $unreported := list }}
 {{- range .cluster.direct }}
 {{- $status := get $statuses .node | default dict }}
 {{- $volume := printf "kubernetes.io/csi/%s^%s" $driver .handle }}
-{{- $attachment := printf "csi-%s" (printf "%s%s%s" .handle $driver .node | sha256sum) }}
+{{- $name := printf "csi-%s" (printf "%s%s%s" .handle $driver .node | sha256sum) }}
+{{- $attachment := get $.cluster.attachments $name | default dict }}
+{{- $context := $attachment.context | default dict }}
+{{- /* A node that uses a zvol of its own pools has no placement, and one of an older release may have no UUID. */}}
+{{- $expected := hasKey $context "nfsPath" | ternary .placement.targetNQN .placement.deviceUUID | default "" }}
+{{- $isCurrent := or (not $expected) (eq $expected ($context.nfsPath | default $context.namespaceUUID | default "")) }}
 {{- if .ending }}
 {{- $ending = append $ending . }}
-{{- else if not (and (get $.cluster.attachments $attachment) (contains (quote $volume) (toJson $status.volumesAttached))) }}
+{{- else if not (and $attachment.isAttached (contains (quote $volume) (toJson $status.volumesAttached))) }}
 {{- $unattached = append $unattached . }}
+{{- else if not $isCurrent }}
+{{- $outdated = append $outdated . }}
 {{- else if not (has $volume ($status.volumesInUse | default list)) }}
 {{- $unreported = append $unreported (dict "name" .node) }}
 {{- end }}
@@ -154,8 +184,10 @@ A kubelet that starts reports a mounted volume up to its unmount only if volumes
 Kubernetes has not attached these volumes: {{ include "zvolt.some-names" $unattached }}. Set attach.mode=switching first.
 {{- else if $unattached -}}
 Kubernetes has not attached these volumes: {{ include "zvolt.some-names" $unattached }}. That takes up to four minutes. Restart no kubelet before it is done.
+{{- else if $outdated -}}
+The VolumeAttachments of these volumes are of an earlier admission, with which no pod could start: {{ include "zvolt.some-names" $outdated }}. Stop their pods on that node until the VolumeAttachment is gone.
 {{- else if $unreported -}}
-These nodes do not report all their volumes in volumesInUse, so Kubernetes would detach them before the unmount: {{ include "zvolt.some-names" (uniq $unreported) }}. Restart kubelet on each of them.
+These nodes do not report all their volumes in volumesInUse, so Kubernetes would detach them before the unmount: {{ include "zvolt.some-names" (uniq $unreported) }}. Restart kubelet on each of them, and on every other node that had a volume in the mode direct.
 {{- else if $ending -}}
 These admissions are ending: {{ include "zvolt.some-names" $ending }}. Wait until their nodes have released them.
 {{- end }}

@@ -26,6 +26,9 @@ spec:
       labels:
         {{- include "zvolt.selector" (dict "root" $ "component" "agent") | nindent 8 }}
         zfs.csi.randomvariable.co.uk/set: {{ $set.name }}
+      # By this, a later upgrade tells the pod from those of releases that erase `direct` in a Volume's admissions.
+      annotations:
+        zfs.csi.randomvariable.co.uk/keeps-direct-admissions: "true"
     spec:
       serviceAccountName: zvolt-agent
       priorityClassName: system-node-critical

@@ -10,6 +10,7 @@ use crate::plane::plane;
 
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 const NODE: &str = "worker";
+const INITIATOR: &str = "nqn.2014-08.org.example:worker";
 const VOLUME: &str = "data";
 const DELETE_DRIVER: &str = "All else is ready, but attachRequired of the CSIDriver is immutable";
 
@@ -104,7 +105,7 @@ impl Release {
 
     async fn admit(&self, admission: Admission) {
         let mut entry = json!({
-            "nodeName": NODE, "initiatorID": "nqn.2014-08.org.example:worker", "attachedAt": "2026-01-01T00:00:00Z",
+            "nodeName": NODE, "initiatorID": INITIATOR, "attachedAt": "2026-01-01T00:00:00Z",
         });
         if !matches!(admission, Admission::ByAttacher) {
             entry["direct"] = json!({
@@ -133,12 +134,21 @@ impl Release {
             .await;
     }
 
+    fn go_back_to_the_release_without_modes(&self) {
+        let earlier = crate::chart::earlier_chart();
+        let folder = earlier.path().join("deploy/chart");
+        // Other tests need the definitions of this commit.
+        let values = "--set=dataPolicy.enabled=false,crds.install=false";
+        self.helm("upgrade", &[folder.to_str().unwrap(), values]);
+    }
+
     /// Creates a running pod of a workload's present template.
     async fn run_pod(&self, plural: &str, name: &str) {
         let workload = self.api.get(&self.workload(plural, name)).await;
+        let template = &workload["spec"]["template"];
         let pod = json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
-            "spec": workload["spec"]["template"]["spec"],
+            "apiVersion": "v1", "kind": "Pod", "spec": template["spec"],
+            "metadata": {"name": name, "annotations": template["metadata"]["annotations"]},
         });
         self.api.send("POST", &self.core("pods"), &pod).await;
         let pod = self.core(&format!("pods/{name}"));
@@ -171,12 +181,7 @@ async fn a_new_installation_has_direct_attach_and_an_upgrade_keeps_every_mode() 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_can_reuse_the_values_of_a_release_that_had_no_modes() {
     let release = Release::in_mode("older", "attacher").await;
-    let earlier = crate::chart::earlier_chart();
-    let folder = earlier.path().join("deploy/chart");
-    let folder = folder.to_str().unwrap();
-    // Other tests need the definitions of this commit.
-    let values = "--set=dataPolicy.enabled=false,crds.install=false";
-    release.helm("upgrade", &[folder, values]);
+    release.go_back_to_the_release_without_modes();
     release.helm("upgrade", &[&chart_folder(), "--reuse-values"]);
     assert_eq!(release.mode().await, "attacher");
     let controller = release.workload("deployments", "zvolt-controller");
@@ -287,6 +292,81 @@ async fn the_attacher_takes_over_only_when_kubernetes_knows_every_volume_in_use(
     release.assert_refuses("upgrade", "direct", "Set attach.mode=switching first");
     release.detach().await;
     release.delete(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn direct_attach_waits_until_no_agent_of_an_older_release_runs() {
+    let release = Release::in_mode("old-agents", "attacher").await;
+    let agent = "zvolt-agent-default";
+    release.go_back_to_the_release_without_modes();
+    release.run_pod("daemonsets", agent).await;
+    let refusal = format!("of an older release: {agent}. Upgrade");
+    release.assert_refuses("upgrade", "direct", &refusal);
+    release.choose("upgrade", "switching").unwrap();
+    release.assert_refuses("upgrade", "direct", &refusal);
+
+    let pod = release.core(&format!("pods/{agent}"));
+    release.delete(&pod).await;
+    release.run_pod("daemonsets", agent).await;
+    release.assert_refuses("upgrade", "direct", DELETE_DRIVER);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_attacher_does_not_take_over_the_publish_context_of_an_earlier_admission() {
+    const BEFORE: &str = "00000000-0000-0000-0000-000000000001";
+    const NOW: &str = "00000000-0000-0000-0000-000000000002";
+    let release = Release::in_mode("outdated", "switching").await;
+    release.volume(VOLUME, "storage0").await;
+    release.admit(Admission::Direct).await;
+    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": NODE}});
+    release.api.apply(&node, "").await.unwrap();
+    let node = format!("/api/v1/nodes/{NODE}");
+    let name = format!("kubernetes.io/csi/{DRIVER_NAME}^{VOLUME}");
+    let status =
+        json!({"volumesAttached": [{"name": name, "devicePath": ""}], "volumesInUse": [name]});
+    release.set_status(&node, status).await;
+
+    let volume = format!("{}/{VOLUME}", release.target("volumes"));
+    for (key, field) in [("namespaceUUID", "deviceUUID"), ("nfsPath", "targetNQN")] {
+        let placements = [(INITIATOR, NOW), ("another", BEFORE)].map(|(initiator, value)| {
+            let mut placement = json!({"initiatorID": initiator, "targetNQN": "nqn.a", "nsid": 1});
+            placement[field] = value.into();
+            placement
+        });
+        let status = json!({"placements": placements});
+        release.set_status(&volume, status).await;
+        let told = |value| json!({"attached": true, "attachmentMetadata": {key: value}});
+        release.attach(told(BEFORE)).await;
+        release.assert_refuses("upgrade", "attacher", "data on worker. Stop their pods");
+        release.attach(told(NOW)).await;
+        release.check_rendered("attacher").unwrap();
+        release.detach().await;
+    }
+    release.delete(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_from_direct_attach_is_no_way_around_the_checks() {
+    let release = Release::in_mode("rollback", "attacher").await;
+    release.delete(&driver()).await;
+    release.choose("upgrade", "direct").unwrap();
+    release.volume(VOLUME, "storage0").await;
+    release.admit(Admission::Direct).await;
+    let roll_back = || {
+        let error = release.try_helm("rollback", &["1"]).unwrap_err();
+        assert!(error.contains("immutable"), "{error}");
+    };
+    roll_back();
+    release.choose("upgrade", "direct").unwrap();
+    assert_eq!(release.mode().await, "direct");
+
+    roll_back();
+    release.delete(&driver()).await;
+    for mode in ["attacher", "auto"] {
+        release.assert_refuses("upgrade", mode, "Set attach.mode=switching first");
+    }
+    release.choose("upgrade", "switching").unwrap();
+    assert_eq!(release.mode().await, "switching");
 }
 
 #[tokio::test(flavor = "multi_thread")]
