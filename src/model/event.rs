@@ -226,7 +226,7 @@ pub fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
         let node = names::node_of(host);
         let why = match after.is_deleting() {
             true => "the volume is being deleted",
-            false => "ControllerUnpublishVolume has requested it",
+            false => "the controller has ended its admission",
         };
         let note = format!("node {node} has lost its access to the volume: {why}");
         let event = Event::normal("Fence", reason::NODE_FENCED, note, subject());

@@ -217,7 +217,8 @@ impl Adopter {
 const REPLICA: &str = "it is a replica. If the volume's own dataset is lost, --replica adopts the replica instead; what was written \
                        after it was sent is lost";
 const EXPORTED: &str = ". This host does not serve it to its nodes any more, and it may be older than what they hold: delete the pods \
-                        that use it, and their VolumeAttachments";
+                        that use it, and their VolumeAttachments; with direct attach, start them again only when no node has the volume \
+                        (docs/recovery.md)";
 const FOREIGN: &str = "a Volume object of this name exists, and this is not its dataset";
 
 /// Compares the stored Snapshot with `snapshot`, which was read from the pools.
