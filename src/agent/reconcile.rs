@@ -360,10 +360,15 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
     ) -> Result<(), ReconcileError> {
         let (reconciler, deadline) = (self.reconciler, self.deadline);
         let (effects, to_collect) = (&mut self.effects, &mut self.to_collect);
-        let versions = &mut self.versions;
+        let (versions, held_zvol) = (&mut self.versions, &mut self.held_zvol);
         let run = |step: &Step<T::Status, T::Act>| match step {
             Step::Act(act) => {
                 let act: VolumeAct = act.clone().into();
+                // The last close of a zvol that was written to waits for a transaction group. After the record of the format, which
+                // waits for one anyway, it finds nothing left to write.
+                if let VolumeAct::Zvol(ZvolAct::Format { dataset, .. }) = &act {
+                    *held_zvol = reconciler.host.hold_zvol(dataset);
+                }
                 reconciler.act(&act, deadline, effects)?;
                 if let VolumeAct::Snapshot(SnapshotAct::Destroy { snapshot, .. }) = &act {
                     to_collect.extend(deleted_zvol_of(snapshot));

@@ -15,7 +15,7 @@ use super::running_operation::RunningOperation;
 use super::snapshots::observe::{Dependents, is_clone_source_for};
 use super::startup_pools::StartupPools;
 use super::status;
-use super::steps::{Step, VolumeAct, VolumeStep, Work, ZvolAct};
+use super::steps::{VolumeAct, Work};
 use crate::model::event::{self, Event};
 use crate::model::snapshot::{self, Snapshot};
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus, reason};
@@ -84,14 +84,7 @@ impl Reconciled for Volume {
                     reconciler.unchecked_records.remove(self);
                     return Ok(None);
                 }
-                Plan::Run(operation, steps) => {
-                    // The last close of a zvol that was written to waits for a transaction group. After the record of the format,
-                    // which waits for one anyway, it finds nothing left to write.
-                    if steps.iter().any(is_format) {
-                        pass.held_zvol = reconciler.host.hold_zvol(&self.dataset());
-                    }
-                    return Ok(Some(Work::Run(operation, steps)));
-                }
+                Plan::Run(operation, steps) => return Ok(Some(Work::Run(operation, steps))),
                 Plan::Finish(acts) => {
                     return Ok(Some(Work::Finish(plan::operation::DELETE, acts)));
                 }
@@ -130,10 +123,6 @@ impl Reconciled for Volume {
         }
         Err(Failure::kernel("the plan asks for the same observations again").into())
     }
-}
-
-fn is_format(step: &VolumeStep) -> bool {
-    matches!(step, Step::Act(VolumeAct::Zvol(ZvolAct::Format { .. })))
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
