@@ -34,23 +34,25 @@ fn reservation(vm: &Vm, mib: i64) -> String {
 }
 
 /// For the zvol, its properties, its intent log and the record of the format. A last close in between would make it eight, three of
-/// them empty.
+/// them empty. Those still follow, but after the volume is Ready.
 #[test]
 fn a_new_volume_waits_for_four_transaction_groups_and_udev_does_not_watch_it() {
     let fleet = Fleet::fresh();
     let storage = fleet.vm("storage0");
     storage.ok("udevadm control --reload").unwrap();
-    let open_group = || -> u64 {
-        let last = storage.ok("tail -n 1 /proc/spl/kstat/zfs/tank/txgs");
-        let last = last.unwrap();
-        last.split(' ').next().unwrap().parse().unwrap()
-    };
-    // ZFS also begins one every five seconds, and the first volume of a pool needs its parents.
+    // ZFS also begins one every five seconds.
     let groups = (0..6).map(|number| {
         storage.ok("udevadm settle; zpool sync").unwrap();
-        let before = open_group();
         let _volume = fleet.create(&Wanted::named(&format!("pvc-new-{number}")));
-        open_group() - before
+        let history = storage.ok("zpool history -i tank").unwrap();
+        let last_group = |words: [&str; 2]| -> u64 {
+            let mut lines = history.lines().rev();
+            let line = lines.find(|line| words.iter().all(|word| line.contains(word)));
+            let (_, rest) = line.unwrap().split_once("[txg:").unwrap();
+            rest.split(']').next().unwrap().parse().unwrap()
+        };
+        let zvol = format!(" tank/csi/block/pvc-new-{number} ");
+        last_group([&zvol, ":format="]) - last_group([&zvol, "] create "]) + 1
     });
     assert_eq!(groups.min(), Some(4));
     let is_watched = |zvol: &str| {
