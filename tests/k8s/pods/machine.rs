@@ -260,7 +260,8 @@ fn start_with(vm: &Vm, label: Option<&str>) {
     vm.ok(&script).unwrap();
 }
 
-/// Waits while kubelet ends the pods that are gone from the API, then stops it and removes the containers that are left.
+/// Waits while kubelet ends the pods that are gone from the API, then stops it and removes the containers that are left. Their shims
+/// are killed too: they would keep the unit of containerd, which could not be started again.
 fn stop(vm: &Vm) {
     let script = format!(
         "SECONDS=0; systemctl is-active --quiet kubelet && while [ $SECONDS -lt 45 ]; do \
@@ -272,6 +273,9 @@ fn stop(vm: &Vm) {
            for task in $tasks; do {CTR} tasks rm -f $task; done; \
            for one in $({CTR} containers ls -q); do {CTR} containers rm $one; done; \
            systemctl stop containerd; \
+           group=/sys/fs/cgroup/system.slice/containerd.service; \
+           [ -d $group ] && echo 1 > $group/cgroup.kill; \
+           for second in $(seq 30); do [ -d $group ] || break; sleep 1; done; \
          fi; \
          rm -rf /var/lib/kubelet/plugins_registry /var/log/pods; true"
     );
