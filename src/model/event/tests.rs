@@ -155,7 +155,7 @@ fn a_fence_is_reported_with_its_cause_and_a_publish_is_not() {
     assert_eq!(events[0].node.as_deref(), Some("node0"));
     assert_eq!(events[0].severity, Severity::Normal);
     let note = &events[0].note;
-    assert!(note.contains("ControllerUnpublishVolume"), "{note}");
+    assert!(note.contains("ended its admission"), "{note}");
     fenced.metadata.deletion_timestamp = Some("2026-01-01T00:00:00Z".into());
     let events = of_volume(&published, &fenced);
     assert!(events[0].note.contains("deleted"), "{}", events[0].note);
