@@ -56,7 +56,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 7m
         exp_samples:
-          - {labels: 'ALERTS{alertname="ZvoltFailoverWithheld",alertstate="firing",severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltFailoverWithheld",alertstate="firing",instance="c",severity="critical"}', value: 1}
 
   - name: a pool has lost a disk
     interval: 1m

@@ -22,10 +22,10 @@ groups:
             Is the host up, does its agent run, and does that reach the API server? If only the agent is down, I/O goes on. New
             volumes go to other hosts. If the host is gone for good, delete its StorageNode and its Lease (zvolt-agent-NAME).
       - alert: ZvoltFailoverWithheld
-        expr: max(zvolt_failover_nodes{state="withheld"}) > 0
+        expr: max by (instance) (zvolt_failover_nodes{state="withheld"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Too many nodes have failed at once: their pods are not started elsewhere"
+          summary: "Controller {{ $labels.instance }} finds that too many nodes have failed at once: their pods are not started elsewhere"
           runbook: >-
             kubectl get nodes shows which are not Ready. If the network has failed, repair it, and the pods go on. Give each node that is
             really down the taint node.kubernetes.io/out-of-service=nodeshutdown:NoExecute.
