@@ -17,6 +17,7 @@ use zvolt_kernel::zfs::{
 };
 use zvolt_kernel::{SysError, attr};
 
+use super::ended_admissions::EndedAdmissions;
 use super::export::nfs::{self, NfsServer, ObservedShares};
 use super::export::nvme::{self, DEVICE_TIMEOUT, NvmeTarget};
 use super::keys::{Keys, NewDataset};
@@ -48,6 +49,7 @@ pub struct KernelHost {
     boot_id: String,
     _shutdown_lock: Option<AgentLock>,
     namespace_ids: Arc<NamespaceIds>,
+    ended_admissions: Arc<EndedAdmissions>,
     host_events: Arc<HostEventSender>,
     /// The pools that have the parent datasets of zvols, by name, with the GUID that the pool had then.
     parent_datasets: Mutex<HashMap<String, u64>>,
@@ -86,6 +88,7 @@ impl KernelHost {
             boot_id: boot_id.map_err(Failure::kernel)?,
             _shutdown_lock: shutdown_lock,
             namespace_ids: NamespaceIds::new(zfs.clone()),
+            ended_admissions: EndedAdmissions::new(zfs.clone()),
             zvols,
             zfs,
             keys: Keys::start(config.keys.clone()),
@@ -303,8 +306,9 @@ impl KernelHost {
     pub(super) fn dataset_of(
         &self,
         name: &str,
-        found: DatasetProperties,
+        mut found: DatasetProperties,
     ) -> Result<Dataset, Failure> {
+        self.ended_admissions.complete(name, &mut found.own);
         let pool = name.split('/').next().unwrap_or_default();
         Dataset::from_properties(name, &found.properties, found.own, |size, block| {
             self.full_reservation(pool, size, block)
@@ -501,6 +505,10 @@ impl Host for KernelHost {
             dataset: found,
             pool: Some(look.pool),
         })
+    }
+
+    fn record_ended(&self, dataset: &str, entry: String) {
+        self.ended_admissions.add(dataset, entry);
     }
 
     fn load_keys(&self, datasets: Vec<String>, deadline: Instant) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ mod collected_pools;
 mod config;
 mod connections;
 mod controller_range;
+mod ended_admissions;
 mod export;
 pub mod exports;
 mod format;

@@ -361,6 +361,8 @@ pub trait Host: Target + Snapshots + PoolHost + KeyHost {
     fn hold_zvol(&self, dataset: &str) -> Option<Opened>;
     /// Observes the dataset and its pool.
     fn storage(&self, dataset: &str) -> Result<Storage, Failure>;
+    /// Adds an entry to the dataset's record of admissions that have ended. Observations have it at once, the disk soon.
+    fn record_ended(&self, dataset: &str, entry: String);
     /// At start, reads in who may use filesystem volumes.
     fn load_shares(&self, volumes: &[&Volume]) -> Result<(), Failure>;
     /// Observes how nodes reach a filesystem volume.

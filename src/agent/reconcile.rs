@@ -135,6 +135,10 @@ pub(super) trait Reconciled: Object {
     }
     /// The events for people, about what differs from the state `before`.
     fn events(&self, before: &Self) -> Vec<Event>;
+    /// Tells the host what it has to keep of a change of the status, once that is stored.
+    fn note_stored(&self, _before: &Self, _host: &impl Host) {}
+    /// The same for an act that was carried out.
+    fn note_done(&self, _act: &VolumeAct, _host: &impl Host) {}
     /// The operation to name when a reconcile fails before it has a plan.
     fn likely_operation(&self) -> &'static str;
     /// Observes and plans.
@@ -370,6 +374,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                     *held_zvol = reconciler.host.hold_zvol(dataset);
                 }
                 reconciler.act(&act, deadline, effects)?;
+                object.note_done(&act, &reconciler.host);
                 if let VolumeAct::Snapshot(SnapshotAct::Destroy { snapshot, .. }) = &act {
                     to_collect.extend(deleted_zvol_of(snapshot));
                 }
@@ -380,6 +385,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 wanted.status_mut().clone_from(status);
                 let write = T::objects(&*reconciler.store).update_status(wanted);
                 let written = reconciler.runtime.block_on(write)?;
+                written.note_stored(object, &reconciler.host);
                 reconciler.send_events(&**object, &written);
                 replace(object, written, versions);
                 Ok::<_, ReconcileError>(())

@@ -68,6 +68,18 @@ impl Reconciled for Volume {
         event::of_volume(before, self)
     }
 
+    fn note_stored(&self, before: &Self, host: &impl Host) {
+        for entry in plan::ended::by_status(before, self) {
+            host.record_ended(&self.dataset(), entry);
+        }
+    }
+
+    fn note_done(&self, act: &VolumeAct, host: &impl Host) {
+        if let Some(entry) = plan::ended::by_act(act) {
+            host.record_ended(&self.dataset(), entry);
+        }
+    }
+
     fn likely_operation(&self) -> &'static str {
         plan::likely_operation(self)
     }

@@ -34,6 +34,7 @@ mod ffi;
 mod flush_defect;
 mod import;
 mod keys;
+mod lists;
 mod name;
 mod pool;
 mod props;

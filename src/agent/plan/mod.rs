@@ -6,6 +6,7 @@
 pub(super) mod changes;
 mod create;
 pub(super) mod delete;
+pub(super) mod ended;
 mod mkfs;
 pub(super) mod preconditions;
 pub(super) mod record;
@@ -23,7 +24,7 @@ use zvolt_kernel::zfs::FlushDefect;
 use super::export::nfs::NfsExport;
 use super::export::nvme::{self, NvmeExport};
 use super::export::{self, Export, HostPhase};
-use super::observe::{Failure, ObservedVolume};
+use super::observe::{Dataset, Failure, ObservedVolume};
 use super::port_group::{PortGroup, PortKind};
 use super::status::{self, Changes, Exported};
 use super::steps::{VolumeAct, VolumeStep, ZvolAct};
@@ -245,7 +246,7 @@ fn plan_with(
         steps.push(VolumeStep::Act(act));
         return Ok(Plan::Run(operation::CREATE, steps));
     };
-    if let Some(plan) = write_cache::plan(volume, dataset, seen, site) {
+    if let Some(plan) = before_export(volume, dataset, seen, site) {
         return Ok(plan);
     }
     let changes = flushes_work.and_then(|()| changes::steps(volume, dataset));
@@ -329,6 +330,51 @@ fn plan_with(
             (true, Ok(changes), _) => Plan::Run(operation::MODIFY, changes),
         },
     )
+}
+
+/// Replaces the admissions that must not be exported again, and then brings the record of the write cache up to date; `None` if
+/// nothing is to do.
+fn before_export(
+    volume: &Volume,
+    dataset: &Dataset,
+    seen: &ObservedVolume,
+    site: &Site,
+) -> Option<Plan> {
+    // NFS has no cache to lose: clients notice a restart of the server, and send again what it had not committed.
+    if volume.is_shared_filesystem() {
+        return ended::drop_shares(volume, dataset);
+    }
+    let export = NvmeExport::new(volume, &seen.export, site);
+    let lost = write_cache::lost_namespaces(dataset, &export, site);
+    let is_cache_lost = !lost.is_empty();
+    // A lost cache takes every namespace that has ended with it.
+    let replaced = match is_cache_lost {
+        true => lost,
+        false => ended::namespaces(volume, dataset, &export),
+    };
+    if replaced.is_empty() {
+        let act = write_cache::update_record(volume, dataset, site)?;
+        let steps = vec![VolumeStep::of(act)];
+        return Some(Plan::Run(likely_operation(volume), steps));
+    }
+    if seen.new_namespace_ids.len() < replaced.len() {
+        return Some(Plan::AllocateNamespaceIds(replaced.len()));
+    }
+    let new_ids: BTreeMap<_, _> = replaced.into_iter().zip(&seen.new_namespace_ids).collect();
+    let mut admissions = volume.admissions();
+    for admission in &mut admissions {
+        if let Some(nsid) = new_ids.get(&nvme::namespace_key(admission)) {
+            admission.nsid = **nsid;
+        }
+    }
+    let steps = if is_cache_lost {
+        write_cache::record_loss(volume, dataset, admissions, site, &seen.now)
+    } else {
+        let published = volume.status.published_initiators.clone();
+        let status = status::admitted(volume, published, admissions);
+        vec![VolumeStep::Status(Box::new(status))]
+    };
+    Some(Plan::Run(operation::FENCE, steps))
 }
 
 /// Ends the access of hosts that must not have the volume any more; `None` when there are none. The consumer on the storage
@@ -446,8 +492,13 @@ pub fn plan_restoration(
         build = export.build(HostPhase::Admitted);
         // The nodes keep their connections, and the reconcile that follows gives them new namespaces.
         let lost = write_cache::lost_namespaces(dataset, &export, site);
+        let withheld = [
+            lost.as_slice(),
+            &ended::namespaces(volume, dataset, &export),
+        ]
+        .concat();
         build.retain(|act| match act {
-            nvme::Act::Namespace(n) => !lost.contains(&(n.nqn.clone(), n.nsid)),
+            nvme::Act::Namespace(n) => !withheld.contains(&(n.nqn.clone(), n.nsid)),
             _ => true,
         });
         if lost.is_empty() {

@@ -8,14 +8,12 @@
 //! kernels remove the old device and fail its requests, as after a fence. All other names stay, so that the publish context
 //! that the orchestrator has kept still leads to the volume when a pod is started again.
 
-use std::collections::BTreeMap;
-
-use super::super::export::nvme::{NamespaceKey, NvmeExport, namespace_key};
-use super::super::observe::{Dataset, Failure, ObservedVolume, property_name};
+use super::super::export::nvme::{NamespaceKey, NvmeExport};
+use super::super::observe::{Dataset, Failure, property_name};
 use super::super::status;
 use super::super::steps::{VolumeStep, ZvolAct};
-use super::{Plan, Site, bad_property, changes, likely_operation, operation};
-use crate::model::volume::Volume;
+use super::{Site, bad_property, changes};
+use crate::model::volume::{Admission, Volume};
 use crate::model::write_cache::{CONDITION, CacheMode};
 
 /// The user property with the record, without its prefix.
@@ -85,40 +83,21 @@ pub fn flush(volume: &Volume, dataset: &Dataset, site: &Site) -> Option<ZvolAct>
     (record(dataset) == Some(&site.boot_id)).then(|| set(volume, dataset, RECORD, FLUSHED))
 }
 
-/// What has to happen before the volume is exported; `None` if nothing has.
-pub(super) fn plan(
+/// The steps that record the loss of the cache, and the admissions that the nodes get instead of their old ones.
+pub(super) fn record_loss(
     volume: &Volume,
     dataset: &Dataset,
-    seen: &ObservedVolume,
+    admissions: Vec<Admission>,
     site: &Site,
-) -> Option<Plan> {
-    if volume.is_shared_filesystem() {
-        return None; // NFS clients notice a restart of the server, and send again what it had not committed.
-    }
-    let export = NvmeExport::new(volume, &seen.export, site);
-    let lost = lost_namespaces(dataset, &export, site);
-    if lost.is_empty() {
-        let act = update_record(volume, dataset, site)?;
-        let steps = vec![VolumeStep::of(act)];
-        return Some(Plan::Run(likely_operation(volume), steps));
-    }
-    if seen.new_namespace_ids.len() < lost.len() {
-        return Some(Plan::AllocateNamespaceIds(lost.len()));
-    }
-    let new_ids: BTreeMap<_, _> = lost.into_iter().zip(&seen.new_namespace_ids).collect();
-    let mut admissions = volume.admissions();
-    for admission in &mut admissions {
-        if let Some(nsid) = new_ids.get(&namespace_key(admission)) {
-            admission.nsid = **nsid;
-        }
-    }
-    let status = status::cache_lost(volume, admissions, &seen.now);
+    now: &str,
+) -> Vec<VolumeStep> {
+    let status = status::cache_lost(volume, admissions, now);
     let mut steps = vec![
-        VolumeStep::of(set(volume, dataset, LOST_AT, &seen.now)),
+        VolumeStep::of(set(volume, dataset, LOST_AT, now)),
         VolumeStep::Status(Box::new(status)),
     ];
     steps.extend(update_record(volume, dataset, site).map(VolumeStep::of));
-    Some(Plan::Run(operation::FENCE, steps))
+    steps
 }
 
 /// Refuses to make a zvol write-back where ZFS would ignore its flushes. One that is write-back already stays so.

@@ -9,14 +9,14 @@ use zvolt_kernel::zfs::SUSPENDED;
 use crate::agent::export::nfs::NfsExport;
 use crate::agent::export::{Export as _, HostPhase};
 use crate::agent::observe::{Failure, Host};
-use crate::agent::plan::operation;
+use crate::agent::plan::{ended, operation};
 use crate::agent::port_group::PortGroup;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::running_operation::RunningOperation;
 use crate::agent::start::{Restored, list_when_reachable};
 use crate::agent::status;
 use crate::agent::volumes::Prepared;
-use crate::model::volume::{Volume, reason};
+use crate::model::volume::{Admission, Volume, reason};
 use crate::store::{Objects as _, Store};
 
 /// How long a pool may take to leave. It is then served here again.
@@ -241,7 +241,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     .is_some_and(|found| {
                         !found.ports.is_empty() && found.namespaces.iter().any(|n| n.enabled)
                     });
-                if !is_there {
+                if !is_there && !self.revived_admissions(volume)?.contains(&admission) {
                     return not_yet(format!("volume {} is not exported", volume.metadata.name));
                 }
             }
@@ -249,9 +249,19 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(())
     }
 
+    /// The admissions that a store from a backup has brought back. They are not exported: a reconcile replaces them.
+    fn revived_admissions(&self, volume: &Volume) -> Result<Vec<Admission>, Failure> {
+        let dataset = self.host.dataset(&volume.dataset())?;
+        Ok(dataset.map_or_else(Vec::new, |dataset| ended::revived(volume, &dataset)))
+    }
+
     /// Exports these filesystem volumes to the nodes that have them.
     fn export_shares(&self, volumes: &[Arc<Volume>]) -> Result<(), Failure> {
         for volume in volumes.iter().filter(|volume| !volume.is_deleting()) {
+            let may_export = |volume| self.revived_admissions(volume).is_ok_and(|r| r.is_empty());
+            if volume.admissions().is_empty() || !may_export(volume) {
+                continue;
+            }
             let seen = self.host.shares(volume);
             let export = NfsExport::new(volume, &seen, &self.site);
             let acts = export.build(HostPhase::Admitted);

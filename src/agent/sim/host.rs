@@ -248,6 +248,12 @@ impl Host for SimHost {
         })
     }
 
+    fn record_ended(&self, dataset: &str, entry: String) {
+        if let Some(zvol) = self.world.lock().unwrap().zvols.get_mut(dataset) {
+            crate::agent::ended_admissions::add_to(&mut zvol.properties, &entry);
+        }
+    }
+
     fn load_keys(&self, datasets: Vec<String>, _deadline: Instant) -> Result<(), Failure> {
         self.record("load keys".into())?;
         let mut world = self.world.lock().unwrap();

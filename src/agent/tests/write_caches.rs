@@ -78,6 +78,34 @@ fn start_with_a_kill(agent: &mut SimAgent, acts: usize) -> bool {
 }
 
 #[test]
+fn rule_04_a_store_from_a_backup_brings_no_fenced_namespace_back() {
+    for (attach, reboots) in [(AttachMode::Pooled, true), (AttachMode::PerVolume, false)] {
+        with_each_kill(|acts| {
+            let mut agent = published("always", attach);
+            let (backup, old) = (current(&agent).status, admission(&agent));
+            agent.store.volumes.change("v", |volume| {
+                volume.status.mapped_initiators = vec![initiator("node1")];
+            });
+            agent.reconcile::<Volume>("v");
+            agent.store.volumes.change("v", |v| v.status = backup);
+            if reboots {
+                agent.host.reboot();
+            }
+            let host = agent.host.clone();
+            let check = move || assert!(!exported(&host).contains(&old.nsid));
+            *agent.host.check.lock().unwrap() = Some(Box::new(check));
+            let was_killed = start_with_a_kill(&mut agent, acts);
+            *agent.host.check.lock().unwrap() = None;
+            let new = admission(&agent);
+            assert_eq!(exported(&agent.host), [new.nsid]);
+            assert_eq!(new.device_guid, old.device_guid, "the context stays valid");
+            assert!(current(&agent).condition(LOST_CONDITION).is_none());
+            was_killed
+        });
+    }
+}
+
+#[test]
 fn rule_14_a_node_never_reaches_its_old_namespace_after_a_power_cut() {
     for (sync, attach) in [
         ("standard", AttachMode::Pooled),

@@ -6,9 +6,11 @@
 use std::time::Duration;
 
 use zvolt_bench::job::RAW;
+use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::fleet::{Fleet, TestVolume};
+use crate::shares;
 
 /// When the network of the node is cut, relative to the fence.
 #[derive(Debug, Clone, Copy)]
@@ -144,5 +146,60 @@ fn rule_04_old_writes_never_land_on_new_ones() {
     let cases = if all { CASES.len() } else { 4 };
     for (attach, fs_type, cut, meanwhile) in &CASES[..cases] {
         check_old_writes(attach, fs_type, *cut, *meanwhile);
+    }
+}
+
+/// The store has node0's admission again, which has ended since the backup. The agent knows that only from the pool.
+#[test]
+fn rule_04_old_writes_do_not_land_after_the_store_is_restored() {
+    let block = |attach| {
+        Wanted::named("pvc-fenced")
+            .fs(RAW)
+            .parameter("attach", attach)
+    };
+    for wanted in [
+        block("pooled"),
+        block("per-volume"),
+        shares::wanted("pvc-fenced"),
+    ] {
+        let mut fleet = Fleet::fresh();
+        let volume = fleet.create(&wanted);
+        let (node, storage) = (fleet.vm("node0"), fleet.vm("storage0"));
+        let file = data_path(&volume);
+        let write = |from| {
+            format!("dd if={from} of={file} bs=64k count=1 oflag=direct conv=notrunc status=none")
+        };
+        let read = format!("dd if={file} bs=64k count=1 iflag=direct status=none | sha256sum");
+        volume.attach_and_mount("node0");
+        node.ok(&write("/dev/zero")).unwrap();
+        storage.ok(&format!("cp -aT {STORE} /tmp/backup")).unwrap();
+        node.cut_network().unwrap();
+        let old = node.spawn(&write("/dev/zero")).unwrap();
+        volume.detach("node0").unwrap();
+        volume.attach_and_mount("node1");
+        fleet.vm("node1").ok(&write("/dev/urandom")).unwrap();
+        let written = fleet.vm("node1").ok(&read).unwrap();
+        volume.unmount_and_detach("node1");
+
+        let id = volume.id;
+        fleet.storage.stop().unwrap();
+        let restore = format!("rm -r {STORE} && mv /tmp/backup {STORE}");
+        storage.ok(&restore).unwrap();
+        fleet.start_storage();
+        node.restore_network().unwrap();
+        let late = old.wait().unwrap();
+        assert_ne!(late.status, 0, "{wanted:?}: the old write has landed");
+        let volume = TestVolume {
+            fleet: &fleet,
+            id,
+            fs_type: wanted.fs_type.clone(),
+        };
+        volume.unpublish("node0").unwrap();
+        volume.unstage("node0").unwrap();
+        volume.attach_and_mount("node0");
+        assert_eq!(node.ok(&read).unwrap(), written, "{wanted:?}");
+        volume.unmount_and_detach("node0");
+        volume.delete();
+        fleet.assert_clean();
     }
 }

@@ -11,6 +11,7 @@ mod counters;
 mod datasets;
 mod keys;
 mod killed;
+mod lists;
 mod pools;
 mod renames;
 mod snapshots;

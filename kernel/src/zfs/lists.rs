@@ -1,0 +1,78 @@
+//! Lists in user properties, with the newest entries first.
+
+use std::collections::BTreeMap;
+use std::ffi::{CStr, CString};
+
+use super::{Error, Zfs, name};
+use crate::error::{Errno, SysError};
+
+impl Zfs {
+    /// Puts text and a space before the value that a user property has on each of these datasets of `pool`, and keeps the first
+    /// `limit` bytes. A value that has the text already stays as it is, and one that is inherited or received counts as empty. A
+    /// dataset that does not exist is skipped.
+    ///
+    /// All datasets change in one transaction group, and the call returns when that is on disk. After an error, some may have changed.
+    pub fn prepend_to_lists(
+        &self,
+        pool: &str,
+        property: &str,
+        additions: &BTreeMap<String, String>,
+        limit: usize,
+    ) -> Result<(), Error> {
+        let mut pairs = vec![
+            (
+                c"@property".into(),
+                name::user_property(pool, property, "")?.0,
+            ),
+            (
+                c"@limit".into(),
+                CString::new(limit.to_string()).unwrap_or_default(),
+            ),
+        ];
+        for (dataset, text) in additions {
+            let (_, text) = name::user_property(dataset, property, text)?;
+            pairs.push((name::dataset(dataset)?, text));
+        }
+        let mut arguments = self.new_list(pool)?;
+        for (key, value) in pairs {
+            arguments
+                .add_string(&key, &value)
+                .map_err(|errno| SysError::new("nvlist_add_string", pool, errno))?;
+        }
+        let pool_name = name::dataset(pool)?;
+        let answer = self.with_core(CALL, pool, move |zfs| {
+            zfs.run_program(&pool_name, PREPEND, &mut arguments)
+        })?;
+        let (code, message) = match answer {
+            Ok(0) => return Ok(()),
+            Ok(code) => (i32::try_from(code).unwrap_or_default(), String::new()),
+            Err(failed) => failed,
+        };
+        let error = SysError::new(CALL, pool, Errno::from_raw(code));
+        Err(error
+            .with_detail(format!("{property} {message}").trim_end())
+            .into())
+    }
+}
+
+const CALL: &str = "zfs.sync.set_prop";
+
+/// Each argument whose name does not begin with `@` is a dataset. Returns the last errno, or 0.
+const PREPEND: &CStr = c"
+    local arg = ...
+    local property, limit = arg['@property'], tonumber(arg['@limit'])
+    local failed = 0
+    for dataset, list in pairs(arg) do
+        if string.sub(dataset, 1, 1) ~= '@' and zfs.exists(dataset) then
+            local old, source = zfs.get_prop(dataset, property)
+            if old ~= nil and source == dataset then
+                list = string.find(old, list, 1, true) and old or list .. ' ' .. old
+            end
+            local errno = zfs.sync.set_prop(dataset, property, string.sub(list, 1, limit))
+            if errno ~= 0 then
+                failed = errno
+            end
+        end
+    end
+    return failed
+";
