@@ -47,6 +47,17 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltAgentDown",alertstate="firing",host="storage0",severity="critical"}', value: 1}
 
+  - name: one node has lost the controller, and another one only for a restart
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_channel_connected{instance="node0"}', values: 1x2 0x12}
+      - {series: 'zvolt_channel_connected{instance="node1"}', values: 1x7 0x2 1x4}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltNodeWithoutController",alertstate="firing",instance="node0",severity="critical"}', value: 1}
+
   - name: many nodes have failed, and a controller that has just started still counts
     interval: 1m
     input_series:

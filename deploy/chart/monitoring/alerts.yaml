@@ -21,6 +21,15 @@ groups:
           runbook: >-
             Is the host up, does its agent run, and does that reach the API server? If only the agent is down, I/O goes on. New
             volumes go to other hosts. If the host is gone for good, delete its StorageNode and its Lease (zvolt-agent-NAME).
+      - alert: ZvoltNodeWithoutController
+        expr: zvolt_channel_connected == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The driver on {{ $labels.instance }} does not reach the controller: no pod gets a volume there"
+          runbook: >-
+            Running pods go on. Does a controller run? On the node, zvolt doctor says why the connection fails. The node has to reach
+            the Service zvolt-channel from its host's network.
       - alert: ZvoltFailoverWithheld
         expr: max by (instance) (zvolt_failover_nodes{state="withheld"}) > 0
         labels: {severity: critical}
