@@ -6,6 +6,7 @@ mod sample;
 mod starts;
 mod stateful;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
@@ -58,10 +59,14 @@ fn measure(mode: Mode) {
     let classes = "/apis/node.k8s.io/v1/runtimeclasses";
     let _ = bench.objects.try_send("POST", classes, Some(&class));
     starts::warm_up(&bench);
-    let run = |part: Part, measure: &dyn Fn()| {
+    let mut failed = Vec::new();
+    let mut run = |part: Part, measure: &dyn Fn()| {
         if is_wanted(part) {
             let begin = Instant::now();
-            measure();
+            // The other parts are still measured.
+            if catch_unwind(AssertUnwindSafe(measure)).is_err() {
+                return failed.push(part);
+            }
             let (part, mode, took) = (part.name(), mode.name(), begin.elapsed().as_secs());
             crate::print_uncaptured(&format!("{part}, {mode}: measured in {took} s"));
         }
@@ -70,6 +75,7 @@ fn measure(mode: Mode) {
     run(Part::Move, &|| stateful::moves(&bench));
     run(Part::Claim, &|| starts::with_new_claims(&bench));
     run(Part::Failover, &|| stateful::failover(&bench, &cluster));
+    assert_eq!(failed, []);
 }
 
 /// What all parts of a run have in common.

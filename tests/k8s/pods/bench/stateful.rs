@@ -109,7 +109,7 @@ pub(super) fn moves(bench: &Bench<'_>) {
         set.wait_on(set.node, is_ready);
         Mutex::new(set)
     });
-    let moves = bench.take_turns(bench.pods.div_ceil(2), |turn| {
+    let moves = bench.take_turns(bench.pods, |turn| {
         let mut set = sets[turn.number % sets.len()].lock().unwrap();
         let next = set.aim_elsewhere();
         thread::sleep(turn.pause);
