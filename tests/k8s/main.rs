@@ -24,9 +24,23 @@ mod tutorial;
 mod workloads;
 
 use std::io::Write;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Prints a line past the capture of the test program, so that it is shown when the test passes too.
 fn print_uncaptured(line: &str) {
     let written = writeln!(std::io::stderr(), "{line}");
     written.unwrap();
+}
+
+/// Calls `act` with each number below `count`, on so many threads.
+fn for_each(count: usize, threads: usize, act: impl Fn(usize) + Sync) {
+    let next = AtomicUsize::new(0);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+                numbers.take_while(|number| *number < count).for_each(&act);
+            });
+        }
+    });
 }

@@ -21,6 +21,7 @@ use crate::plane::plane;
 
 const PROGRAMS: &str = "/usr/local/bin";
 const SECCOMP: &str = "/usr/lib/x86_64-linux-gnu/libseccomp.so.2";
+const KUBELET_VARIABLES: &str = "/run/kubelet.env";
 const KUBELET_CONFIG: &str = "/etc/kubelet.json";
 /// The kubeconfig file of kubelet on each machine, which has all rights.
 pub(super) const KUBELET_ACCESS: &str = "/etc/kubelet.kubeconfig";
@@ -114,6 +115,7 @@ fn install(vm: &Vm) {
     write(vm, KUBELET_CONFIG, &kubelet_config().to_string());
     write(vm, KUBELET_ACCESS, &admin_kubeconfig());
     forward_api_service(vm);
+    install_units(vm);
     start_runtime(vm);
     let images = env::var(IMAGES).expect("run these tests by `cargo lab test k8s`");
     for image in images.lines().filter(|image| needs(vm, image)) {
@@ -210,7 +212,8 @@ fn kubelet_config() -> Value {
         "maxPods": 2000,
         "resolvConf": "",
         "makeIPTablesUtilChains": false,
-        "evictionHard": {"memory.available": "20Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
+        // Without these, kubelet collects no statistics every ten seconds, which takes an emulated machine seconds.
+        "evictionHard": {}, "localStorageCapacityIsolation": false, "containerLogMonitorInterval": "10m",
         "imageGCHighThresholdPercent": 100,
         // The interval at which kubelet checks the volumes of a pod, for an expansion among other things.
         "syncFrequency": "10s",
@@ -227,14 +230,30 @@ fn admin_kubeconfig() -> String {
     config.to_string()
 }
 
-fn start_runtime(vm: &Vm) {
-    let script = format!(
-        "systemctl is-active --quiet containerd || {{ modprobe -a overlay loop && \
-         systemd-run --quiet --collect --unit=containerd --service-type=notify --property=Delegate=yes \
-         --property=KillMode=process --property=TimeoutStartSec=300 \
-         {PROGRAMS}/containerd --config {RUNTIME_CONFIG}; }}"
+/// Installs the units of containerd and kubelet. Transient ones could not be started again while systemd still has them loaded.
+fn install_units(vm: &Vm) {
+    let containerd = format!(
+        "Type=notify\nDelegate=yes\nKillMode=process\nTimeoutStartSec=300\nExecStartPre=modprobe -a overlay loop\n\
+         ExecStart={PROGRAMS}/containerd --config {RUNTIME_CONFIG}"
     );
-    vm.ok(&script).unwrap();
+    // The benchmark takes its times from the log. Level 2 is what most clusters have.
+    let kubelet = format!(
+        "EnvironmentFile={KUBELET_VARIABLES}\n\
+         ExecStart={PROGRAMS}/{KUBELET} --config={KUBELET_CONFIG} --kubeconfig={KUBELET_ACCESS} --housekeeping-interval=10m \
+         --v=2 --vmodule=volume_manager=3 --hostname-override={} --node-ip={} $LABELS",
+        vm.name(),
+        vm.ipv4()
+    );
+    for (name, service) in [("containerd", containerd), ("kubelet", kubelet)] {
+        // The machines have more memory to spare than processor time, so Go collects less often.
+        let unit = format!("[Service]\nEnvironment=GOGC=400\n{service}\n");
+        write(vm, &format!("/etc/systemd/system/{name}.service"), &unit);
+    }
+    vm.ok("systemctl daemon-reload").unwrap();
+}
+
+fn start_runtime(vm: &Vm) {
+    vm.ok("systemctl start containerd").unwrap();
 }
 
 fn start(vm: &Vm) {
@@ -247,21 +266,13 @@ fn start(vm: &Vm) {
 
 fn start_with(vm: &Vm, label: Option<&str>) {
     start_runtime(vm);
-    let label = label.map(|label| format!("--node-labels={label}"));
-    // The benchmark takes its times from the log. Level 2 is what most clusters have.
-    let script = format!(
-        "systemd-run --quiet --collect --unit=kubelet --property=KillMode=process --setenv=PATH=$PATH \
-         {PROGRAMS}/{KUBELET} --config={KUBELET_CONFIG} --kubeconfig={KUBELET_ACCESS} \
-         --v=2 --vmodule=volume_manager=3 --hostname-override={} --node-ip={} {}",
-        vm.name(),
-        vm.ipv4(),
-        label.unwrap_or_default()
-    );
+    let labels = label.map_or(String::new(), |label| format!("--node-labels={label}"));
+    let script = format!("echo LABELS={labels} > {KUBELET_VARIABLES} && systemctl start kubelet");
     vm.ok(&script).unwrap();
 }
 
 /// Waits while kubelet ends the pods that are gone from the API, then stops it and removes the containers that are left. Their shims
-/// are killed too: they would keep the unit of containerd, which could not be started again.
+/// are killed too.
 fn stop(vm: &Vm) {
     let script = format!(
         "SECONDS=0; systemctl is-active --quiet kubelet && while [ $SECONDS -lt 45 ]; do \

@@ -6,6 +6,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -17,6 +19,7 @@ use super::machine::CTR;
 use super::proxy;
 use crate::claims::processes::{path_from_env, unprivileged};
 use crate::cluster::fixture::lab;
+use crate::for_each;
 use crate::plane::plane;
 
 /// The variable with a regular expression that selects other tests of the suite.
@@ -53,81 +56,84 @@ const SHARED_TESTS: [&str; 5] = [
     "Dynamic PV (default fs)] subPath should support file as subpath [LinuxOnly]",
 ];
 
-#[test]
-fn the_storage_suite_of_kubernetes_passes() {
-    assert_passes(Mode::chosen(), "driver.json", &TESTS);
-}
+/// How many tests run at a time. Each waits for timers for much of its time, and most use only one node.
+const PARALLEL: usize = 3;
 
 #[test]
-fn the_storage_suite_of_kubernetes_passes_for_filesystem_volumes() {
-    assert_passes(Mode::chosen(), "shared.json", &SHARED_TESTS);
+fn the_storage_suite_of_kubernetes_passes_with_direct_attach() {
+    assert_passes(Mode::Direct);
 }
 
-/// The same with the attacher, so that a run of all tests has both modes.
-mod attacher {
-    use super::{Mode, SHARED_TESTS, TESTS, assert_passes};
-
-    #[test]
-    fn the_storage_suite_of_kubernetes_passes() {
-        assert_passes(Mode::Attacher, "driver.json", &TESTS);
-    }
-
-    #[test]
-    fn the_storage_suite_of_kubernetes_passes_for_filesystem_volumes() {
-        assert_passes(Mode::Attacher, "shared.json", &SHARED_TESTS);
-    }
+#[test]
+fn the_storage_suite_of_kubernetes_passes_with_the_attacher() {
+    assert_passes(Mode::Attacher);
 }
 
-/// Runs these tests, or those that the variable selects, with a description of the driver.
-fn assert_passes(mode: Mode, driver: &str, tests: &[&str]) {
+/// Runs the default tests, or those that the variable selects, for block and for filesystem volumes.
+fn assert_passes(mode: Mode) {
     let cluster = Cluster::bare().with_release(mode, &[]);
     cluster.use_only_consumers();
     proxy::serve();
+    tag_images();
+    let focus = env::var(FOCUS).ok();
+    let runs_of = |(driver, tests): (&'static str, &[&str])| match &focus {
+        Some(focus) => vec![(driver, focus.clone())],
+        None => {
+            let exactly = |name: &&str| (driver, format!("{}$", escape_regex(name)));
+            tests.iter().map(exactly).collect()
+        }
+    };
+    let drivers = [("driver.json", &TESTS[..]), ("shared.json", &SHARED_TESTS)];
+    let runs: Vec<_> = drivers.into_iter().flat_map(runs_of).collect();
+    let (passed, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    for_each(runs.len(), PARALLEL, |number| {
+        let (driver, focus) = &runs[number];
+        match run(driver, focus) {
+            Ok(count) => drop(passed.fetch_add(count, Ordering::Relaxed)),
+            Err(output) => {
+                crate::print_uncaptured(&output);
+                failed.lock().unwrap().push(&runs[number]);
+            }
+        }
+    });
+    let failed = failed.into_inner().unwrap();
+    assert!(failed.is_empty(), "{failed:#?}");
+    match focus {
+        Some(focus) => assert!(passed.into_inner() > 0, "no test has {focus} in its name"),
+        None => assert_eq!(passed.into_inner(), runs.len()),
+    }
+    cluster.assert_clean();
+}
+
+/// Runs the tests that match `focus` with a description of the driver. Returns how many have passed, or the end of the output.
+fn run(driver: &str, focus: &str) -> Result<usize, String> {
     let folder = tempfile::tempdir().unwrap();
-    tag_images(folder.path());
     let report = folder.path().join("report.json");
     // Under the name `kubectl`, the program of the suite is kubectl.
     let kubectl = folder.path().join("kubectl");
     symlink(program(), &kubectl).unwrap();
-    let focus = env::var(FOCUS).ok();
-    let mut command = suite(folder.path());
-    command
+    let drivers = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/k8s/suite");
+    let log = folder.path().join("log");
+    let status = suite(folder.path())
         .arg("--kubeconfig")
         .arg(plane().kubeconfig("tests"))
         .arg("--storage.testdriver")
-        .arg(
-            Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("tests/k8s/suite")
-                .join(driver),
-        )
+        .arg(drivers.join(driver))
         .arg("--kubectl-path")
         .arg(&kubectl)
         .args(["--ginkgo.timeout=3h", "--ginkgo.json-report"])
-        .arg(&report);
-    match &focus {
-        Some(focus) => command.arg(format!("--ginkgo.focus={focus}")),
-        None => command.args(
-            tests
-                .iter()
-                .map(|name| format!("--ginkgo.focus={}$", escape_regex(name))),
-        ),
-    };
-    let log = folder.path().join("log");
-    let status = command
+        .arg(&report)
+        .arg(format!("--ginkgo.focus={focus}"))
         .stdout(File::create(&log).unwrap())
         .status()
         .unwrap();
     let passed = print_results(&report);
-    if !status.success() {
-        let output = fs::read_to_string(&log).unwrap();
-        let lines: Vec<&str> = output.lines().collect();
-        panic!("{}", lines[lines.len().saturating_sub(300)..].join("\n"));
+    if status.success() {
+        return Ok(passed);
     }
-    match focus {
-        Some(focus) => assert!(passed > 0, "no test has {focus} in its name"),
-        None => assert_eq!(passed, tests.len()),
-    }
-    cluster.assert_clean();
+    let output = fs::read_to_string(&log).unwrap();
+    let lines: Vec<&str> = output.lines().collect();
+    Err(lines[lines.len().saturating_sub(300)..].join("\n"))
 }
 
 fn program() -> PathBuf {
@@ -144,8 +150,9 @@ fn suite(folder: &Path) -> Command {
 }
 
 /// Tags our own image on the nodes with the names of the images that the suite uses.
-fn tag_images(folder: &Path) {
-    let listed = suite(folder).arg("--list-images").output().unwrap();
+fn tag_images() {
+    let folder = tempfile::tempdir().unwrap();
+    let listed = suite(folder.path()).arg("--list-images").output().unwrap();
     let listed = String::from_utf8(listed.stdout).unwrap();
     for name in IMAGES {
         let prefix = format!("{REGISTRY}/{name}:");

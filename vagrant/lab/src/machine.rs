@@ -59,6 +59,17 @@ pub(crate) fn large_machines(storage: u8, nodes: u8) -> Vec<Spec> {
     machines
 }
 
+/// Large machines for kubelets, with one CPU each unless the host has a core for every CPU. Programs in Go wake their threads so
+/// often that CPUs which wait for each other would use up the host.
+pub(crate) fn machines_for_kubelets(storage: u8, nodes: u8) -> Vec<Spec> {
+    let mut machines = large_machines(storage, nodes);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    if cores < machines.iter().map(|m| usize::from(m.cpus)).sum() {
+        machines.iter_mut().for_each(|machine| machine.cpus = 1);
+    }
+    machines
+}
+
 /// The names of machines, for people.
 pub(crate) fn names(machines: &[Spec]) -> String {
     let names: Vec<&str> = machines.iter().map(|m| m.name.as_str()).collect();

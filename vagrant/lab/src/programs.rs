@@ -92,7 +92,8 @@ impl Programs {
         let scratch = dir.join("scratch");
         if self.code == Code::Own {
             let mut vet = go.command(module, &scratch);
-            vet.args(["vet", "./..."]);
+            // With the same flag as the build, so that both use the same compiled packages.
+            vet.args(["vet", "-trimpath", "./..."]);
             run_logged(vet, &dir.join("vet.log"), "go vet")?;
         }
         let mut linker_flags = "-ldflags=-s -w".to_owned();

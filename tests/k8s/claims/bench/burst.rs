@@ -10,10 +10,11 @@ use serde_json::json;
 use zvolt::model::volume::Volume;
 use zvolt::store::{Change, Objects as _, Store as _, Watch};
 
-use super::{for_each, is_short, record};
+use super::{is_short, record};
 use crate::claims::fixture::{Attach, CONSUMERS, Cluster, NAMESPACE, delete_pod};
 use crate::claims::kubelet::{ATTACHMENTS, Pod, pod_object};
 use crate::claims::objects::{Objects, USERS};
+use crate::for_each;
 use crate::plane::open;
 
 /// As many as kubelet runs by default.

@@ -9,11 +9,12 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 use zvolt::model::names::host_nqn;
 
-use super::{crowd, for_each, is_short, record};
+use super::{crowd, is_short, record};
 use crate::claims::admissions::{mapping, volume_of};
 use crate::claims::fixture::{Attach, CONSUMERS, Cluster, NODES, delete_pod, driver_objects};
 use crate::claims::kubelet::Pod;
 use crate::claims::objects::{Objects, USERS, VOLUMES, claim_at, pod_at, volume_at};
+use crate::for_each;
 
 const PODS: usize = 10_000;
 /// One pod of so many has a volume.

@@ -6,8 +6,6 @@ mod memory;
 
 use std::fs::File;
 use std::io::Write;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
 
 /// Whether the benchmark runs in its short form.
 fn is_short() -> bool {
@@ -22,17 +20,4 @@ fn record(figure: &str, variant: &str, values: Vec<f64>) {
         let file = File::options().create(true).append(true).open(path);
         writeln!(file.unwrap(), "{line}").unwrap();
     }
-}
-
-/// Calls `act` with each number below `count`, on so many threads.
-fn for_each(count: usize, threads: usize, act: impl Fn(usize) + Sync) {
-    let next = AtomicUsize::new(0);
-    thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                numbers.take_while(|number| *number < count).for_each(&act);
-            });
-        }
-    });
 }

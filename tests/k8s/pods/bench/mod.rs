@@ -15,6 +15,8 @@ use serde_json::{Value, json};
 use zvolt_lab::bench::pods::{FEW_PODS, PARTS, PODS, Part};
 
 use super::fixture::{CONSUMERS, Cluster, Mode};
+use super::heartbeat::Heartbeat;
+use super::machine;
 use super::pod::{PodVolume, pod_spec};
 use crate::claims::objects::{Objects, USERS, pod_at};
 
@@ -47,6 +49,9 @@ fn measure(mode: Mode) {
         false => &[],
     };
     let cluster = Cluster::bare_with(&[]).with_release(mode, values);
+    // That kubelet has no part in any figure, and would only take processor time from the others.
+    let _heartbeat = Heartbeat::start("storage0");
+    machine::stop_kubelet("storage0");
     let bench = Bench {
         objects: &cluster.objects,
         mode,

@@ -23,7 +23,7 @@ use crate::install::{DRIVER, install_everywhere};
 use crate::kubernetes::programs::{
     AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS, SUITES,
 };
-use crate::machine::large_machines;
+use crate::machine::{large_machines, machines_for_kubelets};
 use crate::started::with_lab;
 use crate::{Lab, cargo, container, host, logs, machines, progress};
 
@@ -159,9 +159,10 @@ fn run_group(
         )?;
     }
     let specs = match (needs.release, needs.driver) {
+        (true, true) if needs.kubelets => machines_for_kubelets(1, 2),
         (true, true) => large_machines(1, 2),
         // The tutorial has two machines.
-        (true, false) => large_machines(1, 1),
+        (true, false) => machines_for_kubelets(1, 1),
         _ => machines(1 + u8::from(needs.two_hosts), 2),
     };
     with_lab(&specs, |lab| {
