@@ -160,6 +160,10 @@ impl Simulation {
 
     fn outcome(&self) -> Outcome {
         let mut world = self.world().clone();
+        let ended = super::observe::property_name(super::plan::ended::RECORD);
+        for zvol in world.zvols.values_mut() {
+            zvol.properties.remove(&ended);
+        }
         // An empty subsystem of several volumes stays until the next start, so it is gone if the agent was killed.
         let is_empty = |s: &ObservedSubsystem| {
             let parsed = Subsystem::parse(&s.nqn);
