@@ -112,7 +112,7 @@ pub(super) fn add_to(properties: &mut Properties, entry: &str) {
 
 fn prepend(record: &mut String, entry: &str) {
     if !record.contains(entry) {
-        *record = format!("{entry} {record}").trim_end().to_owned();
-        record.truncate(record.floor_char_boundary(MAX_BYTES));
+        let longer = format!("{entry} {record}");
+        *record = longer.trim_end().chars().take(MAX_BYTES).collect();
     }
 }

@@ -28,6 +28,9 @@ pub struct Spec {
     pub cpus: u8,
     /// Memory in MiB.
     pub memory: u32,
+    /// Whether its kernel has control groups for memory.
+    #[serde(default)]
+    pub memory_groups: bool,
     /// Whether it has a second disk with pool `tank`.
     pub pool: bool,
     /// Whether it has a third disk, [`SHELF`], which all such machines share.
@@ -55,6 +58,7 @@ pub(crate) fn large_machines(storage: u8, nodes: u8) -> Vec<Spec> {
     for machine in &mut machines {
         machine.cpus = 2;
         machine.memory = 2048;
+        machine.memory_groups = true;
     }
     machines
 }
@@ -84,6 +88,7 @@ impl Spec {
             number: 10 + index,
             cpus: 1,
             memory: 2048,
+            memory_groups: false,
             pool: true,
             shelf: false,
         }
@@ -95,6 +100,7 @@ impl Spec {
             number: 20 + index,
             cpus: 1,
             memory: 1024,
+            memory_groups: false,
             pool: false,
             shelf: false,
         }
@@ -179,9 +185,9 @@ impl Spec {
     /// is changing.
     fn kernel_parameters(&self) -> String {
         // Starting a program is a fifth faster without memory groups. Large machines keep them, as real nodes have them.
-        let groups = match self.cpus {
-            1 => "cgroup_disable=memory",
-            _ => "",
+        let groups = match self.memory_groups {
+            true => "",
+            false => "cgroup_disable=memory",
         };
         format!(
             "root=/dev/vda rw rootfstype=ext4 console=ttyS0 quiet loglevel=4 net.ifnames=0 fsck.mode=skip panic=-1 \
