@@ -67,6 +67,14 @@ fn the_memory_of_the_controller_with_ten_thousand_pods() {
     cluster.replicas[0].restart_driver(&[]);
     let started = peak(&mut cluster);
     record("memory", "direct", vec![running, started]);
+
+    // One request for all of them would take longer than the API server allows.
+    cluster.replicas.clear();
+    let now = json!({"gracePeriodSeconds": 0});
+    for_each(count, PARALLEL, |number| {
+        // Some are gone already.
+        let _ = objects.try_send("DELETE", &pod_at(&pod_name(number)), Some(&now));
+    });
 }
 
 fn pod_name(number: usize) -> String {
