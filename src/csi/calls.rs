@@ -1,6 +1,7 @@
 //! What all calls have in common: a tracing span, a deadline, a lock, and an answer in time (rule 10).
 
 use std::future::Future;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -71,6 +72,14 @@ impl<T> Work<T> {
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
     {
         Self::start(Some(format!("snapshot {object}")), start)
+    }
+
+    /// Works on a pod's path. Work on its volume is not excluded.
+    pub(super) fn on_path<F>(path: &Path, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<T, Refusal>> + Send + 'static,
+    {
+        Self::start(Some(format!("path {}", path.display())), start)
     }
 
     /// Only reads, and locks nothing.

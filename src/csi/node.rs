@@ -59,15 +59,8 @@ impl NodeService {
         let Some(admissions) = self.admissions.clone() else {
             return Work::on_volume(volume, |deadline| run_blocking(node, deadline, act));
         };
-        Work::on_volume(volume.clone(), move |deadline| async move {
-            let turn = admissions.turn(&volume, deadline).await?;
-            let outcome = run_blocking(node, deadline, move |node, deadline| {
-                let _turn = turn;
-                act(node, deadline)
-            });
-            let outcome = outcome.await;
-            admissions.look_again(&volume);
-            outcome
+        Work::on_volume(volume.clone(), move |deadline| {
+            run_in_turn(node, admissions, volume, deadline, act)
         })
     }
 
@@ -101,6 +94,26 @@ impl NodeService {
         })
     }
 
+    /// With direct attach, the pod's data is written first. That can take long, so only the pod's path is locked meanwhile: kubelet
+    /// unpublishes the pods of a volume all at once, and pauses ever longer before it repeats a call that was refused.
+    fn unpublish(&self, volume: String, path: PathBuf) -> Work<csi::NodeUnpublishVolumeResponse> {
+        let (id, target) = (volume.clone(), path.clone());
+        let unmount = move |node: &Arc<Node>, deadline| {
+            node.unpublish(&id, &target, deadline)?;
+            Ok(csi::NodeUnpublishVolumeResponse {})
+        };
+        let Some(admissions) = self.admissions.clone() else {
+            return self.on_volume(volume, unmount);
+        };
+        let node = self.node.clone();
+        Work::on_path(&path.clone(), move |deadline| async move {
+            let id = volume.clone();
+            let write = move |node: &Arc<Node>, deadline| node.write_back(&id, &path, deadline);
+            run_blocking(node.clone(), deadline, write).await?;
+            run_in_turn(node, admissions, volume, deadline, unmount).await
+        })
+    }
+
     /// Runs `act` on a blocking thread, without a lock.
     fn read_only<T: Send + 'static>(
         &self,
@@ -113,6 +126,24 @@ impl NodeService {
     fn kubelet_dir(&self) -> &KubeletDir {
         self.node.kubelet_dir()
     }
+}
+
+/// Runs `act` on a blocking thread, when neither a release nor another call works on the volume.
+async fn run_in_turn<T: Send + 'static>(
+    node: Arc<Node>,
+    admissions: Arc<Admissions>,
+    volume: String,
+    deadline: Instant,
+    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
+) -> Result<T, Refusal> {
+    let turn = admissions.turn(&volume, deadline).await?;
+    let outcome = run_blocking(node, deadline, move |node, deadline| {
+        let _turn = turn;
+        act(node, deadline)
+    });
+    let outcome = outcome.await;
+    admissions.look_again(&volume);
+    outcome
 }
 
 async fn run_blocking<T: Send + 'static, E: Into<Refusal> + Send + 'static>(
@@ -326,14 +357,7 @@ impl csi::node_server::Node for NodeService {
                 let volume = check::handle(&message.volume_id)?;
                 let path =
                     check::kubelet_path("target_path", &message.target_path, self.kubelet_dir())?;
-                let has_direct_attach = self.admissions.is_some();
-                Ok(self.on_volume(volume.clone(), move |node, deadline| {
-                    if has_direct_attach {
-                        node.write_back(&volume, &path, deadline)?;
-                    }
-                    node.unpublish(&volume, &path, deadline)?;
-                    Ok(csi::NodeUnpublishVolumeResponse {})
-                }))
+                Ok(self.unpublish(volume, path))
             })
             .await
     }

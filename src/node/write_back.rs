@@ -8,6 +8,7 @@ use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::{self, DevId};
@@ -22,26 +23,19 @@ use crate::ops::bounded::Background;
 
 /// How long one call waits for the data.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it then waits for an NFS server to show that it is there.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an NVMe connection has to be down to count as an outage. It is also down for a moment whenever a request times out.
+/// How long a storage host has to be unreachable to count as an outage. An NVMe connection is also down for a moment whenever a request
+/// times out.
 const OUTAGE: Duration = Duration::from_secs(10);
+/// The pause between two attempts to reach an NFS server.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// What calls that have asked to be repeated leave for the next one, by the pod's path.
+/// The writes that outlasted a call, by the pod's path. The next call waits for the same write. A new one would include what other pods
+/// of the volume have written since, and might never end in time.
 #[derive(Debug, Default)]
-pub(super) struct WriteBacks(Mutex<HashMap<PathBuf, Unfinished>>);
-
-#[derive(Debug, Default)]
-struct Unfinished {
-    /// The next call waits for the same write. A new one would include what other pods of the volume have written since, and might
-    /// never end in time.
-    write: Option<Background<()>>,
-    /// Since when every call has found the connection down.
-    down_since: Option<Instant>,
-}
+pub(super) struct WriteBacks(Mutex<HashMap<PathBuf, Background<()>>>);
 
 impl WriteBacks {
-    fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, Unfinished>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, Background<()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -51,7 +45,7 @@ impl Node {
     /// storage host is unreachable, so that pods can be deleted during an outage.
     pub fn write_back(&self, volume: &str, path: &Path, deadline: Instant) -> Result<(), Error> {
         self.run_operation("node.write-back", volume, deadline, |timeline| {
-            let mut left = self.write_backs.lock().remove(path).unwrap_or_default();
+            let unfinished = self.write_backs.lock().remove(path);
             let Some(target) = self.paths.resolve_if_present(path)? else {
                 return Ok(());
             };
@@ -62,48 +56,85 @@ impl Node {
             let Some(found) = mounted.of_volume(volume) else {
                 return Ok(());
             };
-            let end = deadline.min(Instant::now() + TIMEOUT);
-            let is_outage = match found.attachment {
-                // No fence cuts a storage host off from its own zvols.
-                Attachment::Zvol { .. } => return Ok(()),
-                // Readers have nothing to write, and each reconnects when another one is fenced.
-                _ if found.controllers().iter().any(is_for_readers) => return Ok(()),
-                // No write is started: its thread could not be ended, and would keep the driver from restarting.
-                _ if !found.is_live() => left.down_since.get_or_insert_with(Instant::now).elapsed() >= OUTAGE,
-                _ => {
-                    let write = match left.write.take() {
-                        Some(write) => write,
-                        None => self.start_write(volume, &target, &state)?,
-                    };
-                    if timeline.step("cache.write", || write.wait(end))?.is_some() {
-                        return Ok(());
-                    }
-                    (left.write, left.down_since) = (Some(write), None);
-                    found.attachment == Attachment::Share && !self.is_server_reachable(mounted.dev, deadline)?
-                }
-            };
-            if is_outage {
-                tracing::warn!(volume, "the storage host is unreachable: do not remove this node before it has let go of the volume");
+            // No fence cuts a storage host off from its own zvols. Readers have nothing to write.
+            if matches!(found.attachment, Attachment::Zvol { .. })
+                || found.controllers().iter().any(is_for_readers)
+            {
                 return Ok(());
             }
-            self.write_backs.lock().insert(path.to_owned(), left);
+            // No write is started without a connection: its thread could not be ended, and would keep the driver from restarting.
+            if !found.is_live() && !self.reconnects(found.controllers(), deadline)? {
+                warn_of_outage(volume);
+                return Ok(());
+            }
+            let write = match unfinished {
+                Some(write) => write,
+                None => self.start_write(volume, &target, &state)?,
+            };
+            let end = deadline.min(Instant::now() + TIMEOUT);
+            if timeline.step("cache.write", || write.wait(end))?.is_some() {
+                return Ok(());
+            }
+            if found.attachment == Attachment::Share
+                && !self.is_server_reachable(mounted.dev, deadline)?
+            {
+                warn_of_outage(volume);
+                return Ok(());
+            }
+            self.write_backs.lock().insert(path.to_owned(), write);
             Err(Error::new(
                 ErrorKind::Unavailable,
-                format!("volume {volume} has not written its data to the storage host yet: call again"),
+                format!(
+                    "volume {volume} has not written its data to the storage host yet: call again"
+                ),
             ))
         })
     }
 
-    /// Whether the NFS server accepts a new connection. A request on the mount's own would wait behind the data that is being written.
+    /// Whether an NVMe connection that is down comes back within [`OUTAGE`]. One call watches it for the whole time, because two calls
+    /// that each find it down may have hit two short drops.
+    fn reconnects(
+        &self,
+        controllers: &[nvme::Controller],
+        deadline: Instant,
+    ) -> Result<bool, Error> {
+        let Some(nqn) = controllers.first().map(|first| &first.subsystem_nqn) else {
+            return Ok(false);
+        };
+        let first_attempt = Duration::from_secs(self.config.reconnect_delay.into());
+        let end = Instant::now() + first_attempt + OUTAGE;
+        // A call that has no time left for this must not take that for an outage.
+        if deadline < end {
+            return Ok(true);
+        }
+        let events = self.devices.watch_controllers(nqn);
+        let is_live = || {
+            let now = self.devices.controllers(nqn);
+            now.map(|now| now.iter().any(|c| c.state == "live"))
+        };
+        // The kernel sends a uevent when a controller has connected, and none when it fails to.
+        Ok(is_live()? || events.wait(end) || is_live()?)
+    }
+
+    /// Whether the NFS server accepts a new connection within [`OUTAGE`]. A request on the mount's own connection would wait behind the
+    /// data that is being written.
     fn is_server_reachable(&self, filesystem: DevId, deadline: Instant) -> Result<bool, Error> {
         let Some(server) = self.observer().server_of(filesystem)? else {
             return Ok(false);
         };
+        let end = Instant::now() + OUTAGE;
         // A call that has no time left for this must not take that for an outage.
-        if deadline < Instant::now() + CONNECT_TIMEOUT {
+        if deadline < end {
             return Ok(true);
         }
-        Ok(TcpStream::connect_timeout(&(server, nfsd::PORT).into(), CONNECT_TIMEOUT).is_ok())
+        // A server that restarts, or a link that flaps, makes an attempt fail at once.
+        while let Some(left) = end.checked_duration_since(Instant::now()) {
+            if TcpStream::connect_timeout(&(server, nfsd::PORT).into(), left).is_ok() {
+                return Ok(true);
+            }
+            thread::sleep(RETRY_DELAY);
+        }
+        Ok(false)
     }
 
     /// A write that fails counts as finished: the kernel does not try it again.
@@ -135,6 +166,13 @@ impl Node {
             }
         })
     }
+}
+
+fn warn_of_outage(volume: &str) {
+    tracing::warn!(
+        volume,
+        "the storage host is unreachable: do not remove this node before it has let go of the volume"
+    );
 }
 
 fn is_for_readers(controller: &nvme::Controller) -> bool {

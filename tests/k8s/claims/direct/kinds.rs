@@ -26,6 +26,9 @@ pub(super) fn cluster() -> Cluster {
     };
     let mut retained = class("retained", json!({}));
     retained["reclaimPolicy"] = "Retain".into();
+    // The scenario that needs this pool creates it.
+    let mut hung = class("hung", json!({}));
+    hung["parameters"]["pool"] = "hung".into();
     let classes = json!([
         class("zvolt-immediate", json!({})),
         class("per-volume", json!({"attach": "per-volume"})),
@@ -44,6 +47,7 @@ pub(super) fn cluster() -> Cluster {
         class("encrypted", json!({"encryption": "file/first"})),
         class("authenticated", json!({"authentication": "chap"})),
         retained,
+        hung,
     ]);
     let classes = format!("storageClasses={classes}");
     let secret = format!("authentication.secret={SECRET}");

@@ -14,7 +14,7 @@ use super::{
     PAST_THE_GRACE, assert_stays_with, kinds, new_claim_of, run_on, scenarios, wait_until_ending,
 };
 use crate::claims::admissions::wait_until_fenced;
-use crate::claims::fixture::Cluster;
+use crate::claims::fixture::{Cluster, driver_objects};
 use crate::claims::kubelet::Pod;
 use crate::cluster::fixture::lab;
 
@@ -28,6 +28,8 @@ fn write_by_mapping(file: &str, mib: u32) -> String {
 
 /// Limits what node0 sends to 1 MB/s.
 const SLOW_DOWN: &str = "tc qdisc add dev lan0 root tbf rate 8mbit burst 64k latency 400ms";
+/// Resets a node's NVMe connections. The kernel connects again after 2 s.
+const DROP_CONNECTIONS: &str = "ss -K dport = :4420 | grep -q ESTAB";
 
 #[test]
 fn rule_10_unpublish_writes_the_data_and_ends_in_time() {
@@ -36,6 +38,8 @@ fn rule_10_unpublish_writes_the_data_and_ends_in_time() {
         pods_are_deleted_while_the_storage_host_is_unreachable,
         a_pod_is_deleted_while_another_writes_faster_than_the_network,
         a_slow_nfs_server_is_no_outage,
+        two_short_drops_of_the_connection_are_no_outage,
+        a_pod_stays_while_its_pool_hangs,
     ];
     run_on(kinds::cluster(), all);
 }
@@ -83,10 +87,7 @@ fn a_node_that_is_fenced_right_after_its_drain_loses_no_data(cluster: &mut Clust
     // Else the node would release the device before it is deleted.
     cluster.channel.cut("node0");
     // A connection that is down for a moment is no outage.
-    pods[0]
-        .vm()
-        .ok("ss -K dport = :4420 | grep -q ESTAB")
-        .unwrap();
+    pods[0].vm().ok(DROP_CONNECTIONS).unwrap();
     for pod in &pods {
         unpublish_patiently(pod);
         pod.remove_object();
@@ -149,11 +150,22 @@ fn pods_are_deleted_while_the_storage_host_is_unreachable(cluster: &mut Cluster)
         Pod::run(cluster, name, "node0")
     });
     let last = pods.each_ref().map(write_unsynced);
+    let neighbours = ["nvme", "nfs"].map(|claim| {
+        let pod = Pod::create(cluster, &format!("beside-{claim}"), claim, "node0");
+        pod.publish().unwrap();
+        pod
+    });
     let storage = lab().vm("storage0");
     storage.cut_network().unwrap();
     let cut = Cut(storage);
-    for pod in &pods {
-        unpublish_patiently(pod);
+    // kubelet unpublishes all pods at once. None may be refused because another one of its volume waits.
+    thread::scope(|scope| {
+        for pod in pods.iter().chain(&neighbours) {
+            scope.spawn(|| unpublish_patiently(pod));
+        }
+    });
+    for (pod, neighbour) in pods.iter().zip(&neighbours) {
+        neighbour.remove_object();
         pod.remove_object();
         wait_until_ending(pod);
     }
@@ -205,12 +217,82 @@ fn a_slow_nfs_server_is_no_outage(cluster: &mut Cluster) {
     let pod = Pod::run(cluster, "slow", "node0");
     let write = write_by_mapping(&format!("{}/data", pod.target()), 36);
     pod.vm().ok(&format!("{write} && {SLOW_DOWN}")).unwrap();
+    // The first call looks for the server after 10 s, and at that moment there is no route to it.
+    let rule = "ipproto tcp dport 2049 unreachable";
+    let flap = format!("sleep 5 && ip rule add {rule} && sleep 9 && ip rule del {rule}");
+    let flap = pod.vm().spawn(&flap).unwrap();
     let unpublished = catch_unwind(AssertUnwindSafe(|| unpublish_patiently(&pod)));
-    let count = "awk '/^(Dirty|Writeback):/ { kib += $2 } END { print kib }' /proc/meminfo";
-    let unwritten = pod.vm().ok(&format!("{count}; tc qdisc del dev lan0 root"));
+    assert_eq!(flap.wait().unwrap().status, 0);
+    let kib = unwritten_kib_at_end_of_slow_down(&pod);
     unpublished.unwrap();
     pod.stop();
     cluster.objects.delete_claim(&volume);
-    let kib: u64 = unwritten.unwrap().trim().parse().unwrap();
     assert!(kib < 4096, "{kib} KiB were not written");
+}
+
+/// Undoes [`SLOW_DOWN`]. Returns how much data the node still had to write just before.
+fn unwritten_kib_at_end_of_slow_down(pod: &Pod) -> u64 {
+    let count = "awk '/^(Dirty|Writeback):/ { kib += $2 } END { print kib }' /proc/meminfo";
+    let unwritten = pod.vm().ok(&format!("{count}; tc qdisc del dev lan0 root"));
+    unwritten.unwrap().trim().parse().unwrap()
+}
+
+/// Two calls in a row find the connection down, but it was up for most of the time between them.
+fn two_short_drops_of_the_connection_are_no_outage(cluster: &mut Cluster) {
+    let volume = new_claim_of(cluster, "dropped", "zvolt-immediate", json!({}));
+    let pod = Pod::run(cluster, "dropped", "node0");
+    let write = format!("head -c 32M /dev/zero > {}/data", pod.target());
+    pod.vm().ok(&format!("{SLOW_DOWN} && {write}")).unwrap();
+    let unpublished = catch_unwind(AssertUnwindSafe(|| {
+        pod.vm().ok(DROP_CONNECTIONS).unwrap();
+        assert_eq!(pod.unpublish().unwrap_err().code(), Code::Unavailable);
+        thread::sleep(Duration::from_secs(11));
+        pod.vm().ok(DROP_CONNECTIONS).unwrap();
+        unpublish_patiently(&pod);
+    }));
+    let kib = unwritten_kib_at_end_of_slow_down(&pod);
+    unpublished.unwrap();
+    pod.stop();
+    cluster.objects.delete_claim(&volume);
+    assert!(kib < 4096, "{kib} KiB were not written");
+}
+
+/// The node's requests time out every 30 s, and each time it connects again.
+fn a_pod_stays_while_its_pool_hangs(cluster: &mut Cluster) {
+    const HANG: Duration = Duration::from_secs(100);
+    const DISK: &str = "/var/tmp/hung.img";
+    let storage = lab().vm("storage0");
+    let make_pool = format!(
+        "truncate -s 1G {DISK} && loop=$(losetup -f --show {DISK}) && \
+         dmsetup create hung --table \"0 $(blockdev --getsz $loop) linear $loop 0\" && zpool create hung /dev/mapper/hung"
+    );
+    storage.ok(&make_pool).unwrap();
+    let host = driver_objects("storagenodes/storage0");
+    cluster.objects.wait_for(&host, "with the pool", |host| {
+        let mut pools = host["status"]["pools"].as_array()?.iter();
+        pools.any(|pool| pool["name"] == "hung").then_some(())
+    });
+    let volume = new_claim_of(cluster, "hung", "hung", json!({}));
+    let pod = Pod::run(cluster, "hung", "node0");
+    let last = write_unsynced(&pod);
+    let hang = "dmsetup suspend --noflush --nolockfs hung";
+    storage.ok(hang).unwrap();
+    let begin = Instant::now();
+    let mut let_go_after = None;
+    while begin.elapsed() < HANG && let_go_after.is_none() {
+        let_go_after = pod.unpublish().is_ok().then(|| begin.elapsed());
+    }
+    storage.ok("dmsetup resume hung").unwrap();
+    unpublish_patiently(&pod);
+    pod.stop();
+    let next = Pod::create(cluster, "after-hung", "hung", "node1");
+    next.mount();
+    assert_eq!(last_number(&next), last);
+    next.stop();
+    cluster.objects.delete_claim(&volume);
+    let remove_pool = format!(
+        "udevadm settle; zpool destroy hung && dmsetup remove --retry hung && losetup -d $(losetup -nO name -j {DISK}) && rm {DISK}"
+    );
+    storage.ok(&remove_pool).unwrap();
+    assert_eq!(let_go_after, None, "the data was not written yet");
 }
