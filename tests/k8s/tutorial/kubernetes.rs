@@ -24,8 +24,6 @@ use crate::pods::proxy;
 
 /// The disk of storage0 on which the lab has made its own pool.
 const DISK: &str = "/dev/vdb";
-/// The registry of the sidecars, as in the page.
-const REGISTRY: &str = "registry.k8s.io/sig-storage";
 /// The image of the page's pods, and what replaces it: an image with Debian's busybox.
 const BUSYBOX: &str = "docker.io/library/busybox:1.37";
 /// containerd prefers this network to that of other tests, because its name comes first.
@@ -161,16 +159,18 @@ impl Drop for Kubernetes {
 
 /// The images that a user's cluster pulls: the sidecars, and the snapshot controller. Their programs are built from source.
 fn published_images() -> Vec<ProgramImage> {
-    let repository = format!("sidecars.repository={REGISTRY}");
-    let rendered = Helm::from_env()
-        .unwrap()
-        .template(chart::NAMESPACE, &["--set", &repository]);
-    let mut manifests = rendered.unwrap();
+    let programs = path_from_env(SIDECARS_IN);
     let folder = path_from_env(SNAPSHOT_MANIFESTS_IN).join(SNAPSHOT_MANIFESTS);
+    let mut manifests = String::new();
     for entry in fs::read_dir(folder).unwrap() {
         manifests += &fs::read_to_string(entry.unwrap().path()).unwrap();
     }
-    let images = images_in(&manifests, &path_from_env(SIDECARS_IN));
+    let mut images = images_in(&manifests, &programs);
+    let (repository, _) = images[0].reference.rsplit_once('/').unwrap();
+    let repository = format!("sidecars.repository={repository}");
+    let helm = Helm::from_env().unwrap();
+    let rendered = helm.template(chart::NAMESPACE, &["--set", &repository]);
+    images.extend(images_in(&rendered.unwrap(), &programs));
     assert_eq!(images.len(), 5, "{images:?}");
     images
 }

@@ -22,7 +22,7 @@ pub struct ProgramImage {
     pub program: PathBuf,
 }
 
-/// Finds the programs of the images that manifests name, such as `csi-attacher` of `registry.k8s.io/sig-storage/csi-attacher:v4.13.0`.
+/// Finds the programs of the images that manifests name, such as `csi-attacher` of `localhost/sig-storage/csi-attacher:v4.13.0`.
 /// Images whose programs are not in the folder are left out.
 pub fn images_in(manifests: &str, programs: &Path) -> Vec<ProgramImage> {
     let references = manifests
