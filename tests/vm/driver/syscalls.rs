@@ -1,21 +1,26 @@
-//! The system calls of the node driver on the path of a publish, by strace.
+//! The system calls of the driver on the path of a publish, by strace.
+
+mod counts;
 
 use std::time::Duration;
 
+use zvolt_lab::Vm;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::fleet::Fleet;
 
-/// Traces the driver on node0 while `work` runs. Returns the output of strace.
-fn trace_driver(fleet: &Fleet, work: impl FnOnce()) -> String {
-    let vm = fleet.vm("node0");
-    vm.ok("rm -f /tmp/trace; systemd-run --quiet --collect --unit=trace strace -f -y -T -o /tmp/trace -p $(pgrep -x zvolt)")
+/// The file to which strace writes.
+const TRACE: &str = "/tmp/trace";
+
+/// Traces the driver on a machine while `work` runs. Returns the output of strace.
+fn trace_driver(vm: &Vm, work: impl FnOnce()) -> String {
+    vm.ok(&format!("rm -f {TRACE}; systemd-run --quiet --collect --unit=trace strace -f -y -T -o {TRACE} -p $(pgrep -x zvolt)"))
         .unwrap();
     // Waits until strace has attached.
     vm.ok("until grep -q 'TracerPid:.[1-9]' /proc/$(pgrep -x zvolt)/status; do :; done")
         .unwrap();
     work();
-    vm.ok("systemctl kill -s INT trace; timeout 10 pidwait -x strace; cat /tmp/trace")
+    vm.ok(&format!("systemctl stop trace; cat {TRACE}"))
         .unwrap()
 }
 
@@ -24,7 +29,7 @@ fn stage_and_publish_fork_sleep_sync_and_scan_nothing() {
     let fleet = Fleet::fresh();
     let volume = fleet.create(&Wanted::named("pvc-trace"));
     let context = volume.attach("node0").unwrap();
-    let trace = trace_driver(&fleet, || {
+    let trace = trace_driver(fleet.vm("node0"), || {
         volume.stage("node0", &context).unwrap();
         volume.publish("node0", &context, false).unwrap();
     });
@@ -82,7 +87,7 @@ fn the_wait_for_the_namespace_is_woken_by_its_uevent() {
         .vm("storage0")
         .ok(&format!("echo 0 > {enable}"))
         .unwrap();
-    let trace = trace_driver(&fleet, || {
+    let trace = trace_driver(fleet.vm("node0"), || {
         std::thread::scope(|scope| {
             let stage = scope.spawn(|| volume.stage("node0", &context));
             // The driver has to wait for three seconds between the connect and the namespace.

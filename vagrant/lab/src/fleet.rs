@@ -217,6 +217,13 @@ impl<'a> Member<'a> {
         self
     }
 
+    /// The same, started by another program, such as strace.
+    #[must_use]
+    pub fn run_by(mut self, program: &str) -> Self {
+        self.prefix = format!("{}{program} ", self.prefix);
+        self
+    }
+
     /// The machine.
     pub fn vm(&self) -> &'a Vm {
         self.vm

@@ -1,0 +1,166 @@
+//! Guards against regressions: how many system calls and store writes each operation needs.
+//!
+//! Times vary too much on emulated machines for a tight limit. These counts do not depend on the machine's speed.
+
+use std::io::{self, Write};
+
+use zvolt_lab::Vm;
+use zvolt_lab::fleet::{STORE, disconnect_pooled};
+use zvolt_lab::orchestrator::Wanted;
+
+use super::{TRACE, trace_driver};
+use crate::fleet::{Fleet, TestVolume};
+use crate::shares;
+
+/// An operation may need this many times today's system calls, and no additional store write.
+const GUARD: f64 = 1.25;
+
+/// Today's counts: the operation, its system calls, and its store writes. The test prints this table as it has measured it.
+const TODAY: [(&str, u32, u32); 10] = [
+    ("create a volume with ext4", 449, 4),
+    ("controller publish", 260, 2),
+    ("stage and publish, over an existing connection", 265, 0),
+    ("unpublish and unstage", 200, 0),
+    ("controller unpublish", 310, 2),
+    ("stage and publish, with a connect", 419, 0),
+    ("stage and publish a local zvol", 122, 0),
+    ("stage and publish over NFS", 121, 0),
+    ("delete a volume", 187, 2),
+    ("start the agent, and export eight volumes", 3389, 0),
+];
+
+/// Waits for events, and calls of the memory allocator. Their number depends on how the threads are scheduled.
+const NOT_COUNTED: [&str; 10] = [
+    "futex",
+    "epoll_wait",
+    "ppoll",
+    "sched_yield",
+    "restart_syscall",
+    "mmap",
+    "munmap",
+    "mprotect",
+    "madvise",
+    "brk",
+];
+
+/// Removes the exports of the storage host, as a reboot does.
+const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet && rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/* && \
+     rmdir subsystems/*/namespaces/* subsystems/* hosts/*";
+
+#[test]
+fn no_operation_needs_a_quarter_more_system_calls_than_today() {
+    let mut fleet = Fleet::fresh();
+    // The first use of a library or a connection has costs of its own.
+    let first = fleet.create(&Wanted::named("pvc-first").size(64 << 20));
+    first.attach_and_mount("node0");
+    let mut traces = trace_life(&fleet);
+    first.unmount_and_detach("node0");
+    first.delete();
+    traces.push(trace_start(&mut fleet));
+    fleet.assert_clean();
+
+    assert_eq!(traces.len(), TODAY.len());
+    let mut exceeded = Vec::new();
+    for (trace, (name, calls_today, writes_today)) in traces.iter().zip(TODAY) {
+        let (calls, writes) = count(trace);
+        // `eprintln!` would show nothing if the test passes.
+        writeln!(io::stderr(), "({name:?}, {calls}, {writes}),").unwrap();
+        assert!(calls > 0, "{name}: nothing was traced");
+        if f64::from(calls) > GUARD * f64::from(calls_today) || writes > writes_today {
+            exceeded.push(format!(
+                "{name}: {calls} system calls and {writes} store writes, up from {calls_today} and {writes_today}"
+            ));
+        }
+    }
+    assert!(exceeded.is_empty(), "{exceeded:#?}");
+}
+
+/// Traces all operations of [`TODAY`] but the last, in its order.
+fn trace_life(fleet: &Fleet) -> Vec<String> {
+    let mut traces = Vec::new();
+    let mut trace = |machine: &str, work: &mut dyn FnMut()| {
+        let vm = fleet.vm(machine);
+        traces.push(trace_driver(vm, || {
+            work();
+            wait_until_idle(vm);
+        }));
+    };
+    let mount = |volume: &TestVolume<'_>, node, context: &_| {
+        volume.stage(node, context).unwrap();
+        volume.publish(node, context, false).unwrap();
+    };
+    let wanted = Wanted::named("pvc-cost").size(64 << 20);
+    let (mut created, mut context) = (None, Default::default());
+    trace("storage0", &mut || created = Some(fleet.create(&wanted)));
+    let volume = created.unwrap();
+    trace("storage0", &mut || {
+        context = volume.attach("node0").unwrap()
+    });
+    trace("node0", &mut || mount(&volume, "node0", &context));
+    trace("node0", &mut || {
+        volume.unpublish("node0").unwrap();
+        volume.unstage("node0").unwrap();
+    });
+    trace("storage0", &mut || volume.detach("node0").unwrap());
+    let share = fleet.create(&shares::wanted("pvc-cost-nfs"));
+    for (volume, node) in [(&volume, "node1"), (&volume, "storage0"), (&share, "node0")] {
+        let context = volume.attach(node).unwrap();
+        trace(node, &mut || mount(volume, node, &context));
+        volume.unmount_and_detach(node);
+    }
+    share.delete();
+    trace("storage0", &mut || volume.delete());
+    traces
+}
+
+fn trace_start(fleet: &mut Fleet) -> String {
+    let create = |number| {
+        let wanted = Wanted::named(&format!("pvc-cost-{number}"));
+        let volume = fleet.create(&wanted.size(16 << 20).per_volume());
+        volume.attach("node0").unwrap();
+        volume.id
+    };
+    let ids: Vec<_> = (0..8).map(create).collect();
+    let vm = fleet.vm("storage0");
+    fleet.storage.stop().unwrap();
+    for node in ["node0", "node1"] {
+        disconnect_pooled(fleet.vm(node)).unwrap();
+    }
+    vm.ok(REMOVE_EXPORTS).unwrap();
+    // With -D, the driver stays the main process of its unit.
+    let strace = format!("strace -D -f -y -o {TRACE}");
+    fleet.storage.clone().run_by(&strace).start().unwrap();
+    wait_until_idle(vm);
+    let trace = vm.ok(&format!("cat {TRACE}")).unwrap();
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    for id in ids {
+        fleet.controller.controller_unpublish(&id, "node0").unwrap();
+        fleet.controller.delete(&id).unwrap();
+    }
+    trace
+}
+
+/// Waits until the driver has made no system call for a second, so that its work in the background counts too.
+fn wait_until_idle(vm: &Vm) {
+    let size = format!("$(stat -c %s {TRACE})");
+    let script = format!(
+        "for _ in {{1..120}}; do before={size}; sleep 1; [ $before = {size} ] && exit 0; done; exit 1"
+    );
+    vm.ok(&script).expect("the driver becomes idle");
+}
+
+/// The system calls and the store writes in the output of strace. A store write ends with a rename.
+fn count(trace: &str) -> (u32, u32) {
+    let (mut calls, mut writes) = (0, 0);
+    // A line begins with the thread's ID. Signals, and the second halves of interrupted lines, have no name after it.
+    let lines = trace.lines().filter_map(|line| line.split_once('('));
+    for (start, arguments) in lines {
+        let [_, name] = start.split_whitespace().collect::<Vec<_>>()[..] else {
+            continue;
+        };
+        calls += u32::from(!NOT_COUNTED.contains(&name));
+        writes += u32::from(name.starts_with("rename") && arguments.contains(STORE));
+    }
+    (calls, writes)
+}
