@@ -1,9 +1,11 @@
 //! Attribute files of sysfs and configfs: each access is one open and one read or write. Files are
 //! never created or truncated.
 
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::path::Path;
+use std::io::{Read, Write};
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 
@@ -39,6 +41,15 @@ pub fn read_if_present(path: &Path) -> Result<Option<String>, SysError> {
     }
 }
 
+/// Reads an attribute like [`read_if_present`], and parses it. Text that `parse` refuses is an error.
+pub(crate) fn parse_if_present<T>(
+    path: &Path,
+    parse: impl FnOnce(&str) -> Option<T>,
+) -> Result<Option<T>, SysError> {
+    let parse = |text: String| parse(&text).ok_or_else(|| unexpected_value(path, &text));
+    read_if_present(path)?.map(parse).transpose()
+}
+
 /// Refuses a device name that would lead out of its directory (rule 12 in docs/architecture.md), or
 /// that sysfs shows differently from `/dev`: it replaces a `/` in a name by `!`.
 pub(crate) fn check_name(name: &str) -> Result<&str, SysError> {
@@ -54,19 +65,48 @@ pub(crate) fn unexpected_value(path: &Path, text: &str) -> SysError {
     SysError::new("read", path.display(), Errno::EBADMSG).with_detail(format!("{text:?}"))
 }
 
-/// The names in a directory, in no order; empty when the directory does not exist.
-pub(crate) fn entries(dir: &Path) -> Result<Vec<String>, SysError> {
-    let read = match fs::read_dir(dir) {
-        Ok(read) => read,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(SysError::io("readdir", dir, &e)),
-    };
+/// The names in a directory, sorted.
+pub(crate) fn list(dir: &Path) -> Result<Vec<String>, SysError> {
+    let failed = |e| SysError::io("readdir", dir, &e);
     let mut names = Vec::new();
-    for entry in read {
-        let entry = entry.map_err(|e| SysError::io("readdir", dir, &e))?;
-        names.extend(entry.file_name().into_string().ok());
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        names.extend(entry.map_err(failed)?.file_name().into_string());
     }
+    names.sort_unstable();
     Ok(names)
+}
+
+/// Like [`list`], but empty when the directory does not exist.
+pub(crate) fn entries(dir: &Path) -> Result<Vec<String>, SysError> {
+    match list(dir) {
+        Err(e) if e.errno == Errno::ENOENT => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+/// Decodes a path in a table of `/proc`, which has each space, tab, newline and backslash as `\` and
+/// three octal digits.
+pub(crate) fn unescape_path(escaped: &str) -> PathBuf {
+    let mut bytes = Vec::with_capacity(escaped.len());
+    let mut rest = escaped.as_bytes();
+    while let [first, tail @ ..] = rest {
+        match tail {
+            [
+                a @ b'0'..=b'3',
+                b @ b'0'..=b'7',
+                c @ b'0'..=b'7',
+                after @ ..,
+            ] if *first == b'\\' => {
+                bytes.push((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'));
+                rest = after;
+            }
+            _ => {
+                bytes.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    PathBuf::from(OsString::from_vec(bytes))
 }
 
 /// Writes an attribute in one `write` call.
@@ -77,7 +117,15 @@ pub fn write(path: &Path, value: &str) -> Result<(), SysError> {
     })
 }
 
-/// The same for a value that must not be in an error.
+/// Like [`write()`], but does nothing when the file, its directory or its device does not exist.
+pub(crate) fn write_if_present(path: &Path, value: &str) -> Result<(), SysError> {
+    match write(path, value) {
+        Err(e) if is_gone(e.errno) => Ok(()),
+        written => written,
+    }
+}
+
+/// Like [`write()`], for a value that must not be in an error.
 pub(crate) fn write_secret(path: &Path, value: &str) -> Result<(), SysError> {
     let mut file = OpenOptions::new()
         .write(true)

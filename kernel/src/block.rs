@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::libc;
+use rustix::fs::Statx;
 
 pub use closings::CloseWatch;
 pub use exports::{Backing, Export, exports};
@@ -45,6 +46,33 @@ pub struct DevId {
     pub major: u32,
     /// Minor number.
     pub minor: u32,
+}
+
+impl DevId {
+    /// Parses `230:16`, the form that sysfs and `/proc` use.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (major, minor) = text.split_once(':')?;
+        Some(Self {
+            major: major.parse().ok()?,
+            minor: minor.parse().ok()?,
+        })
+    }
+
+    /// The device of the filesystem that a file is on.
+    pub(crate) fn of_filesystem(file: &Statx) -> Self {
+        Self {
+            major: file.stx_dev_major,
+            minor: file.stx_dev_minor,
+        }
+    }
+
+    /// The device that a device node stands for.
+    pub(crate) fn of_node(node: &Statx) -> Self {
+        Self {
+            major: node.stx_rdev_major,
+            minor: node.stx_rdev_minor,
+        }
+    }
 }
 
 impl std::fmt::Display for DevId {
@@ -215,47 +243,19 @@ fn dev_id_from(rdev: u64) -> DevId {
 /// The number of the device `name`, from `<sys>/block/<name>/dev`; `None` when it does not exist.
 pub fn number(sys: &Path, name: &str) -> Result<Option<DevId>, SysError> {
     let path = sys.join("block").join(check_name(name)?).join("dev");
-    let Some(text) = attr::read_if_present(&path)? else {
-        return Ok(None);
-    };
-    match parse_number(&text) {
-        Some(id) => Ok(Some(id)),
-        None => Err(attr::unexpected_value(&path, &text)),
-    }
-}
-
-/// Parses `230:16`, the form that sysfs uses.
-fn parse_number(text: &str) -> Option<DevId> {
-    let (major, minor) = text.split_once(':')?;
-    Some(DevId {
-        major: major.parse().ok()?,
-        minor: minor.parse().ok()?,
-    })
+    attr::parse_if_present(&path, DevId::parse)
 }
 
 /// The kernel name of a device (`nvme0n1`, `zd16`), from the link
 /// `<sys>/dev/block/<major>:<minor>`.
 pub fn kernel_name(sys: &Path, id: DevId) -> Result<String, SysError> {
-    let link = dev_link(sys, id);
+    let link = sys.join("dev/block").join(id.to_string());
     let target = fs::read_link(&link).map_err(|e| SysError::io("readlink", &link, &e))?;
-    target
-        .file_name()
-        .and_then(|name| name.to_str())
-        .map(str::to_owned)
-        .ok_or_else(|| {
-            SysError::new("readlink", link.display(), Errno::EBADMSG)
-                .with_detail(target.display().to_string())
-        })
-}
-
-/// The directory of a device below `<sys>/devices`, with symbolic links resolved.
-pub fn sysfs_dir(sys: &Path, id: DevId) -> Result<PathBuf, SysError> {
-    let link = dev_link(sys, id);
-    fs::canonicalize(&link).map_err(|e| SysError::io("realpath", &link, &e))
-}
-
-fn dev_link(sys: &Path, id: DevId) -> PathBuf {
-    sys.join("dev/block").join(id.to_string())
+    let name = target.file_name().and_then(|name| name.to_str());
+    name.map(str::to_owned).ok_or_else(|| {
+        SysError::new("readlink", link.display(), Errno::EBADMSG)
+            .with_detail(target.display().to_string())
+    })
 }
 
 /// Whether a filesystem, a device-mapper table or another exclusive user holds the device
@@ -264,49 +264,30 @@ fn dev_link(sys: &Path, id: DevId) -> PathBuf {
 /// During the check this process is the exclusive user itself: a mount at that moment fails with
 /// `EBUSY`.
 pub fn is_held(path: &Path) -> Result<bool, SysError> {
+    let call = "open(O_EXCL)";
     match open_with(path, libc::O_EXCL | libc::O_NONBLOCK) {
         // O_EXCL has no effect on other kinds of file, so "not held" would be wrong.
         Ok(file) => match file.metadata() {
             Ok(metadata) if metadata.file_type().is_block_device() => Ok(false),
-            Ok(_) => Err(SysError::new(
-                "open(O_EXCL)",
-                path.display(),
-                Errno::ENOTBLK,
-            )),
+            Ok(_) => Err(SysError::new(call, path.display(), Errno::ENOTBLK)),
             Err(e) => Err(SysError::io("fstat", path, &e)),
         },
         Err(e) if e.raw_os_error() == Some(libc::EBUSY) => Ok(true),
-        Err(e) => Err(SysError::io("open(O_EXCL)", path, &e)),
+        Err(e) => Err(SysError::io(call, path, &e)),
     }
 }
 
 /// The block devices whose kernel name starts with `prefix` (such as `zd`), from `<sys>/block`,
 /// sorted. The cost grows with the number of devices: for start-up and repair only.
 pub fn list(sys: &Path, prefix: &str) -> Result<Vec<String>, SysError> {
-    let directory = sys.join("block");
-    let mut names = Vec::new();
-    for entry in fs::read_dir(&directory).map_err(|e| SysError::io("readdir", &directory, &e))? {
-        let entry = entry.map_err(|e| SysError::io("readdir", &directory, &e))?;
-        if let Ok(name) = entry.file_name().into_string()
-            && name.starts_with(prefix)
-        {
-            names.push(name);
-        }
-    }
-    names.sort_unstable();
+    let mut names = attr::list(&sys.join("block"))?;
+    names.retain(|name| name.starts_with(prefix));
     Ok(names)
 }
 
 /// The kernel names of all block devices and their partitions, from `<sys>/class/block`, sorted.
 pub fn list_with_partitions(sys: &Path) -> Result<Vec<String>, SysError> {
-    let directory = sys.join("class/block");
-    let failed = |e: io::Error| SysError::io("readdir", &directory, &e);
-    let mut names = Vec::new();
-    for entry in fs::read_dir(&directory).map_err(failed)? {
-        names.extend(entry.map_err(failed)?.file_name().into_string());
-    }
-    names.sort_unstable();
-    Ok(names)
+    attr::list(&sys.join("class/block"))
 }
 
 #[cfg(test)]
@@ -338,20 +319,13 @@ mod tests {
     }
 
     #[test]
-    fn a_device_number_leads_to_the_name_and_the_sysfs_directory() {
+    fn a_device_number_leads_to_the_name() {
         let root = sysfs();
         let id = DevId {
             major: 230,
             minor: 16,
         };
         assert_eq!(kernel_name(root.path(), id).unwrap(), "zd16");
-        let directory = sysfs_dir(root.path(), id).unwrap();
-        assert_eq!(
-            directory,
-            fs::canonicalize(root.path())
-                .unwrap()
-                .join("devices/virtual/block/zd16")
-        );
     }
 
     #[test]

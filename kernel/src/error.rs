@@ -1,6 +1,7 @@
 //! The error type of failed system calls, which all modules share.
 
 use std::fmt;
+use std::io;
 use std::path::Path;
 
 pub use nix::errno::Errno;
@@ -32,10 +33,18 @@ impl SysError {
         }
     }
 
-    /// The error of `call` on `path`, with the errno out of an [`std::io::Error`] (`EIO` when it has none).
-    pub fn io(call: &'static str, path: &Path, error: &std::io::Error) -> Self {
-        let errno = Errno::from_raw(error.raw_os_error().unwrap_or(nix::libc::EIO));
-        Self::new(call, path.display(), errno)
+    /// The error of `call` on `path`, with the errno out of an [`io::Error`] (`EIO` when it has none).
+    pub fn io(call: &'static str, path: &Path, error: &io::Error) -> Self {
+        Self::new(call, path.display(), errno_of(error))
+    }
+
+    /// Like [`Self::new`], for an error of std or rustix.
+    pub(crate) fn os(
+        call: &'static str,
+        subject: impl fmt::Display,
+        error: impl Into<io::Error>,
+    ) -> Self {
+        Self::new(call, subject, errno_of(&error.into()))
     }
 
     /// The same error with the kernel's or the library's own words added.
@@ -64,6 +73,11 @@ impl fmt::Display for SysError {
 }
 
 impl std::error::Error for SysError {}
+
+/// The errno in an error; `EIO` when it has none.
+pub(crate) fn errno_of(error: &io::Error) -> Errno {
+    error.raw_os_error().map_or(Errno::EIO, Errno::from_raw)
+}
 
 #[cfg(test)]
 mod tests {

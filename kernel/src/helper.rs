@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::mm::{MlockAllFlags, mlockall};
 
-use crate::error::SysError;
+use crate::error::{SysError, errno_of};
 use crate::format::{FORK_LOCK, kill_with_parent};
 
 const PROGRAM: &str = "/proc/self/exe";
@@ -38,12 +38,8 @@ pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, S
     // It holds the write end of the pipe. Without this, the read below would see no end.
     drop(command);
     drop(no_exclusive_open);
-    let written = match child.stdin.take() {
-        Some(mut stdin) => stdin.write_all(input),
-        None => Ok(()),
-    };
-    let output = read_until(reader, deadline);
-    let output = match output {
+    let written = child.stdin.take().map(|mut stdin| stdin.write_all(input));
+    let output = match read_until(reader, deadline) {
         Ok(output) => output,
         Err(errno) => {
             end_in_background(child);
@@ -56,7 +52,7 @@ pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, S
         let error = SysError::new("execve", PROGRAM, Errno::ECHILD);
         return Err(error.with_detail(format!("{argument} has ended with {status}")));
     }
-    written.map_err(|e| failed("write", &e))?;
+    written.transpose().map_err(|e| failed("write", &e))?;
     Ok(output)
 }
 
@@ -76,7 +72,7 @@ fn read_until(mut reader: PipeReader, deadline: Instant) -> Result<Vec<u8>, Errn
         match reader.read(&mut buffer) {
             Ok(0) => return Ok(output),
             Ok(read) => output.extend_from_slice(&buffer[..read]),
-            Err(error) => return Err(Errno::from_raw(error.raw_os_error().unwrap_or(0))),
+            Err(error) => return Err(errno_of(&error)),
         }
     }
 }
@@ -96,8 +92,7 @@ pub fn protect_memory() -> Result<(), SysError> {
         .map_err(|errno| SysError::new("prctl(PR_SET_DUMPABLE)", subject, errno))?;
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     mlockall(flags).map_err(|errno| {
-        let errno = Errno::from_raw(errno.raw_os_error());
-        SysError::new("mlockall", subject, errno)
+        SysError::os("mlockall", subject, errno)
             .with_detail("a key could get into the swap: grant CAP_IPC_LOCK")
     })
 }

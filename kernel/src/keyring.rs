@@ -1,7 +1,9 @@
 //! Keys for NVMe/TCP with TLS. Host and target of the kernel search the keyring `.nvme` for the key of a connection, and
 //! `tlshd` makes the handshake with it (`drivers/nvme/common/keyring.c`).
 
-use std::ffi::{CString, c_long};
+mod ffi;
+
+use std::ffi::{CStr, CString, c_long};
 use std::fmt;
 use std::fs;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -10,9 +12,10 @@ use nix::errno::Errno;
 use zeroize::Zeroizing;
 
 use crate::error::SysError;
+use ffi::describe;
 
 /// The type of these keys in the kernel.
-const TYPE: &std::ffi::CStr = c"psk";
+const TYPE: &CStr = c"psk";
 /// The keys that the kernel knows, and their keyrings.
 const KEYS: &str = "/proc/keys";
 
@@ -39,64 +42,18 @@ impl fmt::Debug for TlsKey {
 /// Gives the kernel the key of a host for a subsystem, on either side of the connection.
 pub fn add(host_nqn: &str, subsystem_nqn: &str, key: &TlsKey) -> Result<(), SysError> {
     let identity = identity(host_nqn, subsystem_nqn)?;
-    in_keyring("add_key", |keyring| {
-        // SAFETY: both strings end with NUL and the key has the length that is passed; all live until the call returns, and the
-        // kernel copies them.
-        unsafe {
-            libc::syscall(
-                libc::SYS_add_key,
-                TYPE.as_ptr(),
-                identity.as_ptr(),
-                key.0.as_ptr(),
-                key.0.len(),
-                keyring,
-            )
-        }
-    })
-    .map(drop)
+    in_keyring("add_key", |ring| ffi::add(ring, TYPE, &identity, &*key.0)).map(drop)
 }
 
 /// Takes the key back. Connections that were made with it go on. Does nothing when there is none.
 pub fn remove(host_nqn: &str, subsystem_nqn: &str) -> Result<(), SysError> {
     let identity = identity(host_nqn, subsystem_nqn)?;
-    // These keys are only found by who possesses their keyring, which this thread does by a link to it.
-    let linked = in_keyring("keyctl(KEYCTL_LINK)", |keyring| {
-        // SAFETY: all arguments are numbers.
-        unsafe {
-            libc::syscall(
-                libc::SYS_keyctl,
-                libc::KEYCTL_LINK,
-                keyring,
-                libc::KEY_SPEC_THREAD_KEYRING,
-            )
-        }
-    });
-    match linked {
-        Err(error) if is_absent(error.errno) => return Ok(()),
-        linked => linked?,
-    };
-    let found = in_keyring("keyctl(KEYCTL_SEARCH)", |keyring| {
-        // SAFETY: both strings end with NUL and live until the call returns; 0 links the key nowhere else.
-        unsafe {
-            libc::syscall(
-                libc::SYS_keyctl,
-                libc::KEYCTL_SEARCH,
-                keyring,
-                TYPE.as_ptr(),
-                identity.as_ptr(),
-                0,
-            )
-        }
-    });
-    let key = match found {
-        Err(error) if is_absent(error.errno) => return Ok(()),
-        found => found?,
-    };
-    let unlinked = in_keyring("keyctl(KEYCTL_UNLINK)", |keyring| {
-        // SAFETY: all arguments are numbers.
-        unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_UNLINK, key, keyring) }
-    });
-    match unlinked {
+    let search = |keyring| ffi::search(keyring, TYPE, &identity);
+    // Only a thread that possesses the keyring finds these keys, so this one links to it first.
+    let removed = in_keyring("keyctl(KEYCTL_LINK)", ffi::link_to_thread)
+        .and_then(|_| in_keyring("keyctl(KEYCTL_SEARCH)", search))
+        .and_then(|key| in_keyring("keyctl(KEYCTL_UNLINK)", |ring| ffi::unlink(ring, key)));
+    match removed {
         Err(error) if is_absent(error.errno) => Ok(()),
         outcome => outcome.map(drop),
     }
@@ -114,17 +71,20 @@ fn identity(host_nqn: &str, subsystem_nqn: &str) -> Result<CString, SysError> {
 }
 
 /// Makes a call with the keyring's serial number, which is searched for again when it has changed.
-fn in_keyring(call: &'static str, act: impl Fn(i32) -> c_long) -> Result<c_long, SysError> {
+fn in_keyring(
+    call: &'static str,
+    act: impl Fn(i32) -> Result<c_long, Errno>,
+) -> Result<c_long, SysError> {
     let known = KEYRING.load(Ordering::Relaxed);
     if known != 0 {
-        match Errno::result(act(known)) {
+        match act(known) {
             Err(Errno::ENOKEY | Errno::EKEYREVOKED | Errno::ENOTDIR) => {}
             outcome => return outcome.map_err(|errno| SysError::new(call, ".nvme", errno)),
         }
     }
     let keyring = find_keyring()?;
     KEYRING.store(keyring, Ordering::Relaxed);
-    Errno::result(act(keyring)).map_err(|errno| SysError::new(call, ".nvme", errno))
+    act(keyring).map_err(|errno| SysError::new(call, ".nvme", errno))
 }
 
 fn find_keyring() -> Result<i32, SysError> {
@@ -150,23 +110,6 @@ fn find_in(keys: &str) -> impl Iterator<Item = i32> {
             .then(|| i32::from_str_radix(serial, 16).ok())
             .flatten()
     })
-}
-
-/// Type, user, group, permissions and name of a key, separated by semicolons; `None` when that is longer than for the keyring.
-fn describe(serial: i32) -> Option<String> {
-    let mut text = [0_u8; 64];
-    // SAFETY: the kernel writes at most as many bytes as it is told (keyctl(2), KEYCTL_DESCRIBE), and the buffer has them.
-    let length = unsafe {
-        libc::syscall(
-            libc::SYS_keyctl,
-            libc::KEYCTL_DESCRIBE,
-            serial,
-            text.as_mut_ptr(),
-            text.len(),
-        )
-    };
-    let text = text.get(..usize::try_from(length).ok()?)?;
-    String::from_utf8(text.strip_suffix(&[0])?.to_vec()).ok()
 }
 
 /// Whether this describes the keyring. Users cannot make one whose name begins with a dot.

@@ -11,6 +11,7 @@ pub mod block;
 pub mod clock;
 pub mod dhchap;
 pub mod error;
+mod ffi;
 pub mod format;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
@@ -20,6 +21,7 @@ pub mod keyring;
 pub mod module;
 pub mod mount;
 pub mod net;
+mod netlink;
 pub mod nfs;
 pub mod nfsd;
 pub mod nvme;

@@ -15,9 +15,9 @@ mod blackhole;
 pub(crate) mod connections;
 mod echo;
 mod ffi;
-mod netlink;
 mod own_address;
 mod route;
+mod rtnl;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
@@ -36,10 +36,10 @@ use tokio_stream::{Stream, StreamExt};
 pub use self::blackhole::{blackhole, is_blackholed, unblackhole};
 pub use self::connections::{Connection, connections};
 pub use self::echo::{Echo, echo};
-use self::netlink::{SUBJECT, io_error, runtime};
 pub use self::own_address::OwnAddress;
 pub use self::route::{Route, route};
-use crate::error::SysError;
+use self::rtnl::{SUBJECT, runtime};
+use crate::error::{SysError, errno_of};
 
 /// Whether a server could listen on `address`. The port is ignored.
 pub fn can_listen(address: SocketAddr) -> Result<bool, SysError> {
@@ -47,7 +47,7 @@ pub fn can_listen(address: SocketAddr) -> Result<bool, SysError> {
     probe.set_port(0);
     match UdpSocket::bind(probe) {
         Ok(_) => Ok(true),
-        Err(e) => match Errno::from_raw(e.raw_os_error().unwrap_or(0)) {
+        Err(e) => match errno_of(&e) {
             // ENODEV: the interface of a link-local address does not exist. EAFNOSUPPORT: IPv6 is
             // disabled.
             Errno::EADDRNOTAVAIL | Errno::ENODEV | Errno::EAFNOSUPPORT => Ok(false),
@@ -95,7 +95,7 @@ impl AddressEvents {
         let runtime = runtime()?;
         let entered = runtime.enter();
         let (connection, _, messages) = new_multicast_connection(&[Ipv4Ifaddr, Ipv6Ifaddr])
-            .map_err(|error| io_error("socket", &error))?;
+            .map_err(|error| SysError::os("socket", SUBJECT, error))?;
         drop(entered);
         runtime.spawn(connection);
         // Other processes can send to the socket too. The kernel's port number is 0.

@@ -20,13 +20,8 @@ pub struct Mounted {
 
 /// All of them. One that was detached counts until its last data is written.
 pub fn mounted(proc: &Path) -> Result<Vec<Mounted>, SysError> {
-    let path = proc.join("net/nfsfs/volumes");
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.lines().filter_map(parse).collect()),
-        // The file comes with the module `nfs`.
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(SysError::io("read", &path, &error)),
-    }
+    let volumes = read_table(proc, "volumes")?;
+    Ok(volumes.lines().filter_map(parse).collect())
 }
 
 /// Whether this machine has a client of the server with this address (`nfs_server_list_show`).
@@ -35,35 +30,31 @@ pub fn has_client(proc: &Path, server: IpAddr) -> Result<bool, SysError> {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
         IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
     };
-    let path = proc.join("net/nfsfs/servers");
+    Ok(read_table(proc, "servers")?.lines().any(|line| {
+        let mut words = line.split_whitespace();
+        words.next() == Some("v4") && words.next() == Some(&digits)
+    }))
+}
+
+/// A table of the NFS client; empty before the module `nfs` is loaded.
+fn read_table(proc: &Path, name: &str) -> Result<String, SysError> {
+    let path = proc.join("net/nfsfs").join(name);
     match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.lines().any(|line| {
-            let mut words = line.split_whitespace();
-            words.next() == Some("v4") && words.next() == Some(&digits)
-        })),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(SysError::io("read", &path, &error)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(|error| SysError::io("read", &path, &error)),
     }
 }
 
 /// Sets what distinguishes the next new NFS client of this machine from its others
 /// (`nfs4_get_uniquifier`). Nothing happens before the module `nfs` is loaded.
 pub fn set_client_identifier(sys: &Path, identifier: &str) -> Result<(), SysError> {
-    let file = sys.join("fs/nfs/net/nfs_client/identifier");
-    match attr::write(&file, identifier) {
-        Err(error) if attr::is_gone(error.errno) => Ok(()),
-        written => written,
-    }
+    attr::write_if_present(&sys.join("fs/nfs/net/nfs_client/identifier"), identifier)
 }
 
 /// Parses a line such as `v4 0a4d000a 801 0:58 1a2b:3c4d no` (`nfs_volume_list_show`).
 fn parse(line: &str) -> Option<Mounted> {
     let mut words = line.split_whitespace().skip(3);
-    let (major, minor) = words.next()?.split_once(':')?;
-    let device = DevId {
-        major: major.parse().ok()?,
-        minor: minor.parse().ok()?,
-    };
+    let device = DevId::parse(words.next()?)?;
     let (major, minor) = words.next()?.split_once(':')?;
     let half = |digits| u64::from_str_radix(digits, 16).ok().map(u64::to_be_bytes);
     let mut id = [0; 16];

@@ -9,7 +9,6 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use nix::errno::Errno;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, open, statx};
 
 use crate::block::DevId;
@@ -194,20 +193,14 @@ fn inspect(link: &Path) -> Result<Option<LinkTarget>, SysError> {
         Ok(stat) => {
             let kind = FileType::from_raw_mode(stat.stx_mode.into());
             Ok(Some(LinkTarget::File {
-                device: (kind == FileType::BlockDevice).then_some(DevId {
-                    major: stat.stx_rdev_major,
-                    minor: stat.stx_rdev_minor,
-                }),
-                filesystem: DevId {
-                    major: stat.stx_dev_major,
-                    minor: stat.stx_dev_minor,
-                },
+                device: (kind == FileType::BlockDevice).then(|| DevId::of_node(&stat)),
+                filesystem: DevId::of_filesystem(&stat),
             }))
         }
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::SRCH) => Ok(None),
         Err(errno) => match mount_id_of(link) {
             Some(mount) => Ok(Some(LinkTarget::Dead { mount })),
-            None => Err(access_error("statx", link, errno.raw_os_error())),
+            None => Err(access_error("statx", link, errno.into())),
         },
     }
 }
@@ -224,20 +217,16 @@ fn mappings(process: &Path, devices: &[DevId]) -> Result<Vec<(Hold, PathBuf)>, S
     let maps = match fs::read(&path) {
         Ok(maps) => maps,
         Err(e) if is_gone(&e) => return Ok(Vec::new()),
-        Err(e) => return Err(access_error("read", &path, e.raw_os_error().unwrap_or(0))),
+        Err(e) => return Err(access_error("read", &path, e)),
     };
     let maps = String::from_utf8_lossy(&maps);
-    let is_held = |line: &&str| {
-        let number = line
-            .split(' ')
-            .nth(3)
-            .and_then(|field| field.split_once(':'));
-        number.is_some_and(|(major, minor)| {
-            let hex = |digits| u32::from_str_radix(digits, 16).ok();
-            let found = hex(major).zip(hex(minor));
-            found.is_some_and(|(major, minor)| devices.contains(&DevId { major, minor }))
-        })
+    let device_of = |line: &str| {
+        let (major, minor) = line.split(' ').nth(3)?.split_once(':')?;
+        let hex = |digits| u32::from_str_radix(digits, 16).ok();
+        let (major, minor) = (hex(major)?, hex(minor)?);
+        Some(DevId { major, minor })
     };
+    let is_held = |line: &&str| device_of(line).is_some_and(|device| devices.contains(&device));
     let path_of = |line: &str| line.find('/').map_or("", |at| &line[at..]).into();
     let lines = maps.lines().filter(is_held);
     Ok(lines.map(|line| (Hold::Mapped, path_of(line))).collect())
@@ -262,8 +251,7 @@ fn all_processes(proc: &Path) -> Result<Vec<(u32, PathBuf)>, SysError> {
 
 /// The entries of a directory in `/proc`; none when its process has ended.
 fn entries(directory: &Path) -> Result<Vec<PathBuf>, SysError> {
-    let failed =
-        |e: std::io::Error| access_error("readdir", directory, e.raw_os_error().unwrap_or(0));
+    let failed = |e| access_error("readdir", directory, e);
     let found = match fs::read_dir(directory) {
         Err(e) if is_gone(&e) => return Ok(Vec::new()),
         found => found.map_err(failed)?,
@@ -289,8 +277,8 @@ fn is_gone(error: &std::io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
 }
 
-fn access_error(call: &'static str, path: &Path, errno: i32) -> SysError {
-    SysError::new(call, path.display(), Errno::from_raw(errno))
+fn access_error(call: &'static str, path: &Path, error: std::io::Error) -> SysError {
+    SysError::io(call, path, &error)
         .with_detail("examining other processes needs root (CAP_SYS_PTRACE)")
 }
 

@@ -50,7 +50,7 @@ pub fn start(name: &str) -> Result<(), SysError> {
 /// Runs the host's own `systemctl`, which spares us a client of D-Bus for one call at each boot.
 fn systemctl(arguments: &[&str]) -> Result<(), SysError> {
     let subject = format!("systemctl {}", arguments.join(" "));
-    let failed = |error: io::Error| SysError::io("execve", subject.as_ref(), &error);
+    let failed = |error: io::Error| SysError::os("execve", &subject, error);
     // On a thread that ends afterwards, because its root directory changes.
     let ended = std::thread::scope(|scope| scope.spawn(|| run_on_host(arguments)).join());
     let output = ended

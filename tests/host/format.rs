@@ -549,11 +549,6 @@ fn block_reports_number_name_and_size_of_a_loop_device() {
     let id = block::dev_id(&device.device).unwrap();
     let name = block::kernel_name(sys, id).unwrap();
     assert_eq!(Path::new("/dev").join(&name), device.device);
-    assert!(
-        block::sysfs_dir(sys, id)
-            .unwrap()
-            .ends_with(format!("block/{name}"))
-    );
     assert!(block::list(sys, "loop").unwrap().contains(&name));
     assert_eq!(device.size(), 16 * MIB);
     let file = File::open(&device.device).unwrap();

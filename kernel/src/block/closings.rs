@@ -20,7 +20,7 @@ pub struct CloseWatch(OwnedFd);
 impl CloseWatch {
     /// Starts to watch the node `device`. Earlier closes are not reported.
     pub fn of(device: &Path) -> Result<Self, SysError> {
-        let failed = |call, errno: rustix::io::Errno| SysError::io(call, device, &errno.into());
+        let failed = |call, errno| SysError::os(call, device.display(), errno);
         let flags = CreateFlags::CLOEXEC | CreateFlags::NONBLOCK;
         let fd = inotify::init(flags).map_err(|e| failed("inotify_init1", e))?;
         let closes = WatchFlags::CLOSE_WRITE | WatchFlags::CLOSE_NOWRITE;
@@ -40,7 +40,7 @@ impl CloseWatch {
         let mut events = [0; 1024];
         match rustix::io::read(&self.0, &mut events) {
             Ok(_) | Err(rustix::io::Errno::AGAIN) => Ok(()),
-            Err(errno) => Err(SysError::io("read", "inotify".as_ref(), &errno.into())),
+            Err(errno) => Err(SysError::os("read", "inotify", errno)),
         }
     }
 }

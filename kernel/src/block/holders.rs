@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{DevId, list, parse_number};
-use crate::attr::{self, check_name, entries};
+use super::{DevId, list};
+use crate::attr::{self, check_name, entries, unescape_path};
 use crate::error::SysError;
 
 /// A block device that is built on another one.
@@ -33,7 +33,7 @@ pub fn holders(sys: &Path, name: &str) -> Result<Vec<Holder>, SysError> {
     for name in names {
         let directory = sys.join("class/block").join(&name);
         if let Some(id) =
-            attr::read_if_present(&directory.join("dev"))?.and_then(|text| parse_number(&text))
+            attr::read_if_present(&directory.join("dev"))?.and_then(|text| DevId::parse(&text))
         {
             let kind = kind(&directory)?;
             found.push(Holder { name, id, kind });
@@ -77,17 +77,7 @@ pub fn swaps(proc: &Path) -> Result<Vec<PathBuf>, SysError> {
     let text = attr::read_if_present(&proc.join("swaps"))?.unwrap_or_default();
     let lines = text.lines().skip(1);
     let paths = lines.filter_map(|line| line.split(' ').next());
-    Ok(paths.map(|path| unescaped(path).into()).collect())
-}
-
-/// Decodes a path: the kernel writes each space, tab, newline and backslash as `\` and three octal
-/// digits.
-fn unescaped(path: &str) -> String {
-    // The backslash comes last, because digits may follow one that belongs to the path.
-    path.replace("\\040", " ")
-        .replace("\\011", "\t")
-        .replace("\\012", "\n")
-        .replace("\\134", "\\")
+    Ok(paths.map(unescape_path).collect())
 }
 
 #[cfg(test)]

@@ -48,14 +48,11 @@ pub(super) fn get_zvol_name(device: impl AsFd) -> Result<Vec<u8>, Errno> {
     let mut name = vec![0_u8; 4096];
     // SAFETY: the buffer is larger than what zvol_os.c copies to it.
     let code = unsafe { nix::libc::ioctl(device.as_fd().as_raw_fd(), BLKZNAME, name.as_mut_ptr()) };
-    // Loop devices return EINVAL for an unknown ioctl; zvols never return it for this one.
-    Errno::result(code).map_err(|errno| {
-        if errno == Errno::EINVAL {
-            Errno::ENOTTY
-        } else {
-            errno
-        }
-    })?;
+    match Errno::result(code) {
+        // Loop devices return EINVAL for an unknown ioctl; zvols never return it for this one.
+        Err(Errno::EINVAL) => return Err(Errno::ENOTTY),
+        outcome => outcome?,
+    };
     name.truncate(name.iter().position(|&byte| byte == 0).unwrap_or(0));
     Ok(name)
 }

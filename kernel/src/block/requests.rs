@@ -20,21 +20,17 @@ pub struct Requests {
 /// The request counters of the device `name`; `None` when it does not exist.
 pub fn requests(sys: &Path, name: &str) -> Result<Option<Requests>, SysError> {
     let path = sys.join("class/block").join(check_name(name)?).join("stat");
-    let Some(text) = attr::read_if_present(&path)? else {
-        return Ok(None);
-    };
-    let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
-    // Finished reads, writes, discards (at 11) and flushes (at 15). Kernels before 5.5 have no
-    // flushes.
-    let [reads, _, _, _, writes, _, _, _, in_flight, ..] = numbers[..] else {
-        return Err(attr::unexpected_value(&path, &text));
-    };
-    let others = [11, 15].iter().filter_map(|at| numbers.get(*at));
-    Ok(Some(Requests {
-        // Like the kernel's own counters, the sum begins again at 0.
-        done: others.fold(reads.wrapping_add(writes), |sum, n| sum.wrapping_add(*n)),
-        in_flight,
-    }))
+    attr::parse_if_present(&path, |text| {
+        let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
+        // Finished reads, writes, discards (at 11) and flushes (at 15). Kernels before 5.5 have no
+        // flushes.
+        let finished = [0, 4, 11, 15].iter().filter_map(|at| numbers.get(*at));
+        Some(Requests {
+            // Like the kernel's own counters, the sum begins again at 0.
+            done: finished.fold(0, |sum: u64, n| sum.wrapping_add(*n)),
+            in_flight: *numbers.get(8)?,
+        })
+    })
 }
 
 /// Sends a flush to the device, which makes it write its volatile cache to stable storage. Flushes

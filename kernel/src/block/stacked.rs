@@ -26,13 +26,8 @@ const STACKED_PREFIXES: [&str; 4] = ["dm-", "md", "bcache", "drbd"];
 /// are read, so the cost does not grow much with the number of disks.
 pub fn stacked(sys: &Path) -> Result<Vec<Stacked>, SysError> {
     let mut found = Vec::new();
-    for name in list(sys, "")? {
-        if !STACKED_PREFIXES
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
-        {
-            continue;
-        }
+    let is_stacked = |name: &String| STACKED_PREFIXES.iter().any(|p| name.starts_with(p));
+    for name in list(sys, "")?.into_iter().filter(is_stacked) {
         let directory = sys.join("block").join(&name);
         let dm = |attribute: &str| {
             let value = attr::read_if_present(&directory.join("dm").join(attribute));

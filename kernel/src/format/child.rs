@@ -57,11 +57,8 @@ impl Program {
     }
 }
 
-fn first_existing<'a>(candidates: impl Iterator<Item = &'a Path>) -> Option<PathBuf> {
-    candidates
-        .filter(|path| path.is_file())
-        .map(Path::to_path_buf)
-        .next()
+fn first_existing<'a>(mut candidates: impl Iterator<Item = &'a Path>) -> Option<PathBuf> {
+    candidates.find(|path| path.is_file()).map(Path::to_owned)
 }
 
 #[expect(

@@ -194,17 +194,9 @@ fn inode_ratio(bytes: u64) -> u64 {
     }
 }
 
+/// The low and the high 32 bits.
 fn split_in_halves(value: u64) -> [u32; 2] {
-    let bytes = value.to_le_bytes();
-    let half = |from: usize| {
-        u32::from_le_bytes([
-            bytes[from],
-            bytes[from + 1],
-            bytes[from + 2],
-            bytes[from + 3],
-        ])
-    };
-    [half(0), half(4)]
+    [value as u32, (value >> 32) as u32]
 }
 
 /// Sets the superblock fields that mke2fs sets and the library does not.

@@ -19,6 +19,7 @@ use nix::errno::Errno;
 
 use super::Error;
 use crate::error::SysError;
+use crate::ffi::functions;
 
 type Errcode = c_long;
 
@@ -80,53 +81,30 @@ struct Filsys {
     inode_blocks_per_group: c_uint,
 }
 
-macro_rules! library {
-    ($(fn $field:ident($($arg:ty),*) $(-> $ret:ty)?;)*) => {
-        /// The functions of the library, named without the prefix `ext2fs_`.
-        struct Functions {
-            $($field: unsafe extern "C" fn($($arg),*) $(-> $ret)?,)*
-        }
-
-        impl Functions {
-            fn resolve(library: &Library) -> Result<Self, libloading::Error> {
-                Ok(Self {
-                    $($field: {
-                        // SAFETY: the type is the prototype in ext2fs.h.
-                        let symbol = unsafe {
-                            library.get::<unsafe extern "C" fn($($arg),*) $(-> $ret)?>(concat!("ext2fs_", stringify!($field)))
-                        }?;
-                        *symbol
-                    },)*
-                })
-            }
-        }
-    };
-}
-
-library! {
-    fn initialize(*const c_char, c_int, *mut Super, *mut c_void, *mut *mut Filsys) -> Errcode;
-    fn init_csum_seed(*mut Filsys);
-    fn allocate_tables(*mut Filsys) -> Errcode;
-    fn count_used_clusters(*mut Filsys, u64, u64, *mut u64) -> Errcode;
-    fn inode_table_loc(*mut Filsys, u32) -> u64;
-    fn bg_itable_unused(*mut Filsys, u32) -> u32;
-    fn bg_flags_set(*mut Filsys, u32, u16);
-    fn group_desc_csum_set(*mut Filsys, u32);
-    fn zero_blocks2(*mut Filsys, u64, c_int, *mut u64, *mut c_int) -> Errcode;
-    fn write_inode_full(*mut Filsys, u32, *mut c_void, c_int) -> Errcode;
-    fn mkdir(*mut Filsys, u32, u32, *const c_char) -> Errcode;
-    fn inode_alloc_stats2(*mut Filsys, u32, c_int, c_int);
-    fn update_bb_inode(*mut Filsys, *mut c_void) -> Errcode;
-    fn create_resize_inode(*mut Filsys) -> Errcode;
-    fn default_journal_size(u64) -> c_int;
-    fn add_journal_inode2(*mut Filsys, u32, u64, c_int) -> Errcode;
-    fn close_free(*mut *mut Filsys) -> Errcode;
-    fn get_library_version(*mut *const c_char, *mut *const c_char) -> c_int;
-    fn free(*mut Filsys);
-}
+functions!(Functions {
+    fn ext2fs_initialize(*const c_char, c_int, *mut Super, *mut c_void, *mut *mut Filsys) -> Errcode;
+    fn ext2fs_init_csum_seed(*mut Filsys);
+    fn ext2fs_allocate_tables(*mut Filsys) -> Errcode;
+    fn ext2fs_count_used_clusters(*mut Filsys, u64, u64, *mut u64) -> Errcode;
+    fn ext2fs_inode_table_loc(*mut Filsys, u32) -> u64;
+    fn ext2fs_bg_itable_unused(*mut Filsys, u32) -> u32;
+    fn ext2fs_bg_flags_set(*mut Filsys, u32, u16);
+    fn ext2fs_group_desc_csum_set(*mut Filsys, u32);
+    fn ext2fs_zero_blocks2(*mut Filsys, u64, c_int, *mut u64, *mut c_int) -> Errcode;
+    fn ext2fs_write_inode_full(*mut Filsys, u32, *mut c_void, c_int) -> Errcode;
+    fn ext2fs_mkdir(*mut Filsys, u32, u32, *const c_char) -> Errcode;
+    fn ext2fs_inode_alloc_stats2(*mut Filsys, u32, c_int, c_int);
+    fn ext2fs_update_bb_inode(*mut Filsys, *mut c_void) -> Errcode;
+    fn ext2fs_create_resize_inode(*mut Filsys) -> Errcode;
+    fn ext2fs_default_journal_size(u64) -> c_int;
+    fn ext2fs_add_journal_inode2(*mut Filsys, u32, u64, c_int) -> Errcode;
+    fn ext2fs_close_free(*mut *mut Filsys) -> Errcode;
+    fn ext2fs_get_library_version(*mut *const c_char, *mut *const c_char) -> c_int;
+    fn ext2fs_free(*mut Filsys);
+});
 
 struct Api {
-    functions: Functions,
+    lib: Functions,
     /// `unix_io_manager`, an opaque `struct struct_io_manager`.
     io_manager: *mut c_void,
     error_message: unsafe extern "C" fn(c_long) -> *const c_char,
@@ -150,7 +128,7 @@ fn load() -> Result<Api, libloading::Error> {
     let ext2fs = unsafe { Library::new("libext2fs.so.2") }?;
     // SAFETY: as above.
     let com_err = unsafe { Library::new("libcom_err.so.2") }?;
-    let functions = Functions::resolve(&ext2fs)?;
+    let lib = Functions::resolve(&ext2fs)?;
     // SAFETY: the library exports `io_manager unix_io_manager`, a variable that holds a pointer.
     let io_manager = unsafe { ext2fs.get::<*mut *mut c_void>("unix_io_manager") }?;
     // SAFETY: the symbol's address is that of an initialised variable of the library.
@@ -165,7 +143,7 @@ fn load() -> Result<Api, libloading::Error> {
     // Never unloaded: the functions above live as long as the process.
     std::mem::forget((ext2fs, com_err));
     Ok(Api {
-        functions,
+        lib,
         io_manager,
         error_message,
     })
@@ -189,7 +167,7 @@ impl Filesystem {
         let mut handle = ptr::null_mut();
         // SAFETY: all pointers are valid for the call; the library copies the name and parameters.
         let code = unsafe {
-            (api.functions.initialize)(
+            (api.lib.ext2fs_initialize)(
                 name.as_ptr(),
                 FLAGS,
                 parameters,
@@ -216,7 +194,7 @@ impl Filesystem {
     fn check_library(&self) -> Result<(), Error> {
         // SAFETY: the function only writes to pointers that are not null.
         let version =
-            unsafe { (self.api.functions.get_library_version)(ptr::null_mut(), ptr::null_mut()) };
+            unsafe { (self.api.lib.ext2fs_get_library_version)(ptr::null_mut(), ptr::null_mut()) };
         // SAFETY: the library allocated the handle and returned success.
         let handle = unsafe { self.handle.as_ref() };
         // SAFETY: the pointer is null or the library's superblock of 1,024 bytes.
@@ -229,13 +207,9 @@ impl Filesystem {
         if known {
             return Ok(());
         }
-        Err(
-            SysError::new("ext2fs_initialize", &self.device, Errno::ENOSYS)
-                .with_detail(
-                    "this libext2fs is too old or unknown: versions 1.45 to 1.47 are supported",
-                )
-                .into(),
-        )
+        let why = "this libext2fs is too old or unknown: versions 1.45 to 1.47 are supported";
+        let error = SysError::new("ext2fs_initialize", &self.device, Errno::ENOSYS);
+        Err(error.with_detail(why).into())
     }
 
     fn raw(&self) -> *mut Filsys {
@@ -263,13 +237,13 @@ impl Filesystem {
     /// Derives the checksum seed from the UUID in the superblock.
     pub(super) fn init_checksum_seed(&mut self) {
         // SAFETY: the handle is live.
-        unsafe { (self.api.functions.init_csum_seed)(self.raw()) };
+        unsafe { (self.api.lib.ext2fs_init_csum_seed)(self.raw()) };
     }
 
     /// Allocates the blocks of the bitmaps and inode tables.
     pub(super) fn allocate_tables(&mut self) -> Result<(), Error> {
         // SAFETY: the handle is live.
-        let code = unsafe { (self.api.functions.allocate_tables)(self.raw()) };
+        let code = unsafe { (self.api.lib.ext2fs_allocate_tables)(self.raw()) };
         self.check("ext2fs_allocate_tables", code)
     }
 
@@ -278,7 +252,7 @@ impl Filesystem {
         let mut used = 0;
         // SAFETY: the handle is live, and the result is a u64.
         let code = unsafe {
-            (self.api.functions.count_used_clusters)(self.raw(), first, last, &raw mut used)
+            (self.api.lib.ext2fs_count_used_clusters)(self.raw(), first, last, &raw mut used)
         };
         self.check("ext2fs_count_used_clusters", code)?;
         Ok(used)
@@ -287,21 +261,21 @@ impl Filesystem {
     /// The first block of the inode table of a group.
     pub(super) fn inode_table(&self, group: u32) -> u64 {
         // SAFETY: the handle is live, and the caller counts below `groups`.
-        unsafe { (self.api.functions.inode_table_loc)(self.raw(), group) }
+        unsafe { (self.api.lib.ext2fs_inode_table_loc)(self.raw(), group) }
     }
 
     /// The number of inodes at the end of the table of a group that were never used.
     pub(super) fn unused_inodes(&self, group: u32) -> u32 {
         // SAFETY: the handle is live, and the caller counts below `groups`.
-        unsafe { (self.api.functions.bg_itable_unused)(self.raw(), group) }
+        unsafe { (self.api.lib.ext2fs_bg_itable_unused)(self.raw(), group) }
     }
 
     /// Marks the inode table of a group as zeroed, so that the kernel does not zero it.
     pub(super) fn mark_table_zeroed(&mut self, group: u32) {
         // SAFETY: the handle is live, and the caller counts below `groups`.
-        unsafe { (self.api.functions.bg_flags_set)(self.raw(), group, INODE_ZEROED) };
+        unsafe { (self.api.lib.ext2fs_bg_flags_set)(self.raw(), group, INODE_ZEROED) };
         // SAFETY: as above.
-        unsafe { (self.api.functions.group_desc_csum_set)(self.raw(), group) };
+        unsafe { (self.api.lib.ext2fs_group_desc_csum_set)(self.raw(), group) };
     }
 
     /// Writes zeros to `count` blocks from `first` on.
@@ -311,7 +285,7 @@ impl Filesystem {
         let _alone = zero_alone();
         // SAFETY: the handle is live; the two results may be null.
         let code = unsafe {
-            (self.api.functions.zero_blocks2)(
+            (self.api.lib.ext2fs_zero_blocks2)(
                 self.raw(),
                 first,
                 count,
@@ -329,7 +303,7 @@ impl Filesystem {
         let size = c_int::from(inode_size);
         // SAFETY: the handle is live; the buffer has `size` bytes and the alignment of an inode.
         let code = unsafe {
-            (self.api.functions.write_inode_full)(
+            (self.api.lib.ext2fs_write_inode_full)(
                 self.raw(),
                 inode,
                 zeros.as_mut_ptr().cast(),
@@ -342,27 +316,27 @@ impl Filesystem {
     /// Creates the root directory (root:root 0755).
     pub(super) fn make_root(&mut self, root: u32) -> Result<(), Error> {
         // SAFETY: the handle is live; a null name makes a directory that is its own parent.
-        let code = unsafe { (self.api.functions.mkdir)(self.raw(), root, root, ptr::null()) };
+        let code = unsafe { (self.api.lib.ext2fs_mkdir)(self.raw(), root, root, ptr::null()) };
         self.check("ext2fs_mkdir", code)
     }
 
     /// Marks an inode as used, in the bitmap and in the counts of its group.
     pub(super) fn take_inode(&mut self, inode: u32) {
         // SAFETY: the handle is live, and reserved inodes exist in every filesystem.
-        unsafe { (self.api.functions.inode_alloc_stats2)(self.raw(), inode, 1, 0) };
+        unsafe { (self.api.lib.ext2fs_inode_alloc_stats2)(self.raw(), inode, 1, 0) };
     }
 
     /// Writes the bad blocks inode with an empty list.
     pub(super) fn write_no_bad_blocks(&mut self) -> Result<(), Error> {
         // SAFETY: the handle is live; a null list is an empty one.
-        let code = unsafe { (self.api.functions.update_bb_inode)(self.raw(), ptr::null_mut()) };
+        let code = unsafe { (self.api.lib.ext2fs_update_bb_inode)(self.raw(), ptr::null_mut()) };
         self.check("ext2fs_update_bb_inode", code)
     }
 
     /// Reserves blocks for group descriptors, so that the filesystem can grow while it is mounted.
     pub(super) fn create_resize_inode(&mut self) -> Result<(), Error> {
         // SAFETY: the handle is live.
-        let code = unsafe { (self.api.functions.create_resize_inode)(self.raw()) };
+        let code = unsafe { (self.api.lib.ext2fs_create_resize_inode)(self.raw()) };
         self.check("ext2fs_create_resize_inode", code)
     }
 
@@ -370,7 +344,7 @@ impl Filesystem {
     /// too small for a journal.
     pub(super) fn default_journal_blocks(&self, blocks: u64) -> Option<u32> {
         // SAFETY: a pure function.
-        let size = unsafe { (self.api.functions.default_journal_size)(blocks) };
+        let size = unsafe { (self.api.lib.ext2fs_default_journal_size)(blocks) };
         u32::try_from(size).ok().filter(|&size| size > 0)
     }
 
@@ -381,8 +355,9 @@ impl Filesystem {
         let _alone = zeroed.then(zero_alone);
         // u64::MAX means no preferred block: the library chooses the middle, as in mke2fs.
         // SAFETY: the handle is live.
-        let code =
-            unsafe { (self.api.functions.add_journal_inode2)(self.raw(), blocks, u64::MAX, flags) };
+        let code = unsafe {
+            (self.api.lib.ext2fs_add_journal_inode2)(self.raw(), blocks, u64::MAX, flags)
+        };
         self.check("ext2fs_add_journal_inode2", code)
     }
 
@@ -391,7 +366,7 @@ impl Filesystem {
         let this = std::mem::ManuallyDrop::new(self);
         let (api, mut handle) = (this.api, this.raw());
         // SAFETY: the handle is live, and `this` is never dropped: it is freed once, here.
-        let code = unsafe { (api.functions.close_free)(&raw mut handle) };
+        let code = unsafe { (api.lib.ext2fs_close_free)(&raw mut handle) };
         check(api, "ext2fs_close_free", &this.device, code)
     }
 }
@@ -403,7 +378,7 @@ fn zero_alone() -> MutexGuard<'static, ()> {
 impl Drop for Filesystem {
     fn drop(&mut self) {
         // SAFETY: the handle is live and not used after this.
-        unsafe { (self.api.functions.free)(self.raw()) };
+        unsafe { (self.api.lib.ext2fs_free)(self.raw()) };
     }
 }
 

@@ -1,13 +1,10 @@
-//! Resize ioctls: `EXT4_IOC_RESIZE_FS` of Linux `include/uapi/linux/ext4.h`; `XFS_IOC_FSGEOMETRY`
-//! and `XFS_IOC_FSGROWFSDATA` of `fs/xfs/libxfs/xfs_fs.h`.
+//! The ioctls that grow an XFS (`fs/xfs/libxfs/xfs_fs.h`).
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::errno::Errno;
 use nix::libc::Ioctl;
 
-/// `_IOW('f', 16, __u64)`.
-const EXT4_IOC_RESIZE_FS: Ioctl = nix::request_code_write!(b'f', 16, size_of::<u64>());
 /// `_IOW('X', 110, struct xfs_growfs_data)`.
 const XFS_IOC_FSGROWFSDATA: Ioctl = nix::request_code_write!(b'X', 110, size_of::<XfsGrowfsData>());
 /// `_IOR('X', 126, struct xfs_fsop_geom)`.
@@ -15,7 +12,7 @@ const XFS_IOC_FSGEOMETRY: Ioctl = nix::request_code_read!(b'X', 126, size_of::<X
 
 /// `struct xfs_fsop_geom`. Fields that are not needed here are grouped without names.
 #[repr(C)]
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct XfsFsopGeom {
     /// Block size in bytes.
     pub(super) blocksize: u32,
@@ -33,53 +30,23 @@ struct XfsGrowfsData {
     imaxpct: u32,
 }
 
-/// Grows the filesystem to `blocks` blocks.
-pub(super) fn ext4_resize(mount_root: BorrowedFd<'_>, blocks: u64) -> Result<(), Errno> {
-    // SAFETY: the kernel reads one u64 through the pointer (fs/ext4/ioctl.c).
-    let code = unsafe {
-        nix::libc::ioctl(
-            mount_root.as_raw_fd(),
-            EXT4_IOC_RESIZE_FS,
-            &raw const blocks,
-        )
-    };
-    Errno::result(code).map(drop)
-}
-
 pub(super) fn xfs_geometry(mount_root: BorrowedFd<'_>) -> Result<XfsFsopGeom, Errno> {
-    let mut geometry = XfsFsopGeom {
-        blocksize: 0,
-        _rtextsize_to_inodesize: [0; 6],
-        imaxpct: 0,
-        datablocks: 0,
-        _rest: [0; 27],
-    };
+    let (fd, mut geometry) = (mount_root.as_raw_fd(), XfsFsopGeom::default());
     // SAFETY: the kernel writes one struct xfs_fsop_geom, whose size the request number carries.
-    let code = unsafe {
-        nix::libc::ioctl(
-            mount_root.as_raw_fd(),
-            XFS_IOC_FSGEOMETRY,
-            &raw mut geometry,
-        )
-    };
+    let code = unsafe { nix::libc::ioctl(fd, XFS_IOC_FSGEOMETRY, &raw mut geometry) };
     Errno::result(code).map(|_| geometry)
 }
 
 /// Grows the data section to `blocks` blocks. The call also sets `imaxpct`, so the caller passes
 /// the present value.
 pub(super) fn xfs_grow(mount_root: BorrowedFd<'_>, blocks: u64, imaxpct: u32) -> Result<(), Errno> {
+    let fd = mount_root.as_raw_fd();
     let data = XfsGrowfsData {
         newblocks: blocks,
         imaxpct,
     };
     // SAFETY: the kernel reads one struct xfs_growfs_data, whose size the request number carries.
-    let code = unsafe {
-        nix::libc::ioctl(
-            mount_root.as_raw_fd(),
-            XFS_IOC_FSGROWFSDATA,
-            &raw const data,
-        )
-    };
+    let code = unsafe { nix::libc::ioctl(fd, XFS_IOC_FSGROWFSDATA, &raw const data) };
     Errno::result(code).map(drop)
 }
 
@@ -97,7 +64,6 @@ mod tests {
         assert_eq!(size_of::<XfsGrowfsData>(), 16);
         assert_eq!(offset_of!(XfsGrowfsData, imaxpct), 8);
         if cfg!(target_arch = "x86_64") {
-            assert_eq!(EXT4_IOC_RESIZE_FS, 0x4008_6610);
             assert_eq!(XFS_IOC_FSGROWFSDATA, 0x4010_586e);
             assert_eq!(XFS_IOC_FSGEOMETRY, 0x8100_587e);
         }

@@ -19,6 +19,7 @@ mod replay;
 mod xfs;
 
 use std::fs::{File, OpenOptions};
+use std::io;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -157,14 +158,13 @@ fn wipe(device: &Path, head: &[u8; 4096]) -> Result<u64, SysError> {
 /// The type of the filesystem that an open descriptor is on (`fstatfs`); `EUCLEAN` when it is
 /// neither ext4 nor XFS.
 pub fn mounted_kind(mount_root: BorrowedFd<'_>, path: &Path) -> Result<FsKind, SysError> {
-    let failed = |errno| SysError::new("fstatfs", path.display(), errno);
-    let stat =
-        rustix::fs::fstatfs(mount_root).map_err(|e| failed(Errno::from_raw(e.raw_os_error())))?;
+    let failed = |errno| SysError::os("fstatfs", path.display(), errno);
+    let stat = rustix::fs::fstatfs(mount_root).map_err(failed)?;
     // linux/magic.h, EXT4_SUPER_MAGIC; fs/xfs/libxfs/xfs_format.h, XFS_SB_MAGIC.
     match stat.f_type {
         0xEF53 => Ok(FsKind::Ext4),
         0x5846_5342 => Ok(FsKind::Xfs),
-        other => Err(failed(Errno::EUCLEAN).with_detail(format!(
+        other => Err(failed(rustix::io::Errno::UCLEAN).with_detail(format!(
             "the filesystem is neither ext4 nor XFS: type {other:#x}"
         ))),
     }
@@ -221,40 +221,31 @@ fn grow_ext4(
     if blocks <= size / block_size {
         return Ok(size);
     }
-    ioctl::ext4_resize(mount_root, blocks).map_err(|errno| {
-        SysError::new("ioctl(EXT4_IOC_RESIZE_FS)", device.display(), errno)
-            .with_detail(resize_hint(errno))
-    })?;
+    rustix::fs::ext4_ioc_resize_fs(mount_root, blocks)
+        .map_err(|errno| resize_failed("ioctl(EXT4_IOC_RESIZE_FS)", device, errno))?;
     ext4_size(device)
 }
 
 fn grow_xfs(mount_root: BorrowedFd<'_>, device: &Path, device_bytes: u64) -> Result<u64, SysError> {
-    let geometry = || {
-        ioctl::xfs_geometry(mount_root)
-            .map_err(|errno| SysError::new("ioctl(XFS_IOC_FSGEOMETRY)", device.display(), errno))
-    };
+    let failed = |errno| SysError::new("ioctl(XFS_IOC_FSGEOMETRY)", device.display(), errno);
+    let geometry = || ioctl::xfs_geometry(mount_root).map_err(failed);
     let current = geometry()?;
     let block_size = u64::from(current.blocksize);
     if block_size == 0 {
-        return Err(SysError::new(
-            "ioctl(XFS_IOC_FSGEOMETRY)",
-            device.display(),
-            Errno::EBADMSG,
-        ));
+        return Err(failed(Errno::EBADMSG));
     }
     let blocks = device_bytes / block_size;
     if blocks <= current.datablocks {
         return Ok(current.datablocks * block_size);
     }
-    ioctl::xfs_grow(mount_root, blocks, current.imaxpct).map_err(|errno| {
-        SysError::new("ioctl(XFS_IOC_FSGROWFSDATA)", device.display(), errno)
-            .with_detail(resize_hint(errno))
-    })?;
+    ioctl::xfs_grow(mount_root, blocks, current.imaxpct)
+        .map_err(|errno| resize_failed("ioctl(XFS_IOC_FSGROWFSDATA)", device, errno))?;
     Ok(geometry()?.datablocks * block_size)
 }
 
-fn resize_hint(errno: Errno) -> &'static str {
-    match errno {
+fn resize_failed(call: &'static str, device: &Path, errno: impl Into<io::Error>) -> SysError {
+    let error = SysError::os(call, device.display(), errno);
+    let hint = match error.errno {
         Errno::EROFS => "the filesystem is mounted read-only",
         Errno::EPERM => {
             "the filesystem has errors (dmesg; e2fsck), or CAP_SYS_RESOURCE or CAP_SYS_ADMIN is missing"
@@ -263,7 +254,8 @@ fn resize_hint(errno: Errno) -> &'static str {
             "another resize of this filesystem is running: try again"
         }
         _ => "",
-    }
+    };
+    error.with_detail(hint)
 }
 
 #[cfg(test)]

@@ -1,20 +1,20 @@
 //! Mounting filesystems and creating bind mounts.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
 
 use nix::errno::Errno;
 use rustix::fs::{
-    AtFlags, Dir, DirEntry, Gid, Mode, OFlags, StatxAttributes, StatxFlags, Uid, fchmod, fchown,
-    openat, statx,
+    AtFlags, Dir, DirEntry, Gid, Mode, StatxAttributes, StatxFlags, Uid, fchmod, fchown, statx,
 };
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create,
     fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, open_tree,
 };
 
-use super::{Access, FsMount, check_entry, errno_of, failed_at, ffi, full_path, info};
+use super::paths::open_entry;
+use super::{Access, FsMount, check_entry, failed_at, failed_at_root, ffi, open_detached, path_of};
 use crate::error::SysError;
 
 /// What a mount option of the caller stands for.
@@ -130,7 +130,7 @@ fn unquoted<'a>(key: &str, value: &'a str) -> &'a str {
 /// mounted elsewhere with the other access, or another user holds it.
 pub fn mount_at(mount: &FsMount<'_>, parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError> {
     check_entry("move_mount", name)?;
-    let location = || format!(" on {}", full_path(parent, name).display());
+    let location = || format!(" on {}", path_of(parent).join(name).display());
     let tree = mount_detached(mount, location)?;
     attach(&tree, parent, name)
 }
@@ -142,14 +142,8 @@ pub fn mount_detached(
     mount: &FsMount<'_>,
     location: impl Fn() -> String,
 ) -> Result<OwnedFd, SysError> {
-    let subject = || {
-        format!(
-            "{} of {}{}",
-            mount.fs_type,
-            mount.source.display(),
-            location()
-        )
-    };
+    let (fs_type, source) = (mount.fs_type, mount.source.display());
+    let subject = || format!("{fs_type} of {source}{}", location());
     let mut attributes = MountAttrFlags::empty();
     let mut settings = Vec::with_capacity(mount.options.len());
     for option in mount.options {
@@ -166,12 +160,11 @@ pub fn mount_detached(
         attributes |= MountAttrFlags::MOUNT_ATTR_RDONLY;
     }
 
-    let context = fsopen(mount.fs_type, FsOpenFlags::FSOPEN_CLOEXEC).map_err(|errno| {
-        let error = SysError::new("fsopen", subject(), errno_of(errno));
+    let context = fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC).map_err(|errno| {
+        let error = SysError::os("fsopen", subject(), errno);
         match error.errno {
             Errno::ENODEV => error.with_detail(format!(
-                "the kernel does not know this filesystem: modprobe {}",
-                mount.fs_type
+                "the kernel does not know this filesystem: modprobe {fs_type}"
             )),
             _ => error,
         }
@@ -186,7 +179,7 @@ pub fn mount_detached(
             (false, true) => about.to_owned(),
             (false, false) => format!("{about}: {messages}"),
         };
-        SysError::new(call, subject(), errno_of(errno)).with_detail(detail)
+        SysError::os(call, subject(), errno).with_detail(detail)
     };
     fsconfig_set_string(context.as_fd(), "source", mount.source)
         .map_err(|e| failed("fsconfig", "source", e))?;
@@ -208,24 +201,21 @@ pub fn mount_detached(
 
 /// Sets owner, group and mode of the root directory of a detached mount.
 pub fn set_root(tree: &OwnedFd, (owner, group): (u32, u32), mode: u32) -> Result<(), SysError> {
-    let failed = |call, errno| SysError::new(call, "the root directory", errno_of(errno));
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = openat(tree, ".", flags, Mode::empty()).map_err(|e| failed("openat", e))?;
+    let root = open_detached(tree)?;
     let (owner, group) = (Uid::from_raw(owner), Gid::from_raw(group));
-    fchown(&root, Some(owner), Some(group)).map_err(|e| failed("fchown", e))?;
-    fchmod(&root, Mode::from_raw_mode(mode)).map_err(|e| failed("fchmod", e))
+    fchown(&root, Some(owner), Some(group)).map_err(|e| failed_at_root("fchown", e))?;
+    fchmod(&root, Mode::from_raw_mode(mode)).map_err(|e| failed_at_root("fchmod", e))
 }
 
 /// Whether the root directory of a detached mount has no entries.
 pub fn is_empty(tree: &OwnedFd) -> Result<bool, SysError> {
-    let failed = |call, errno| SysError::new(call, "the root directory", errno_of(errno));
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = openat(tree, ".", flags, Mode::empty()).map_err(|e| failed("openat", e))?;
-    let mut entries = Dir::read_from(&root).map_err(|e| failed("readdir", e))?;
+    let root = open_detached(tree)?;
+    let failed = |errno| failed_at_root("readdir", errno);
+    let mut entries = Dir::read_from(&root).map_err(failed)?;
     let is_own = |entry: &DirEntry| matches!(entry.file_name().to_bytes(), b"." | b"..");
     match entries.find(|entry| entry.as_ref().map_or(true, |entry| !is_own(entry))) {
         None => Ok(true),
-        Some(entry) => entry.map(|_| false).map_err(|e| failed("readdir", e)),
+        Some(entry) => entry.map(|_| false).map_err(failed),
     }
 }
 
@@ -245,9 +235,7 @@ pub fn bind_at(
     check_entry("open_tree", source_name)?;
     check_entry("move_mount", name)?;
     let failed = |call, errno| failed_at(call, source_parent, source_name, errno);
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let source = openat(source_parent, source_name, flags, Mode::empty())
-        .map_err(|e| failed("openat", e))?;
+    let source = open_entry(source_parent, source_name).map_err(|e| failed("openat", e))?;
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let seen = statx(&source, "", flags, StatxFlags::empty()).map_err(|e| failed("statx", e))?;
     if !seen.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
@@ -255,7 +243,8 @@ pub fn bind_at(
             failed("open_tree", rustix::io::Errno::INVAL).with_detail("nothing is mounted here")
         );
     }
-    let tree = clone_mount(source.as_fd(), access).map_err(|(call, errno)| failed(call, errno))?;
+    let tree = clone_mount(source.as_fd(), access)
+        .map_err(|(call, error)| failed_at(call, source_parent, source_name, error))?;
     attach(&tree, parent, name)
 }
 
@@ -273,29 +262,21 @@ pub fn bind_node_at(
 ) -> Result<(), SysError> {
     check_entry("move_mount", name)?;
     let tree = clone_mount(node, access)
-        .map_err(|(call, errno)| SysError::new(call, node_path(node).display(), errno_of(errno)))?;
+        .map_err(|(call, error)| SysError::os(call, path_of(node).display(), error))?;
     attach(&tree, parent, name)
-}
-
-fn node_path(node: BorrowedFd<'_>) -> PathBuf {
-    let link = info::descriptor_path(node);
-    std::fs::read_link(&link).unwrap_or(link)
 }
 
 /// Clones the mount of `source` as a detached one. Its access is set before anybody can see it.
 pub(super) fn clone_mount(
     source: BorrowedFd<'_>,
     access: Access,
-) -> Result<OwnedFd, (&'static str, rustix::io::Errno)> {
+) -> Result<OwnedFd, (&'static str, io::Error)> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH;
-    let tree = open_tree(source, "", flags).map_err(|e| ("open_tree", e))?;
+    let tree = open_tree(source, "", flags).map_err(|e| ("open_tree", e.into()))?;
     if access == Access::ReadOnly {
-        ffi::set_read_only(tree.as_fd()).map_err(|errno| {
-            let errno = rustix::io::Errno::from_raw_os_error(errno as i32);
-            ("mount_setattr", errno)
-        })?;
+        ffi::set_read_only(tree.as_fd()).map_err(|e| ("mount_setattr", e.into()))?;
     }
     Ok(tree)
 }
@@ -304,14 +285,9 @@ pub(super) fn clone_mount(
 /// is not followed.
 pub fn attach(tree: &OwnedFd, parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError> {
     check_entry("move_mount", name)?;
-    move_mount(
-        tree,
-        "",
-        parent,
-        name,
-        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
-    )
-    .map_err(|errno| failed_at("move_mount", parent, name, errno))
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+    move_mount(tree, "", parent, name, flags)
+        .map_err(|errno| failed_at("move_mount", parent, name, errno))
 }
 
 /// The messages of the kernel about a failed filesystem context. Each read returns one message,

@@ -2,15 +2,15 @@
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Instant;
 
 use sys_mount::UnmountFlags;
 
 use super::paths::{open_entry, state_at};
-use super::{Unmounted, check_entry, errno_of, full_path, info};
-use crate::error::{Errno, SysError};
+use super::{Unmounted, check_entry, failed_at, info};
+use crate::error::{Errno, SysError, errno_of};
 
 /// Unmounts the top mount on `name` in `parent` by `deadline`. `umount2` runs on a thread of its
 /// own. If it has not returned by the deadline, the mount is detached (`MNT_DETACH`), and the
@@ -25,8 +25,7 @@ pub fn unmount_at(
     deadline: Instant,
 ) -> Result<Unmounted, SysError> {
     check_entry("umount2", name)?;
-    let failed =
-        |call, errno| SysError::new(call, full_path(parent.as_fd(), name).display(), errno);
+    let failed = |call, errno| failed_at(call, parent, name, errno);
     if Instant::now() >= deadline {
         return Err(failed("umount2", Errno::ETIMEDOUT)
             .with_detail("the deadline had passed before the unmount"));
@@ -38,7 +37,7 @@ pub fn unmount_at(
     let path = info::descriptor_path(&own_parent).join(name);
     let before = mount_id_at(parent, name);
     let (answer, answered) = channel();
-    spawn("umount", move || {
+    spawn(move || {
         let outcome = unmount(&path, UnmountFlags::empty());
         drop(own_parent);
         // The receiver has gone if the deadline came first.
@@ -66,20 +65,19 @@ pub fn unmount_at(
 /// `umount2` first detaches a mount and then waits for the filesystem, so in most cases the mount
 /// has already gone. `mount` is its ID: if another mount was below it, that one is not touched.
 fn detach(parent: &OwnedFd, name: &OsStr, mount: Option<u64>) -> Result<(), SysError> {
-    let failed =
-        |call, errno| SysError::new(call, full_path(parent.as_fd(), name).display(), errno);
     if mount.is_none() || mount_id_at(parent, name) != mount {
         return Ok(());
     }
     // While the descriptor is open, the filesystem cannot shut down in the call below. That happens
     // in the thread that closes the descriptor.
-    let held = open_entry(parent.as_fd(), name).map_err(|e| failed("openat", errno_of(e)))?;
-    let path: PathBuf = info::descriptor_path(parent).join(name);
+    let held =
+        open_entry(parent.as_fd(), name).map_err(|e| failed_at("openat", parent, name, e))?;
+    let path = info::descriptor_path(parent).join(name);
     let outcome = unmount(&path, UnmountFlags::DETACH);
-    spawn("umount", move || drop(held))?;
+    spawn(move || drop(held))?;
     match outcome {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
-        Err(errno) => Err(failed("umount2(MNT_DETACH)", errno)),
+        Err(errno) => Err(failed_at("umount2(MNT_DETACH)", parent, name, errno)),
     }
 }
 
@@ -101,14 +99,13 @@ pub fn mount_id_at(parent: &OwnedFd, name: &OsStr) -> Option<u64> {
 fn unmount(path: &Path, flags: UnmountFlags) -> Result<(), Errno> {
     // `UnmountFlags::NOFOLLOW` of sys-mount 3.1 has the value of `O_NOFOLLOW`, which umount2 refuses.
     let no_follow = UnmountFlags::from_bits_retain(libc::UMOUNT_NOFOLLOW);
-    sys_mount::unmount(path, no_follow | flags)
-        .map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)))
+    sys_mount::unmount(path, no_follow | flags).map_err(|error| errno_of(&error))
 }
 
-fn spawn(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result<(), SysError> {
+fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), SysError> {
     std::thread::Builder::new()
-        .name(name.into())
+        .name("umount".into())
         .spawn(work)
         .map(drop)
-        .map_err(|e| SysError::io("clone3", name.as_ref(), &e))
+        .map_err(|e| SysError::os("clone3", "umount", e))
 }

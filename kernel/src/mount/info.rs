@@ -1,14 +1,14 @@
 //! The mount table (`proc_pid_mountinfo(5)`), by mount ID.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 
 use super::paths::{mount_id_of, open_at};
+use crate::attr::unescape_path;
 use crate::block::DevId;
 use crate::error::SysError;
 
@@ -35,11 +35,7 @@ struct Line<'a> {
 fn parse(line: &str) -> Option<Line<'_>> {
     let mut fields = line.split(' ');
     let id = fields.next()?.parse().ok()?;
-    let (major, minor) = fields.nth(1)?.split_once(':')?;
-    let device = DevId {
-        major: major.parse().ok()?,
-        minor: minor.parse().ok()?,
-    };
+    let device = DevId::parse(fields.nth(1)?)?;
     let (root, mount_point, options) = (fields.next()?, fields.next()?, fields.next()?);
     let (mut shared, mut master) = (None, None);
     for tag in fields.by_ref().take_while(|field| *field != "-") {
@@ -147,14 +143,13 @@ fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
 /// filesystem is accessed.
 pub fn mounts(process: &Path) -> Result<Vec<Mount>, SysError> {
     let (_, text) = read_table(process)?;
-    let lines = lines(&text);
-    let mounts = lines.map(|line| Mount {
+    let mounts = lines(&text).map(|line| Mount {
         id: line.id,
         device: line.device,
-        root: unescaped(line.root),
-        path: unescaped(line.mount_point),
+        root: unescape_path(line.root),
+        path: unescape_path(line.mount_point),
         fs_type: line.fs_type.to_owned(),
-        source: unescaped(line.source).to_string_lossy().into_owned(),
+        source: unescape_path(line.source).to_string_lossy().into_owned(),
         options: line.options(),
         shared: line.shared,
         master: line.master,
@@ -175,34 +170,9 @@ pub fn mounts_of(proc: &Path, shown: Shown<'_>) -> Result<Vec<MountedAt>, SysErr
     let lines = lines(&text).filter(shows);
     let mounts = lines.map(|line| MountedAt {
         id: line.id,
-        path: unescaped(line.mount_point),
+        path: unescape_path(line.mount_point),
     });
     Ok(mounts.collect())
-}
-
-/// Decodes a path: the table has each space, tab, newline and backslash as `\` and three octal
-/// digits.
-fn unescaped(escaped: &str) -> PathBuf {
-    let mut bytes = Vec::with_capacity(escaped.len());
-    let mut rest = escaped.as_bytes();
-    while let [first, tail @ ..] = rest {
-        match tail {
-            [
-                a @ b'0'..=b'3',
-                b @ b'0'..=b'7',
-                c @ b'0'..=b'7',
-                after @ ..,
-            ] if *first == b'\\' => {
-                bytes.push((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'));
-                rest = after;
-            }
-            _ => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(bytes))
 }
 
 /// The options of a mount.
@@ -237,16 +207,13 @@ pub fn options_at(proc: &Path, parent: BorrowedFd<'_>, name: &OsStr) -> Result<O
     find_line(proc, id, |line| line.options())
 }
 
-fn find_line<T>(proc: &Path, id: u64, take: impl Fn(&Line<'_>) -> T) -> Result<T, SysError> {
+fn find_line<T>(proc: &Path, id: u64, take: impl Fn(Line<'_>) -> T) -> Result<T, SysError> {
     let (path, text) = read_table(&proc.join("self"))?;
-    let mut lines = lines(&text);
-    lines
-        .find(|line| line.id == id)
-        .map(|line| take(&line))
-        .ok_or_else(|| {
-            SysError::new("read", path.display(), Errno::ENOENT)
-                .with_detail(format!("no mount has the ID {id}"))
-        })
+    let found = lines(&text).find(|line| line.id == id);
+    found.map(take).ok_or_else(|| {
+        SysError::new("read", path.display(), Errno::ENOENT)
+            .with_detail(format!("no mount has the ID {id}"))
+    })
 }
 
 /// Whether the mount that `path` is on belongs to a shared peer group (`shared:N` in

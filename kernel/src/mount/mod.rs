@@ -18,10 +18,12 @@ mod systemd;
 mod usage;
 
 use std::ffi::OsStr;
-use std::os::fd::BorrowedFd;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
+use rustix::fs::{Mode, OFlags, openat};
 
 use crate::block::DevId;
 use crate::error::SysError;
@@ -116,33 +118,36 @@ pub enum Unmounted {
 /// Refuses a name that is not a single directory entry (rule 12 in docs/architecture.md).
 fn check_entry(call: &'static str, name: &OsStr) -> Result<(), SysError> {
     let bytes = name.as_encoded_bytes();
-    if bytes.is_empty()
-        || bytes == b"."
-        || bytes == b".."
-        || bytes.contains(&b'/')
-        || bytes.contains(&0)
-    {
+    if matches!(bytes, b"" | b"." | b"..") || bytes.contains(&b'/') || bytes.contains(&0) {
         return Err(SysError::new(call, format!("{name:?}"), Errno::EINVAL)
             .with_detail("one name is expected, without / and not . or .."));
     }
     Ok(())
 }
 
-/// The full path of `name` in `parent`, for error messages.
-fn full_path(parent: BorrowedFd<'_>, name: &OsStr) -> PathBuf {
-    let link = info::descriptor_path(parent);
-    std::fs::read_link(&link).unwrap_or(link).join(name)
+/// The path that a descriptor is open on, for error messages.
+fn path_of(fd: impl AsFd) -> PathBuf {
+    let link = info::descriptor_path(fd);
+    std::fs::read_link(&link).unwrap_or(link)
 }
 
+/// The error of `call` on `name` in `parent`.
 fn failed_at(
     call: &'static str,
-    parent: BorrowedFd<'_>,
+    parent: impl AsFd,
     name: &OsStr,
-    errno: rustix::io::Errno,
+    errno: impl Into<io::Error>,
 ) -> SysError {
-    SysError::new(call, full_path(parent, name).display(), errno_of(errno))
+    SysError::os(call, path_of(parent).join(name).display(), errno)
 }
 
-fn errno_of(errno: rustix::io::Errno) -> Errno {
-    Errno::from_raw(errno.raw_os_error())
+/// The error of `call` on the root directory of a detached mount.
+fn failed_at_root(call: &'static str, errno: rustix::io::Errno) -> SysError {
+    SysError::os(call, "the root directory", errno)
+}
+
+/// Opens the root directory of a detached mount for reading.
+fn open_detached(tree: &OwnedFd) -> Result<OwnedFd, SysError> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    openat(tree, ".", flags, Mode::empty()).map_err(|e| failed_at_root("openat", e))
 }

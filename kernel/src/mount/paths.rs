@@ -11,7 +11,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::{Access, Kind, PathState, check_entry, errno_of, failed_at, info};
+use super::{Access, Kind, PathState, check_entry, failed_at, info};
 use crate::block::DevId;
 use crate::error::SysError;
 
@@ -38,7 +38,7 @@ pub fn open_dir_beneath(base: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, Sy
 /// Opens a directory by its absolute path and follows symbolic links: for the configured base
 /// directory.
 pub fn open_base(path: &Path) -> Result<OwnedFd, SysError> {
-    let failed = |errno| SysError::new("open", path.display(), errno_of(errno));
+    let failed = |errno| SysError::os("open", path.display(), errno);
     if !path.is_absolute() {
         return Err(failed(Errno::INVAL).with_detail("the path must be absolute"));
     }
@@ -124,10 +124,7 @@ pub fn state_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<Option<PathState
     match statx(parent, name, flags, wanted) {
         Ok(seen) => Ok(Some(PathState {
             is_mount_root: seen.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
-            dev: DevId {
-                major: seen.stx_dev_major,
-                minor: seen.stx_dev_minor,
-            },
+            dev: DevId::of_filesystem(&seen),
             kind: kind_of(&seen),
             answers: true,
         })),
@@ -143,10 +140,7 @@ fn kind_of(seen: &Statx) -> Kind {
         FileType::Directory => Kind::Directory,
         FileType::RegularFile if seen.stx_size == 0 => Kind::EmptyFile,
         FileType::BlockDevice => Kind::Device {
-            id: DevId {
-                major: seen.stx_rdev_major,
-                minor: seen.stx_rdev_minor,
-            },
+            id: DevId::of_node(seen),
             // devtmpfs deletes the node when the device goes; a bind mount keeps it.
             is_deleted: seen.stx_nlink == 0,
         },
@@ -196,13 +190,7 @@ pub fn open_root(parent: BorrowedFd<'_>, name: &OsStr) -> Result<OwnedFd, SysErr
 
 /// The device number of the filesystem that a path is on.
 pub fn filesystem_of(path: &Path) -> Result<DevId, SysError> {
-    let flags = AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
-    let seen = statx(CWD, path, flags, StatxFlags::empty())
-        .map_err(|errno| SysError::new("statx", path.display(), errno_of(errno)))?;
-    Ok(DevId {
-        major: seen.stx_dev_major,
-        minor: seen.stx_dev_minor,
-    })
+    Ok(DevId::of_filesystem(&stat_path(path, StatxFlags::empty())?))
 }
 
 /// Whether the mount on `name` in `parent` allows writes (`fstatvfs`, `ST_RDONLY`).
@@ -219,8 +207,10 @@ pub fn access_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<Access, SysErro
 
 /// The ID of the mount that a path is on (`STATX_MNT_ID`).
 pub(super) fn mount_id_of(path: &Path) -> Result<u64, SysError> {
+    Ok(stat_path(path, StatxFlags::MNT_ID)?.stx_mnt_id)
+}
+
+fn stat_path(path: &Path, wanted: StatxFlags) -> Result<Statx, SysError> {
     let flags = AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
-    let seen = statx(CWD, path, flags, StatxFlags::MNT_ID)
-        .map_err(|errno| SysError::new("statx", path.display(), errno_of(errno)))?;
-    Ok(seen.stx_mnt_id)
+    statx(CWD, path, flags, wanted).map_err(|errno| SysError::os("statx", path.display(), errno))
 }

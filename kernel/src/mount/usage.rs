@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::fs::fstatvfs;
 
-use super::{check_entry, errno_of, info};
+use super::{check_entry, path_of};
 use crate::attr;
 use crate::error::SysError;
 
@@ -33,11 +33,8 @@ pub struct Usage {
 /// The usage of the filesystem that an open descriptor is on (`fstatvfs`; `O_PATH` is enough). Can
 /// block for as long as the filesystem does.
 pub fn usage_of(opened: impl AsFd) -> Result<Usage, SysError> {
-    let seen = fstatvfs(&opened).map_err(|errno| {
-        let path = info::descriptor_path(&opened);
-        let path = std::fs::read_link(&path).unwrap_or(path);
-        SysError::new("fstatvfs", path.display(), errno_of(errno))
-    })?;
+    let seen = fstatvfs(&opened)
+        .map_err(|errno| SysError::os("fstatvfs", path_of(&opened).display(), errno))?;
     let bytes = |blocks: u64| blocks.saturating_mul(seen.f_frsize);
     Ok(Usage {
         bytes: Amount {
@@ -58,13 +55,7 @@ pub fn usage_of(opened: impl AsFd) -> Result<Usage, SysError> {
 pub fn ext4_errors(sys: &Path, block: &str) -> Result<Option<u64>, SysError> {
     check_entry("open", block.as_ref())?;
     let path = sys.join("fs/ext4").join(block).join("errors_count");
-    let Some(text) = attr::read_if_present(&path)? else {
-        return Ok(None);
-    };
-    match text.parse() {
-        Ok(count) => Ok(Some(count)),
-        Err(_) => Err(attr::unexpected_value(&path, &text)),
-    }
+    attr::parse_if_present(&path, |text| text.parse().ok())
 }
 
 /// The devices of all mounted ext4 that have recorded errors, each with the number
@@ -72,14 +63,8 @@ pub fn ext4_errors(sys: &Path, block: &str) -> Result<Option<u64>, SysError> {
 /// Linux 6.12 does not show errors.
 pub fn ext4_with_errors(sys: &Path) -> Result<Vec<(String, u64)>, SysError> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(sys.join("fs/ext4")).into_iter().flatten() {
+    for block in attr::list(&sys.join("fs/ext4")).unwrap_or_default() {
         // The directory `features` of ext4 itself has no such count.
-        let Some(block) = entry
-            .ok()
-            .and_then(|entry| entry.file_name().into_string().ok())
-        else {
-            continue;
-        };
         if let Some(count) = ext4_errors(sys, &block)?.filter(|count| *count > 0) {
             found.push((block, count));
         }

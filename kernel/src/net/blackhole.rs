@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use rtnetlink::IpVersion;
 use tokio_stream::StreamExt;
 
-use super::netlink::request;
+use super::rtnl::request;
 use crate::error::SysError;
 
 /// The rule comes after that of the local table (priority 0), so packets from this machine to

@@ -5,24 +5,18 @@
 //! and no capability. `/proc/net/tcp` has no times, and a connection stays established for minutes after its peer has died.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket,
-};
+use nix::sys::socket::SockProtocol;
 
 use crate::error::SysError;
+use crate::netlink::{self, DONE, DUMP, ERROR, Socket, attribute, bytes_at, split_message};
 
 const SUBJECT: &str = "NETLINK_SOCK_DIAG";
 
-/// Types of messages (`linux/netlink.h`, `linux/sock_diag.h`).
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
+/// The type of the request and of its replies (`linux/sock_diag.h`).
 const BY_FAMILY: u16 = 20;
-/// `NLM_F_REQUEST | NLM_F_DUMP`.
-const DUMP: u16 = 0x301;
 /// The attribute with a `struct tcp_info` (`linux/inet_diag.h`).
 const INFO: u16 = 2;
 /// `TCP_ESTABLISHED`.
@@ -30,8 +24,7 @@ const ESTABLISHED: u32 = 1;
 const IPV4: u8 = libc::AF_INET as u8;
 const IPV6: u8 = libc::AF_INET6 as u8;
 
-/// The lengths of `struct nlmsghdr`, `struct inet_diag_req_v2` and `struct inet_diag_msg`.
-const HEADER: usize = 16;
+/// The lengths of `struct inet_diag_req_v2` and `struct inet_diag_msg`.
 const REQUEST: usize = 56;
 const SOCKET: usize = 72;
 /// Offsets in `struct inet_diag_msg`.
@@ -41,8 +34,6 @@ const PEER_ADDRESS: usize = 24;
 const UNREAD_BYTES: usize = 56;
 /// The offset of `tcpi_last_data_recv` in `struct tcp_info`.
 const LAST_DATA_RECEIVED: usize = 52;
-/// The kernel sends at most 32 KiB at once.
-const DATAGRAM_BYTES: usize = 64 << 10;
 
 /// An established TCP connection. IPv4 addresses are given as such, also those of an IPv6 socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,20 +51,12 @@ pub struct Connection {
 /// The connections to these local ports. Fails with `ENOENT` if the kernel has no `tcp_diag`.
 pub fn connections(ports: &[u16]) -> Result<Vec<Connection>, SysError> {
     let failed = |call| move |errno| SysError::new(call, SUBJECT, errno);
-    let socket = socket(
-        AddressFamily::Netlink,
-        SockType::Raw,
-        SockFlag::SOCK_CLOEXEC,
-        SockProtocol::NetlinkSockDiag,
-    )
-    .map_err(failed("socket"))?;
-    let (fd, kernel) = (socket.as_raw_fd(), NetlinkAddr::new(0, 0));
-    let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES]);
+    let mut socket = Socket::open(SockProtocol::NetlinkSockDiag).map_err(failed("socket"))?;
+    let mut found = Vec::new();
     for family in [IPV4, IPV6] {
-        sendto(fd, &request(family), &kernel, MsgFlags::empty()).map_err(failed("sendto"))?;
+        socket.send(&request(family)).map_err(failed("sendto"))?;
         loop {
-            let length = recv(fd, &mut buffer, MsgFlags::empty()).map_err(failed("recv"))?;
-            let part = parse(&buffer[..length]).map_err(failed("recv"))?;
+            let part = socket.receive().and_then(parse).map_err(failed("recv"))?;
             let listed = part.connections.into_iter();
             found.extend(listed.filter(|c| ports.contains(&c.local.port())));
             if part.is_last {
@@ -85,15 +68,10 @@ pub fn connections(ports: &[u16]) -> Result<Vec<Connection>, SysError> {
 }
 
 fn request(family: u8) -> Vec<u8> {
-    let mut message = Vec::new();
-    message.extend(((HEADER + REQUEST) as u32).to_ne_bytes());
-    message.extend(BY_FAMILY.to_ne_bytes());
-    message.extend(DUMP.to_ne_bytes());
-    message.resize(HEADER, 0);
-    message.extend([family, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0]);
-    message.extend((1_u32 << ESTABLISHED).to_ne_bytes());
-    message.resize(HEADER + REQUEST, 0);
-    message
+    let mut body = vec![family, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0];
+    body.extend((1_u32 << ESTABLISHED).to_ne_bytes());
+    body.resize(REQUEST, 0);
+    netlink::request(BY_FAMILY, DUMP, &body)
 }
 
 /// One datagram of the answer.
@@ -125,13 +103,6 @@ pub(crate) fn parse(mut datagram: &[u8]) -> Result<Part, Errno> {
     Ok(part)
 }
 
-/// The type and the body of the first message, and what follows it.
-fn split_message(data: &[u8]) -> Option<(u16, &[u8], &[u8])> {
-    let length = usize::try_from(u32::from_ne_bytes(bytes_at(data, 0)?)).ok()?;
-    let kind = u16::from_ne_bytes(bytes_at(data, 4)?);
-    Some((kind, data.get(HEADER..length)?, after(data, length)))
-}
-
 fn parse_socket(body: &[u8]) -> Option<Connection> {
     let address_at = |offset| match *body.first()? {
         IPV4 => bytes_at::<4>(body, offset).map(IpAddr::from),
@@ -149,26 +120,6 @@ fn parse_socket(body: &[u8]) -> Option<Connection> {
     })
 }
 
-fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let length = usize::from(u16::from_ne_bytes(bytes_at(attributes, 0)?));
-        let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes(bytes_at(attributes, 2)?) == wanted {
-            return Some(value);
-        }
-        attributes = after(attributes, length);
-    }
-}
-
-/// What follows a message or an attribute of this length, which is padded to four bytes.
-fn after(data: &[u8], length: usize) -> &[u8] {
-    data.get(length.next_multiple_of(4)..).unwrap_or_default()
-}
-
-fn bytes_at<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
-    data.get(offset..)?.first_chunk().copied()
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
@@ -176,6 +127,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
+    use crate::netlink::HEADER;
 
     /// This checks the offsets, which were written down by hand.
     #[test]

@@ -11,7 +11,7 @@ use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
 
-use crate::error::SysError;
+use crate::error::{SysError, errno_of};
 
 /// Type, code, checksum, identifier and sequence number.
 const HEADER_BYTES: usize = 8;
@@ -34,7 +34,7 @@ pub enum Echo {
 /// Sends both requests to an address and waits at most `timeout` for the replies. `mtu` is the size
 /// of the large packet in bytes, with its IP header.
 pub fn echo(to: IpAddr, scope_id: u32, mtu: u32, timeout: Duration) -> Result<Echo, SysError> {
-    let failed = |call| move |e: io::Error| SysError::new(call, to, errno_of(&e));
+    let failed = |call| move |e: io::Error| SysError::os(call, to, e);
     let socket = open(to)?;
     let mut address = SocketAddr::new(to, 0);
     if let SocketAddr::V6(v6) = &mut address {
@@ -42,14 +42,9 @@ pub fn echo(to: IpAddr, scope_id: u32, mtu: u32, timeout: Duration) -> Result<Ec
     }
     socket.connect(address).map_err(failed("connect"))?;
     let ip_header = if to.is_ipv4() { 20 } else { 40 };
-    let full = usize::try_from(mtu)
-        .unwrap_or(PACKET_BYTES)
-        .min(PACKET_BYTES);
-    let (small, large) = (
-        SMALL_BYTES,
-        full.saturating_sub(ip_header).max(SMALL_BYTES + 1),
-    );
-    for bytes in [small, large] {
+    let full = (mtu as usize).min(PACKET_BYTES);
+    let large = full.saturating_sub(ip_header).max(SMALL_BYTES + 1);
+    for bytes in [SMALL_BYTES, large] {
         socket.send(&request(to, bytes)).map_err(failed("send"))?;
     }
     let end = Instant::now() + timeout;
@@ -81,10 +76,6 @@ pub fn echo(to: IpAddr, scope_id: u32, mtu: u32, timeout: Duration) -> Result<Ec
     }
 }
 
-fn errno_of(error: &io::Error) -> Errno {
-    Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO))
-}
-
 /// Opens a raw socket; `UdpSocket` only lends it the send and receive calls for datagrams.
 /// `IP_PMTUDISC_PROBE` makes the kernel ignore what it knows of the path MTU.
 fn open(to: IpAddr) -> Result<UdpSocket, SysError> {
@@ -98,7 +89,7 @@ fn open(to: IpAddr) -> Result<UdpSocket, SysError> {
         IpAddr::V4(_) => set_ip_mtu_discover(&fd, Ipv4PathMtuDiscovery::PROBE),
         IpAddr::V6(_) => set_ipv6_mtu_discover(&fd, Ipv6PathMtuDiscovery::PROBE),
     };
-    set.map_err(|e| SysError::io("setsockopt", "IP_MTU_DISCOVER".as_ref(), &e.into()))?;
+    set.map_err(|e| SysError::os("setsockopt", "IP_MTU_DISCOVER", e))?;
     Ok(fd.into())
 }
 

@@ -1,7 +1,5 @@
 //! Ethernet frames, for which the safe crates have no address type (packet(7)).
 
-use std::io;
-use std::mem::size_of;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
@@ -35,12 +33,5 @@ pub(super) fn send_frame(
             size_of::<libc::sockaddr_ll>() as u32,
         )
     };
-    if sent < 0 {
-        return Err(Errno::from_raw(
-            io::Error::last_os_error()
-                .raw_os_error()
-                .unwrap_or(libc::EIO),
-        ));
-    }
-    Ok(())
+    Errno::result(sent).map(drop)
 }

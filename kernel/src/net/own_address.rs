@@ -5,22 +5,21 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::pin::pin;
 use std::str::FromStr;
 
 use netlink_packet_route::address::{AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::LinkAttribute;
 use nix::errno::Errno;
+use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn6, bind, socket,
 };
-use rtnetlink::Error;
 use rustix::net::sockopt::set_ipv6_multicast_hops;
 use tokio_stream::StreamExt;
 
 use super::address_in;
 use super::ffi::send_frame;
-use super::netlink::request;
+use super::rtnl::{link_attributes, request};
 use crate::error::SysError;
 
 /// An address with the network that it is in.
@@ -95,10 +94,7 @@ impl OwnAddress {
 
     /// Removes the address from the interface that has it. Returns whether one had it.
     pub fn remove(&self) -> Result<bool, SysError> {
-        let own = addresses()?
-            .into_iter()
-            .find(|a| address_in(a) == Some(self.ip));
-        let Some(own) = own else {
+        let Some(own) = self.find_here()? else {
             return Ok(false);
         };
         request("RTM_DELADDR", async |handle| {
@@ -110,17 +106,20 @@ impl OwnAddress {
 
     /// Whether an interface of this machine has the address.
     pub fn is_here(&self) -> Result<bool, SysError> {
-        Ok(addresses()?.iter().any(|a| address_in(a) == Some(self.ip)))
+        Ok(self.find_here()?.is_some())
+    }
+
+    /// The address as the interface has it, if one does.
+    fn find_here(&self) -> Result<Option<AddressMessage>, SysError> {
+        let mut addresses = addresses()?.into_iter();
+        Ok(addresses.find(|a| address_in(a) == Some(self.ip)))
     }
 
     /// Tells the other machines of the network that this machine has the address now: an ARP announcement (RFC 5227), or an
     /// unsolicited neighbour advertisement (RFC 4861). Without it, they try the machine that had it before for some seconds.
     pub fn announce(&self) -> Result<(), SysError> {
-        let own = addresses()?
-            .into_iter()
-            .find(|a| address_in(a) == Some(self.ip));
         let gone = || SysError::new("recvmsg", self, Errno::EADDRNOTAVAIL);
-        let index = own.ok_or_else(gone)?.header.index;
+        let index = self.find_here()?.ok_or_else(gone)?.header.index;
         let hardware = hardware_address(index)?;
         match self.ip {
             IpAddr::V4(ip) => announce_v4(ip, index, hardware),
@@ -131,7 +130,8 @@ impl OwnAddress {
     /// The interface that is to have the address.
     fn find_interface(&self, addresses: &[AddressMessage]) -> Result<u32, SysError> {
         if let Some(name) = &self.interface {
-            return index_of(name);
+            return if_nametoindex(name.as_str())
+                .map_err(|errno| SysError::new("if_nametoindex", name, errno));
         }
         let mut others = addresses.iter();
         let beside = others.find(|a| {
@@ -145,11 +145,6 @@ impl OwnAddress {
     }
 }
 
-fn index_of(name: &str) -> Result<u32, SysError> {
-    nix::net::if_::if_nametoindex(name)
-        .map_err(|errno| SysError::new("if_nametoindex", name, errno))
-}
-
 fn is_same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
     let bits = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => (u128::from(v4.to_bits()) << 96, true),
@@ -161,22 +156,13 @@ fn is_same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
 
 fn addresses() -> Result<Vec<AddressMessage>, SysError> {
     request("RTM_GETADDR", async |handle| {
-        let mut found = pin!(handle.address().get().execute());
-        let mut all = Vec::new();
-        while let Some(address) = found.next().await {
-            all.push(address?);
-        }
-        Ok::<_, Error>(all)
+        handle.address().get().execute().collect().await
     })
 }
 
 /// The hardware address of an interface; zeros where it has none, as the loopback interface.
 fn hardware_address(index: u32) -> Result<[u8; 6], SysError> {
-    let link = request("RTM_GETLINK", async |handle| {
-        let links = handle.link().get().match_index(index).execute();
-        pin!(links).next().await.transpose()
-    })?;
-    let attributes = link.into_iter().flat_map(|link| link.attributes);
+    let attributes = link_attributes(index)?.into_iter();
     let mut addresses = attributes.filter_map(|attribute| match attribute {
         LinkAttribute::Address(address) => address.try_into().ok(),
         _ => None,
@@ -233,14 +219,10 @@ fn announce_v6(ip: Ipv6Addr, index: u32, hardware: [u8; 6]) -> Result<(), SysErr
     bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &own).map_err(failed("bind"))?;
     // Receivers ignore an advertisement that may have passed a router.
     set_ipv6_multicast_hops(&socket, 255)
-        .map_err(|e| SysError::io("setsockopt", "IPV6_MULTICAST_HOPS".as_ref(), &e.into()))?;
-    UdpSocket::from(socket)
-        .send_to(
-            &advertisement(ip, hardware),
-            SocketAddrV6::new(ALL_NODES, 0, 0, index),
-        )
-        .map(drop)
-        .map_err(|e| SysError::io("sendto", ip.to_string().as_ref(), &e))
+        .map_err(|e| SysError::os("setsockopt", "IPV6_MULTICAST_HOPS", e))?;
+    let all_nodes = SocketAddrV6::new(ALL_NODES, 0, 0, index);
+    let sent = UdpSocket::from(socket).send_to(&advertisement(ip, hardware), all_nodes);
+    sent.map(drop).map_err(|e| SysError::os("sendto", ip, e))
 }
 
 /// A neighbour advertisement that overrides what receivers know. The kernel computes its checksum.

@@ -10,7 +10,7 @@ use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, Ro
 use nix::errno::Errno;
 use tokio_stream::StreamExt;
 
-use super::netlink::{SUBJECT, request};
+use super::rtnl::{SUBJECT, link_attributes, request};
 use crate::error::SysError;
 
 /// The route that packets to an address take.
@@ -32,10 +32,8 @@ pub struct Route {
 pub fn route(address: SocketAddr) -> Result<Route, SysError> {
     let asked = route_request(address);
     let route = request("RTM_GETROUTE", async |handle| {
-        pin!(handle.route().get(asked).execute())
-            .next()
-            .await
-            .transpose()
+        let routes = handle.route().get(asked).execute();
+        pin!(routes).next().await.transpose()
     });
     let route = route
         .map_err(|error| error.with_detail(format!("the route to {}", address.ip())))?
@@ -68,11 +66,7 @@ fn route_request(address: SocketAddr) -> RouteMessage {
 
 /// Name and MTU of an interface.
 fn interface_of(index: u32) -> Result<(String, u32), SysError> {
-    let link = request("RTM_GETLINK", async |handle| {
-        let links = handle.link().get().match_index(index).execute();
-        pin!(links).next().await.transpose()
-    })?;
-    let attributes = link.ok_or_else(invalid_reply)?.attributes;
+    let attributes = link_attributes(index)?;
     let name = find(&attributes, |attribute| match attribute {
         LinkAttribute::IfName(name) => Some(name.clone()),
         _ => None,

@@ -2,24 +2,18 @@
 //! (`linux/nfsd_netlink.h`, Linux 6.7).
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket,
-};
+use nix::sys::socket::SockProtocol;
 
 use crate::error::SysError;
+use crate::netlink::{self, HEADER, Socket, attribute, bytes_at, split_message};
 
 const SUBJECT: &str = "NETLINK_GENERIC nfsd";
 
-/// Netlink's own numbers (`linux/netlink.h`, `linux/genetlink.h`).
-mod netlink {
-    pub(super) const ERROR: u16 = 2;
-    pub(super) const DONE: u16 = 3;
-    pub(super) const REQUEST: u16 = 0x1;
-    pub(super) const DUMP: u16 = 0x300;
-    pub(super) const CONTROL: u16 = 0x10;
+/// The numbers of the family that finds other families by name (`linux/genetlink.h`).
+mod control {
+    pub(super) const ID: u16 = 0x10;
     pub(super) const GET_FAMILY: u8 = 3;
     pub(super) const FAMILY_ID: u16 = 1;
     pub(super) const FAMILY_NAME: u16 = 2;
@@ -34,11 +28,8 @@ mod family {
     pub(super) const CLIENT_IPV6: u16 = 10;
 }
 
-/// The length of a message's header, and of the generic header after it.
-const HEADER: usize = 16;
+/// The length of `struct genlmsghdr`, which begins the body of a message.
 const GENERIC_HEADER: usize = 4;
-/// The kernel sends at most this much at once (`NLMSG_GOODSIZE` and more).
-const DATAGRAM_BYTES: usize = 64 << 10;
 
 /// A request that a thread of the server works on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,31 +68,21 @@ enum Replies {
 /// All requests that the server works on, which are none while it is stopped; `None` before Linux 6.7, which does not say.
 pub fn requests() -> Result<Option<Vec<Request>>, SysError> {
     let failed = |call| move |errno| SysError::new(call, SUBJECT, errno);
-    let socket = socket(
-        AddressFamily::Netlink,
-        SockType::Raw,
-        SockFlag::SOCK_CLOEXEC,
-        SockProtocol::NetlinkGeneric,
-    )
-    .map_err(failed("socket"))?;
+    let mut socket = Socket::open(SockProtocol::NetlinkGeneric).map_err(failed("socket"))?;
     let mut name = Vec::new();
-    push_attribute(&mut name, netlink::FAMILY_NAME, b"nfsd\0");
-    let found = exchange(
-        &socket,
-        &message(netlink::CONTROL, 0, netlink::GET_FAMILY, &name),
-        Replies::One,
-    );
-    let found = match found {
+    push_attribute(&mut name, control::FAMILY_NAME, b"nfsd\0");
+    let question = message(control::ID, 0, control::GET_FAMILY, &name);
+    let found = match exchange(&mut socket, &question, Replies::One) {
         Err(Errno::ENOENT) => return Ok(None),
         outcome => outcome.map_err(failed("recv"))?,
     };
     let id = found.first().and_then(|reply| {
-        let id = attribute(reply, netlink::FAMILY_ID)?;
+        let id = attribute(reply, control::FAMILY_ID)?;
         id.try_into().ok().map(u16::from_ne_bytes)
     });
     let id = id.ok_or_else(|| SysError::new("recv", SUBJECT, Errno::EBADMSG))?;
     let question = message(id, netlink::DUMP, family::RPC_STATUS_GET, &[]);
-    match exchange(&socket, &question, Replies::Dump) {
+    match exchange(&mut socket, &question, Replies::Dump) {
         Ok(replies) => Ok(Some(replies.iter().filter_map(|r| parse(r)).collect())),
         Err(Errno::ENODEV) => Ok(Some(Vec::new())),
         Err(Errno::EOPNOTSUPP) => Ok(None),
@@ -125,14 +106,8 @@ fn parse(attributes: &[u8]) -> Option<Request> {
 }
 
 fn message(kind: u16, flags: u16, command: u8, attributes: &[u8]) -> Vec<u8> {
-    let length = (HEADER + GENERIC_HEADER + attributes.len()) as u32;
-    let mut message = length.to_ne_bytes().to_vec();
-    message.extend(kind.to_ne_bytes());
-    message.extend((netlink::REQUEST | flags).to_ne_bytes());
-    message.extend([0; 8]); // sequence number and port: there is one request at a time
-    message.extend([command, 1, 0, 0]); // version 1 of the family
-    message.extend(attributes);
-    message
+    let header = [command, 1, 0, 0]; // version 1 of the family
+    netlink::request(kind, flags, &[&header[..], attributes].concat())
 }
 
 fn push_attribute(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
@@ -144,17 +119,15 @@ fn push_attribute(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 }
 
 /// Sends a request, and gives the attributes of each reply.
-fn exchange(socket: &OwnedFd, request: &[u8], expected: Replies) -> Result<Vec<Vec<u8>>, Errno> {
-    let kernel = NetlinkAddr::new(0, 0);
-    sendto(socket.as_raw_fd(), request, &kernel, MsgFlags::empty())?;
+fn exchange(socket: &mut Socket, request: &[u8], expected: Replies) -> Result<Vec<Vec<u8>>, Errno> {
+    socket.send(request)?;
     let mut replies = Vec::new();
-    let mut datagram = vec![0; DATAGRAM_BYTES];
     loop {
-        let length = match recv(socket.as_raw_fd(), &mut datagram, MsgFlags::empty()) {
+        let datagram = match socket.receive() {
             Err(Errno::EINTR) => continue,
-            length => length?,
+            datagram => datagram?,
         };
-        if read_replies(&datagram[..length], expected, &mut replies)? {
+        if read_replies(datagram, expected, &mut replies)? {
             return Ok(replies);
         }
     }
@@ -166,45 +139,21 @@ fn read_replies(
     expected: Replies,
     replies: &mut Vec<Vec<u8>>,
 ) -> Result<bool, Errno> {
-    while let Some(header) = datagram.get(..HEADER) {
-        let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;
-        let kind = u16::from_ne_bytes([header[4], header[5]]);
-        let content = datagram.get(HEADER..length).ok_or(Errno::EBADMSG)?;
+    while datagram.len() >= HEADER {
+        let (kind, body, rest) = split_message(datagram).ok_or(Errno::EBADMSG)?;
         if matches!(kind, netlink::ERROR | netlink::DONE) {
-            let code = content.get(..4).and_then(|code| code.try_into().ok());
-            return match code.map_or(0, i32::from_ne_bytes) {
+            return match bytes_at(body, 0).map_or(0, i32::from_ne_bytes) {
                 0 => Ok(true),
                 code => Err(Errno::from_raw(code.saturating_neg())),
             };
         }
-        replies.push(
-            content
-                .get(GENERIC_HEADER..)
-                .ok_or(Errno::EBADMSG)?
-                .to_vec(),
-        );
+        replies.push(body.get(GENERIC_HEADER..).ok_or(Errno::EBADMSG)?.to_vec());
         if expected == Replies::One {
             return Ok(true);
         }
-        datagram = datagram
-            .get(length.next_multiple_of(4)..)
-            .unwrap_or_default();
+        datagram = rest;
     }
     Ok(false)
-}
-
-/// The value of the first attribute of a kind.
-fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let header = attributes.get(..4)?;
-        let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
-        let value = attributes.get(4..length)?;
-        // The two highest bits are flags.
-        if u16::from_ne_bytes([header[2], header[3]]) & 0x3fff == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
 }
 
 /// Reads a datagram ([`crate::fuzz`]).

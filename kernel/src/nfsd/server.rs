@@ -1,7 +1,7 @@
 //! The server's threads, by the files of the filesystem `nfsd` (nfsd(7)).
 
 use std::ffi::OsStr;
-use std::io::{Read, Write};
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
@@ -132,27 +132,20 @@ impl Server {
     fn open_file(&self, name: &str, flags: OFlags) -> Result<std::fs::File, SysError> {
         let file = openat(&self.0, name, flags | OFlags::CLOEXEC, Mode::empty());
         file.map(Into::into)
-            .map_err(|e| SysError::new("openat", subject(name), Errno::from_raw(e.raw_os_error())))
+            .map_err(|e| SysError::os("openat", subject(name), e))
     }
 
     fn read(&self, name: &str) -> Result<String, SysError> {
-        let mut text = String::new();
-        let read = self
-            .open_file(name, OFlags::RDONLY)?
-            .read_to_string(&mut text);
-        read.map_err(|e| SysError::io("read", subject(name).as_ref(), &e))?;
-        Ok(text)
+        let file = self.open_file(name, OFlags::RDONLY)?;
+        io::read_to_string(file).map_err(|e| SysError::os("read", subject(name), e))
     }
 
     fn write(&self, name: &str, value: &str) -> Result<(), SysError> {
         // The kernel wants a whole line in one write.
         let line = format!("{value}\n");
-        let written = self
-            .open_file(name, OFlags::RDWR)?
-            .write_all(line.as_bytes());
-        written.map_err(|e| {
-            SysError::io("write", subject(name).as_ref(), &e)
-                .with_detail(format!("wrote {value:?}"))
+        let mut file = self.open_file(name, OFlags::RDWR)?;
+        file.write_all(line.as_bytes()).map_err(|e| {
+            SysError::os("write", subject(name), e).with_detail(format!("wrote {value:?}"))
         })
     }
 }

@@ -16,7 +16,7 @@ use crate::attr;
 use crate::error::SysError;
 
 /// The kernel returns an upcall in one read, of at most this many bytes.
-const QUESTION_BYTES: usize = 8192;
+const UPCALL_BYTES: usize = 8192;
 /// The clock of the caches is at most so much behind.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
@@ -143,7 +143,7 @@ impl Cache {
 
     /// The next upcall as a line; `None` when there is none.
     fn next(&self) -> Result<Option<Vec<u8>>, SysError> {
-        let mut line = vec![0; QUESTION_BYTES];
+        let mut line = vec![0; UPCALL_BYTES];
         match (&self.channel).read(&mut line) {
             Ok(0) => Ok(None),
             Ok(length) => {
@@ -228,24 +228,24 @@ impl Upcalls {
         words::push(&mut line, domain);
         words::push(&mut line, &path.to_string_lossy());
         line.push_str(&format!("{} ", ends(keep)));
-        if let Some(export) = export {
-            let always = flag::ROOT_SQUASH | flag::NO_SUBTREE_CHECK;
-            let flags = match export {
-                Export::Root => {
-                    let root = flag::V4_ROOT | flag::FSID | flag::CROSS_MOUNT;
-                    always | root | flag::READ_ONLY | flag::INSECURE_PORT
-                }
-                Export::Filesystem { rights, .. } => match rights {
+        let always = flag::ROOT_SQUASH | flag::NO_SUBTREE_CHECK;
+        match export {
+            None => {}
+            Some(Export::Root) => {
+                let root = flag::V4_ROOT | flag::FSID | flag::CROSS_MOUNT;
+                let flags = always | root | flag::READ_ONLY | flag::INSECURE_PORT;
+                line.push_str(&format!("{flags} {NOBODY} {NOBODY} 0 "));
+            }
+            Some(Export::Filesystem {
+                uuid,
+                rights,
+                needs_tls,
+            }) => {
+                let flags = match rights {
                     Rights::ReadWrite => always,
                     Rights::ReadOnly => always | flag::READ_ONLY,
-                },
-            };
-            line.push_str(&format!("{flags} {NOBODY} {NOBODY} 0 "));
-            if let Export::Filesystem {
-                uuid, needs_tls, ..
-            } = export
-            {
-                line.push_str("uuid ");
+                };
+                line.push_str(&format!("{flags} {NOBODY} {NOBODY} 0 uuid "));
                 words::push_bytes(&mut line, &uuid);
                 if needs_tls {
                     // One kind of transport (`NFSEXP_XPRTSEC_MTLS`).

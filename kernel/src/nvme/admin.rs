@@ -1,5 +1,6 @@
 //! Admin commands to a connected controller, through its character device.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,13 +30,14 @@ pub(super) fn send(
     })?;
     match status {
         0 => Ok(()),
-        status => Err(
-            SysError::new(name, path.display(), Errno::EIO).with_detail(format!(
-                "NVMe status {:#x} (linux/nvme.h, NVME_SC_…)",
-                status & STATUS
-            )),
-        ),
+        status => Err(refused(name, path.display(), status & STATUS)),
     }
+}
+
+/// The error for a command that a controller has ended with this status.
+pub(super) fn refused(command: &'static str, controller: impl Display, status: u16) -> SysError {
+    let detail = format!("NVMe status {status:#x} (linux/nvme.h, NVME_SC_…)");
+    SysError::new(command, controller, Errno::EIO).with_detail(detail)
 }
 
 pub(super) fn node(dev: &Path, controller: &str) -> Result<PathBuf, SysError> {

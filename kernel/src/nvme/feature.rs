@@ -21,18 +21,9 @@ const WRITE_PROTECTION: u8 = 0x84;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteProtect {
     /// Writes are accepted.
-    Off,
+    Off = 0,
     /// Writes are refused until this is switched off.
-    On,
-}
-
-impl WriteProtect {
-    fn value(self) -> u32 {
-        match self {
-            Self::Off => 0,
-            Self::On => 1,
-        }
-    }
+    On = 1,
 }
 
 /// Switches the write protection of namespace `nsid`, through the controller named `controller`
@@ -52,7 +43,7 @@ pub fn set_write_protect(
         opcode: SET_FEATURES,
         nsid,
         cdw10: WRITE_PROTECTION.into(),
-        cdw11: state.value(),
+        cdw11: state as u32,
         timeout_ms: millis(timeout),
         ..AdminCommand::default()
     };

@@ -179,12 +179,7 @@ impl Controller {
 /// the name or the index of its interface, as the connect gave it. `None` when no interface has that
 /// name.
 pub fn portal(address: &str) -> Option<SocketAddr> {
-    let value = |option: &str| {
-        let mut pairs = address.split(',').filter_map(|pair| pair.split_once('='));
-        pairs
-            .find(|(name, _)| *name == option)
-            .map(|(_, value)| value)
-    };
+    let value = |option| value_of(address, option);
     let (ip, port) = (value("traddr")?, value("trsvcid")?.parse().ok()?);
     let Some((ip, interface)) = ip.split_once('%') else {
         return Some(SocketAddr::new(ip.parse().ok()?, port));
@@ -192,6 +187,12 @@ pub fn portal(address: &str) -> Option<SocketAddr> {
     let index = interface.parse().ok();
     let scope_id = index.or_else(|| if_nametoindex(interface).ok())?;
     Some(SocketAddrV6::new(ip.parse().ok()?, port, 0, scope_id).into())
+}
+
+/// The value of the first `key` in a list of `key=value` pairs, separated by commas.
+fn value_of<'a>(list: &'a str, key: &str) -> Option<&'a str> {
+    let mut pairs = list.split(',').filter_map(|pair| pair.split_once('='));
+    Some(pairs.find(|(name, _)| *name == key)?.1)
 }
 
 /// A namespace as sysfs shows it, with its usable block device: the multipath head if there is one.

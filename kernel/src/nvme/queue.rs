@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::sysfs::{names_in, namespaces_by_nqn, subsystem_of};
+use super::sysfs::{controller_dir, namespaces_by_nqn, subsystem_of};
 use crate::attr::{self, check_name};
 use crate::error::{Errno, SysError};
 
@@ -30,12 +30,9 @@ pub fn bound_requests(sys: &Path, block: &str, kib: u32) -> Result<(), SysError>
     }
     let mut queues = 0;
     for controller in &controllers {
-        let dir = sys.join("class/nvme").join(check_name(controller)?);
+        let dir = controller_dir(sys, controller)?;
         for path in paths_to(&dir, controller, block, &nsid)? {
-            queues += usize::from(limit_queue(
-                &dir.join(path).join("queue/max_sectors_kb"),
-                kib,
-            )?);
+            queues += usize::from(limit_queue(&dir.join(path), kib)?);
         }
     }
     match queues {
@@ -53,8 +50,7 @@ pub fn bound_requests(sys: &Path, block: &str, kib: u32) -> Result<(), SysError>
 pub fn bound_heads(sys: &Path, nqn: &str, kib: u32) -> Result<(), SysError> {
     for (found, namespace) in namespaces_by_nqn(sys)? {
         if found == nqn {
-            let head = sys.join("block").join(&namespace.block);
-            limit_queue(&head.join("queue/max_sectors_kb"), kib)?;
+            limit_queue(&sys.join("block").join(&namespace.block), kib)?;
         }
     }
     Ok(())
@@ -68,13 +64,11 @@ pub fn bound_paths(
     mut nsids: Vec<u32>,
     kib: u32,
 ) -> Result<Vec<u32>, SysError> {
-    let dir = sys.join("class/nvme").join(check_name(controller)?);
+    let dir = controller_dir(sys, controller)?;
     for disk in disks_in(&dir)? {
         let found = attr::read_if_present(&dir.join(&disk).join("nsid"))?;
         let nsid = found.and_then(|nsid| nsid.parse().ok());
-        if nsid.is_some_and(|nsid| nsids.contains(&nsid))
-            && limit_queue(&dir.join(&disk).join("queue/max_sectors_kb"), kib)?
-        {
+        if nsid.is_some_and(|nsid| nsids.contains(&nsid)) && limit_queue(&dir.join(&disk), kib)? {
             nsids.retain(|wanted| Some(*wanted) != nsid);
         }
     }
@@ -84,13 +78,14 @@ pub fn bound_paths(
 /// The disks of a controller. Its directory also has some thirty attributes, none of which begins with
 /// "nvme".
 fn disks_in(controller: &Path) -> Result<Vec<String>, SysError> {
-    let mut names = names_in(controller)?;
+    let mut names = attr::entries(controller)?;
     names.retain(|name| name.starts_with("nvme"));
     Ok(names)
 }
 
-/// Limits one queue; `false` when it does not exist.
-fn limit_queue(attribute: &Path, kib: u32) -> Result<bool, SysError> {
+/// Limits the queue of a disk; `false` when it does not exist.
+fn limit_queue(disk: &Path, kib: u32) -> Result<bool, SysError> {
+    let attribute = &disk.join("queue/max_sectors_kb");
     let Some(current) = attr::read_if_present(attribute)? else {
         return Ok(false);
     };

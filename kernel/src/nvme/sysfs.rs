@@ -12,9 +12,9 @@ use nix::errno::Errno;
 use uuid::Uuid;
 
 use super::{Controller, HostIdentity, Namespace, Proof, Subsystem};
-use crate::attr::{self, check_name};
+use crate::attr::{self, check_name, entries};
 use crate::dhchap::{DhchapKey, DhchapKeys};
-use crate::error::SysError;
+use crate::error::{SysError, errno_of};
 
 /// One controller; `None` when it does not exist or disappears while it is read.
 pub fn controller(sys: &Path, name: &str) -> Result<Option<Controller>, SysError> {
@@ -63,7 +63,7 @@ pub fn host_identity(sys: &Path, name: &str) -> Result<Option<HostIdentity>, Sys
 /// Every controller. The cost grows with their number: for start-up and repair only.
 pub fn controllers(sys: &Path) -> Result<Vec<Controller>, SysError> {
     let mut found = Vec::new();
-    for name in names_in(&sys.join("class/nvme"))? {
+    for name in entries(&sys.join("class/nvme"))? {
         found.extend(controller(sys, &name)?);
     }
     Ok(found)
@@ -102,7 +102,7 @@ pub fn namespace(sys: &Path, block: &str) -> Result<Option<Namespace>, SysError>
 /// repair only.
 pub fn namespaces(sys: &Path) -> Result<Vec<Namespace>, SysError> {
     let mut found = Vec::new();
-    for name in names_in(&sys.join("block"))? {
+    for name in entries(&sys.join("block"))? {
         if name.starts_with("nvme") {
             found.extend(namespace(sys, &name)?);
         }
@@ -153,7 +153,7 @@ pub fn subsystem_of(sys: &Path, block: &str) -> Result<Option<Subsystem>, SysErr
 /// each multipath head.
 fn linked_controllers(subsystem: &Path) -> Result<Vec<String>, SysError> {
     let mut found = Vec::new();
-    for name in names_in(subsystem)? {
+    for name in entries(subsystem)? {
         // The cheap test of the name comes first: there may be a thousand heads beside one or two
         // controllers.
         let instance = name.strip_prefix("nvme").unwrap_or_default();
@@ -167,7 +167,8 @@ fn linked_controllers(subsystem: &Path) -> Result<Vec<String>, SysError> {
 /// Makes a controller scan for namespaces (`rescan_controller`). Does nothing when the controller
 /// does not exist.
 pub fn rescan(sys: &Path, controller: &str) -> Result<(), SysError> {
-    trigger(&controller_dir(sys, controller)?.join("rescan_controller"))
+    let directory = controller_dir(sys, controller)?;
+    attr::write_if_present(&directory.join("rescan_controller"), "1")
 }
 
 /// Deletes a controller (`delete_controller`), and blocks until it has gone. Does nothing when the
@@ -176,17 +177,11 @@ pub fn rescan(sys: &Path, controller: &str) -> Result<(), SysError> {
 /// If another process is already deleting it, this returns at once, with the controller still there
 /// in state `deleting`. `EBUSY` when the connect that creates the controller has not returned yet.
 pub fn delete(sys: &Path, controller: &str) -> Result<(), SysError> {
-    trigger(&controller_dir(sys, controller)?.join("delete_controller"))
+    let directory = controller_dir(sys, controller)?;
+    attr::write_if_present(&directory.join("delete_controller"), "1")
 }
 
-fn trigger(attribute: &Path) -> Result<(), SysError> {
-    match attr::write(attribute, "1") {
-        Err(error) if attr::is_gone(error.errno) => Ok(()),
-        outcome => outcome,
-    }
-}
-
-fn controller_dir(sys: &Path, name: &str) -> Result<PathBuf, SysError> {
+pub(super) fn controller_dir(sys: &Path, name: &str) -> Result<PathBuf, SysError> {
     Ok(sys.join("class/nvme").join(check_name(name)?))
 }
 
@@ -194,23 +189,13 @@ fn controller_dir(sys: &Path, name: &str) -> Result<PathBuf, SysError> {
 /// (`iopolicy`). Kernels without native multipath have no such choice.
 pub fn use_all_paths(sys: &Path, nqn: &str) -> Result<(), SysError> {
     let subsystems = sys.join("class/nvme-subsystem");
-    for name in names_in(&subsystems)? {
+    for name in entries(&subsystems)? {
         let directory = subsystems.join(name);
         if attr::read_if_present(&directory.join("subsysnqn"))?.as_deref() == Some(nqn) {
-            match attr::write(&directory.join("iopolicy"), "round-robin") {
-                Err(error) if attr::is_gone(error.errno) => {}
-                written => written?,
-            }
+            attr::write_if_present(&directory.join("iopolicy"), "round-robin")?;
         }
     }
     Ok(())
-}
-
-/// The names in a directory, sorted; none when it does not exist.
-pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, SysError> {
-    let mut names = attr::entries(directory)?;
-    names.sort_unstable();
-    Ok(names)
 }
 
 /// The last component of the target of a symbolic link; `None` when the path is not a link or does
@@ -221,10 +206,8 @@ fn link_name(path: &Path) -> Result<Option<String>, SysError> {
             .file_name()
             .and_then(|n| n.to_str())
             .map(str::to_owned)),
-        Err(e) => match Errno::from_raw(e.raw_os_error().unwrap_or(0)) {
-            errno if errno == Errno::EINVAL || attr::is_gone(errno) => Ok(None),
-            _ => Err(SysError::io("readlink", path, &e)),
-        },
+        Err(e) if errno_of(&e) == Errno::EINVAL || attr::is_gone(errno_of(&e)) => Ok(None),
+        Err(e) => Err(SysError::io("readlink", path, &e)),
     }
 }
 

@@ -42,7 +42,7 @@ impl Target {
     /// Creates and configures a port. [`Error::Foreign`] when the port is in use with another
     /// address.
     pub fn converge_port(&self, port: &PortSpec) -> Result<Outcome, Error> {
-        let dir = self.root.join("ports").join(port.id.to_string());
+        let dir = self.port_dir(port.id);
         let mut wanted = port_attributes(port)?;
         let mut outcome = make_dir(&dir)?;
         if port.address.is_some() {
@@ -71,7 +71,7 @@ impl Target {
 
     /// Removes a port that has no subsystem linked. Does nothing when it does not exist.
     pub fn remove_port(&self, id: u16) -> Result<Outcome, Error> {
-        Ok(remove_dir(&self.root.join("ports").join(id.to_string()))?)
+        Ok(remove_dir(&self.port_dir(id))?)
     }
 
     /// Creates a subsystem with `attr_allow_any_host` 0, and sets its controller IDs, model and
@@ -201,10 +201,7 @@ impl Target {
     /// Allows a host to connect, and creates its `hosts/` entry if needed.
     pub fn allow_host(&self, nqn: &str, host_nqn: &str) -> Result<Outcome, Error> {
         let host = self.host_dir(host_nqn)?;
-        let link = self
-            .subsystem_dir(nqn)?
-            .join("allowed_hosts")
-            .join(host_nqn);
+        let link = self.allowed_hosts_dir(nqn)?.join(host_nqn);
         if is_link(&link)? {
             return Ok(Outcome::Unchanged);
         }
@@ -231,10 +228,7 @@ impl Target {
     /// the subsystem from the port and link it again.
     pub fn disallow_host(&self, nqn: &str, host_nqn: &str) -> Result<Outcome, Error> {
         names::nqn("host NQN", host_nqn)?;
-        let link = self
-            .subsystem_dir(nqn)?
-            .join("allowed_hosts")
-            .join(host_nqn);
+        let link = self.allowed_hosts_dir(nqn)?.join(host_nqn);
         Ok(remove_link(&link)?)
     }
 
@@ -259,7 +253,7 @@ impl Target {
         }
         // The links are removed by the names in the directory, because an administrator may have
         // created links with other names.
-        let allowed = self.subsystem_dir(nqn)?.join("allowed_hosts");
+        let allowed = self.allowed_hosts_dir(nqn)?;
         for host in &found.allowed_hosts {
             remove_link(&allowed.join(host))?;
         }
@@ -275,6 +269,10 @@ impl Target {
             }
         }
         Ok(outcome)
+    }
+
+    fn allowed_hosts_dir(&self, nqn: &str) -> Result<PathBuf, Error> {
+        Ok(self.subsystem_dir(nqn)?.join("allowed_hosts"))
     }
 
     pub(super) fn namespace_dir(&self, nqn: &str, nsid: u32) -> Result<PathBuf, Error> {

@@ -48,12 +48,10 @@ impl Target {
             }
         }
         ports.sort_unstable();
-        let mut allowed_hosts = entries(&dir.join("allowed_hosts"))?;
-        allowed_hosts.sort();
         Ok(Some(ObservedSubsystem {
             nqn: nqn.to_owned(),
             serial,
-            allowed_hosts,
+            allowed_hosts: entries(&dir.join("allowed_hosts"))?,
             namespaces,
             ports,
         }))
@@ -89,39 +87,31 @@ impl Target {
 
     /// The NQNs of the subsystems that are linked to a port.
     pub fn linked_subsystems(&self, port: u16) -> Result<Vec<String>, Error> {
-        let links = self.root().join(format!("ports/{port}/subsystems"));
-        Ok(entries(&links)?)
+        Ok(entries(&self.port_dir(port).join("subsystems"))?)
     }
 
     /// The NQNs of all subsystems. For start-up and repair only.
     pub fn subsystems(&self) -> Result<Vec<String>, Error> {
-        let mut found = entries(&self.root().join("subsystems"))?;
-        found.sort();
-        Ok(found)
+        Ok(entries(&self.root().join("subsystems"))?)
     }
 
     pub(super) fn subsystem_dir(&self, nqn: &str) -> Result<PathBuf, Error> {
-        Ok(self
-            .root()
-            .join("subsystems")
-            .join(names::nqn("subsystem NQN", nqn)?))
+        let nqn = names::nqn("subsystem NQN", nqn)?;
+        Ok(self.root().join("subsystems").join(nqn))
+    }
+
+    pub(super) fn port_dir(&self, port: u16) -> PathBuf {
+        self.root().join("ports").join(port.to_string())
     }
 
     pub(super) fn port_link(&self, nqn: &str, port: u16) -> Result<PathBuf, Error> {
         let nqn = names::nqn("subsystem NQN", nqn)?;
-        Ok(self
-            .root()
-            .join("ports")
-            .join(port.to_string())
-            .join("subsystems")
-            .join(nqn))
+        Ok(self.port_dir(port).join("subsystems").join(nqn))
     }
 
     pub(super) fn host_dir(&self, host_nqn: &str) -> Result<PathBuf, Error> {
-        Ok(self
-            .root()
-            .join("hosts")
-            .join(names::nqn("host NQN", host_nqn)?))
+        let host_nqn = names::nqn("host NQN", host_nqn)?;
+        Ok(self.root().join("hosts").join(host_nqn))
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::HostIdentity;
+use super::admin::refused;
 use crate::error::SysError;
 use pdu::{Command, Received, size};
 
@@ -59,7 +60,7 @@ impl Discovery {
         interface: Option<&str>,
         host: &HostIdentity,
     ) -> Result<Self, SysError> {
-        let failed = |call| move |error| io_error(call, portal, &error);
+        let failed = |call| move |error| SysError::os(call, portal, error);
         let socket = match portal {
             SocketAddr::V4(_) => TcpSocket::new_v4(),
             SocketAddr::V6(_) => TcpSocket::new_v6(),
@@ -192,15 +193,12 @@ impl Discovery {
                 Received::Response {
                     number: OTHER,
                     status,
-                    ..
-                } if status != 0 => {
-                    return Err(
-                        SysError::new(name, self.portal, Errno::EIO).with_detail(format!(
-                            "NVMe status {status:#x} (linux/nvme.h, NVME_SC_…)"
-                        )),
-                    );
+                } => {
+                    return match status {
+                        0 => Ok(data),
+                        _ => Err(refused(name, self.portal, status)),
+                    };
                 }
-                Received::Response { number: OTHER, .. } => return Ok(data),
                 other => self.note_event(&other),
             }
         }
@@ -208,7 +206,7 @@ impl Discovery {
 
     async fn send(&mut self, message: &[u8]) -> Result<(), SysError> {
         let sent = self.stream.write_all(message).await;
-        sent.map_err(|error| io_error("send", self.portal, &error))
+        sent.map_err(|error| SysError::os("send", self.portal, error))
     }
 
     async fn receive(&mut self) -> Result<Received, SysError> {
@@ -218,9 +216,8 @@ impl Discovery {
                 return Ok(received);
             }
             let read = self.stream.read_buf(&mut self.arrived).await;
-            match read.map_err(|error| io_error("recv", self.portal, &error))? {
-                0 => return Err(SysError::new("recv", self.portal, Errno::ECONNRESET)),
-                _ => continue,
+            if read.map_err(|error| SysError::os("recv", self.portal, error))? == 0 {
+                return Err(SysError::new("recv", self.portal, Errno::ECONNRESET));
             }
         }
     }
@@ -269,9 +266,4 @@ pub(crate) fn fuzz(sent: &[u8]) {
             entries.filter_map(subsystem_in).for_each(drop);
         }
     }
-}
-
-fn io_error(call: &'static str, portal: SocketAddr, error: &std::io::Error) -> SysError {
-    let errno = Errno::from_raw(error.raw_os_error().unwrap_or(nix::libc::EIO));
-    SysError::new(call, portal, errno)
 }

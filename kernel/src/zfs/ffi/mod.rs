@@ -19,6 +19,7 @@ use std::sync::OnceLock;
 use libloading::Library;
 
 use super::Error;
+use crate::ffi::functions;
 pub(super) use lzc::Refusal;
 
 /// Newest first. Version 5 was never released.
@@ -29,30 +30,6 @@ const LIBUUTIL: &str = "libuutil.so.3";
 /// The container image has the libraries of further release series in folders such as `zfs-2.4`
 /// here. They cannot be beside its usual ones, because most have the same names.
 const BUNDLED: &str = "/usr/lib/zvolt";
-
-/// Declares a table of functions, each with the name of its symbol.
-macro_rules! functions {
-    ($table:ident { $(fn $symbol:ident($($arg:ty),*) $(-> $ret:ty)?;)* }) => {
-        pub(super) struct $table {
-            $($symbol: unsafe extern "C" fn($($arg),*) $(-> $ret)?,)*
-        }
-
-        impl $table {
-            pub(super) fn resolve(library: &libloading::Library) -> Result<Self, libloading::Error> {
-                Ok(Self {
-                    $($symbol: {
-                        // SAFETY: the type is the prototype in the library's header.
-                        let symbol = unsafe {
-                            library.get::<unsafe extern "C" fn($($arg),*) $(-> $ret)?>(stringify!($symbol))
-                        }?;
-                        *symbol
-                    },)*
-                })
-            }
-        }
-    };
-}
-use functions;
 
 functions!(Tables {
     fn zfs_version_userland(*mut c_char, c_int) -> *const c_char;

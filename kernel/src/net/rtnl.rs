@@ -1,10 +1,12 @@
 //! Requests to the routing interface of the kernel (`NETLINK_ROUTE`, rtnetlink(7)).
 
-use std::io;
+use std::pin::pin;
 
+use netlink_packet_route::link::LinkAttribute;
 use nix::errno::Errno;
 use rtnetlink::{Error, Handle, new_connection};
 use tokio::runtime::{Builder, Runtime};
+use tokio_stream::StreamExt;
 
 use crate::error::SysError;
 
@@ -18,26 +20,29 @@ pub(super) fn request<T>(
     requests: impl AsyncFnOnce(Handle) -> Result<T, Error>,
 ) -> Result<T, SysError> {
     runtime()?.block_on(async {
-        let (connection, handle, _) = new_connection().map_err(|e| io_error("socket", &e))?;
+        let (connection, handle, _) =
+            new_connection().map_err(|e| SysError::os("socket", SUBJECT, e))?;
         tokio::spawn(connection);
-        requests(handle).await.map_err(|error| {
-            SysError::new(
-                "sendmsg",
-                format!("{SUBJECT} {message_type}"),
-                errno_of(&error),
-            )
-        })
+        let subject = format!("{SUBJECT} {message_type}");
+        requests(handle)
+            .await
+            .map_err(|error| SysError::new("sendmsg", subject, errno_of(&error)))
     })
+}
+
+/// The attributes of the interface with this index; none if the kernel returns no interface.
+pub(super) fn link_attributes(index: u32) -> Result<Vec<LinkAttribute>, SysError> {
+    let link = request("RTM_GETLINK", async |handle| {
+        let links = handle.link().get().match_index(index).execute();
+        pin!(links).next().await.transpose()
+    })?;
+    Ok(link.map(|link| link.attributes).unwrap_or_default())
 }
 
 /// A runtime for the calling thread. The crate `rtnetlink` is asynchronous, and its callers are not.
 pub(super) fn runtime() -> Result<Runtime, SysError> {
     let runtime = Builder::new_current_thread().enable_io().build();
-    runtime.map_err(|error| io_error("epoll_create1", &error))
-}
-
-pub(super) fn io_error(call: &'static str, error: &io::Error) -> SysError {
-    SysError::io(call, SUBJECT.as_ref(), error)
+    runtime.map_err(|error| SysError::os("epoll_create1", SUBJECT, error))
 }
 
 /// The errno of a refusal is the answer of the kernel, such as `ENETUNREACH` for a route that does
