@@ -3,8 +3,8 @@
 //! Every module but [`nvme::Discovery`] is blocking and synchronous: the caller decides on which thread
 //! it runs. One that works on files, such as those in `/sys`, takes their root directory as an
 //! argument, so that its logic can be tested on a plain directory; tests in virtual machines (the lab)
-//! run it against the real kernel. Modules share [`error::SysError`], [`attr`]
-//! and [`block::DevId`], and depend on each other only where one is useless without the other.
+//! run it against the real kernel. Modules share [`error::SysError`], [`attr`], [`block::DevId`] and the
+//! helpers in `ffi` and `netlink`, and depend on each other only where one is useless without the other.
 
 pub mod attr;
 pub mod block;

@@ -1,12 +1,12 @@
 //! Clones: creating one from a snapshot, and promoting it.
 
-use std::ffi::{CString, c_int};
+use std::ffi::c_int;
 
 use nix::errno::Errno;
 use nix::libc;
 
-use super::dataset::{check_size, never_shrinks};
-use super::ffi::{Kind, Libraries};
+use super::dataset::{check_size, if_found, never_shrinks};
+use super::ffi::Kind;
 use super::props::{Creation, PropertyList};
 use super::{Error, Zfs, error, name};
 use crate::error::SysError;
@@ -42,43 +42,27 @@ impl Zfs {
         let kind = self.check_size_of_clone(spec)?;
         let mut properties =
             PropertyList::new(self.libraries, &spec.dataset, Creation::Clone(kind))?;
-        for (property, value) in &spec.properties {
-            properties.native(property, value)?;
-        }
-        for (property, value) in &spec.user_properties {
-            properties.user(property, value)?;
-        }
+        properties.add(&spec.properties, &spec.user_properties)?;
         let (mut list, names) = properties.finish();
-        if self.is_there(&spec.dataset, &dataset)? {
+        if self.is_there(&spec.dataset)? {
             return Err(Error::Exists {
                 name: spec.dataset.clone(),
             });
         }
         self.check_space(spec)?;
-        let cloned = {
-            let (dataset, origin) = (dataset.clone(), origin.clone());
-            self.with_core("lzc_clone", &spec.dataset, move |zfs| {
-                zfs.clone_snapshot(&dataset, &origin, &mut list)
-            })?
-        };
-        cloned.map_err(|code| match code {
-            libc::ENOENT => match self.is_there(&spec.origin, &origin) {
-                Ok(true) => error::create_failed("lzc_clone", &spec.dataset, &names, code),
-                Ok(false) => Error::NotFound {
-                    name: spec.origin.clone(),
-                },
-                Err(error) => error,
+        let cloned = self.with_core("lzc_clone", &spec.dataset, move |zfs| {
+            zfs.clone_snapshot(&dataset, &origin, &mut list)
+        })?;
+        let Err(code) = cloned else { return Ok(()) };
+        let error = error::create_failed("lzc_clone", &spec.dataset, &names, code);
+        Err(match code {
+            libc::ENOENT => self.not_found_or(&spec.origin, error),
+            // If the clean-up fails too, the next call finds out whether a clone is left over.
+            _ if error::may_leave_a_clone(code) => match self.destroy_leftover(spec)? {
+                Ok(()) => error,
+                Err(code) => error::with_leftover_clone(error, code),
             },
-            code if error::may_leave_a_clone(code) => {
-                let error = error::create_failed("lzc_clone", &spec.dataset, &names, code);
-                match self.destroy_leftover(spec, dataset) {
-                    Ok(Ok(())) => error,
-                    Ok(Err(code)) => error::with_leftover_clone(error, code),
-                    // Whether a clone is left over is not known. The next call finds out.
-                    Err(unknown) => unknown,
-                }
-            }
-            code => error::create_failed("lzc_clone", &spec.dataset, &names, code),
+            _ => error,
         })
     }
 
@@ -120,31 +104,25 @@ impl Zfs {
             .get("available")
             .and_then(|text| text.parse::<u64>().ok());
         match available {
-            Some(available) if available < wanted => Err(Error::NoSpace {
-                name: spec.dataset.clone(),
-                detail: format!("{parent} has {available} bytes, {wanted} are to be reserved"),
-            }),
+            Some(available) if available < wanted => Err(Error::no_space(
+                &spec.dataset,
+                format!("{parent} has {available} bytes, {wanted} are to be reserved"),
+            )),
             _ => Ok(()),
         }
     }
 
     /// Destroys the clone that a failed `lzc_clone` has left behind. The caller has checked that it
     /// did not exist before the call. The inner error is the code of the kernel.
-    fn destroy_leftover(
-        &self,
-        spec: &CloneSpec,
-        dataset: CString,
-    ) -> Result<Result<(), c_int>, Error> {
-        match self.properties(&spec.dataset) {
-            Ok(found) if found.get("origin") == Some(&spec.origin) => {
-                let call = move |zfs: &'static Libraries| zfs.destroy(&dataset);
-                match self.with_core("lzc_destroy", &spec.dataset, call)? {
-                    Err(code) if code != libc::ENOENT => Ok(Err(code)),
-                    _ => Ok(Ok(())),
-                }
-            }
-            Ok(_) | Err(Error::NotFound { .. }) => Ok(Ok(())),
-            Err(error) => Err(error),
+    fn destroy_leftover(&self, spec: &CloneSpec) -> Result<Result<(), c_int>, Error> {
+        let found = if_found(self.properties(&spec.dataset))?.unwrap_or_default();
+        if found.get("origin") != Some(&spec.origin) {
+            return Ok(Ok(()));
+        }
+        let name = name::dataset(&spec.dataset)?;
+        match self.with_core("lzc_destroy", &spec.dataset, move |zfs| zfs.destroy(&name))? {
+            Err(libc::ENOENT) => Ok(Ok(())),
+            destroyed => Ok(destroyed),
         }
     }
 
@@ -156,12 +134,9 @@ impl Zfs {
     /// or of an ancestor is too small for the snapshots.
     pub fn promote(&self, dataset: &str) -> Result<(), Error> {
         let name = name::dataset(dataset)?;
-        let promoted = {
-            let name = name.clone();
-            self.with_core("lzc_promote", dataset, move |zfs| zfs.promote(&name))?
-        };
+        let promoted = self.with_core("lzc_promote", dataset, move |zfs| zfs.promote(&name))?;
         promoted.map_err(|(code, conflict)| match code {
-            libc::ENOENT => self.not_found(dataset, &name),
+            libc::ENOENT => self.not_found(dataset),
             code => error::promote_failed(dataset, &conflict, code),
         })
     }

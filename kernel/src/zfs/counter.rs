@@ -6,8 +6,8 @@ use std::ops::Range;
 use nix::errno::Errno;
 use nix::libc;
 
+use super::ffi::nvlist::NvList;
 use super::{Error, Zfs, error, name, props};
-use crate::error::SysError;
 
 /// A durable counter in a user property of a dataset. The property holds the lowest number
 /// that is not assigned yet.
@@ -21,6 +21,8 @@ pub struct Counter {
     /// error.
     pub first: u32,
 }
+
+const SET_PROP: &str = "zfs.sync.set_prop";
 
 /// One above the last number that can be assigned: `u32::MAX` itself never is.
 const LIMIT: u32 = u32::MAX;
@@ -49,32 +51,33 @@ impl Zfs {
         let dataset = name::dataset(&counter.dataset)?;
         let pool = name::dataset(name::pool(&counter.dataset))?;
         let (property, _) = name::user_property(&counter.dataset, &counter.property, "")?;
-        let mut arguments = self.new_list(&counter.dataset)?;
         // The Lua interpreter does not accept unsigned numbers from a list, so numbers are passed
         // as text.
         let text = |number: u32| CString::new(number.to_string()).unwrap_or_default();
-        for (key, value) in [
-            (c"dataset", dataset.clone()),
+        let pairs = [
+            (c"dataset", dataset),
             (c"property", property),
             (c"first", text(counter.first)),
             (c"limit", text(LIMIT)),
             (c"count", text(count)),
-        ] {
-            arguments
-                .add_string(key, &value)
-                .map_err(|errno| SysError::new("nvlist_add_string", &counter.dataset, errno))?;
-        }
-        let answer = self.with_core("zfs.sync.set_prop", &counter.dataset, move |zfs| {
+        ];
+        let mut arguments = NvList::of_strings(self.libraries, &counter.dataset, &pairs)?;
+        let answer = self.with_core(SET_PROP, &counter.dataset, move |zfs| {
             zfs.run_program(&pool, ADVANCE, &mut arguments)
         })?;
         match answer {
             Ok(answer) => match reserved_range(counter, count, answer) {
-                Err(Error::NotFound { .. }) => Err(self.not_found(&counter.dataset, &dataset)),
+                Err(Error::NotFound { .. }) => Err(self.not_found(&counter.dataset)),
                 Err(error) => Err(self.with_found_value(error)),
                 reserved => reserved,
             },
-            Err((libc::ENOENT, _)) => Err(self.not_found(&counter.dataset, &dataset)),
-            Err((code, message)) => Err(error::counter_failed(&counter.dataset, code, &message)),
+            Err((libc::ENOENT, _)) => Err(self.not_found(&counter.dataset)),
+            Err((code, why)) => Err(error::program_failed(
+                SET_PROP,
+                &counter.dataset,
+                code,
+                &why,
+            )),
         }
     }
 
@@ -89,7 +92,7 @@ impl Zfs {
         } = &mut error
         {
             let property = property.clone();
-            let found = self.read_dataset(name, move |open, _, _| {
+            let found = self.read_dataset(name, move |open| {
                 props::effective_user_value(open, &property)
             });
             *value = found.ok().flatten().unwrap_or_default();
@@ -134,32 +137,23 @@ const ADVANCE: &CStr = c"
 
 /// Translates the return value of [`ADVANCE`].
 fn reserved_range(counter: &Counter, count: u32, answer: i64) -> Result<Range<u32>, Error> {
-    let Counter {
-        dataset, property, ..
-    } = counter;
-    let bad = |detail: String| Error::BadProperty {
-        name: dataset.clone(),
-        property: property.clone(),
-        value: String::new(),
-        detail,
-    };
+    let (dataset, property) = (&counter.dataset, &counter.property);
+    let bad = |why: String| Error::bad_property(dataset, property, "", &why);
     let remedy = format!(
         "it must be the lowest number that was never assigned: read it with zfs get {property} {dataset}, and set it \
          above every number that was ever in use"
     );
     match answer {
-        -1 => Err(Error::NotFound {
-            name: dataset.clone(),
-        }),
+        -1 => Err(Error::not_found(dataset)),
         -2 => Err(bad(format!("is inherited or received; {remedy}"))),
         -3 => Err(bad(format!(
             "is not a number from {} to {LIMIT}; {remedy}",
             counter.first
         ))),
-        -4 => Err(Error::NoSpace {
-            name: dataset.clone(),
-            detail: format!("{property} has fewer than {count} numbers left below {LIMIT}"),
-        }),
+        -4 => Err(Error::no_space(
+            dataset,
+            format!("{property} has fewer than {count} numbers left below {LIMIT}"),
+        )),
         -5 => Err(bad("was set, but reads back differently".to_owned())),
         answer => {
             let first = u32::try_from(answer).ok();
@@ -168,7 +162,7 @@ fn reserved_range(counter: &Counter, count: u32, answer: i64) -> Result<Range<u3
                 (Some(first), Some(end)) => Ok(first..end),
                 _ => {
                     let code = i32::try_from(-1000 - answer).unwrap_or(Errno::EBADMSG as i32);
-                    Err(error::counter_failed(dataset, code, ""))
+                    Err(error::lzc_failed(SET_PROP, dataset, code))
                 }
             }
         }

@@ -158,16 +158,16 @@ impl Zfs {
     /// `mountpoint=none`). Missing parents are created in the same way; the pool must be imported.
     /// Does nothing when the dataset exists.
     pub fn ensure_parent_filesystem(&self, dataset: &str) -> Result<(), Error> {
-        match self.create_parent_filesystem(dataset) {
-            Ok(()) | Err(Error::Exists { .. }) => Ok(()),
+        let create = || match self.create_parent_filesystem(dataset) {
+            Err(Error::Exists { .. }) => Ok(()),
+            other => other,
+        };
+        match create() {
             Err(Error::NotFound { name }) if name.contains('/') => {
                 self.ensure_parent_filesystem(&name)?;
-                match self.create_parent_filesystem(dataset) {
-                    Err(Error::Exists { .. }) => Ok(()),
-                    other => other,
-                }
+                create()
             }
-            Err(error) => Err(error),
+            other => other,
         }
     }
 
@@ -183,16 +183,13 @@ impl Zfs {
     /// does not exist, [`Error::Busy`] when it is open or has snapshots or children.
     pub fn destroy(&self, dataset: &str) -> Result<(), Error> {
         let name = name::dataset(dataset)?;
-        let destroyed = {
-            let name = name.clone();
-            self.with_core("lzc_destroy", dataset, move |zfs| zfs.destroy(&name))?
-        };
+        let destroyed = self.with_core("lzc_destroy", dataset, move |zfs| zfs.destroy(&name))?;
         destroyed.map_err(|code| match code {
-            libc::ENOENT => self.not_found(dataset, &name),
-            libc::EBUSY => Error::Busy {
-                name: dataset.to_owned(),
-                detail: error::why_dataset_is_busy(self.snapshots(dataset).ok().as_deref()),
-            },
+            libc::ENOENT => self.not_found(dataset),
+            libc::EBUSY => {
+                let snapshots = self.snapshots(dataset).ok();
+                Error::busy(dataset, error::why_dataset_is_busy(snapshots.as_deref()))
+            }
             code => error::destroy_failed(dataset, code),
         })
     }
@@ -206,20 +203,11 @@ impl Zfs {
     pub fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
         let (old, new) = (name::dataset(from)?, name::dataset(to)?);
         name::same_pool("lzc_rename", from, to)?;
-        let renamed = {
-            let old = old.clone();
-            self.with_core("lzc_rename", from, move |zfs| zfs.rename(&old, &new))?
-        };
+        let renamed = self.with_core("lzc_rename", from, move |zfs| zfs.rename(&old, &new))?;
         renamed.map_err(|code| match code {
-            libc::ENOENT => match self.is_there(from, &old) {
-                Ok(true) => Error::NotFound {
-                    name: name::parent(to).unwrap_or(to).to_owned(),
-                },
-                Ok(false) => Error::NotFound {
-                    name: from.to_owned(),
-                },
-                Err(error) => error,
-            },
+            libc::ENOENT => {
+                self.not_found_or(from, Error::not_found(name::parent(to).unwrap_or(to)))
+            }
             code => error::rename_failed(from, to, code),
         })
     }
@@ -228,25 +216,20 @@ impl Zfs {
     /// "no". When the pool is not imported, the error is [`Error::NotFound`] with the name of the
     /// pool (rule 2 in docs/architecture.md).
     pub fn exists(&self, dataset: &str) -> Result<bool, Error> {
-        self.is_there(dataset, &name::dataset(dataset)?)
+        name::dataset(dataset)?;
+        self.is_there(dataset)
     }
 
-    /// Like [`Self::exists`], for snapshots too. `name` is `own` as a C string.
-    pub(super) fn is_there(&self, own: &str, name: &CStr) -> Result<bool, Error> {
-        let name = name.to_owned();
-        let exists = {
-            let name = name.clone();
-            self.with_core("lzc_exists", own, move |zfs| zfs.surely_exists(&name))?
-        };
-        if exists {
+    /// Like [`Self::exists`], for snapshots too.
+    pub(super) fn is_there(&self, subject: &str) -> Result<bool, Error> {
+        let name = name::dataset_or_snapshot(subject)?;
+        let copy = name.clone();
+        if self.with_core("lzc_exists", subject, move |zfs| zfs.surely_exists(&copy))? {
             return Ok(true);
         }
         // lzc_exists returns no reason, so ask libzfs.
-        let own_name = own.to_owned();
-        let found = self.find_in_pool(own, move |handle| {
-            if_found(open_dataset(handle, &name, &own_name).map(drop))
-        })?;
-        let pool = name::pool(own).to_owned();
+        let found = self.find_in_pool(subject, name, |_| ())?;
+        let pool = name::pool(subject).to_owned();
         match found {
             None => Err(Error::NotFound { name: pool }),
             Some((state, None)) if state.health == SUSPENDED => Err(Error::Suspended { pool }),
@@ -256,14 +239,17 @@ impl Zfs {
 
     /// The error for a dataset or snapshot that the kernel did not find: [`Error::NotFound`] with
     /// its name only when its pool is imported, and otherwise with the name of the pool.
-    pub(super) fn not_found(&self, own: &str, name: &CStr) -> Error {
-        match self.is_there(own, name) {
-            Ok(false) => Error::NotFound {
-                name: own.to_owned(),
-            },
-            Ok(true) => SysError::new("zfs_open", own, Errno::EAGAIN)
-                .with_detail("it was created during this call: try again")
-                .into(),
+    pub(super) fn not_found(&self, subject: &str) -> Error {
+        let created = SysError::new("zfs_open", subject, Errno::EAGAIN)
+            .with_detail("it was created during this call: try again");
+        self.not_found_or(subject, created.into())
+    }
+
+    /// Like [`Self::not_found`], but the error is `otherwise` if `subject` exists.
+    pub(super) fn not_found_or(&self, subject: &str, otherwise: Error) -> Error {
+        match self.is_there(subject) {
+            Ok(true) => otherwise,
+            Ok(false) => Error::not_found(subject),
             Err(error) => error,
         }
     }
@@ -273,9 +259,7 @@ impl Zfs {
     /// `origin`. `available` is what this dataset can still allocate within the quotas and
     /// reservations of itself and its ancestors.
     pub fn properties(&self, dataset: &str) -> Result<Properties, Error> {
-        self.read_dataset(dataset, |open, handle, name| {
-            props::read(open, handle.libraries(), name)
-        })
+        self.read_dataset(dataset, props::read)
     }
 
     /// All properties of a dataset, and which of them are local.
@@ -286,20 +270,28 @@ impl Zfs {
     /// The received user properties of a dataset: those that came with it from another pool (`zfs
     /// receive`) and were not set here.
     pub fn received_properties(&self, dataset: &str) -> Result<Properties, Error> {
-        self.read_dataset(dataset, |open, _, _| props::received(open))
+        self.read_dataset(dataset, props::received)
     }
 
-    /// Opens a dataset and returns what `read` finds in it. `read` also gets the name of the dataset.
+    /// Opens a filesystem or volume, and returns what `read` finds in it.
     pub(super) fn read_dataset<T: Send + 'static>(
         &self,
         dataset: &str,
-        read: impl FnOnce(&Dataset<'_>, &Handle, &str) -> T + Send + 'static,
+        read: impl FnOnce(&Dataset<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let name = name::dataset(dataset)?;
-        let own_name = dataset.to_owned();
-        self.with_handle("zfs_open", dataset, move |handle| {
-            let open = open_dataset(handle, &name, &own_name)?;
-            Ok(read(&open, handle, &own_name))
+        self.with_dataset("zfs_open", name::dataset(dataset)?, |open| Ok(read(open)))
+    }
+
+    /// Opens a dataset or snapshot on a thread of its pool, and runs `job` with it. Errors name `call`.
+    pub(super) fn with_dataset<T: Send + 'static>(
+        &self,
+        call: &'static str,
+        name: CString,
+        job: impl FnOnce(&mut Dataset<'_>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let subject = name.to_string_lossy().into_owned();
+        self.with_handle(call, &subject, move |handle| {
+            job(&mut open_dataset(handle, &name)?)
         })
     }
 
@@ -307,23 +299,18 @@ impl Zfs {
     /// during the call: then nothing is known about the dataset (rule 2 in docs/architecture.md).
     /// `EAGAIN` when another pool of the same name was imported during the call.
     pub fn look_up(&self, dataset: &str) -> Result<Option<DatasetLookup>, Error> {
-        let (name, own_name) = (name::dataset(dataset)?, dataset.to_owned());
-        self.find_in_pool(dataset, move |handle| {
-            if_found(
-                open_dataset(handle, &name, &own_name)
-                    .map(|open| describe(&open, handle, &own_name)),
-            )
-        })
-        .map(|found| found.map(|(pool, dataset)| DatasetLookup { pool, dataset }))
+        let found = self.find_in_pool(dataset, name::dataset(dataset)?, describe)?;
+        Ok(found.map(|(pool, dataset)| DatasetLookup { pool, dataset }))
     }
 
-    /// The result of `find`, and the pool that `subject` is in. That `find` finds nothing is only
-    /// believed when the same pool was imported before and after it. `find` is not called for a
-    /// suspended pool, because it would hang.
+    /// The pool of a dataset or snapshot, and what `read` finds in that. It only counts as missing
+    /// when the same pool was imported before and after the attempt to open it. Nothing is opened in
+    /// a suspended pool, because that would hang.
     fn find_in_pool<T: Send + 'static>(
         &self,
         subject: &str,
-        find: impl FnOnce(&Handle) -> Result<Option<T>, Error> + Send + 'static,
+        name: CString,
+        read: fn(&Dataset<'_>) -> T,
     ) -> Result<Option<(PoolState, Option<T>)>, Error> {
         let pool = name::pool(subject);
         let Some(before) = self.pool_state(pool)? else {
@@ -332,7 +319,7 @@ impl Zfs {
         if before.health == SUSPENDED {
             return Ok(Some((before, None)));
         }
-        let found = self.with_handle("zfs_open", subject, find)?;
+        let found = if_found(self.with_dataset("zfs_open", name, move |open| Ok(read(open))))?;
         if found.is_none() {
             match self.pool_state(pool)? {
                 None => return Ok(None),
@@ -350,20 +337,23 @@ impl Zfs {
     /// Sets a native or user property by its text value (`zfs_prop_set`). `volsize` can only grow.
     pub fn set_property(&self, dataset: &str, property: &str, value: &str) -> Result<(), Error> {
         let name = name::dataset(dataset)?;
-        let (property_c, value_c) = name_and_value(dataset, property, value)?;
-        let subject = dataset;
-        let (dataset, property, value) =
-            (dataset.to_owned(), property.to_owned(), value.to_owned());
-        self.with_handle("zfs_prop_set", subject, move |handle| {
-            let mut open = open_dataset(handle, &name, &dataset)?;
+        self.set(name, name::property(dataset, property, value)?)
+    }
+
+    /// Sets a property of a dataset or snapshot.
+    pub(super) fn set(&self, name: CString, (key, text): (CString, CString)) -> Result<(), Error> {
+        let call = "zfs_prop_set";
+        self.with_dataset(call, name, move |open| {
+            let (name, property, value) =
+                (open.name(), key.to_string_lossy(), text.to_string_lossy());
             if property == "volsize" {
                 let current = open
                     .properties()
                     .and_then(|all| props::number_of(all, "volsize"));
-                never_shrinks(&dataset, current, &value)?;
+                never_shrinks(&name, current, &value)?;
             }
-            open.set(&property_c, &value_c).map_err(|failure| {
-                error::set_property_failed("zfs_prop_set", &dataset, &property, &value, failure)
+            open.set(&key, &text).map_err(|failure| {
+                error::set_property_failed(call, &name, &property, &value, failure)
             })
         })
     }
@@ -373,14 +363,11 @@ impl Zfs {
     /// [`Error::BadProperty`] for properties that are never inherited (`volsize`, `refreservation`,
     /// …).
     pub fn inherit_property(&self, dataset: &str, property: &str) -> Result<(), Error> {
-        let name = name::dataset(dataset)?;
-        let (property_c, _) = name_and_value(dataset, property, "")?;
-        let subject = dataset;
-        let (dataset, property) = (dataset.to_owned(), property.to_owned());
-        self.with_handle("zfs_prop_inherit", subject, move |handle| {
-            let mut open = open_dataset(handle, &name, &dataset)?;
-            open.inherit(&property_c).map_err(|failure| {
-                error::set_property_failed("zfs_prop_inherit", &dataset, &property, "", failure)
+        let (call, name) = ("zfs_prop_inherit", name::dataset(dataset)?);
+        let (key, _) = name::property(dataset, property, "")?;
+        self.with_dataset(call, name, move |open| {
+            open.inherit(&key).map_err(|failure| {
+                error::set_property_failed(call, &open.name(), &key.to_string_lossy(), "", failure)
             })
         })
     }
@@ -388,37 +375,26 @@ impl Zfs {
     /// The full names of the datasets directly below `parent`; empty when the parent does not
     /// exist. When the pool is not imported, the error is [`Error::NotFound`] with its name.
     pub fn children(&self, parent: &str) -> Result<Vec<String>, Error> {
-        self.read_children(parent, |child| child.name())
+        self.read_children(parent, |child| Ok(Some(child.name())))
     }
 
-    /// What `read` finds in each dataset directly below `parent`.
+    /// Like [`Self::children`], with what `read` finds in each of them.
     pub(super) fn read_children<T: Send + 'static>(
         &self,
         parent: &str,
-        read: impl Fn(&Dataset<'_>) -> T + Send + 'static,
+        read: impl Fn(&Dataset<'_>) -> Result<Option<T>, Error> + Send + 'static,
     ) -> Result<Vec<T>, Error> {
-        let name = name::dataset(parent)?;
-        let (own, open_name) = (parent.to_owned(), name.clone());
-        let found = self.with_handle("zfs_iter_filesystems", parent, move |handle| {
-            let open = open_dataset(handle, &open_name, &own)?;
-            let children = open
-                .children()
-                .map_err(|failure| error::libzfs_failed("zfs_iter_filesystems", &own, failure))?;
-            Ok(children.iter().map(read).collect())
+        let call = "zfs_iter_filesystems";
+        let found = self.with_dataset(call, name::dataset(parent)?, move |open| {
+            let failed = |failure| error::libzfs_failed(call, &open.name(), failure);
+            let children = open.children().map_err(failed)?;
+            children
+                .iter()
+                .filter_map(|child| read(child).transpose())
+                .collect()
         });
-        self.empty_if_missing(parent, &name, found)
-    }
-
-    /// Passes on what was found below `parent`: nothing when `parent` does not exist in its pool,
-    /// and an error when that pool is not imported.
-    pub(super) fn empty_if_missing<T>(
-        &self,
-        parent: &str,
-        name: &CStr,
-        found: Result<Vec<T>, Error>,
-    ) -> Result<Vec<T>, Error> {
         match found {
-            Err(Error::NotFound { .. }) => match self.not_found(parent, name) {
+            Err(Error::NotFound { .. }) => match self.not_found(parent) {
                 Error::NotFound { name } if name == parent && name.contains('/') => Ok(Vec::new()),
                 error => Err(error),
             },
@@ -427,15 +403,10 @@ impl Zfs {
     }
 }
 
-/// Opens a dataset or snapshot. `own` is `name` as text, for the error.
-pub(super) fn open_dataset<'h>(
-    handle: &'h Handle,
-    name: &CStr,
-    own: &str,
-) -> Result<Dataset<'h>, Error> {
-    handle
-        .open(name)
-        .map_err(|failure| error::libzfs_failed("zfs_open", own, failure))
+/// Opens a dataset or snapshot.
+pub(super) fn open_dataset<'h>(handle: &'h Handle, name: &CStr) -> Result<Dataset<'h>, Error> {
+    let failed = |failure| error::libzfs_failed("zfs_open", &name.to_string_lossy(), failure);
+    handle.open(name).map_err(failed)
 }
 
 /// Turns [`Error::NotFound`] into `None`.
@@ -447,19 +418,10 @@ pub(super) fn if_found<T>(result: Result<T, Error>) -> Result<Option<T>, Error> 
     }
 }
 
-fn describe(open: &Dataset<'_>, handle: &Handle, own_name: &str) -> DatasetProperties {
+fn describe(open: &Dataset<'_>) -> DatasetProperties {
     DatasetProperties {
-        properties: props::read(open, handle.libraries(), own_name),
-        own: props::local(open, handle.libraries(), own_name),
-    }
-}
-
-/// A property and its value as C strings.
-fn name_and_value(dataset: &str, property: &str, value: &str) -> Result<(CString, CString), Error> {
-    if property.contains(':') {
-        name::user_property(dataset, property, value)
-    } else {
-        error::property_strings(dataset, property, value)
+        properties: props::read(open),
+        own: props::local(open),
     }
 }
 
@@ -469,27 +431,14 @@ const BLOCK_MAX: u64 = 16 << 20;
 
 /// Checks the sizes of a zvol. For wrong ones the kernel only returns `EINVAL` or `EDOM`.
 pub(super) fn check_size(name: &str, volsize: u64, volblocksize: u64) -> Result<(), Error> {
-    let bad = |property: &str, value: u64, detail: &str| {
-        Err(Error::BadProperty {
-            name: name.to_owned(),
-            property: property.to_owned(),
-            value: value.to_string(),
-            detail: detail.to_owned(),
-        })
-    };
+    let bad = |property, n: u64, why| Err(Error::bad_property(name, property, &n.to_string(), why));
     if !volblocksize.is_power_of_two() || !(BLOCK_MIN..=BLOCK_MAX).contains(&volblocksize) {
-        return bad(
-            "volblocksize",
-            volblocksize,
-            "must be a power of two from 512 to 16777216",
-        );
+        let why = "must be a power of two from 512 to 16777216";
+        return bad("volblocksize", volblocksize, why);
     }
     if volsize == 0 || !volsize.is_multiple_of(volblocksize) {
-        return bad(
-            "volsize",
-            volsize,
-            "must be a multiple of volblocksize, and not 0",
-        );
+        let why = "must be a multiple of volblocksize, and not 0";
+        return bad("volsize", volsize, why);
     }
     Ok(())
 }
@@ -497,19 +446,14 @@ pub(super) fn check_size(name: &str, volsize: u64, volblocksize: u64) -> Result<
 /// Refuses a `volsize` below `current`, which is the size in bytes of the volume or of the origin
 /// of a clone.
 pub(super) fn never_shrinks(dataset: &str, current: Option<u64>, asked: &str) -> Result<(), Error> {
-    let bad = |detail: String| Error::BadProperty {
-        name: dataset.to_owned(),
-        property: "volsize".to_owned(),
-        value: asked.to_owned(),
-        detail,
-    };
-    let current = current.ok_or_else(|| bad("the dataset has no volsize".to_owned()))?;
+    let bad = |why: &str| Error::bad_property(dataset, "volsize", asked, why);
+    let current = current.ok_or_else(|| bad("the dataset has no volsize"))?;
     match asked.parse::<u64>() {
         Ok(asked) if asked >= current => Ok(()),
-        Ok(_) => Err(bad(format!(
+        Ok(_) => Err(bad(&format!(
             "the volume has {current} bytes, and shrinking would cut off data"
         ))),
-        Err(_) => Err(bad("is not a plain number of bytes".to_owned())),
+        Err(_) => Err(bad("is not a plain number of bytes")),
     }
 }
 

@@ -7,9 +7,8 @@ use std::sync::mpsc;
 use nix::sys::signal::SigSet;
 
 use super::ffi::handle::{Failure, Handle};
-use super::ffi::nvlist::Value;
 use super::ffi::{DEVICE, Libraries};
-use super::{Error, Zfs, error};
+use super::{Error, Zfs, error, new_handle};
 use crate::error::SysError;
 
 /// How many waits in a row may fail. A wait also fails when the process is stopped and continued.
@@ -81,8 +80,7 @@ struct Listener {
 
 impl Listener {
     fn start(libraries: &'static Libraries) -> Result<Self, Error> {
-        let handle =
-            Handle::init(libraries).map_err(|errno| SysError::new("libzfs_init", DEVICE, errno))?;
+        let handle = new_handle(libraries)?;
         let device = File::options()
             .read(true)
             .write(true)
@@ -119,10 +117,7 @@ impl Listener {
 
     fn next(&self) -> Result<Option<PoolEvent>, Failure> {
         let event = self.handle.next_event(self.device.as_fd())?;
-        let class = event.as_ref().and_then(|e| match e.as_ref().get("class") {
-            Some(Value::Text(class)) => Some(class),
-            _ => None,
-        });
+        let class = event.and_then(|event| event.as_ref().text("class"));
         Ok(class.and_then(|class| PoolEvent::of(&class)))
     }
 }

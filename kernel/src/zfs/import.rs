@@ -17,9 +17,8 @@ use rustix::fs::{Mode, OFlags};
 
 #[cfg(debug_assertions)]
 use super::ffi::libraries;
-use super::ffi::nvlist::{NvList, NvRef, Value};
-use super::pool::{Vdev, describe, number, open_pool, text};
-use super::worker::Lane;
+use super::ffi::nvlist::{NvList, NvRef};
+use super::pool::{Vdev, describe, open_pool, text};
 use super::{Error, Zfs, error, name};
 use crate::attr;
 use crate::error::{Errno, SysError};
@@ -101,22 +100,14 @@ impl Zfs {
             .filter_map(|path| CString::new(path.as_os_str().as_encoded_bytes()).ok())
             .collect();
         let deadline = self.deadline();
-        let worker = self.workers.of(pool, Lane::Pool);
-        let pending = worker.submit(format!("zpool_import_props {pool}"), move |thread| {
-            let handle = thread.get()?;
+        let pending = self.submit("zpool_import_props", pool, move |handle| {
             let paths: Vec<&CStr> = paths.iter().map(CString::as_c_str).collect();
-            let missing = || Error::NotFound { name: own.clone() };
+            let missing = || Error::not_found(&own);
             let found = handle.find_pool(guid, &paths).ok_or_else(missing)?;
-            let mut configurations = found.as_ref().pairs();
-            let configuration = configurations.find_map(|(_, value)| match value {
-                Value::List(list) => Some(list),
-                _ => None,
-            });
-            let configuration = configuration.ok_or_else(missing)?;
-            let vdevs = match configuration.get("vdev_tree") {
-                Some(Value::List(root)) => describe(root, handle.libraries()).children,
-                _ => Vec::new(),
-            };
+            let (_, configuration) = found.as_ref().lists().next().ok_or_else(missing)?;
+            let root = configuration.list("vdev_tree");
+            let vdevs =
+                root.map_or_else(Vec::new, |root| describe(root, handle.libraries()).children);
             let last = check_last_host(&own, configuration, &vdevs, &OwnHost::read())?;
             // The caller may have stopped waiting, and left the pool to another machine.
             let check_deadline = || match Instant::now() < deadline {
@@ -130,11 +121,8 @@ impl Zfs {
                 detail,
             })?;
             check_deadline()?;
-            let mut properties = NvList::new(handle.libraries())
-                .map_err(|errno| SysError::new("nvlist_alloc", &own, errno))?;
-            properties
-                .add_string(c"cachefile", c"none")
-                .map_err(|errno| SysError::new("nvlist_add_string", &own, errno))?;
+            let mut properties =
+                NvList::of_strings(handle.libraries(), &own, &[(c"cachefile", c"none")])?;
             handle
                 .import_pool(configuration, &mut properties)
                 .map_err(|failure| error::libzfs_failed("zpool_import_props", &own, failure))
@@ -148,9 +136,8 @@ impl Zfs {
     pub fn export(&self, pool: &str) -> Result<(), Error> {
         let name = name::dataset(pool)?;
         let own = pool.to_owned();
-        let worker = self.workers.of(pool, Lane::Pool);
-        let pending = worker.submit(format!("zpool_export {pool}"), move |thread| {
-            let mut open = open_pool(thread.get()?, &name, &own)?;
+        let pending = self.submit("zpool_export", pool, move |handle| {
+            let mut open = open_pool(handle, &name)?;
             open.export()
                 .map_err(|failure| error::libzfs_failed("zpool_export", &own, failure))
         })?;
@@ -159,16 +146,16 @@ impl Zfs {
 }
 
 fn parse_label(device: PathBuf, label: NvRef<'_>, own: &OwnHost) -> Option<Label> {
-    if number(label, "state") == Some(DESTROYED) {
+    if label.number("state") == Some(DESTROYED) {
         return None;
     }
     let host = Some(text(label, "hostname")).filter(|host| !host.is_empty());
-    let host = host.filter(|_| number(label, "state") != Some(EXPORTED));
-    let host_id = number(label, "hostid").filter(|id| *id != 0);
+    let host = host.filter(|_| label.number("state") != Some(EXPORTED));
+    let host_id = label.number("hostid").filter(|id| *id != 0);
     Some(Label {
         device,
         // A spare or a cache device has a label without a pool.
-        guid: number(label, "pool_guid")?,
+        guid: label.number("pool_guid")?,
         pool: Some(text(label, "name")).filter(|name| !name.is_empty())?,
         is_own: host.as_ref() == Some(&own.name) && host_id == own.id,
         host,
@@ -191,7 +178,7 @@ impl Label {
             name: "host".to_owned(),
         };
         drop(check_last_host("tank", label.as_ref(), &[], &own));
-        if let Some(Value::List(root)) = label.as_ref().get("vdev_tree") {
+        if let Some(root) = label.as_ref().list("vdev_tree") {
             describe(root, libraries);
         }
         parse_label(PathBuf::new(), label.as_ref(), &own)
@@ -222,11 +209,8 @@ fn check_last_host(
     vdevs: &[Vdev],
     own: &OwnHost,
 ) -> Result<LastHost, Error> {
-    let details = match configuration.get("load_info") {
-        Some(Value::List(details)) => Some(details),
-        _ => None,
-    };
-    let check = details.and_then(|details| number(details, "mmp_state"));
+    let details = configuration.list("load_info");
+    let check = details.and_then(|details| details.number("mmp_state"));
     let last = details.map(|details| text(details, "mmp_hostname"));
     let last = last.filter(|host| !host.is_empty());
     let in_use = |detail: &str| Error::InUse {
@@ -236,8 +220,8 @@ fn check_last_host(
             .unwrap_or_else(|| text(configuration, "hostname")),
         detail: detail.to_owned(),
     };
-    let is_exported = number(configuration, "state") == Some(EXPORTED);
-    let host_id = number(configuration, "hostid");
+    let is_exported = configuration.number("state") == Some(EXPORTED);
+    let host_id = configuration.number("hostid");
     let has_own_id = host_id.is_some() && host_id == own.id;
     // The kernel checks nothing when the IDs are the same: it takes the other machine for this one.
     if has_own_id && !is_exported && text(configuration, "hostname") != own.name {

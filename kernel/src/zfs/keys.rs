@@ -9,8 +9,8 @@ use nix::errno::Errno;
 use nix::libc;
 use zeroize::Zeroizing;
 
-use super::ffi::Kind;
-use super::ffi::nvlist::{NvRef, Value};
+use super::ffi::nvlist::{NvList, NvRef, Value};
+use super::ffi::{KeyUse, Kind};
 use super::props::{Creation, PropertyList};
 use super::{Error, Zfs, error, name};
 use crate::error::SysError;
@@ -79,24 +79,25 @@ impl Zfs {
     /// Loads the wrapping key of an encryption root (`lzc_load_key`). Does nothing when one is
     /// loaded.
     pub fn load_key(&self, root: &str, key: WrappingKey) -> Result<(), Error> {
-        let name = name::dataset(root)?;
-        let loaded = self.with_core("lzc_load_key", root, move |zfs| zfs.load_key(&name, key))?;
-        match loaded {
-            Ok(()) | Err(libc::EEXIST) => Ok(()),
-            Err(libc::EACCES) => Err(Error::WrongKey {
-                name: root.to_owned(),
-            }),
-            Err(code) => Err(error::lzc_failed("lzc_load_key", root, code)),
+        match self.offer_key(root, key, KeyUse::Load)? {
+            true => Ok(()),
+            false => Err(Error::WrongKey { name: root.into() }),
         }
     }
 
     /// Whether this is the wrapping key of an encryption root, be that loaded or not.
     pub fn has_key(&self, root: &str, key: WrappingKey) -> Result<bool, Error> {
-        let name = name::dataset(root)?;
-        match self.with_core("lzc_load_key", root, move |zfs| zfs.try_key(&name, key))? {
+        self.offer_key(root, key, KeyUse::Try)
+    }
+
+    /// Whether ZFS accepts the key.
+    fn offer_key(&self, root: &str, key: WrappingKey, mode: KeyUse) -> Result<bool, Error> {
+        let (call, name) = ("lzc_load_key", name::dataset(root)?);
+        match self.with_core(call, root, move |zfs| zfs.load_key(&name, key, mode))? {
             Ok(()) => Ok(true),
+            Err(libc::EEXIST) if mode == KeyUse::Load => Ok(true),
             Err(libc::EACCES) => Ok(false),
-            Err(code) => Err(error::lzc_failed("lzc_load_key", root, code)),
+            Err(code) => Err(error::lzc_failed(call, root, code)),
         }
     }
 
@@ -129,25 +130,17 @@ impl Zfs {
         let root = name::dataset(pool)?;
         let (property, _) = name::user_property(pool, property, "")?;
         let text = CString::new(text).map_err(|_| SysError::new(CALL, pool, Errno::EINVAL))?;
-        let mut arguments = self.new_list(pool)?;
-        for (key, value) in [(c"pool", &root), (c"property", &property), (c"text", &text)] {
-            arguments
-                .add_string(key, value)
-                .map_err(|errno| SysError::new("nvlist_add_string", pool, errno))?;
-        }
+        let pairs = [(c"pool", &root), (c"property", &property), (c"text", &text)];
+        let mut arguments = NvList::of_strings(self.libraries, pool, &pairs)?;
         let answer = self.with_core(CALL, pool, move |zfs| {
             let answer = zfs.read_by_program(&root, MENTIONS, &mut arguments)?;
-            let found = match answer.as_ref().get("return") {
-                Some(Value::List(found)) => found.pairs().map(mention).collect(),
-                _ => None,
-            };
+            let found = answer.as_ref().list("return");
+            let found = found.and_then(|found| found.pairs().map(mention).collect());
             found.ok_or((libc::EBADMSG, "the program returned no list".to_owned()))
         })?;
         answer.map_err(|(code, message)| match code {
-            libc::ENOENT => Error::NotFound {
-                name: pool.to_owned(),
-            },
-            code => error::read_snapshot_failed(pool, code, &message),
+            libc::ENOENT => Error::not_found(pool),
+            code => error::program_failed(CALL, pool, code, &message),
         })
     }
 }
@@ -183,14 +176,10 @@ fn mention((dataset, entry): (String, Value<NvRef<'_>>)) -> Option<KeyMention> {
     let Value::List(entry) = entry else {
         return None;
     };
-    let text = |field: &str| match entry.get(field) {
-        Some(Value::Text(text)) => Some(text),
-        _ => None,
-    };
     Some(KeyMention {
-        location: text("location")?,
-        value: text("value"),
-        is_local: text("source").as_ref() == Some(&dataset),
+        location: entry.text("location")?,
+        value: entry.text("value"),
+        is_local: entry.text("source").as_ref() == Some(&dataset),
         dataset,
     })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
 
+use super::ffi::nvlist::NvList;
 use super::{Error, Zfs, name};
 use crate::error::{Errno, SysError};
 
@@ -19,26 +20,14 @@ impl Zfs {
         additions: &BTreeMap<String, String>,
         limit: usize,
     ) -> Result<(), Error> {
-        let mut pairs = vec![
-            (
-                c"@property".into(),
-                name::user_property(pool, property, "")?.0,
-            ),
-            (
-                c"@limit".into(),
-                CString::new(limit.to_string()).unwrap_or_default(),
-            ),
-        ];
+        let (key, _) = name::user_property(pool, property, "")?;
+        let limit = CString::new(limit.to_string()).unwrap_or_default();
+        let mut pairs = vec![(c"@property".into(), key), (c"@limit".into(), limit)];
         for (dataset, text) in additions {
             let (_, text) = name::user_property(dataset, property, text)?;
             pairs.push((name::dataset(dataset)?, text));
         }
-        let mut arguments = self.new_list(pool)?;
-        for (key, value) in pairs {
-            arguments
-                .add_string(&key, &value)
-                .map_err(|errno| SysError::new("nvlist_add_string", pool, errno))?;
-        }
+        let mut arguments = NvList::of_strings(self.libraries, pool, &pairs)?;
         let pool_name = name::dataset(pool)?;
         let answer = self.with_core(CALL, pool, move |zfs| {
             zfs.run_program(&pool_name, PREPEND, &mut arguments)

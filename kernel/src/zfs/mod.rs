@@ -50,7 +50,6 @@ use nix::errno::Errno;
 use crate::error::SysError;
 use ffi::Libraries;
 use ffi::handle::Handle;
-use ffi::nvlist::NvList;
 use worker::{Lane, ThreadHandle, Workers};
 
 pub use clone::CloneSpec;
@@ -275,12 +274,6 @@ impl Zfs {
         let worker = self.workers.of(pool, Lane::Datasets);
         let pending = worker.submit(format!("{call} {subject}"), job)?;
         pending.wait(self.deadline())
-    }
-
-    /// An empty name-value list. Errors name `subject`.
-    fn new_list(&self, subject: &str) -> Result<NvList, Error> {
-        NvList::new(self.libraries)
-            .map_err(|errno| SysError::new("nvlist_alloc", subject, errno).into())
     }
 
     /// The versions of the libraries and of the module.

@@ -34,6 +34,14 @@ pub(super) fn snapshot(name: &str) -> Result<CString, Error> {
     }
 }
 
+/// Checks the name of a dataset or a snapshot.
+pub(super) fn dataset_or_snapshot(name: &str) -> Result<CString, Error> {
+    match name.contains('@') {
+        true => snapshot(name),
+        false => dataset(name),
+    }
+}
+
 /// Checks `dataset` by the rules, and the length of `name`, which contains it.
 fn check(call: &'static str, name: &str, dataset: &str) -> Result<CString, Error> {
     if name.len() >= DATASET_MAX {
@@ -63,20 +71,29 @@ fn bad(call: &'static str, name: &str, why: &str) -> Error {
         .into()
 }
 
+/// Checks a native property or a user property, and its value.
+pub(super) fn property(
+    dataset: &str,
+    name: &str,
+    value: &str,
+) -> Result<(CString, CString), Error> {
+    if name.contains(':') {
+        return user_property(dataset, name, value);
+    }
+    let bad = || Error::bad_property(dataset, name, value, "is empty or contains a NUL");
+    match (CString::new(name), CString::new(value)) {
+        (Ok(name), Ok(value)) if !name.is_empty() => Ok((name, value)),
+        _ => Err(bad()),
+    }
+}
+
 /// Checks a user property by the rules of `zfs_prop_user` and the limits of the ZAP that stores it.
 pub(super) fn user_property(
     dataset: &str,
     name: &str,
     value: &str,
 ) -> Result<(CString, CString), Error> {
-    let bad = |why: &str| {
-        Err(Error::BadProperty {
-            name: dataset.to_owned(),
-            property: name.to_owned(),
-            value: value.to_owned(),
-            detail: why.to_owned(),
-        })
-    };
+    let bad = |why| Err(Error::bad_property(dataset, name, value, why));
     let known = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b":-._".contains(&b);
     if !name.contains(':') || !name.bytes().all(known) {
         return bad(

@@ -60,16 +60,8 @@ pub struct Vdev {
     /// The path of a device, or the name that `zpool status` gives a group, such as `mirror-0` or
     /// `raidz1-0`.
     pub name: String,
-    /// GUID.
-    pub guid: u64,
     /// `ONLINE`, `DEGRADED`, `OFFLINE`, `FAULTED`, `UNAVAIL`, `REMOVED`; empty when unknown.
     pub state: String,
-    /// Number of reads that failed.
-    pub read_errors: u64,
-    /// Number of writes that failed.
-    pub write_errors: u64,
-    /// Number of reads that returned wrong data.
-    pub checksum_errors: u64,
     /// Whether it is a separate device for the intent log.
     pub is_log: bool,
     /// The members of a group.
@@ -101,15 +93,11 @@ impl Zfs {
             KstatState::NotImported => Ok(None),
             KstatState::Complete(state) => Ok(Some(state)),
             KstatState::Incomplete => {
-                let own = name.to_owned();
-                let reply =
-                    self.submit("zpool_open_canfail", name, move |handle| {
-                        match if_found(open_pool(handle, &pool, &own))? {
-                            Some(open) => state(&open).map(Some),
-                            None => Ok(None),
-                        }
-                    })?;
-                reply.wait(self.deadline())
+                let pending = self.submit("zpool_open_canfail", name, move |handle| {
+                    let open = if_found(open_pool(handle, &pool))?;
+                    open.as_ref().map(state).transpose()
+                })?;
+                pending.wait(self.deadline())
             }
         }
     }
@@ -140,30 +128,28 @@ impl Zfs {
     }
 
     /// Starts to read all details of a pool.
-    fn submit_pool(&self, name: &str) -> Result<PoolReply<Pool>, Error> {
+    fn submit_pool(&self, name: &str) -> Result<PoolReply, Error> {
         let pool = name::dataset(name)?;
         if let KstatState::Complete(state) = kstat_state(Path::new(PROC), name)?
             && state.health == SUSPENDED
         {
             return Ok(PoolReply::Known(state.into()));
         }
-        let own = name.to_owned();
-        self.submit("zpool_open_canfail", name, move |handle| {
-            let mut open = open_pool(handle, &pool, &own)?;
-            read_pool(&mut open, handle.libraries())
-        })
+        let pending = self.submit("zpool_open_canfail", name, move |handle| {
+            read_pool(&mut open_pool(handle, &pool)?, handle.libraries())
+        });
+        pending.map(PoolReply::Pending)
     }
 
     /// Starts `job` on the lane of the pool itself, where it does not wait for calls on datasets.
-    fn submit<T: Send + 'static>(
+    pub(super) fn submit<T: Send + 'static>(
         &self,
         call: &'static str,
         pool: &str,
         job: impl FnOnce(&Handle) -> Result<T, Error> + Send + 'static,
-    ) -> Result<PoolReply<T>, Error> {
+    ) -> Result<PendingCall<T, Handle>, Error> {
         let worker = self.workers.of(pool, Lane::Pool);
-        let pending = worker.submit(format!("{call} {pool}"), |handle| job(handle.get()?))?;
-        Ok(PoolReply::Pending(pending))
+        worker.submit(format!("{call} {pool}"), |handle| job(handle.get()?))
     }
 
     /// The space that a fully written zvol takes from `available` in this pool, in bytes. It
@@ -177,48 +163,34 @@ impl Zfs {
     ) -> Result<u64, Error> {
         check_size(pool, volsize, volblocksize)?;
         if volsize > VOLSIZE_MAX {
-            return Err(Error::BadProperty {
-                name: pool.to_owned(),
-                property: "volsize".to_owned(),
-                value: volsize.to_string(),
-                detail: "is more than 1 EiB".to_owned(),
-            });
+            let (size, why) = (volsize.to_string(), "is more than 1 EiB");
+            return Err(Error::bad_property(pool, "volsize", &size, why));
         }
-        let pool_c = name::dataset(pool)?;
+        let name = name::dataset(pool)?;
         refuse_suspended(Path::new(PROC), pool)?;
-        let subject = pool;
-        let pool = pool.to_owned();
-        let reply = self.submit("zvol_volsize_to_reservation", subject, move |handle| {
-            let mut open = open_pool(handle, &pool_c, &pool)?;
-            let mut list = NvList::new(handle.libraries())
-                .map_err(|errno| SysError::new("nvlist_alloc", &pool, errno))?;
-            list.add_u64(c"volblocksize", volblocksize)
-                .map_err(|errno| SysError::new("nvlist_add_uint64", &pool, errno))?;
-            Ok(open.reservation(volsize, &mut list))
+        let mut list = NvList::new(self.libraries, pool)?;
+        list.add_u64(pool, c"volblocksize", volblocksize)?;
+        let pending = self.submit("zvol_volsize_to_reservation", pool, move |handle| {
+            Ok(open_pool(handle, &name)?.reservation(volsize, &mut list))
         })?;
-        reply.wait(self.deadline())
+        pending.wait(self.deadline())
     }
 }
 
-/// Opens an imported pool. `own` is `name` as text, for the error.
-pub(super) fn open_pool<'h>(
-    handle: &'h Handle,
-    name: &CStr,
-    own: &str,
-) -> Result<PoolHandle<'h>, Error> {
-    handle
-        .open_pool(name)
-        .map_err(|failure| error::libzfs_failed("zpool_open_canfail", own, failure))
+/// Opens an imported pool.
+pub(super) fn open_pool<'h>(handle: &'h Handle, name: &CStr) -> Result<PoolHandle<'h>, Error> {
+    let failed = |e| error::libzfs_failed("zpool_open_canfail", &name.to_string_lossy(), e);
+    handle.open_pool(name).map_err(failed)
 }
 
 /// A reply about a pool, which may need a call that is still running.
-enum PoolReply<T> {
-    Known(T),
-    Pending(PendingCall<T, Handle>),
+enum PoolReply {
+    Known(Pool),
+    Pending(PendingCall<Pool, Handle>),
 }
 
-impl<T> PoolReply<T> {
-    fn wait(self, deadline: Instant) -> Result<T, Error> {
+impl PoolReply {
+    fn wait(self, deadline: Instant) -> Result<Pool, Error> {
         match self {
             Self::Known(answer) => Ok(answer),
             Self::Pending(call) => call.wait(deadline),
@@ -242,30 +214,20 @@ impl From<PoolState> for Pool {
 const VOLSIZE_MAX: u64 = 1 << 60;
 
 fn read_pool(open: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, Error> {
-    let name = open.name();
-    let (size, allocated, free, read_only) = (
-        open.number(c"size"),
-        open.number(c"allocated"),
-        open.number(c"free"),
-        open.number(c"readonly"),
-    );
-    let PoolState { guid, health, .. } = state(open)?;
+    let [size, allocated, free, read_only] =
+        [c"size", c"allocated", c"free", c"readonly"].map(|name| open.number(name).unwrap_or(0));
+    let state = state(open)?;
     let config = config(open)?;
-    let root = match config.get("vdev_tree") {
-        Some(Value::List(root)) => Some(root),
-        _ => None,
-    };
+    let root = config.list("vdev_tree");
     Ok(Pool {
-        guid,
-        health,
-        size: size.unwrap_or_default(),
-        allocated: allocated.unwrap_or_default(),
-        free: free.unwrap_or_default(),
-        has_errors: number(config, "error_count").is_some_and(|count| count > 0),
-        is_read_only: read_only.is_some_and(|value| value != 0),
+        size,
+        allocated,
+        free,
+        has_errors: config.number("error_count").is_some_and(|count| count > 0),
+        is_read_only: read_only != 0,
         has_checkpoint: root.is_some_and(has_checkpoint),
         vdevs: root.map_or_else(Vec::new, |root| children(root, libraries)),
-        name,
+        ..state.into()
     })
 }
 
@@ -278,7 +240,7 @@ fn has_checkpoint(root: NvRef<'_>) -> bool {
 
 /// Makes no call to the kernel, which returned this when the pool was opened.
 fn state(open: &PoolHandle<'_>) -> Result<PoolState, Error> {
-    let guid = number(config(open)?, "pool_guid");
+    let guid = config(open)?.number("pool_guid");
     Ok(PoolState {
         guid: guid.ok_or_else(|| unreadable(open, "the configuration has no GUID"))?,
         health: open.health().unwrap_or_default(),
@@ -311,6 +273,9 @@ fn children(vdev: NvRef<'_>, libraries: &Libraries) -> Vec<Vdev> {
 const REMOVED_VDEV_TYPES: [&str; 3] = ["hole", "indirect", "missing"];
 
 pub(super) fn describe(vdev: NvRef<'_>, libraries: &Libraries) -> Vdev {
+    // Indexes into `vdev_stat_t` (`sys/fs/zfs.h`), which only grows at its end.
+    const STATE: usize = 1;
+    const AUX: usize = 2;
     let stats = match vdev.get("vdev_stats") {
         Some(Value::Numbers(stats)) => stats,
         _ => Vec::new(),
@@ -318,53 +283,31 @@ pub(super) fn describe(vdev: NvRef<'_>, libraries: &Libraries) -> Vdev {
     let stat = |at: usize| stats.get(at).copied();
     Vdev {
         name: vdev_name(vdev),
-        guid: number(vdev, "guid").unwrap_or_default(),
-        state: stat(stats::STATE).map_or_else(String::new, |state| {
-            libraries.vdev_state(state, stat(stats::AUX).unwrap_or_default())
+        state: stat(STATE).map_or_else(String::new, |state| {
+            libraries.vdev_state(state, stat(AUX).unwrap_or_default())
         }),
-        read_errors: stat(stats::READ_ERRORS).unwrap_or_default(),
-        write_errors: stat(stats::WRITE_ERRORS).unwrap_or_default(),
-        checksum_errors: stat(stats::CHECKSUM_ERRORS).unwrap_or_default(),
-        is_log: number(vdev, "is_log").is_some_and(|is_log| is_log != 0),
+        is_log: vdev.number("is_log").is_some_and(|is_log| is_log != 0),
         children: children(vdev, libraries),
     }
 }
 
-/// Indexes into `vdev_stat_t` (`sys/fs/zfs.h`), which only grows at its end.
-mod stats {
-    /// The first number is a time stamp.
-    pub(super) const STATE: usize = 1;
-    pub(super) const AUX: usize = 2;
-    /// Before this are five numbers about space, and the operations and bytes of six I/O types.
-    pub(super) const READ_ERRORS: usize = 3 + 5 + 2 * 6;
-    pub(super) const WRITE_ERRORS: usize = READ_ERRORS + 1;
-    pub(super) const CHECKSUM_ERRORS: usize = WRITE_ERRORS + 1;
-}
-
 fn vdev_name(vdev: NvRef<'_>) -> String {
-    if let Some(Value::Text(path)) = vdev.get("path") {
+    if let Some(path) = vdev.text("path") {
         return path;
     }
     let kind = text(vdev, "type");
-    let parity = number(vdev, "nparity").map_or_else(String::new, |parity| parity.to_string());
-    match number(vdev, "id") {
+    let parity = vdev
+        .number("nparity")
+        .map_or_else(String::new, |parity| parity.to_string());
+    match vdev.number("id") {
         Some(id) => format!("{kind}{parity}-{id}"),
         None => kind,
     }
 }
 
-pub(super) fn number(list: NvRef<'_>, name: &str) -> Option<u64> {
-    match list.get(name) {
-        Some(Value::U64(number)) => Some(number),
-        _ => None,
-    }
-}
-
+/// A string of a configuration; empty when it is missing.
 pub(super) fn text(list: NvRef<'_>, name: &str) -> String {
-    match list.get(name) {
-        Some(Value::Text(text)) => text,
-        _ => String::new(),
-    }
+    list.text(name).unwrap_or_default()
 }
 
 /// The state of a pool, from `<proc>/spl/kstat/zfs/<pool>/state`: `ONLINE`, `DEGRADED`,
@@ -375,13 +318,10 @@ pub fn imported_state(proc: &Path, pool: &str) -> Result<String, SysError> {
 }
 
 fn read_kstat(proc: &Path, pool: &str, name: &str) -> Result<String, SysError> {
-    let is_name = !pool.is_empty() && !pool.starts_with('.') && !pool.contains('/');
-    match is_name {
-        true => Ok(
-            attr::read_if_present(&proc.join(KSTATS).join(pool).join(name))?.unwrap_or_default(),
-        ),
-        false => Err(SysError::new("open", format!("{pool:?}"), Errno::EINVAL)),
+    if pool.is_empty() || pool.starts_with('.') || pool.contains('/') {
+        return Err(SysError::new("open", format!("{pool:?}"), Errno::EINVAL));
     }
+    Ok(attr::read_if_present(&proc.join(KSTATS).join(pool).join(name))?.unwrap_or_default())
 }
 
 const KSTATS: &str = "spl/kstat/zfs";

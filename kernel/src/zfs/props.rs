@@ -1,13 +1,12 @@
 //! Conversion of properties between text and the types that the kernel uses.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 
 use super::ffi::handle::Dataset;
 use super::ffi::nvlist::{NvList, NvRef, Value};
 use super::ffi::{Kind, Libraries, PropType};
 use super::keys::Encryption;
 use super::{Error, Properties, name};
-use crate::error::SysError;
 
 /// How a dataset is created, which decides the properties that it can be given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,63 +39,57 @@ impl<'a> PropertyList<'a> {
         dataset: &'a str,
         creation: Creation,
     ) -> Result<Self, Error> {
-        let list = NvList::new(libraries)
-            .map_err(|errno| SysError::new("nvlist_alloc", dataset, errno))?;
         Ok(Self {
             libraries,
             dataset,
             creation,
-            list,
+            list: NvList::new(libraries, dataset)?,
             names: Vec::new(),
         })
     }
 
     /// Adds a native property with a text value. The error says why ZFS would refuse it.
     pub(super) fn native(&mut self, property: &'a str, value: &str) -> Result<(), Error> {
-        let bad = |detail: String| Error::BadProperty {
-            name: self.dataset.to_owned(),
-            property: property.to_owned(),
-            value: value.to_owned(),
-            detail,
-        };
-        let nul = |_| bad("contains a NUL".to_owned());
+        let dataset = self.dataset;
+        let bad = |why: &str| Error::bad_property(dataset, property, value, why);
+        let nul = |_| bad("contains a NUL");
         let name = CString::new(property).map_err(nul)?;
         let text = CString::new(value).map_err(nul)?;
         if self.names.contains(&property) {
-            return Err(bad("given twice".to_owned()));
+            return Err(bad("given twice"));
         }
         let prop = self
             .libraries
             .prop(&name)
-            .ok_or_else(|| bad("this version of ZFS has no such property".to_owned()))?;
+            .ok_or_else(|| bad("this version of ZFS has no such property"))?;
         match (self.creation, self.libraries.is_set_once(prop)) {
             (Creation::New(_), true) => {}
             (Creation::Clone(_), true) => {
-                return Err(bad("a clone takes it from its origin".to_owned()));
+                return Err(bad("a clone takes it from its origin"));
             }
             (_, false) if self.libraries.can_be_set(prop) => {}
-            (_, false) => return Err(bad("is read-only".to_owned())),
+            (_, false) => return Err(bad("is read-only")),
         }
         let kind = self.creation.kind();
         if !self.libraries.applies_to(prop, kind) {
-            return Err(bad(format!("does not apply to a {}", kind_name(kind))));
+            return Err(bad(&format!("does not apply to a {}", kind_name(kind))));
         }
         match self.libraries.prop_type(prop) {
             Some(PropType::Number) => {
                 let number = number(value).ok_or_else(|| {
-                    bad("is not a number of bytes, one with K, M, G, T, P or E, or none".to_owned())
+                    bad("is not a number of bytes, one with K, M, G, T, P or E, or none")
                 })?;
-                self.add_u64(&name, number)?;
+                self.list.add_u64(dataset, &name, number)?;
             }
             Some(PropType::Index) => {
                 let index = self.libraries.index_of(prop, &text);
                 let index = index.ok_or_else(|| {
-                    bad(format!("must be one of {}", self.libraries.values(prop)))
+                    bad(&format!("must be one of {}", self.libraries.values(prop)))
                 })?;
-                self.add_u64(&name, index)?;
+                self.list.add_u64(dataset, &name, index)?;
             }
-            Some(PropType::String) => self.add_string(&name, &text)?,
-            None => return Err(bad("has a type that zvolt does not know".to_owned())),
+            Some(PropType::String) => self.list.add_string(dataset, &name, &text)?,
+            None => return Err(bad("has a type that zvolt does not know")),
         }
         self.names.push(property);
         Ok(())
@@ -124,23 +117,11 @@ impl<'a> PropertyList<'a> {
     }
 
     /// Adds a user property.
-    pub(super) fn user(&mut self, property: &'a str, value: &str) -> Result<(), Error> {
+    fn user(&mut self, property: &'a str, value: &str) -> Result<(), Error> {
         let (name, text) = name::user_property(self.dataset, property, value)?;
-        self.add_string(&name, &text)?;
+        self.list.add_string(self.dataset, &name, &text)?;
         self.names.push(property);
         Ok(())
-    }
-
-    fn add_u64(&mut self, name: &CStr, value: u64) -> Result<(), Error> {
-        self.list
-            .add_u64(name, value)
-            .map_err(|errno| SysError::new("nvlist_add_uint64", self.dataset, errno).into())
-    }
-
-    fn add_string(&mut self, name: &CStr, value: &CStr) -> Result<(), Error> {
-        self.list
-            .add_string(name, value)
-            .map_err(|errno| SysError::new("nvlist_add_string", self.dataset, errno).into())
     }
 
     /// The list, and the names in it. Errors show the names, because the kernel does not say which
@@ -182,28 +163,11 @@ fn number(text: &str) -> Option<u64> {
 
 /// All properties of an open dataset. Of user properties, only those that are set on the dataset
 /// itself.
-pub(super) fn read(
-    dataset: &Dataset<'_>,
-    libraries: &'static Libraries,
-    own_name: &str,
-) -> Properties {
-    let mut properties = Properties::new();
+pub(super) fn read(dataset: &Dataset<'_>) -> Properties {
     let Some(all) = dataset.properties() else {
-        return properties;
+        return Properties::new();
     };
-    for (property, entry) in all.pairs() {
-        let Value::List(entry) = entry else {
-            continue;
-        };
-        let text = if property.contains(':') {
-            user_text(entry, own_name)
-        } else {
-            native_text(libraries, &property, entry)
-        };
-        if let Some(text) = text {
-            properties.insert(property, text);
-        }
-    }
+    let mut properties = texts(dataset, all.lists());
     // `type` in the list is a number of the DMU, so it is replaced.
     if let Some(kind) = dataset.kind() {
         properties.insert("type".to_owned(), kind_name(kind).to_owned());
@@ -212,40 +176,34 @@ pub(super) fn read(
 }
 
 /// The local properties of an open dataset: those that are neither inherited nor received.
-pub(super) fn local(
+pub(super) fn local(dataset: &Dataset<'_>) -> Properties {
+    let name = Some(dataset.name());
+    let all = dataset.properties().into_iter().flat_map(NvRef::lists);
+    let local = all.filter(|(_, entry)| entry.text("source") == name);
+    texts(dataset, local)
+}
+
+/// The values of these properties as text, without the user properties that are not local.
+fn texts<'a>(
     dataset: &Dataset<'_>,
-    libraries: &'static Libraries,
-    own_name: &str,
+    entries: impl Iterator<Item = (String, NvRef<'a>)>,
 ) -> Properties {
-    let Some(all) = dataset.properties() else {
-        return Properties::new();
-    };
-    let is_local = |entry: NvRef<'_>| match entry.get("source") {
-        Some(Value::Text(source)) => source == own_name,
-        _ => false,
-    };
-    all.pairs()
-        .filter_map(|(property, entry)| match entry {
-            Value::List(entry) if property.contains(':') => {
-                Some((property, user_text(entry, own_name)?))
-            }
-            Value::List(entry) if is_local(entry) => {
-                let text = native_text(libraries, &property, entry)?;
-                Some((property, text))
-            }
-            _ => None,
-        })
-        .collect()
+    let (libraries, name) = (dataset.handle().libraries(), dataset.name());
+    let texts = entries.filter_map(|(property, entry)| {
+        let text = match property.contains(':') {
+            true => user_text(entry, &name),
+            false => native_text(libraries, &property, entry),
+        };
+        Some((property, text?))
+    });
+    texts.collect()
 }
 
 /// The user properties in a property list whose source is `source`.
 pub(super) fn user_properties(all: NvRef<'_>, source: &str) -> Properties {
-    all.pairs()
+    all.lists()
         .filter(|(property, _)| property.contains(':'))
-        .filter_map(|(property, entry)| match entry {
-            Value::List(entry) => Some((property, user_text(entry, source)?)),
-            _ => None,
-        })
+        .filter_map(|(property, entry)| Some((property, user_text(entry, source)?)))
         .collect()
 }
 
@@ -258,10 +216,7 @@ pub(super) fn received(dataset: &Dataset<'_>) -> Properties {
 
 /// The value of a user property, also when it is inherited or received.
 pub(super) fn effective_user_value(dataset: &Dataset<'_>, property: &str) -> Option<String> {
-    match list_of(dataset.properties()?, property)?.get("value")? {
-        Value::Text(value) => Some(value),
-        _ => None,
-    }
+    dataset.properties()?.list(property)?.text("value")
 }
 
 /// The source of a received property (`ZPROP_SOURCE_VAL_RECVD`).
@@ -269,35 +224,21 @@ const RECEIVED: &str = "$recvd";
 
 /// The value of a native property that is a number.
 pub(super) fn number_of(all: NvRef<'_>, property: &str) -> Option<u64> {
-    match list_of(all, property)?.get("value")? {
-        Value::U64(number) => Some(number),
-        _ => None,
-    }
+    all.list(property)?.number("value")
 }
 
 /// The value of a native property that is a list of names; `None` when the property is missing.
 pub(super) fn names_of(all: NvRef<'_>, property: &str) -> Option<Vec<String>> {
-    match list_of(all, property)?.get("value")? {
-        Value::List(names) => Some(names.pairs().map(|(name, _)| name).collect()),
-        _ => None,
-    }
-}
-
-fn list_of<'a>(all: NvRef<'a>, property: &str) -> Option<NvRef<'a>> {
-    match all.get(property)? {
-        Value::List(entry) => Some(entry),
-        _ => None,
-    }
+    let names = all.list(property)?.list("value")?;
+    Some(names.pairs().map(|(name, _)| name).collect())
 }
 
 /// The value of a user property, if it has the source `from`. For local properties, that is the
 /// name of the dataset itself. The source of an inherited value is an ancestor, and that of a
 /// received one is [`RECEIVED`]; neither proves whose the dataset is.
 fn user_text(entry: NvRef<'_>, from: &str) -> Option<String> {
-    match (entry.get("value"), entry.get("source")) {
-        (Some(Value::Text(value)), Some(Value::Text(source))) if source == from => Some(value),
-        _ => None,
-    }
+    let is_from = entry.text("source")? == from;
+    entry.text("value").filter(|_| is_from)
 }
 
 fn native_text(libraries: &Libraries, property: &str, entry: NvRef<'_>) -> Option<String> {

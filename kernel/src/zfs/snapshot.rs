@@ -1,6 +1,6 @@
 //! Snapshots: creating them in groups, reading, destroying, and rolling back.
 
-use std::ffi::{CStr, CString, c_int};
+use std::ffi::{CStr, c_int};
 use std::ops::Deref;
 
 use nix::errno::Errno;
@@ -79,29 +79,28 @@ impl Zfs {
         user_properties: &[(String, String)],
     ) -> Result<(), Error> {
         let first = check_group(names)?;
-        let mut list = self.new_list(first)?;
-        for name in names {
-            add_name(&mut list, name)?;
-        }
-        let mut properties = self.new_list(first)?;
-        for (property, value) in user_properties {
-            let (name, text) = name::user_property(first, property, value)?;
-            properties
-                .add_string(&name, &text)
-                .map_err(|errno| SysError::new("nvlist_add_string", first, errno))?;
-        }
+        let mut list = self.list_of_names(first, names)?;
+        let checked = user_properties
+            .iter()
+            .map(|(key, value)| name::user_property(first, key, value));
+        let checked: Vec<_> = checked.collect::<Result<_, _>>()?;
+        let mut properties = NvList::of_strings(self.libraries, first, &checked)?;
         self.with_core("lzc_snapshot", first, move |zfs| {
             zfs.snapshot(&mut list, &mut properties)
         })?
-        .map_err(|refusal| {
-            let (snapshot, code) = first_refused(names, &refusal);
-            let dataset = name::dataset_of(snapshot);
-            match (code, name::dataset(dataset)) {
-                (libc::ENOENT, Ok(name)) => self.not_found(dataset, &name),
-                (libc::ENOENT, Err(error)) => error,
-                (code, _) => error::snapshot_failed(snapshot, code),
-            }
+        .map_err(|refusal| match first_refused(names, &refusal) {
+            (snapshot, libc::ENOENT) => self.not_found(name::dataset_of(snapshot)),
+            (snapshot, code) => error::snapshot_failed(snapshot, code),
         })
+    }
+
+    /// A list with the names of these snapshots, and no values.
+    fn list_of_names(&self, subject: &str, snapshots: &[String]) -> Result<NvList, Error> {
+        let mut list = NvList::new(self.libraries, subject)?;
+        for snapshot in snapshots {
+            list.add_name(snapshot, &name::snapshot(snapshot)?)?;
+        }
+        Ok(list)
     }
 
     /// Sets a user property of a snapshot (`zfs_prop_set`).
@@ -112,121 +111,88 @@ impl Zfs {
         value: &str,
     ) -> Result<(), Error> {
         let name = name::snapshot(snapshot)?;
-        let (property_c, value_c) = name::user_property(snapshot, property, value)?;
-        let (own, property, value) = (snapshot.to_owned(), property.to_owned(), value.to_owned());
-        self.with_handle("zfs_prop_set", snapshot, move |handle| {
-            let mut open = open_dataset(handle, &name, &own)?;
-            open.set(&property_c, &value_c).map_err(|failure| {
-                error::set_property_failed("zfs_prop_set", &own, &property, &value, failure)
-            })
-        })
+        self.set(name, name::user_property(snapshot, property, value)?)
     }
 
     /// The user properties that came with a snapshot from another pool.
     pub fn received_snapshot_properties(&self, snapshot: &str) -> Result<Properties, Error> {
-        let (name, own) = (name::snapshot(snapshot)?, snapshot.to_owned());
-        self.with_handle("zfs_open", snapshot, move |handle| {
-            Ok(props::received(&open_dataset(handle, &name, &own)?))
-        })
+        let name = name::snapshot(snapshot)?;
+        self.with_dataset("zfs_open", name, |open| Ok(props::received(open)))
     }
 
     /// The snapshots of a dataset, without those of its children, oldest first. [`Error::NotFound`]
     /// when the dataset does not exist.
     pub fn snapshots(&self, dataset: &str) -> Result<Vec<SnapshotAndClones>, Error> {
-        let name = name::dataset(dataset)?;
-        let (own, open_name) = (dataset.to_owned(), name.clone());
-        let found = self.with_handle("zfs_iter_snapshots", dataset, move |handle| {
-            let open = open_dataset(handle, &open_name, &own)?;
-            let snapshots = open
-                .snapshots()
-                .map_err(|failure| error::libzfs_failed("zfs_iter_snapshots", &own, failure))?;
-            let mut snapshots = snapshots
-                .iter()
-                .map(read_properties)
-                .collect::<Result<Vec<_>, _>>()?;
-            snapshots.sort_by_key(|snapshot| snapshot.createtxg);
-            Ok(snapshots)
+        let call = "zfs_iter_snapshots";
+        let found = self.with_dataset(call, name::dataset(dataset)?, move |open| {
+            let failed = |failure| error::libzfs_failed(call, &open.name(), failure);
+            let snapshots = open.snapshots().map_err(failed)?;
+            snapshots.iter().map(read_properties).collect()
         });
-        self.confirm_not_found(dataset, &name, found)
+        let mut snapshots: Vec<SnapshotAndClones> = self.confirm_not_found(dataset, found)?;
+        snapshots.sort_by_key(|snapshot| snapshot.createtxg);
+        Ok(snapshots)
     }
 
     /// The snapshots named `component` of all datasets directly below `parent`; none when the
     /// parent does not exist.
     pub fn snapshots_called(&self, parent: &str, component: &str) -> Result<Vec<Snapshot>, Error> {
-        let name = name::dataset(parent)?;
+        name::dataset(parent)?;
         name::snapshot(&format!("{parent}@{component}"))?;
-        let (own, open_name, component) = (parent.to_owned(), name.clone(), component.to_owned());
-        let found = self.with_handle("zfs_iter_filesystems", parent, move |handle| {
-            let open = open_dataset(handle, &open_name, &own)?;
-            let children = open
-                .children()
-                .map_err(|failure| error::libzfs_failed("zfs_iter_filesystems", &own, failure))?;
-            let mut found = Vec::new();
-            for child in &children {
-                let path = format!("{}@{component}", child.name());
-                // If the name is too long, such a snapshot cannot exist.
-                let Ok(path_c) = name::snapshot(&path) else {
-                    continue;
-                };
-                if let Some(snapshot) = if_found(open_dataset(handle, &path_c, &path))? {
-                    found.push(read_properties(&snapshot)?.snapshot);
-                }
+        let component = component.to_owned();
+        self.read_children(parent, move |child| {
+            // If the name is too long, such a snapshot cannot exist.
+            let Ok(name) = name::snapshot(&format!("{}@{component}", child.name())) else {
+                return Ok(None);
+            };
+            match if_found(open_dataset(child.handle(), &name))? {
+                Some(open) => Ok(Some(read_properties(&open)?.snapshot)),
+                None => Ok(None),
             }
-            Ok(found)
-        });
-        self.empty_if_missing(parent, &name, found)
+        })
     }
 
     /// A single snapshot. [`Error::NotFound`] when it does not exist.
     ///
     /// libzfs would find all of its clones, too. A channel program reads only what is needed here.
     pub fn snapshot_info(&self, snapshot: &str) -> Result<Snapshot, Error> {
-        let name = name::snapshot(snapshot)?;
-        let pool = name::dataset(name::pool(snapshot))?;
-        let mut arguments = self.new_list(snapshot)?;
-        let dataset = name::dataset(name::dataset_of(snapshot))?;
-        arguments
-            .add_string(c"snapshot", &name)
-            .and_then(|()| arguments.add_string(c"dataset", &dataset))
-            .map_err(|errno| SysError::new("nvlist_add_string", snapshot, errno))?;
-        let own = snapshot.to_owned();
-        let answer = self.with_core("lzc_channel_program_nosync", snapshot, move |zfs| {
+        let call = "lzc_channel_program_nosync";
+        let mut arguments = self.program_arguments(snapshot)?;
+        let (pool, own) = (name::dataset(name::pool(snapshot))?, snapshot.to_owned());
+        let answer = self.with_core(call, snapshot, move |zfs| {
             let answer = zfs.read_by_program(&pool, READ, &mut arguments)?;
-            let found = match answer.as_ref().get("return") {
-                Some(Value::List(found)) => from_answer(&own, found),
-                _ => return Ok(None),
-            };
-            let incomplete = |property| (libc::EBADMSG, format!("ZFS did not return {property}"));
-            found.map(Some).map_err(incomplete)
+            let found = answer.as_ref().list("return");
+            let found = found.map(|found| from_answer(&own, found)).transpose();
+            found.map_err(|property| (libc::EBADMSG, format!("ZFS did not return {property}")))
         })?;
         match answer {
             Ok(Some(found)) => Ok(found),
-            Ok(None) | Err((libc::ENOENT, _)) => Err(self.not_found(snapshot, &name)),
-            Err((code, message)) => Err(error::read_snapshot_failed(snapshot, code, &message)),
+            Ok(None) | Err((libc::ENOENT, _)) => Err(self.not_found(snapshot)),
+            Err((code, message)) => Err(error::program_failed(call, snapshot, code, &message)),
         }
+    }
+
+    /// The arguments of [`READ`] and [`ROLLBACK`].
+    fn program_arguments(&self, snapshot: &str) -> Result<NvList, Error> {
+        let pairs = [
+            (c"snapshot", name::snapshot(snapshot)?),
+            (c"dataset", name::dataset(name::dataset_of(snapshot))?),
+        ];
+        Ok(NvList::of_strings(self.libraries, snapshot, &pairs)?)
     }
 
     /// A single snapshot with its clones. [`Error::NotFound`] when it does not exist.
     pub fn snapshot_and_clones(&self, snapshot: &str) -> Result<SnapshotAndClones, Error> {
         let name = name::snapshot(snapshot)?;
-        let (own, open_name) = (snapshot.to_owned(), name.clone());
-        let found = self.with_handle("zfs_open", snapshot, move |handle| {
-            let open = open_dataset(handle, &open_name, &own)?;
-            read_properties(&open)
-        });
-        self.confirm_not_found(snapshot, &name, found)
+        let found = self.with_dataset("zfs_open", name, |open| read_properties(open));
+        self.confirm_not_found(snapshot, found)
     }
 
     /// Passes on a result, but confirms [`Error::NotFound`]: it only applies when the pool is
     /// imported.
-    fn confirm_not_found<T>(
-        &self,
-        own: &str,
-        name: &CStr,
-        found: Result<T, Error>,
-    ) -> Result<T, Error> {
+    fn confirm_not_found<T>(&self, subject: &str, found: Result<T, Error>) -> Result<T, Error> {
         match found {
-            Err(Error::NotFound { .. }) => Err(self.not_found(own, name)),
+            Err(Error::NotFound { .. }) => Err(self.not_found(subject)),
             other => other,
         }
     }
@@ -235,28 +201,22 @@ impl Zfs {
     /// it does not exist. [`Error::Busy`] when it has clones or holds and must be destroyed now,
     /// and in any case when it is being sent or its device is open.
     pub fn destroy_snapshot(&self, snapshot: &str, when: Destroy) -> Result<(), Error> {
-        let name = name::snapshot(snapshot)?;
+        name::snapshot(snapshot)?;
         // lzc_destroy_snaps succeeds for a snapshot that does not exist.
-        if !self.is_there(snapshot, &name)? {
-            return Err(Error::NotFound {
-                name: snapshot.to_owned(),
-            });
+        if !self.is_there(snapshot)? {
+            return Err(Error::not_found(snapshot));
         }
-        let mut list = self.new_list(snapshot)?;
-        add_name(&mut list, snapshot)?;
+        let mut list = self.list_of_names(snapshot, &[snapshot.to_owned()])?;
         self.with_core("lzc_destroy_snaps", snapshot, move |zfs| {
             zfs.destroy_snapshots(&mut list, when == Destroy::Deferred)
         })?
         .map_err(|refusal| match code_of(snapshot, &refusal) {
-            libc::ENOENT => self.not_found(snapshot, &name),
-            code @ (libc::EEXIST | libc::EBUSY) => Error::Busy {
-                name: snapshot.to_owned(),
-                detail: error::why_snapshot_is_busy(
-                    self.snapshot_and_clones(snapshot).ok().as_ref(),
-                    code,
-                ),
-            },
-            code => error::destroy_snapshot_failed(snapshot, code),
+            libc::ENOENT => self.not_found(snapshot),
+            code @ (libc::EEXIST | libc::EBUSY) => {
+                let found = self.snapshot_and_clones(snapshot).ok();
+                Error::busy(snapshot, error::why_snapshot_is_busy(found.as_ref(), code))
+            }
+            code => error::lzc_failed("lzc_destroy_snaps", snapshot, code),
         })
     }
 
@@ -267,16 +227,8 @@ impl Zfs {
     /// that, and it checks which snapshot is the newest in the same transaction group as the
     /// rollback.
     pub fn rollback_to(&self, snapshot: &str) -> Result<(), Error> {
-        let name = name::snapshot(snapshot)?;
-        let dataset = name::dataset_of(snapshot);
-        let dataset_name = name::dataset(dataset)?;
+        let mut arguments = self.program_arguments(snapshot)?;
         let pool = name::dataset(name::pool(snapshot))?;
-        let mut arguments = self.new_list(snapshot)?;
-        for (key, value) in [(c"dataset", &dataset_name), (c"snapshot", &name)] {
-            arguments
-                .add_string(key, value)
-                .map_err(|errno| SysError::new("nvlist_add_string", snapshot, errno))?;
-        }
         let answer = self.with_core("zfs.sync.rollback", snapshot, move |zfs| {
             zfs.run_program(&pool, ROLLBACK, &mut arguments)
         })?;
@@ -289,14 +241,11 @@ impl Zfs {
             Err(failure) => failure,
         };
         Err(match code {
-            libc::ENOENT => self.not_found(dataset, &dataset_name),
-            libc::EEXIST | libc::ESRCH => match self.is_there(snapshot, &name) {
-                Ok(true) => error::rollback_failed(snapshot, libc::EEXIST, &message),
-                Ok(false) => Error::NotFound {
-                    name: snapshot.to_owned(),
-                },
-                Err(error) => error,
-            },
+            libc::ENOENT => self.not_found(name::dataset_of(snapshot)),
+            libc::EEXIST | libc::ESRCH => {
+                let not_newest = error::rollback_failed(snapshot, libc::EEXIST, &message);
+                self.not_found_or(snapshot, not_newest)
+            }
             code => error::rollback_failed(snapshot, code, &message),
         })
     }
@@ -341,12 +290,6 @@ const ROLLBACK: &CStr = c"
     local errno = zfs.sync.rollback(arg['dataset'])
     return errno
 ";
-
-fn add_name(list: &mut NvList, snapshot: &str) -> Result<(), Error> {
-    let name: CString = name::snapshot(snapshot)?;
-    list.add_name(&name)
-        .map_err(|errno| SysError::new("nvlist_add_boolean", snapshot, errno).into())
-}
 
 /// Checks the names for [`Zfs::snapshot`] and returns the first. For a wrong group, the kernel only
 /// returns `EXDEV`.
@@ -402,9 +345,7 @@ fn from_answer(name: &str, all: NvRef<'_>) -> Result<Snapshot, &'static str> {
         _ => Err(property),
     };
     let unsigned = |property| number(property).map(i64::cast_unsigned);
-    let Some(Value::List(user)) = all.get("user") else {
-        return Err("user");
-    };
+    let user = all.list("user").ok_or("user")?;
     let text = |(property, value)| match value {
         Value::Text(value) => Some((property, value)),
         _ => None,
@@ -418,20 +359,17 @@ fn from_answer(name: &str, all: NvRef<'_>) -> Result<Snapshot, &'static str> {
         referenced: unsigned("referenced")?,
         volsize: unsigned("volsize").ok(),
         holds: unsigned("userrefs")?,
-        is_deferred: matches!(all.get("defer_destroy"), Some(Value::Text(on)) if on == "on"),
+        is_deferred: all.text("defer_destroy").is_some_and(|on| on == "on"),
         user_properties: user.pairs().filter_map(text).collect(),
     })
 }
 
 fn read_properties(open: &Dataset<'_>) -> Result<SnapshotAndClones, Error> {
     let name = open.name();
-    match open.properties().map(|all| from_properties(&name, all)) {
-        Some(Ok(snapshot)) => Ok(snapshot),
-        Some(Err(property)) => Err(SysError::new("zfs_get_all_props", &name, Errno::EBADMSG)
-            .with_detail(format!("ZFS did not return {property}"))
-            .into()),
-        None => Err(SysError::new("zfs_get_all_props", &name, Errno::EBADMSG).into()),
-    }
+    let unreadable = || SysError::new("zfs_get_all_props", &name, Errno::EBADMSG);
+    let lacks = |property| unreadable().with_detail(format!("ZFS did not return {property}"));
+    let all = open.properties().ok_or_else(unreadable)?;
+    Ok(from_properties(&name, all).map_err(lacks)?)
 }
 
 /// Builds a snapshot from its properties. The error is the name of a missing property.

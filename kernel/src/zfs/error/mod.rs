@@ -2,7 +2,7 @@
 
 mod snapshots;
 
-use std::ffi::{CString, c_int};
+use std::ffi::c_int;
 
 use nix::errno::Errno;
 use nix::libc;
@@ -12,8 +12,7 @@ use super::{Error, SnapshotAndClones, name};
 use crate::error::SysError;
 
 pub(super) use snapshots::{
-    destroy_snapshot_failed, promote_failed, read_snapshot_failed, rollback_failed,
-    snapshot_failed, why_snapshot_is_busy,
+    promote_failed, rollback_failed, snapshot_failed, why_snapshot_is_busy,
 };
 
 /// The values of `zfs_errno_t` (`sys/fs/zfs.h`) that the calls here can return.
@@ -47,24 +46,41 @@ mod ezfs {
     pub(super) const NOSPC: c_int = 2032;
 }
 
+impl Error {
+    pub(super) fn not_found(name: &str) -> Self {
+        Self::NotFound { name: name.into() }
+    }
+
+    pub(super) fn busy(name: &str, detail: impl Into<String>) -> Self {
+        let (name, detail) = (name.into(), detail.into());
+        Self::Busy { name, detail }
+    }
+
+    pub(super) fn no_space(name: &str, detail: impl Into<String>) -> Self {
+        let (name, detail) = (name.into(), detail.into());
+        Self::NoSpace { name, detail }
+    }
+
+    pub(super) fn bad_property(name: &str, property: &str, value: &str, detail: &str) -> Self {
+        Self::BadProperty {
+            name: name.into(),
+            property: property.into(),
+            value: value.into(),
+            detail: detail.into(),
+        }
+    }
+}
+
 /// The error of a failed `lzc_create` or `lzc_clone`. `names` are the properties that it was given.
 pub(super) fn create_failed(call: &'static str, dataset: &str, names: &str, code: c_int) -> Error {
-    let bad = |property: &str, detail: &str| Error::BadProperty {
-        name: dataset.to_owned(),
-        property: property.to_owned(),
-        value: String::new(),
-        detail: format!("{detail} ({})", code_name(code)),
+    let bad = |property: &str, why: &str| {
+        let detail = format!("{why} ({})", code_name(code));
+        Error::bad_property(dataset, property, "", &detail)
     };
+    let hinted = |hint| sys_error(call, dataset, code, hint);
     match code {
-        libc::ENOENT => Error::NotFound {
-            name: name::parent(dataset).unwrap_or(dataset).to_owned(),
-        },
-        libc::EACCES => sys_error(
-            call,
-            dataset,
-            code,
-            "the key of its parent is not loaded: zfs load-key",
-        ),
+        libc::ENOENT => Error::not_found(name::parent(dataset).unwrap_or(dataset)),
+        libc::EACCES => hinted("the key of its parent is not loaded: zfs load-key"),
         libc::EDOM => bad("volblocksize", "is larger than zfs_max_recordsize"),
         libc::ENOTSUP => bad(
             names,
@@ -73,7 +89,7 @@ pub(super) fn create_failed(call: &'static str, dataset: &str, names: &str, code
         libc::EINVAL | libc::ERANGE | libc::E2BIG | zfs_errno::BADPROP => {
             bad(names, "the kernel refuses one of them")
         }
-        zfs_errno::WRONG_PARENT => sys_error(call, dataset, code, "its parent is a volume"),
+        zfs_errno::WRONG_PARENT => hinted("its parent is a volume"),
         _ => lzc_failed(call, dataset, code),
     }
 }
@@ -94,41 +110,21 @@ pub(super) fn may_leave_a_clone(code: c_int) -> bool {
 }
 
 /// Adds to an error that the clone was created nevertheless and could not be destroyed.
-pub(super) fn with_leftover_clone(error: Error, code: c_int) -> Error {
-    let and_left = |detail: String| {
-        format!(
-            "{detail}; the clone exists without the properties that failed, and could not be destroyed again: {}",
+pub(super) fn with_leftover_clone(mut error: Error, code: c_int) -> Error {
+    if let Error::NoSpace { detail, .. } | Error::BadProperty { detail, .. } = &mut error {
+        detail.push_str(&format!(
+            "; the clone exists without the properties that failed, and could not be destroyed again: {}",
             code_name(code)
-        )
-    };
-    match error {
-        Error::NoSpace { name, detail } => Error::NoSpace {
-            name,
-            detail: and_left(detail),
-        },
-        Error::BadProperty {
-            name,
-            property,
-            value,
-            detail,
-        } => Error::BadProperty {
-            name,
-            property,
-            value,
-            detail: and_left(detail),
-        },
-        other => other,
+        ));
     }
+    error
 }
 
 /// The error of a failed `lzc_destroy`, when the dataset exists and is not in use.
 pub(super) fn destroy_failed(dataset: &str, code: c_int) -> Error {
     match code {
         // The children are never destroyed with it, because they may belong to somebody else.
-        libc::EEXIST => Error::Busy {
-            name: dataset.to_owned(),
-            detail: "it has children (zfs list -r -t all)".to_owned(),
-        },
+        libc::EEXIST => Error::busy(dataset, "it has children (zfs list -r -t all)"),
         _ => lzc_failed("lzc_destroy", dataset, code),
     }
 }
@@ -178,12 +174,16 @@ pub(super) fn rename_failed(from: &str, to: &str, code: c_int) -> Error {
     }
 }
 
-/// The error of a failed channel program of a counter, when the dataset exists.
-pub(super) fn counter_failed(dataset: &str, code: c_int, message: &str) -> Error {
-    let call = "zfs.sync.set_prop";
+/// The error of a failed channel program, when its subject exists. `message` is that of the interpreter, and may be empty.
+pub(super) fn program_failed(
+    call: &'static str,
+    subject: &str,
+    code: c_int,
+    message: &str,
+) -> Error {
     match message {
-        "" => lzc_failed(call, dataset, code),
-        message => sys_error(call, dataset, code, message),
+        "" => lzc_failed(call, subject, code),
+        message => sys_error(call, subject, code, message),
     }
 }
 
@@ -191,18 +191,9 @@ pub(super) fn lzc_failed(call: &'static str, dataset: &str, code: c_int) -> Erro
     let name = dataset.to_owned();
     match code {
         libc::EEXIST => Error::Exists { name },
-        libc::ENOSPC | libc::EDQUOT => Error::NoSpace {
-            name,
-            detail: code_name(code),
-        },
-        libc::EBUSY => Error::Busy {
-            name,
-            detail: code_name(code),
-        },
-        zfs_errno::EXPORT_IN_PROGRESS => Error::Busy {
-            name,
-            detail: "the pool is being exported".to_owned(),
-        },
+        libc::ENOSPC | libc::EDQUOT => Error::no_space(dataset, code_name(code)),
+        libc::EBUSY => Error::busy(dataset, code_name(code)),
+        zfs_errno::EXPORT_IN_PROGRESS => Error::busy(dataset, "the pool is being exported"),
         // The pool was suspended after the look that precedes every call.
         libc::EAGAIN => Error::Suspended {
             pool: name::pool(dataset).to_owned(),
@@ -242,18 +233,8 @@ pub(super) fn libzfs_failed(call: &'static str, subject: &str, failure: Failure)
     let errno = match failure.code {
         ezfs::NOENT => return Error::NotFound { name },
         ezfs::EXISTS => return Error::Exists { name },
-        ezfs::BUSY => {
-            return Error::Busy {
-                name,
-                detail: failure.description,
-            };
-        }
-        ezfs::NOSPC => {
-            return Error::NoSpace {
-                name,
-                detail: failure.description,
-            };
-        }
+        ezfs::BUSY => return Error::busy(subject, failure.description),
+        ezfs::NOSPC => return Error::no_space(subject, failure.description),
         ezfs::NOMEM => Errno::ENOMEM,
         ezfs::PERM => Errno::EPERM,
         ezfs::INVALIDNAME => Errno::EINVAL,
@@ -279,40 +260,15 @@ pub(super) fn set_property_failed(
     match failure.code {
         // There is no space for a reservation, or for a size whose reservation grows with it.
         ezfs::PROPSPACE if matches!(property, "reservation" | "refreservation" | "volsize") => {
-            Error::NoSpace {
-                name: dataset.to_owned(),
-                detail: failure.description,
-            }
+            Error::no_space(dataset, failure.description)
         }
         ezfs::BADPROP
         | ezfs::PROPREADONLY
         | ezfs::PROPTYPE
         | ezfs::PROPNONINHERIT
         | ezfs::PROPSPACE
-        | ezfs::VOLTOOBIG => Error::BadProperty {
-            name: dataset.to_owned(),
-            property: property.to_owned(),
-            value: value.to_owned(),
-            detail: failure.description,
-        },
+        | ezfs::VOLTOOBIG => Error::bad_property(dataset, property, value, &failure.description),
         _ => libzfs_failed(call, dataset, failure),
-    }
-}
-
-/// A native property and its value as C strings.
-pub(super) fn property_strings(
-    dataset: &str,
-    property: &str,
-    value: &str,
-) -> Result<(CString, CString), Error> {
-    match (CString::new(property), CString::new(value)) {
-        (Ok(name), Ok(text)) if !property.is_empty() => Ok((name, text)),
-        _ => Err(Error::BadProperty {
-            name: dataset.to_owned(),
-            property: property.to_owned(),
-            value: value.to_owned(),
-            detail: "is empty or contains a NUL".to_owned(),
-        }),
     }
 }
 

@@ -5,7 +5,7 @@ use std::ffi::c_int;
 use nix::libc;
 
 use super::super::{Error, SnapshotAndClones, name};
-use super::{lzc_failed, some_of, sys_error};
+use super::{lzc_failed, program_failed, some_of, sys_error};
 
 /// Why a snapshot cannot be destroyed. `snapshot` is `None` when it could not be read.
 pub(in crate::zfs) fn why_snapshot_is_busy(
@@ -29,29 +29,19 @@ pub(in crate::zfs) fn why_snapshot_is_busy(
 
 /// The error of an `lzc_snapshot` that failed for `snapshot`, whose dataset exists.
 pub(in crate::zfs) fn snapshot_failed(snapshot: &str, code: c_int) -> Error {
-    let name = snapshot.to_owned();
     match code {
-        libc::ENOSPC => Error::NoSpace {
-            name,
-            detail: "ENOSPC: with a refreservation, a snapshot needs as much as the volume holds"
-                .to_owned(),
-        },
-        libc::EDQUOT => Error::NoSpace {
-            name,
-            detail: "EDQUOT: a quota or a snapshot_limit is reached".to_owned(),
-        },
-        libc::EBUSY => Error::Busy {
-            name: name::dataset_of(snapshot).to_owned(),
-            detail: "it is being received, or a receive did not end (zfs receive -A)".to_owned(),
-        },
+        libc::ENOSPC => Error::no_space(
+            snapshot,
+            "ENOSPC: with a refreservation, a snapshot needs as much as the volume holds",
+        ),
+        libc::EDQUOT => Error::no_space(snapshot, "EDQUOT: a quota or a snapshot_limit is reached"),
+        libc::EBUSY => Error::busy(
+            name::dataset_of(snapshot),
+            "it is being received, or a receive did not end (zfs receive -A)",
+        ),
         libc::ENOTSUP => sys_error("lzc_snapshot", snapshot, code, "zpool upgrade"),
         _ => lzc_failed("lzc_snapshot", snapshot, code),
     }
-}
-
-/// The error of an `lzc_destroy_snaps` that failed although the snapshot exists and is not held.
-pub(in crate::zfs) fn destroy_snapshot_failed(snapshot: &str, code: c_int) -> Error {
-    lzc_failed("lzc_destroy_snaps", snapshot, code)
 }
 
 /// The error of a failed `lzc_promote`, when the dataset exists. `conflict` is the part after the
@@ -62,11 +52,10 @@ pub(in crate::zfs) fn promote_failed(dataset: &str, conflict: &str, code: c_int)
         libc::EEXIST => Error::Exists {
             name: format!("{dataset}@{conflict}"),
         },
-        libc::EBUSY => Error::Busy {
-            name: dataset.to_owned(),
-            detail: "a snapshot of its origin is open: it is being sent, or its device is in use"
-                .to_owned(),
-        },
+        libc::EBUSY => Error::busy(
+            dataset,
+            "a snapshot of its origin is open: it is being sent, or its device is in use",
+        ),
         libc::EINVAL => sys_error(call, dataset, code, "it is not a clone"),
         libc::ENAMETOOLONG => sys_error(
             call,
@@ -83,10 +72,7 @@ pub(in crate::zfs) fn rollback_failed(snapshot: &str, code: c_int, message: &str
     let call = "zfs.sync.rollback";
     let dataset = name::dataset_of(snapshot);
     match code {
-        libc::EBUSY => Error::Busy {
-            name: dataset.to_owned(),
-            detail: "it is open or mounted (fuser -v)".to_owned(),
-        },
+        libc::EBUSY => Error::busy(dataset, "it is open or mounted (fuser -v)"),
         libc::EEXIST => sys_error(
             call,
             snapshot,
@@ -94,15 +80,7 @@ pub(in crate::zfs) fn rollback_failed(snapshot: &str, code: c_int, message: &str
             "it is not the newest snapshot, or there is a newer bookmark",
         ),
         libc::ENOSPC | libc::EDQUOT => lzc_failed(call, dataset, code),
-        _ if message.is_empty() => lzc_failed(call, snapshot, code),
-        _ => sys_error(call, snapshot, code, message),
-    }
-}
-
-pub(in crate::zfs) fn read_snapshot_failed(snapshot: &str, code: c_int, message: &str) -> Error {
-    match message.is_empty() {
-        true => lzc_failed("lzc_channel_program_nosync", snapshot, code),
-        false => sys_error("lzc_channel_program_nosync", snapshot, code, message),
+        _ => program_failed(call, snapshot, code, message),
     }
 }
 

@@ -25,7 +25,7 @@ impl Handle {
         let code = unsafe {
             (events.zpool_events_seek)(self.as_ptr(), ZEVENT_SEEK_END, device.as_raw_fd())
         };
-        (code == 0).then_some(()).ok_or_else(|| self.failure())
+        self.outcome(code)
     }
 
     /// Waits for the next event; `None` when the wait ended without one.
@@ -44,9 +44,7 @@ impl Handle {
                 device.as_raw_fd(),
             )
         };
-        if code != 0 {
-            return Err(self.failure());
-        }
+        self.outcome(code)?;
         // SAFETY: the call gives the list away.
         Ok(unsafe { NvList::from_raw(self.libraries(), list) })
     }

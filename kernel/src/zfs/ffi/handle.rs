@@ -83,6 +83,14 @@ impl Handle {
         }
     }
 
+    /// The result of a call that returns 0 for success.
+    pub(super) fn outcome(&self, code: c_int) -> Result<(), Failure> {
+        match code {
+            0 => Ok(()),
+            _ => Err(self.failure()),
+        }
+    }
+
     /// Opens a filesystem, volume or snapshot.
     pub(in crate::zfs) fn open(&self, dataset: &CStr) -> Result<Dataset<'_>, Failure> {
         let types = Kind::Filesystem.zfs_type() | Kind::Volume.zfs_type() | SNAPSHOT;
@@ -110,6 +118,10 @@ pub(in crate::zfs) struct Dataset<'h> {
 }
 
 impl<'h> Dataset<'h> {
+    pub(in crate::zfs) fn handle(&self) -> &'h Handle {
+        self.handle
+    }
+
     /// The full name.
     pub(in crate::zfs) fn name(&self) -> String {
         // SAFETY: the handle is live, and owns the string.
@@ -141,7 +153,7 @@ impl<'h> Dataset<'h> {
         // SAFETY: the handle is live, both strings end with NUL.
         let code =
             unsafe { (zfs.zfs_prop_set)(self.raw.as_ptr(), property.as_ptr(), value.as_ptr()) };
-        self.outcome(code)
+        self.handle.outcome(code)
     }
 
     /// Resets a property to the value of the parent, not to a received one.
@@ -149,15 +161,7 @@ impl<'h> Dataset<'h> {
         let zfs = &self.handle.libraries.zfs;
         // SAFETY: the handle is live, the string ends with NUL.
         let code = unsafe { (zfs.zfs_prop_inherit)(self.raw.as_ptr(), property.as_ptr(), 0) };
-        self.outcome(code)
-    }
-
-    fn outcome(&self, code: c_int) -> Result<(), Failure> {
-        if code == 0 {
-            Ok(())
-        } else {
-            Err(self.handle.failure())
-        }
+        self.handle.outcome(code)
     }
 
     /// The filesystems and volumes directly below.
@@ -186,7 +190,7 @@ impl<'h> Dataset<'h> {
         };
         let walk_ptr: *mut Walk<'h> = &raw mut walk;
         let code = each(walk_ptr.cast());
-        self.outcome(code)?;
+        self.handle.outcome(code)?;
         Ok(walk.found)
     }
 }

@@ -1,7 +1,7 @@
 //! Import and export of pools. These calls find disks, and so belong to libzutil, which libzfs loads.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::ptr::{NonNull, null, null_mut};
+use std::ptr::{null, null_mut};
 
 use libloading::{Error, Library};
 
@@ -143,11 +143,7 @@ impl Handle {
                 ANY_HOST,
             )
         };
-        if code == 0 {
-            Ok(())
-        } else {
-            Err(self.failure())
-        }
+        self.outcome(code)
     }
 }
 
@@ -157,18 +153,10 @@ impl PoolHandle<'_> {
         let handle = self.handle();
         let functions = &handle.libraries().import;
         // SAFETY: the handle is live.
-        let mut code = unsafe { (functions.zpool_disable_datasets)(self.as_ptr(), 0) };
-        if code == 0 {
-            // SAFETY: the handle is live, the text ends with NUL.
-            code = unsafe {
-                (functions.zpool_export)(self.as_ptr(), 0, c"zvolt: moved to another host".as_ptr())
-            };
-        }
-        if code == 0 {
-            Ok(())
-        } else {
-            Err(handle.failure())
-        }
+        handle.outcome(unsafe { (functions.zpool_disable_datasets)(self.as_ptr(), 0) })?;
+        let history = c"zvolt: moved to another host";
+        // SAFETY: the handle is live, the text ends with NUL.
+        handle.outcome(unsafe { (functions.zpool_export)(self.as_ptr(), 0, history.as_ptr()) })
     }
 }
 
@@ -180,7 +168,7 @@ impl Libraries {
         let code =
             unsafe { (self.import.zpool_read_label)(device, &raw mut label, &raw mut count) };
         // SAFETY: as above; it is null when there is no label.
-        let label = unsafe { NvList::from_raw(self, NonNull::new(label)?.as_ptr()) };
+        let label = unsafe { NvList::from_raw(self, label) };
         label.filter(|_| code == 0 && count > 0)
     }
 }

@@ -4,6 +4,7 @@
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 
 use nix::errno::Errno;
+use nix::libc::EBADMSG;
 
 use super::super::keys::WrappingKey;
 use super::nvlist::{NvList, Value};
@@ -58,6 +59,24 @@ pub(in crate::zfs) struct Refusal {
     pub(in crate::zfs) names: Vec<(String, c_int)>,
 }
 
+/// What `lzc_load_key` does with a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::zfs) enum KeyUse {
+    Load,
+    /// Only checks whether it is the right one.
+    Try,
+}
+
+/// `lzc_channel_program` or `lzc_channel_program_nosync`.
+type RunProgram = unsafe extern "C" fn(
+    *const c_char,
+    *const c_char,
+    u64,
+    u64,
+    *mut c_void,
+    *mut *mut c_void,
+) -> c_int;
+
 /// The result of an lzc call: an errno, or one of `zfs_errno_t` from 1024 on.
 fn outcome(code: c_int) -> Result<(), c_int> {
     if code == 0 { Ok(()) } else { Err(code) }
@@ -95,19 +114,16 @@ impl Libraries {
     }
 
     /// `lzc_load_key`.
-    pub(in crate::zfs) fn load_key(&self, root: &CStr, mut key: WrappingKey) -> Result<(), c_int> {
+    pub(in crate::zfs) fn load_key(
+        &self,
+        root: &CStr,
+        mut key: WrappingKey,
+        mode: KeyUse,
+    ) -> Result<(), c_int> {
+        let load = self.core.lzc_load_key;
+        let noop = c_int::from(mode == KeyUse::Try);
         // SAFETY: the name is valid for the call, and so are `LENGTH` bytes of the key.
-        outcome(unsafe {
-            (self.core.lzc_load_key)(root.as_ptr(), 0, key.as_mut_ptr(), WrappingKey::LENGTH)
-        })
-    }
-
-    /// `lzc_load_key` with `noop`, which only tries the key.
-    pub(in crate::zfs) fn try_key(&self, root: &CStr, mut key: WrappingKey) -> Result<(), c_int> {
-        // SAFETY: the name is valid for the call, and so are `LENGTH` bytes of the key.
-        outcome(unsafe {
-            (self.core.lzc_load_key)(root.as_ptr(), 1, key.as_mut_ptr(), WrappingKey::LENGTH)
-        })
+        outcome(unsafe { load(root.as_ptr(), noop, key.as_mut_ptr(), WrappingKey::LENGTH) })
     }
 
     /// `lzc_change_key`. The properties say how the new key is used.
@@ -231,26 +247,10 @@ impl Libraries {
         program: &CStr,
         arguments: &mut NvList,
     ) -> Result<i64, (c_int, String)> {
-        let mut answer = std::ptr::null_mut();
-        // SAFETY: the strings and the list are valid for the call; writes null or a list of ours.
-        let code = unsafe {
-            (self.core.lzc_channel_program)(
-                pool.as_ptr(),
-                program.as_ptr(),
-                INSTRUCTIONS,
-                MEMORY,
-                arguments.as_mut_ptr(),
-                &raw mut answer,
-            )
-        };
-        // SAFETY: the call gave the list away.
-        let answer = program_answer(code, unsafe { NvList::from_raw(self, answer) })?;
+        let answer = self.program(self.core.lzc_channel_program, pool, program, arguments)?;
         match answer.as_ref().get("return") {
             Some(Value::I64(number)) => Ok(number),
-            _ => Err((
-                nix::libc::EBADMSG,
-                "the program returned no number".to_owned(),
-            )),
+            _ => Err((EBADMSG, "the program returned no number".to_owned())),
         }
     }
 
@@ -262,37 +262,27 @@ impl Libraries {
         program: &CStr,
         arguments: &mut NvList,
     ) -> Result<NvList, (c_int, String)> {
+        let run = self.core.lzc_channel_program_nosync;
+        self.program(run, pool, program, arguments)
+    }
+
+    fn program(
+        &'static self,
+        run: RunProgram,
+        pool: &CStr,
+        program: &CStr,
+        arguments: &mut NvList,
+    ) -> Result<NvList, (c_int, String)> {
+        let (pool, program, list) = (pool.as_ptr(), program.as_ptr(), arguments.as_mut_ptr());
         let mut answer = std::ptr::null_mut();
         // SAFETY: the strings and the list are valid for the call; writes null or a list of ours.
-        let code = unsafe {
-            (self.core.lzc_channel_program_nosync)(
-                pool.as_ptr(),
-                program.as_ptr(),
-                INSTRUCTIONS,
-                MEMORY,
-                arguments.as_mut_ptr(),
-                &raw mut answer,
-            )
-        };
+        let code = unsafe { run(pool, program, INSTRUCTIONS, MEMORY, list, &raw mut answer) };
         // SAFETY: the call gave the list away.
-        program_answer(code, unsafe { NvList::from_raw(self, answer) })
-    }
-}
-
-/// The answer of a channel program, or the code of its call and the message of the interpreter.
-fn program_answer(code: c_int, answer: Option<NvList>) -> Result<NvList, (c_int, String)> {
-    match (code, answer) {
-        (0, Some(answer)) => Ok(answer),
-        (0, None) => Err((
-            nix::libc::EBADMSG,
-            "the program returned nothing".to_owned(),
-        )),
-        (code, answer) => {
-            let message = answer.and_then(|list| match list.as_ref().get("error") {
-                Some(Value::Text(message)) => Some(message),
-                _ => None,
-            });
-            Err((code, message.unwrap_or_default()))
+        let answer = unsafe { NvList::from_raw(self, answer) };
+        if code != 0 {
+            let message = answer.and_then(|list| list.as_ref().text("error"));
+            return Err((code, message.unwrap_or_default()));
         }
+        answer.ok_or_else(|| (EBADMSG, "the program returned nothing".to_owned()))
     }
 }

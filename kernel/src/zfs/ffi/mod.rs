@@ -20,7 +20,7 @@ use libloading::Library;
 
 use super::Error;
 use crate::ffi::functions;
-pub(super) use lzc::Refusal;
+pub(super) use lzc::{KeyUse, Refusal};
 
 /// Newest first. Version 5 was never released.
 const LIBZFS: [&str; 3] = ["libzfs.so.7", "libzfs.so.6", "libzfs.so.4"];

@@ -7,6 +7,7 @@ use std::ptr::NonNull;
 use nix::errno::Errno;
 
 use super::{Libraries, functions, text};
+use crate::error::SysError;
 
 functions!(Functions {
     fn nvlist_alloc(*mut *mut c_void, c_uint, c_int) -> c_int;
@@ -48,18 +49,31 @@ pub(in crate::zfs) struct NvList {
 unsafe impl Send for NvList {}
 
 impl NvList {
-    pub(in crate::zfs) fn new(libraries: &'static Libraries) -> Result<Self, Errno> {
+    /// An empty list. Here and below, errors name `subject`.
+    pub(in crate::zfs) fn new(
+        libraries: &'static Libraries,
+        subject: &str,
+    ) -> Result<Self, SysError> {
         let mut raw = std::ptr::null_mut();
         // SAFETY: writes the new list to the pointer.
         let code = unsafe { (libraries.nv.nvlist_alloc)(&raw mut raw, NV_UNIQUE_NAME, 0) };
-        match NonNull::new(raw) {
-            Some(raw) if code == 0 => Ok(Self { libraries, raw }),
-            _ => Err(Errno::from_raw(if code == 0 {
-                nix::libc::ENOMEM
-            } else {
-                code
-            })),
+        check("nvlist_alloc", subject, code)?;
+        let missing = || SysError::new("nvlist_alloc", subject, Errno::ENOMEM);
+        let raw = NonNull::new(raw).ok_or_else(missing)?;
+        Ok(Self { libraries, raw })
+    }
+
+    /// A list of these names and strings.
+    pub(in crate::zfs) fn of_strings(
+        libraries: &'static Libraries,
+        subject: &str,
+        pairs: &[(impl AsRef<CStr>, impl AsRef<CStr>)],
+    ) -> Result<Self, SysError> {
+        let mut list = Self::new(libraries, subject)?;
+        for (name, value) in pairs {
+            list.add_string(subject, name.as_ref(), value.as_ref())?;
         }
+        Ok(list)
     }
 
     /// A list that a call gave away; `None` when it gave none.
@@ -77,23 +91,35 @@ impl NvList {
     }
 
     /// Adds a name without a value.
-    pub(in crate::zfs) fn add_name(&mut self, name: &CStr) -> Result<(), Errno> {
+    pub(in crate::zfs) fn add_name(&mut self, subject: &str, name: &CStr) -> Result<(), SysError> {
+        let add = self.libraries.nv.nvlist_add_boolean;
         // SAFETY: the list is live; the name is copied.
-        check(unsafe { (self.libraries.nv.nvlist_add_boolean)(self.raw.as_ptr(), name.as_ptr()) })
+        let code = unsafe { add(self.raw.as_ptr(), name.as_ptr()) };
+        check("nvlist_add_boolean", subject, code)
     }
 
-    pub(in crate::zfs) fn add_u64(&mut self, name: &CStr, value: u64) -> Result<(), Errno> {
+    pub(in crate::zfs) fn add_u64(
+        &mut self,
+        subject: &str,
+        name: &CStr,
+        value: u64,
+    ) -> Result<(), SysError> {
+        let add = self.libraries.nv.nvlist_add_uint64;
         // SAFETY: the list is live; the name is copied.
-        check(unsafe {
-            (self.libraries.nv.nvlist_add_uint64)(self.raw.as_ptr(), name.as_ptr(), value)
-        })
+        let code = unsafe { add(self.raw.as_ptr(), name.as_ptr(), value) };
+        check("nvlist_add_uint64", subject, code)
     }
 
-    pub(in crate::zfs) fn add_string(&mut self, name: &CStr, value: &CStr) -> Result<(), Errno> {
+    pub(in crate::zfs) fn add_string(
+        &mut self,
+        subject: &str,
+        name: &CStr,
+        value: &CStr,
+    ) -> Result<(), SysError> {
+        let add = self.libraries.nv.nvlist_add_string;
         // SAFETY: the list is live; name and value are copied.
-        check(unsafe {
-            (self.libraries.nv.nvlist_add_string)(self.raw.as_ptr(), name.as_ptr(), value.as_ptr())
-        })
+        let code = unsafe { add(self.raw.as_ptr(), name.as_ptr(), value.as_ptr()) };
+        check("nvlist_add_string", subject, code)
     }
 
     pub(super) fn as_mut_ptr(&mut self) -> *mut c_void {
@@ -108,11 +134,10 @@ impl Drop for NvList {
     }
 }
 
-fn check(code: c_int) -> Result<(), Errno> {
-    if code == 0 {
-        Ok(())
-    } else {
-        Err(Errno::from_raw(code))
+fn check(call: &'static str, subject: &str, code: c_int) -> Result<(), SysError> {
+    match code {
+        0 => Ok(()),
+        _ => Err(SysError::new(call, subject, Errno::from_raw(code))),
     }
 }
 
@@ -160,6 +185,38 @@ impl<'a> NvRef<'a> {
             .map(|(_, value)| value)
     }
 
+    /// The same, if it is a string.
+    pub(in crate::zfs) fn text(self, name: &str) -> Option<String> {
+        match self.get(name)? {
+            Value::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// The same, if it is an unsigned number.
+    pub(in crate::zfs) fn number(self, name: &str) -> Option<u64> {
+        match self.get(name)? {
+            Value::U64(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    /// The same, if it is a list.
+    pub(in crate::zfs) fn list(self, name: &str) -> Option<Self> {
+        match self.get(name)? {
+            Value::List(list) => Some(list),
+            _ => None,
+        }
+    }
+
+    /// The names and values of the pairs that are lists, in order.
+    pub(in crate::zfs) fn lists(self) -> impl Iterator<Item = (String, NvRef<'a>)> {
+        self.pairs().filter_map(|(name, value)| match value {
+            Value::List(list) => Some((name, list)),
+            _ => None,
+        })
+    }
+
     /// Names and values, in order.
     pub(in crate::zfs) fn pairs(self) -> impl Iterator<Item = (String, Value<NvRef<'a>>)> {
         let nv = &self.libraries.nv;
@@ -183,23 +240,23 @@ impl<'a> NvRef<'a> {
             DATA_TYPE_INT32 => number(nv.nvpair_value_int32, pair).map(Value::I32),
             DATA_TYPE_INT64 => number(nv.nvpair_value_int64, pair).map(Value::I64),
             DATA_TYPE_UINT64 => number(nv.nvpair_value_uint64, pair).map(Value::U64),
-            DATA_TYPE_STRING => self.string(pair).map(Value::Text),
-            DATA_TYPE_UINT64_ARRAY => self.numbers(pair).map(Value::Numbers),
-            DATA_TYPE_NVLIST => self.list(pair).map(Value::List),
-            DATA_TYPE_NVLIST_ARRAY => self.lists(pair).map(Value::Lists),
+            DATA_TYPE_STRING => self.string_in(pair).map(Value::Text),
+            DATA_TYPE_UINT64_ARRAY => self.numbers_in(pair).map(Value::Numbers),
+            DATA_TYPE_NVLIST => self.list_in(pair).map(Value::List),
+            DATA_TYPE_NVLIST_ARRAY => self.lists_in(pair).map(Value::Lists),
             _ => None,
         };
         value.unwrap_or(Value::Other)
     }
 
-    fn string(self, pair: *const c_void) -> Option<String> {
+    fn string_in(self, pair: *const c_void) -> Option<String> {
         let mut string = std::ptr::null();
         // SAFETY: the pair is live and of this type; the string is part of it.
         let code = unsafe { (self.libraries.nv.nvpair_value_string)(pair, &raw mut string) };
         text(string).filter(|_| code == 0)
     }
 
-    fn list(self, pair: *const c_void) -> Option<NvRef<'a>> {
+    fn list_in(self, pair: *const c_void) -> Option<NvRef<'a>> {
         let mut list = std::ptr::null_mut();
         // SAFETY: the pair is live and of this type; the list is part of it.
         let code = unsafe { (self.libraries.nv.nvpair_value_nvlist)(pair, &raw mut list) };
@@ -208,7 +265,7 @@ impl<'a> NvRef<'a> {
         Some(unsafe { NvRef::new(self.libraries, list) })
     }
 
-    fn numbers(self, pair: *const c_void) -> Option<Vec<u64>> {
+    fn numbers_in(self, pair: *const c_void) -> Option<Vec<u64>> {
         let (mut first, mut count) = (std::ptr::null_mut(), 0);
         // SAFETY: the pair is live and of this type; the numbers are part of it.
         let code = unsafe {
@@ -221,7 +278,7 @@ impl<'a> NvRef<'a> {
         Some(unsafe { std::slice::from_raw_parts(first, count as usize) }.to_vec())
     }
 
-    fn lists(self, pair: *const c_void) -> Option<Vec<NvRef<'a>>> {
+    fn lists_in(self, pair: *const c_void) -> Option<Vec<NvRef<'a>>> {
         let (mut first, mut count) = (std::ptr::null_mut(), 0);
         // SAFETY: the pair is live and of this type; the lists are part of it.
         let code = unsafe {
