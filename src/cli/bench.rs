@@ -1,7 +1,7 @@
 //! `zvolt bench`: measures on this machine how long the driver takes to attach, mount and detach a volume, and how long
 //! bare system calls take for the same.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -16,7 +16,7 @@ use super::by_hand::refuse_if_nodes_allowed;
 use super::context::ContextSource;
 use super::machine::{Kubelet, Machine, NodeIdentity, inspect};
 use super::options::parse_handle;
-use super::output::{Output, align_columns, print, print_json};
+use super::output::{self, Output, print, print_json};
 use super::subject::Subject;
 use crate::csi::socket::Endpoint;
 use crate::model::publish::{Content, Published};
@@ -51,7 +51,7 @@ pub(super) struct Options {
 }
 
 /// The times of a step, or of an attach or detach as a whole.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Serialize)]
 struct Row {
     /// `attach` or `detach`.
     work: &'static str,
@@ -160,50 +160,39 @@ fn work(handle: &str, published: &Published, node_id: &str, kubelet_dir: &Path) 
 
 /// A row for the whole, and then one for each step, in the order in which the steps first appear.
 fn rows(work: &'static str, samples: &[Sample]) -> Vec<Row> {
-    let mut whole = Row {
-        work,
-        ..Row::default()
+    let samples_of = |side| {
+        samples
+            .iter()
+            .filter(move |s| s.what == work && s.side == side)
     };
-    let mut steps: Vec<Row> = Vec::new();
-    for side in [Side::Driver, Side::Floor] {
-        let of_side = samples.iter().filter(|s| s.what == work && s.side == side);
-        let mut by_step: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-        let mut order = Vec::new();
-        for (step, nanos) in of_side.clone().flat_map(|sample| &sample.steps) {
-            let times = by_step.entry(step).or_insert_with(|| {
-                order.push(step);
-                Vec::new()
-            });
-            times.push(*nanos);
+    let steps_of = |side| samples_of(side).flat_map(|sample| &sample.steps);
+    let row = |step: Option<&String>| {
+        let time = |side| match step {
+            None => median(samples_of(side).map(|sample| sample.nanos)),
+            Some(step) => median(
+                steps_of(side)
+                    .filter(|(name, _)| name == step)
+                    .map(|(_, nanos)| *nanos),
+            ),
+        };
+        Row {
+            work,
+            step: step.cloned(),
+            driver: time(Side::Driver),
+            floor: time(Side::Floor),
         }
-        *whole.time_mut(side) = median(of_side.map(|sample| sample.nanos).collect());
-        for step in order {
-            let at = steps.iter().position(|row| row.step.as_ref() == Some(step));
-            let at = at.unwrap_or_else(|| {
-                steps.push(Row {
-                    work,
-                    step: Some(step.clone()),
-                    ..Row::default()
-                });
-                steps.len() - 1
-            });
-            *steps[at].time_mut(side) = by_step.remove(step.as_str()).and_then(median);
+    };
+    let mut rows = vec![row(None)];
+    for (step, _) in steps_of(Side::Driver).chain(steps_of(Side::Floor)) {
+        if rows.iter().all(|row| row.step.as_ref() != Some(step)) {
+            rows.push(row(Some(step)));
         }
     }
-    steps.insert(0, whole);
-    steps
+    rows
 }
 
-impl Row {
-    fn time_mut(&mut self, side: Side) -> &mut Option<u64> {
-        match side {
-            Side::Driver => &mut self.driver,
-            Side::Floor | Side::Baseline => &mut self.floor,
-        }
-    }
-}
-
-fn median(mut nanos: Vec<u64>) -> Option<u64> {
+fn median(nanos: impl Iterator<Item = u64>) -> Option<u64> {
+    let mut nanos: Vec<_> = nanos.collect();
     nanos.sort_unstable();
     nanos.get(nanos.len() / 2).copied()
 }
@@ -213,12 +202,7 @@ fn table(rows: &[Row]) -> String {
         Some(nanos) => format!("{:9.2}", nanos as f64 / 1e6),
         None => format!("{:>9}", "-"),
     };
-    let mut cells = vec![
-        ["MEDIANS, MS", "   DRIVER", "    FLOOR", "RATIO"]
-            .map(str::to_owned)
-            .to_vec(),
-    ];
-    for row in rows {
+    let cells = rows.iter().map(|row| {
         let ratio = match (&row.step, row.driver, row.floor) {
             (None, Some(driver), Some(floor)) => format!("{:.2}", driver as f64 / floor as f64),
             _ => String::new(),
@@ -227,9 +211,9 @@ fn table(rows: &[Row]) -> String {
             Some(step) => format!("  {step}"),
             None => row.work.to_owned(),
         };
-        cells.push(vec![name, ms(row.driver), ms(row.floor), ratio]);
-    }
-    align_columns(&cells)
+        [name, ms(row.driver), ms(row.floor), ratio]
+    });
+    output::table(["MEDIANS, MS", "   DRIVER", "    FLOOR", "RATIO"], cells)
 }
 
 #[cfg(test)]

@@ -52,10 +52,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             print(&align_columns(&rows))?;
         }
     }
-    Ok(match found.is_empty() {
-        true => Exit::Success,
-        false => Exit::Failed,
-    })
+    Ok(Exit::success_if(found.is_empty()))
 }
 
 /// The holder, and what it holds.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use tokio::time::{Instant, timeout_at};
 
-use super::options::{parse_node_id, parse_storage_class};
+use super::options::{parse_node_id, parse_storage_class, split_namespaced};
 use super::output::{Output, format_size, print, print_json};
 use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
@@ -56,14 +56,8 @@ pub(super) struct Options {
 }
 
 fn parse_claim(text: &str) -> Result<Claim, &'static str> {
-    let (namespace, name) = text
-        .split_once('/')
-        .filter(|(namespace, name)| names::is_handle(namespace) && names::is_object_name(name))
-        .ok_or("expected a claim as NAMESPACE/NAME")?;
-    Ok(Claim {
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
-    })
+    let (namespace, name) = split_namespaced(text).ok_or("expected a claim as NAMESPACE/NAME")?;
+    Ok(Claim { namespace, name })
 }
 
 fn parse_network(text: &str) -> Result<Network, &'static str> {
@@ -100,10 +94,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             }
         ),
     }
-    Ok(match status.state {
-        ImportState::Ready => Exit::Success,
-        ImportState::Pending | ImportState::Failed => Exit::Failed,
-    })
+    Ok(Exit::success_if(status.state == ImportState::Ready))
 }
 
 /// Writes the import, and waits for what the agent makes of it.

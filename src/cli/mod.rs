@@ -57,6 +57,10 @@ impl Exit {
     const WARNINGS: Self = Self::Failed;
     /// `doctor` has found faults.
     const FAULTS: Self = Self::Usage;
+
+    fn success_if(is_fine: bool) -> Self {
+        if is_fine { Self::Success } else { Self::Failed }
+    }
 }
 
 /// A CSI driver for bare metal: ZFS volumes over NVMe/TCP, straight through the kernel.
@@ -280,23 +284,16 @@ pub fn run() -> ExitCode {
             });
         }
     };
+    if let Command::Standalone(_) | Command::Controller(_) | Command::Agent(_) | Command::Node(_) =
+        cli.command
+    {
+        telemetry::start_logging(cli.log_format);
+    }
     let outcome = match cli.command {
-        Command::Standalone(options) => {
-            telemetry::start_logging(cli.log_format);
-            serve::standalone(options)
-        }
-        Command::Controller(options) => {
-            telemetry::start_logging(cli.log_format);
-            serve::controller(options)
-        }
-        Command::Agent(options) => {
-            telemetry::start_logging(cli.log_format);
-            serve::agent(options)
-        }
-        Command::Node(options) => {
-            telemetry::start_logging(cli.log_format);
-            serve::node(options)
-        }
+        Command::Standalone(options) => serve::standalone(options),
+        Command::Controller(options) => serve::controller(options),
+        Command::Agent(options) => serve::agent(options),
+        Command::Node(options) => serve::node(options),
         Command::Adopt(options) => adopt::run(&options),
         Command::Import(options) => import::run(&options),
         Command::Pool(options) => pool::run(&options),

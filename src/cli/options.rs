@@ -450,34 +450,42 @@ pub(super) fn host_name() -> String {
         .into_owned()
 }
 
+fn accept_if(is_valid: bool, text: &str, expected: &'static str) -> Result<String, &'static str> {
+    is_valid.then(|| text.to_owned()).ok_or(expected)
+}
+
+/// Splits the `NAMESPACE/NAME` of a Kubernetes object.
+pub(super) fn split_namespaced(text: &str) -> Option<(String, String)> {
+    let (namespace, name) = text.split_once('/')?;
+    let is_valid = names::is_handle(namespace) && names::is_object_name(name);
+    is_valid.then(|| (namespace.to_owned(), name.to_owned()))
+}
+
+pub(super) fn parse_pool(text: &str) -> Result<String, &'static str> {
+    let first = text.as_bytes().first().is_some_and(u8::is_ascii_alphabetic);
+    let is_name = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b':');
+    let expected = "expected the name of a pool, as shown by zpool list";
+    accept_if(first && text.bytes().all(is_name), text, expected)
+}
+
 pub(super) fn parse_node_id(text: &str) -> Result<String, &'static str> {
-    if names::is_node_id(text) {
-        return Ok(text.to_owned());
-    }
-    Err("expected 1 to 256 bytes without control characters")
+    let expected = "expected 1 to 256 bytes without control characters";
+    accept_if(names::is_node_id(text), text, expected)
 }
 
 pub(super) fn parse_network_domain(text: &str) -> Result<String, &'static str> {
-    if names::is_label_value(text) {
-        return Ok(text.to_owned());
-    }
-    Err(
-        "expected a label value: 1 to 63 letters, digits, '.', '-' and '_', with a letter or digit at both ends",
-    )
+    let expected = "expected a label value: 1 to 63 letters, digits, '.', '-' and '_', with a letter or digit at both ends";
+    accept_if(names::is_label_value(text), text, expected)
 }
 
 pub(super) fn parse_namespace(text: &str) -> Result<String, &'static str> {
-    if names::is_handle(text) {
-        return Ok(text.to_owned());
-    }
-    Err("expected the name of a namespace: 1 to 63 of a-z, 0-9 and '-'")
+    let expected = "expected the name of a namespace: 1 to 63 of a-z, 0-9 and '-'";
+    accept_if(names::is_handle(text), text, expected)
 }
 
 pub(super) fn parse_handle(text: &str) -> Result<String, &'static str> {
-    if names::is_handle(text) {
-        return Ok(text.to_owned());
-    }
-    Err("expected a volume handle: 1 to 63 of a-z, 0-9 and '-'")
+    let expected = "expected a volume handle: 1 to 63 of a-z, 0-9 and '-'";
+    accept_if(names::is_handle(text), text, expected)
 }
 
 pub(super) fn parse_portal(text: &str) -> Result<SocketAddr, &'static str> {
@@ -495,8 +503,7 @@ fn parse_pool_address(text: &str) -> Result<(String, OwnAddress), &'static str> 
     let (pool, address) = text
         .split_once('=')
         .ok_or("expected a pool and its address, as in tank=10.0.0.50/24")?;
-    let pool = super::adopt::parse_pool(pool)?;
-    Ok((pool, address.parse()?))
+    Ok((parse_pool(pool)?, address.parse()?))
 }
 
 pub(super) fn parse_file(text: &str) -> Result<PathBuf, &'static str> {
@@ -512,17 +519,14 @@ fn parse_registration(text: &str) -> Result<Endpoint, String> {
 }
 
 pub(super) fn parse_config_map(text: &str) -> Result<String, &'static str> {
-    match names::is_handle(text) {
-        true => Ok(text.to_owned()),
-        false => Err("expected lower-case letters, digits and '-', at most 63"),
-    }
+    let expected = "expected lower-case letters, digits and '-', at most 63";
+    accept_if(names::is_handle(text), text, expected)
 }
 
 pub(super) fn parse_storage_class(text: &str) -> Result<String, &'static str> {
-    match text.is_empty() || names::is_object_name(text) {
-        true => Ok(text.to_owned()),
-        false => Err("expected the name of a StorageClass: a-z, 0-9, '-' and '.'"),
-    }
+    let is_valid = text.is_empty() || names::is_object_name(text);
+    let expected = "expected the name of a StorageClass: a-z, 0-9, '-' and '.'";
+    accept_if(is_valid, text, expected)
 }
 
 pub(super) fn parse_directory(text: &str) -> Result<PathBuf, &'static str> {

@@ -86,10 +86,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             (_, true) => {}
         }
     }
-    Ok(match removed == leftovers.len() {
-        true => Exit::Success,
-        false => Exit::Failed,
-    })
+    Ok(Exit::success_if(removed == leftovers.len()))
 }
 
 fn node_leftover<'a>(node: &'a Node, orphan: &'a Orphan, kubelet: &'a Kubelet) -> Leftover<'a> {

@@ -46,6 +46,15 @@ pub(super) fn format_size(bytes: u64) -> String {
     }
 }
 
+/// Formats rows as a table below a header.
+pub(super) fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows = std::iter::once(header.map(str::to_owned)).chain(rows);
+    align_columns(&rows.map(Vec::from).collect::<Vec<_>>())
+}
+
 /// Formats rows as a table, with two spaces between columns.
 pub(super) fn align_columns(rows: &[Vec<String>]) -> String {
     let escaped = |row: &Vec<String>| row.iter().map(|cell| escape_control(cell)).collect();

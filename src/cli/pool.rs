@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::options::parse_node_id;
-use super::output::{Output, align_columns, print, print_json};
+use super::output::{Output, print, print_json, table};
 use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
 use crate::model::pool::Pool;
@@ -85,7 +85,7 @@ async fn print_pools(store: &impl Store, output: Output) -> Result<()> {
     if output == Output::Json {
         return print_json(&pools);
     }
-    let header = ["POOL", "HOST", "SINCE", "HEALTH", "ADDRESS", "MOVES TO"].map(str::to_owned);
+    let header = ["POOL", "HOST", "SINCE", "HEALTH", "ADDRESS", "MOVES TO"];
     let or_dash = |text: &str| match text {
         "" => "-".to_owned(),
         text => text.to_owned(),
@@ -102,10 +102,8 @@ async fn print_pools(store: &impl Store, output: Output) -> Result<()> {
             moves_to,
         ]
         .map(or_dash)
-        .to_vec()
     });
-    let rows: Vec<Vec<String>> = [header.to_vec()].into_iter().chain(rows).collect();
-    print(&align_columns(&rows))
+    print(&table(header, rows))
 }
 
 async fn move_pool(store: &impl Store, wanted: &Move) -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
 use super::current_thread_runtime;
-use super::options::{parse_directory, parse_file};
+use super::options::{parse_directory, parse_file, split_namespaced};
 use crate::agent::adopt;
 use crate::model::names;
 use crate::node::kubelet::Role;
@@ -99,11 +99,8 @@ impl Subject {
         if names::is_handle(text) {
             return Ok(Self::Handle(text.to_owned()));
         }
-        if let Some((namespace, name)) = text.split_once('/')
-            && names::is_handle(namespace)
-            && names::is_object_name(name)
-        {
-            return Ok(Self::Claim(namespace.to_owned(), name.to_owned()));
+        if let Some((namespace, name)) = split_namespaced(text) {
+            return Ok(Self::Claim(namespace, name));
         }
         let path = parse_directory(text.trim_end_matches('/')).map_err(
             |_| "expected a volume handle, NAMESPACE/CLAIM, or an absolute path without '..'",

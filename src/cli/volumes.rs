@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::Exit;
 use super::explain::{check_volume, first_broken};
 use super::machine::{FoundVolume, Kubelet, Machine, inspect};
-use super::output::{Output, align_columns, format_size, print, print_json};
+use super::output::{self, Output, format_size, print, print_json};
 use crate::agent::inventory;
 use crate::node::kubelet::Role;
 use crate::node::survey::{self, Link};
@@ -82,24 +82,17 @@ fn table(listing: &Listing<'_>) -> String {
     if !listing.volumes.is_empty() {
         let header = ["VOLUME", "DEVICE", "STATE", "SIZE", "FS", "POD"];
         let rows = listing.volumes.iter().map(volume_row);
-        tables.push(align_columns(&with_header(header, rows)));
+        tables.push(output::table(header, rows));
     }
     if !listing.exports.is_empty() {
         let header = ["OF THIS HOST", "DEVICE", "STATE", "SIZE", "POOL", "NODES"];
         let rows = listing.exports.iter().map(export_row);
-        tables.push(align_columns(&with_header(header, rows)));
+        tables.push(output::table(header, rows));
     }
     match tables.is_empty() {
         true => "no volumes here\n".to_owned(),
         false => tables.join("\n"),
     }
-}
-
-fn with_header(header: [&str; 6], rows: impl Iterator<Item = [String; 6]>) -> Vec<Vec<String>> {
-    let header = header.map(str::to_owned).to_vec();
-    std::iter::once(header)
-        .chain(rows.map(|row| row.to_vec()))
-        .collect()
 }
 
 fn volume_row(checked: &Checked<'_, survey::Volume>) -> [String; 6] {

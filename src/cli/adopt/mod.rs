@@ -10,7 +10,10 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use super::options::{host_name, parse_network_domain, parse_node_id, parse_storage_class};
+use super::options::{
+    host_name, parse_network_domain, parse_node_id, parse_pool, parse_storage_class,
+    split_namespaced,
+};
 use super::output::{print, print_json};
 use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
@@ -67,20 +70,8 @@ enum Output {
     PersistentVolumes,
 }
 
-pub(super) fn parse_pool(text: &str) -> Result<String, &'static str> {
-    let first = text.as_bytes().first().is_some_and(u8::is_ascii_alphabetic);
-    let is_name = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b':');
-    match first && text.bytes().all(is_name) {
-        true => Ok(text.to_owned()),
-        false => Err("expected the name of a pool, as shown by zpool list"),
-    }
-}
-
 fn parse_secret(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('/')
-        .filter(|(namespace, name)| names::is_handle(namespace) && names::is_object_name(name))
-        .map(|(namespace, name)| (namespace.to_owned(), name.to_owned()))
-        .ok_or("expected a Secret as NAMESPACE/NAME")
+    split_namespaced(text).ok_or("expected a Secret as NAMESPACE/NAME")
 }
 
 /// The state of the object of a dataset or a snapshot.
@@ -149,10 +140,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         }
     }
     let is_any_refused = reports.iter().any(|report| report.state == State::Refused);
-    Ok(match is_any_refused {
-        true => Exit::Failed,
-        false => Exit::Success,
-    })
+    Ok(Exit::success_if(!is_any_refused))
 }
 
 async fn adopt_all<S: Store>(

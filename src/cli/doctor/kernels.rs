@@ -66,10 +66,8 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
         Some(version) => bugs_of(version, &machine.release),
         None => Vec::new(),
     };
-    if let Some(Ok(zfs)) = &machine.zfs
-        && zfs
-            .version()
-            .is_ok_and(|version| takes_grown_zvol_for_removed(&machine.release, &version.module))
+    if let Some(zfs) = machine.zfs_version()
+        && takes_grown_zvol_for_removed(&machine.release, &zfs.module)
     {
         findings.push(Finding::warning(
             "kernel.grown-zvol",

@@ -78,10 +78,11 @@ impl Machine {
     }
 
     pub(super) fn has_dataset(&self, dataset: &str) -> bool {
-        let Some(Ok(zfs)) = &self.zfs else {
-            return false;
-        };
-        zfs.exists(dataset).unwrap_or(false)
+        matches!(&self.zfs, Some(Ok(zfs)) if zfs.exists(dataset).unwrap_or(false))
+    }
+
+    pub(super) fn zfs_version(&self) -> Option<zfs::Version> {
+        self.zfs.as_ref()?.as_ref().ok()?.version().ok()
     }
 
     /// The portals to try: the given ones, those that this machine is connected to, and those on which it listens.

@@ -35,8 +35,7 @@ pub(super) fn on_storage_host(machine: &Machine) -> Vec<Finding> {
             "systemctl disable --now nfs-server",
         ));
     }
-    if let Some(Ok(zfs)) = &machine.zfs
-        && let Ok(version) = zfs.version()
+    if let Some(version) = machine.zfs_version()
         && has_nfs_shares()
     {
         findings.extend(coarse_changes(&version.module));

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use anstyle::{AnsiColor, Style};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use zvolt_kernel::preflight::{Finding, Severity};
 
 use super::Role;
@@ -35,45 +35,27 @@ pub(super) struct Report {
     findings: Vec<ReportedFinding>,
 }
 
-/// A [`Finding`] that can be serialised.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ReportedFinding {
-    check: &'static str,
-    #[serde(serialize_with = "serialize_severity")]
-    severity: Severity,
-    problem: String,
-    harm: &'static str,
-    remedy: String,
+/// A [`Finding`] that can be serialised. The kernel crate does not use serde.
+#[derive(Debug)]
+struct ReportedFinding(Finding);
+
+impl Serialize for ReportedFinding {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self(finding) = self;
+        to.collect_map([
+            ("check", finding.check),
+            ("severity", severity_name(finding.severity)),
+            ("problem", &finding.problem),
+            ("harm", finding.harm),
+            ("remedy", &finding.remedy),
+        ])
+    }
 }
 
 fn severity_name(severity: Severity) -> &'static str {
     match severity {
         Severity::Fault => "fault",
         Severity::Warning => "warning",
-    }
-}
-
-fn serialize_severity<S: serde::Serializer>(severity: &Severity, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(severity_name(*severity))
-}
-
-impl From<Finding> for ReportedFinding {
-    fn from(finding: Finding) -> Self {
-        let Finding {
-            check,
-            severity,
-            problem,
-            harm,
-            remedy,
-        } = finding;
-        Self {
-            check,
-            severity,
-            problem,
-            harm,
-            remedy,
-        }
     }
 }
 
@@ -87,43 +69,35 @@ impl Report {
         mut findings: Vec<Finding>,
     ) -> Self {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-        let version = match &machine.zfs {
-            Some(Ok(zfs)) => zfs.version().ok(),
-            _ => None,
-        };
         Self {
             host: host_name(),
             roles,
             kernel: machine.release.clone(),
-            zfs: version.map(|version| version.module),
+            zfs: machine.zfs_version().map(|version| version.module),
             pools: match &machine.zfs {
                 Some(Ok(_)) => seen_pools(&machine.roots.sys),
                 _ => Vec::new(),
             },
             portals: probes.iter().filter_map(PortalProbe::reachable).collect(),
             write_caches,
-            findings: findings.into_iter().map(ReportedFinding::from).collect(),
+            findings: findings.into_iter().map(ReportedFinding).collect(),
         }
     }
 
     pub(super) fn worst(&self) -> Option<Severity> {
-        self.findings.iter().map(|finding| finding.severity).max()
+        self.findings.iter().map(|f| f.0.severity).max()
     }
 
     /// Formats the report for 80 columns. Commands are never wrapped.
     pub(super) fn table(&self) -> String {
-        let mut text = String::new();
-        for finding in &self.findings {
-            text.push_str(&finding.table());
-        }
-        text.push_str(&self.summary());
-        text
+        let findings: String = self.findings.iter().map(ReportedFinding::table).collect();
+        findings + &self.summary()
     }
 
     fn summary(&self) -> String {
         let count = |severity| {
             let findings = self.findings.iter();
-            let count = findings.filter(|f| f.severity == severity).count();
+            let count = findings.filter(|f| f.0.severity == severity).count();
             let plural = if count == 1 { "" } else { "s" };
             (count > 0).then(|| format!("{count} {}{plural}", severity_name(severity)))
         };
@@ -196,17 +170,18 @@ pub(in crate::cli) fn describe_elsewhere(pools: &[SeenPool]) -> String {
 
 impl ReportedFinding {
     fn table(&self) -> String {
-        let colour = match self.severity {
+        let Self(finding) = self;
+        let colour = match finding.severity {
             Severity::Fault => AnsiColor::Red,
             Severity::Warning => AnsiColor::Yellow,
         };
         let style: Style = colour.on_default().bold();
-        let title = severity_name(self.severity).to_uppercase();
-        let mut text = format!("{style}{title:<7}{style:#}  {}\n", self.check);
-        for (label, words) in [("", self.problem.as_str()), ("why", self.harm)] {
+        let title = severity_name(finding.severity).to_uppercase();
+        let mut text = format!("{style}{title:<7}{style:#}  {}\n", finding.check);
+        for (label, words) in [("", finding.problem.as_str()), ("why", finding.harm)] {
             text.push_str(&wrap(&format!("{label:>7}  "), words));
         }
-        for (number, command) in self.remedy.lines().enumerate() {
+        for (number, command) in finding.remedy.lines().enumerate() {
             let label = if number == 0 { "fix" } else { "" };
             let _ = writeln!(text, "{label:>7}  {command}");
         }
@@ -228,7 +203,7 @@ mod tests {
             portals: Vec::new(),
             pools: Vec::new(),
             write_caches: Vec::new(),
-            findings: findings.into_iter().map(ReportedFinding::from).collect(),
+            findings: findings.into_iter().map(ReportedFinding).collect(),
         }
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use zvolt_kernel::preflight::{Finding, Severity};
 use zvolt_kernel::zfs::{self, Pool, Version, Zfs, locked_by};
-use zvolt_kernel::{block, net, udev};
+use zvolt_kernel::{block, module, net, udev};
 
 use super::auto_assembled::LVM_FILTER;
 use super::machine::{Machine, read_settings};
@@ -20,19 +20,11 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     let mut findings = Vec::new();
     match &machine.zfs {
         Some(Ok(zfs)) => {
-            findings.extend(
-                zfs.version()
-                    .ok()
-                    .and_then(|version| version_mismatch(&version)),
-            );
-            findings.extend(machine.pools.iter().flat_map(pool_findings));
-            findings.extend(
-                machine
-                    .pools
-                    .iter()
-                    .filter_map(|pool| missing_key(zfs, pool)),
-            );
-            findings.extend(machine.pools.is_empty().then(no_pool));
+            let pools = &machine.pools;
+            findings.extend(machine.zfs_version().as_ref().and_then(version_mismatch));
+            findings.extend(pools.iter().flat_map(pool_findings));
+            findings.extend(pools.iter().filter_map(|pool| missing_key(zfs, pool)));
+            findings.extend(pools.is_empty().then(no_pool));
             findings.extend(few_zvol_threads(machine));
             findings.extend(unlinked_zvols(machine));
         }
@@ -74,12 +66,8 @@ fn version_mismatch(version: &Version) -> Option<Finding> {
 
 /// ZFS handles the requests of all zvols with the same threads (`zvol_threads`, `module/os/linux/zfs/zvol_os.c`).
 fn few_zvol_threads(machine: &Machine) -> Option<Finding> {
-    let parameter = machine.roots.sys.join("module/zfs/parameters/zvol_threads");
-    let threads: u32 = std::fs::read_to_string(parameter)
-        .ok()?
-        .trim()
-        .parse()
-        .ok()?;
+    let threads = module::parameter(&machine.roots.sys, "zfs", "zvol_threads").ok()??;
+    let threads: u32 = threads.parse().ok()?;
     (machine.pools.len() > 1 && threads < MANY_THREADS).then(|| {
         Finding::warning(
             "zfs.zvol-threads",

@@ -308,8 +308,11 @@ pub(in crate::cli) fn check_node(
     chain
 }
 
-const DEVICE_GONE: &str = "there is none any more: the target refused this node or lost its write cache, or the controller was \
-                           deleted. Existing mounts will not work again: stop the pods, and the volume works when it is staged again";
+fn device_gone(handle: &str, places: &[VolumePath]) -> Link {
+    let found = "there is none any more: the target refused this node or lost its write cache, or the controller was deleted. \
+                 Existing mounts will not work again: stop the pods, and the volume works when it is staged again";
+    Link::broken("connection", "DeviceGone", found, stop_pods(handle, places))
+}
 
 fn device_links(
     handle: &str,
@@ -330,12 +333,7 @@ fn device_links(
         survey::Link::Tcp { connections, .. } => {
             let live = connections.iter().find(|c| c.state == "live");
             match live.or(connections.first()) {
-                None => Link::broken(
-                    "connection",
-                    "DeviceGone",
-                    DEVICE_GONE,
-                    stop_pods(handle, places),
-                ),
+                None => device_gone(handle, places),
                 Some(connection) => connection_link(handle, connection, probe),
             }
         }
@@ -417,12 +415,7 @@ fn no_device_link(
     probe: impl Fn(&Connection) -> Option<PortalAnswer>,
 ) -> Link {
     if volume.places.iter().any(|place| place.state == State::Gone) {
-        return Link::broken(
-            "connection",
-            "DeviceGone",
-            DEVICE_GONE,
-            stop_pods(handle, &volume.places),
-        );
+        return device_gone(handle, &volume.places);
     }
     let pooled = || connections.iter().filter(|c| c.pooled);
     let is_live = |c: &&Connection| c.state == "live";
@@ -526,24 +519,22 @@ fn unused_link(handle: &str, device: &Device, is_staged: bool) -> Link {
     if is_staged {
         return Link::idle("pod", "no pod has it: it is staged, but not published");
     }
-    match &device.link {
-        survey::Link::Tcp { connections, .. } => match &connections[..] {
-            [connection, ..] if !connection.pooled => Link::broken(
-                "staging",
-                "StaleController",
-                format!(
-                    "nothing is mounted from it: {} was left behind, or the volume is raw and not published yet",
-                    connection.controller
-                ),
-                format!(
-                    "zvolt holders {handle} && echo 1 > /sys/class/nvme/{}/delete_controller",
-                    connection.controller
-                ),
+    if let survey::Link::Tcp { connections, .. } = &device.link
+        && let Some(connection) = connections.first().filter(|first| !first.pooled)
+    {
+        let controller = &connection.controller;
+        return Link::broken(
+            "staging",
+            "StaleController",
+            format!(
+                "nothing is mounted from it: {controller} was left behind, or the volume is raw and not published yet"
             ),
-            _ => Link::idle("staging", "nothing is mounted from it"),
-        },
-        survey::Link::Zvol { .. } => Link::idle("staging", "nothing is mounted from it"),
+            format!(
+                "zvolt holders {handle} && echo 1 > /sys/class/nvme/{controller}/delete_controller"
+            ),
+        );
     }
+    Link::idle("staging", "nothing is mounted from it")
 }
 
 /// The storage host that a connection leads to: its name, or its address when the name is not known.

@@ -161,10 +161,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         return Ok(Exit::NotFound);
     }
     let is_whole = explanations.iter().all(|volume| volume.reason.is_none());
-    Ok(match is_whole {
-        true => Exit::Success,
-        false => Exit::Failed,
-    })
+    Ok(Exit::success_if(is_whole))
 }
 
 /// Whether the subject is the volume of this admission, or the directory of one of its pods.
@@ -237,27 +234,19 @@ pub(super) fn check_volume(
         false => "systemctl restart zvolt".to_owned(),
     };
     let mut links = Vec::new();
-    links.extend(
-        volume
-            .export
-            .map(|export| chain::check_export(export, volume.node, &restart_agent)),
-    );
-    links.extend(
-        volume
-            .node
-            .map(|node| chain::check_node(node, &machine.node.connections, probe)),
-    );
-    links.concat()
+    if let Some(export) = volume.export {
+        links.extend(chain::check_export(export, volume.node, &restart_agent));
+    }
+    if let Some(node) = volume.node {
+        links.extend(chain::check_node(node, &machine.node.connections, probe));
+    }
+    links
 }
 
 /// Formats a line for each link, and below the first broken one the command to run next.
 fn render(explanation: &Explanation<'_>) -> String {
-    let mut text = format!(
-        "{}\n",
-        explanation
-            .volume
-            .unwrap_or("a volume whose handle is not known on this machine")
-    );
+    let unknown = "a volume whose handle is not known on this machine";
+    let mut text = format!("{}\n", explanation.volume.unwrap_or(unknown));
     let mut is_first = true;
     for link in &explanation.chain {
         let mark = match link.verdict {
@@ -265,21 +254,16 @@ fn render(explanation: &Explanation<'_>) -> String {
             Verdict::Idle => "-",
             Verdict::Broken => "BROKEN",
         };
-        let reason = link
-            .reason
-            .map(|reason| format!("{reason}: "))
-            .unwrap_or_default();
-        let found = format!("{reason}{}", link.found);
+        let found = match link.reason {
+            Some(reason) => format!("{reason}: {}", link.found),
+            None => link.found.clone(),
+        };
         text.push_str(&wrap(&format!("  {mark:<6}  {:<10}  ", link.link), &found));
         if let Some(next) = link.next.as_ref().filter(|_| std::mem::take(&mut is_first)) {
             text.push_str(&format!("{:22}next: {next}\n", ""));
         }
     }
-    for wait in explanation
-        .waits
-        .iter()
-        .filter_map(|wait| describe_wait(wait))
-    {
+    for wait in explanation.waits.iter().copied().filter_map(describe_wait) {
         text.push_str(&format!("\n{}", wrap("  ", &wait)));
     }
     for plan in &explanation.plans {

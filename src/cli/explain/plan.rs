@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::cli::context::{ContextSource, access};
 use crate::cli::machine::FoundVolume;
 use crate::model::access::AccessMode;
+use crate::model::publish::Target;
 use crate::node::kubelet::Role;
 use crate::node::{Error, Node, PublishRequest, StageRequest};
 use crate::ops::Journal;
@@ -73,6 +74,14 @@ pub(super) fn plan_call(
         steps: steps.unwrap_or_default(),
     };
     let staging_paths = || [paths(Role::Staging), paths(Role::RawStaging)].concat();
+    let stage = |target: &Target, staging_path| StageRequest {
+        volume: handle.to_owned(),
+        target: target.clone(),
+        staging_path,
+        access: access(false, target.read_only),
+        mount_flags: Vec::new(),
+        secret: None,
+    };
     Ok(match call {
         Call::Unpublish => paths(Role::Target)
             .into_iter()
@@ -84,31 +93,16 @@ pub(super) fn plan_call(
             .collect(),
         Call::Stage => {
             let target = context.target(handle, node_id)?;
-            let request = |staging_path| StageRequest {
-                volume: handle.to_owned(),
-                target: target.clone(),
-                staging_path,
-                access: access(false, target.read_only),
-                mount_flags: Vec::new(),
-                secret: None,
-            };
             staging_paths()
                 .into_iter()
-                .map(|path| plan(path.clone(), node.plan_stage(&request(path))))
+                .map(|path| plan(path.clone(), node.plan_stage(&stage(&target, path))))
                 .collect()
         }
         Call::Publish => {
             let target = context.target(handle, node_id)?;
             let staging_path = staging_paths().into_iter().next().unwrap_or_default();
             let request = |target_path| PublishRequest {
-                stage: StageRequest {
-                    volume: handle.to_owned(),
-                    target: target.clone(),
-                    staging_path: staging_path.clone(),
-                    access: access(false, target.read_only),
-                    mount_flags: Vec::new(),
-                    secret: None,
-                },
+                stage: stage(&target, staging_path.clone()),
                 target_path,
                 mode: AccessMode::SingleNodeMultiWriter,
                 access: access(false, target.read_only),

@@ -21,7 +21,7 @@ use zvolt_kernel::preflight::{self, Finding, Roots};
 
 use self::agent::AgentTask;
 use self::metrics::{CONTROLLER_CALLS, NODE_CALLS, metrics};
-use self::side_services::SideServices;
+use self::side_services::{SideServices, listen};
 use self::signals::Signals;
 use super::Exit;
 use super::doctor::{Role, preflight_findings};
@@ -192,9 +192,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             .with_telemetry(metrics, (&journal, instance), &options.telemetry)
             .await?;
         if let Some(address) = &options.direct_attach {
-            let listener = address.listen().await.with_context(|| {
-                format!("listen on {address}: choose another address or port by --direct-attach")
-            })?;
+            let listener = listen(address, "--direct-attach").await?;
             let consumers = options.consumers.consumers;
             side_services.add(serve_direct_attach(
                 store, listener, consumers, failover, journal,

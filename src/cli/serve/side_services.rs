@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Error, Result, anyhow};
+use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::super::options::Telemetry;
@@ -32,7 +33,8 @@ impl SideServices {
     ) -> Result<Self> {
         let mut services = Self::default();
         if let Some(address) = healthz {
-            services.serve_healthz(csi.clone(), address).await?;
+            let served = healthz::serve(listen(address, "--healthz").await?, csi.clone());
+            services.add(async { served.await.context("--healthz") });
         }
         if let Some((socket, kubelet_dir)) = registration {
             let offer = DriverInfo {
@@ -59,13 +61,8 @@ impl SideServices {
             });
         }
         if let Some(address) = &options.metrics {
-            let listener = address.listen().await;
-            let listener = listener.with_context(|| {
-                format!("listen on {address}: choose another address or port by --metrics")
-            })?;
-            let served = metrics::serve(listener, metrics);
-            self.tasks
-                .spawn(async { served.await.context("--metrics") });
+            let served = metrics::serve(listen(address, "--metrics").await?, metrics);
+            self.add(async { served.await.context("--metrics") });
         }
         Ok(self)
     }
@@ -73,16 +70,6 @@ impl SideServices {
     /// Adds a service that never ends by itself.
     pub(super) fn add(&mut self, service: impl Future<Output = Result<()>> + Send + 'static) {
         self.tasks.spawn(service);
-    }
-
-    async fn serve_healthz(&mut self, csi: Endpoint, address: &Address) -> Result<()> {
-        let listener = address.listen().await;
-        let listener = listener.with_context(|| {
-            format!("listen on {address}: choose another address or port by --healthz")
-        })?;
-        self.tasks
-            .spawn(async { healthz::serve(listener, csi).await.context("--healthz") });
-        Ok(())
     }
 
     async fn register(&mut self, socket: Endpoint, offer: DriverInfo) -> Result<()> {
@@ -117,6 +104,12 @@ impl SideServices {
             socket.close();
         }
     }
+}
+
+/// Listens on the address that `option` has set.
+pub(super) async fn listen(address: &Address, option: &str) -> Result<TcpListener> {
+    let advice = || format!("listen on {address}: choose another address or port by {option}");
+    address.listen().await.with_context(advice)
 }
 
 impl Drop for SideServices {
