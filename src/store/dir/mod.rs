@@ -278,6 +278,8 @@ impl<T: Object> Objects<T> for DirObjects<T> {
     }
 }
 
+/// Changes the stored state of `wanted`. Nothing is written if it stays the same. If deletion was requested, the object is removed
+/// with its last finalizer.
 fn update<T: Object>(
     files: &Files<T>,
     wanted: &T,
@@ -293,23 +295,12 @@ fn update<T: Object>(
     }
     let mut next = now.clone();
     change(&mut next, wanted);
-    replace(files, &now, next, &lock)
-}
-
-/// Replaces `now` with `next`. Nothing is written if they are equal. If deletion was requested, the object is removed
-/// with its last finalizer.
-fn replace<T: Object>(
-    files: &Files<T>,
-    now: &T,
-    mut next: T,
-    lock: &files::LockGuard,
-) -> Result<T, Error> {
     if next.is_deleting() && next.metadata().finalizers.is_empty() {
-        files.remove(&next.metadata().name, lock)?;
-    } else if next != *now {
+        files.remove(name, &lock)?;
+    } else if next != now {
         let version: u64 = now.metadata().resource_version.parse().unwrap_or_default();
         next.metadata_mut().resource_version = (version + 1).to_string();
-        files.write(&next, durability(now, &next), lock)?;
+        files.write(&next, durability(&now, &next), &lock)?;
     }
     Ok(next)
 }

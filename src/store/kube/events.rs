@@ -96,11 +96,7 @@ impl EventQueue {
     /// Whether this component should report a problem that every component sees. The controller should, and the agent
     /// on the storage host that owns the object.
     pub(super) fn is_responsible_for(&self, owner: Option<&str>) -> bool {
-        let Reporter {
-            component,
-            instance,
-        } = &self.reporter;
-        *component != AGENT || owner == Some(instance)
+        self.reporter.component != AGENT || owner == Some(&self.reporter.instance)
     }
 
     pub(super) fn push(&self, event: Event) {

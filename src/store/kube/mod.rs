@@ -13,24 +13,23 @@ pub(crate) mod definitions;
 mod events;
 mod imports;
 mod leases;
+mod objects;
 mod portals;
 mod watch;
 mod workloads;
 
 use std::path::Path;
-use std::sync::Arc;
 
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
-use tokio::runtime::Handle;
 use tokio::sync::watch::{Receiver, Sender};
 
-use self::api::Endpoint;
 pub use self::claim::volume_of_claim;
 use self::events::EventQueue;
 pub use self::events::Reporter;
+use self::objects::KubeObjects;
 use super::agents::Agents;
-use super::{Error, ObjectList, Objects, Store, Watch, check_name};
+use super::{Error, Objects, Store, check_name};
 use crate::model::event::{self, Event};
 use crate::model::object::Object;
 use crate::model::pool::Pool;
@@ -173,68 +172,5 @@ impl Store for KubeStore {
         if let Some(events) = &self.events {
             events.push(event);
         }
-    }
-}
-
-/// The objects of one kind.
-struct KubeObjects<T> {
-    endpoint: Arc<Endpoint<T>>,
-    runtime: Handle,
-    /// Dropping it ends all watches.
-    open: Sender<()>,
-}
-
-impl<T: Resource> KubeObjects<T> {
-    fn new(client: &Client, namespace: &str) -> Self {
-        Self {
-            endpoint: Arc::new(Endpoint::new(client.clone(), namespace)),
-            runtime: Handle::current(),
-            open: Sender::new(()),
-        }
-    }
-}
-
-impl<T: Resource> Objects<T> for KubeObjects<T> {
-    async fn create(&self, object: T) -> Result<T, Error> {
-        check_name(&object.metadata().name)?;
-        self.endpoint.create(&object).await
-    }
-
-    async fn get(&self, name: &str) -> Result<Option<T>, Error> {
-        check_name(name)?;
-        match self.endpoint.get(name).await {
-            Ok(object) => Ok(Some(object)),
-            Err(Error::NotFound(..)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn list(&self) -> Result<ObjectList<T>, Error> {
-        self.endpoint.list().await
-    }
-
-    async fn update_spec(&self, object: T) -> Result<T, Error> {
-        check_name(&object.metadata().name)?;
-        self.endpoint.update_spec(&object).await
-    }
-
-    async fn update_status(&self, object: T) -> Result<T, Error> {
-        check_name(&object.metadata().name)?;
-        self.endpoint.update_status(&object).await
-    }
-
-    async fn update_status_field(&self, object: T, field: &'static str) -> Result<T, Error> {
-        check_name(&object.metadata().name)?;
-        self.endpoint.update_status_field(&object, field).await
-    }
-
-    async fn delete(&self, object: &T) -> Result<(), Error> {
-        check_name(&object.metadata().name)?;
-        self.endpoint.delete(object).await
-    }
-
-    fn watch(&self, name: Option<&str>) -> Watch<T> {
-        let (endpoint, closed) = (self.endpoint.clone(), self.open.subscribe());
-        watch::start(&self.runtime, endpoint, name, closed)
     }
 }

@@ -18,7 +18,8 @@ use uuid::Uuid;
 
 use super::super::{Change, Error, Watch};
 use super::Resource;
-use super::api::{Endpoint, Events, metadata_of, name_of};
+use super::api::{Events, metadata_of, name_of};
+use super::objects::Endpoint;
 use crate::model::object::Object;
 
 /// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, either the server

@@ -151,7 +151,7 @@ impl<T: ApiObject<Summary: Send>> Follower for Summaries<T> {
     }
 
     fn version_of(item: &T) -> &str {
-        &item.metadata().resource_version
+        &item.as_ref().resource_version
     }
 
     fn stored(&mut self, item: T) {

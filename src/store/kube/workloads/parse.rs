@@ -12,15 +12,16 @@ use crate::model::write_cache::LOST_CONDITION;
 use crate::store::time;
 
 /// An object as the API server sends it.
-pub(super) trait ApiObject: DeserializeOwned + Clone + Send + 'static {
+pub(super) trait ApiObject:
+    AsRef<Metadata> + DeserializeOwned + Clone + Send + 'static
+{
     type Summary;
     /// The kind, for the log.
     const KIND: &'static str;
 
-    fn metadata(&self) -> &Metadata;
     /// The key by which others refer to it.
     fn key(&self) -> String {
-        self.metadata().name.clone()
+        self.as_ref().name.clone()
     }
     /// What matters of it; `None` if it does not concern the driver.
     fn summarize(self) -> Option<Self::Summary>;
@@ -32,6 +33,12 @@ pub(super) struct Object<Spec, Status = IgnoredAny> {
     metadata: Metadata,
     spec: Spec,
     status: Status,
+}
+
+impl<Spec, Status> AsRef<Metadata> for Object<Spec, Status> {
+    fn as_ref(&self) -> &Metadata {
+        &self.metadata
+    }
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -120,10 +127,6 @@ impl ApiObject for ApiPod {
     type Summary = Pod;
     const KIND: &'static str = "pod";
 
-    fn metadata(&self) -> &Metadata {
-        &self.metadata
-    }
-
     fn key(&self) -> String {
         self.metadata.namespaced_name()
     }
@@ -174,10 +177,6 @@ impl ApiObject for ApiClaim {
     type Summary = Claim;
     const KIND: &'static str = "claim";
 
-    fn metadata(&self) -> &Metadata {
-        &self.metadata
-    }
-
     fn key(&self) -> String {
         self.metadata.namespaced_name()
     }
@@ -216,10 +215,6 @@ struct CsiSource {
 impl ApiObject for ApiPersistentVolume {
     type Summary = PersistentVolume;
     const KIND: &'static str = "persistent volume";
-
-    fn metadata(&self) -> &Metadata {
-        &self.metadata
-    }
 
     fn summarize(self) -> Option<PersistentVolume> {
         let spec = self.spec;
@@ -270,10 +265,6 @@ impl ApiObject for ApiNode {
     type Summary = Node;
     const KIND: &'static str = "node";
 
-    fn metadata(&self) -> &Metadata {
-        &self.metadata
-    }
-
     fn summarize(self) -> Option<Node> {
         let mut conditions = self.status.conditions.iter();
         let ready = conditions.find(|c| c.r#type == "Ready");
@@ -311,10 +302,6 @@ struct Mapping {
 impl ApiObject for ApiVolume {
     type Summary = VolumeSummary;
     const KIND: &'static str = "volume";
-
-    fn metadata(&self) -> &Metadata {
-        &self.metadata
-    }
 
     fn summarize(self) -> Option<VolumeSummary> {
         let host = self.spec.owner_node;

@@ -1,0 +1,332 @@
+//! The objects of one kind in the Kubernetes API.
+
+use std::marker::PhantomData;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use http::Method;
+use kube::Client;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio::sync::watch::Sender;
+
+use super::api::{self, Events, JSON, JSON_PATCH, MERGE_PATCH, WRITE, metadata_of, name_of};
+use super::events::EventQueue;
+use super::{Resource, VERSION, watch};
+use crate::model::DRIVER_NAME;
+use crate::model::event::{Event, Severity, Subject, reason};
+use crate::store::reported::Reported;
+use crate::store::{Error, ObjectList, Objects, Watch, check_name};
+
+/// The objects of one kind.
+pub(super) struct KubeObjects<T> {
+    pub(super) endpoint: Arc<Endpoint<T>>,
+    runtime: Handle,
+    /// Dropping it ends all watches.
+    open: Sender<()>,
+}
+
+impl<T: Resource> KubeObjects<T> {
+    pub(super) fn new(client: &Client, namespace: &str) -> Self {
+        Self {
+            endpoint: Arc::new(Endpoint::new(client.clone(), namespace)),
+            runtime: Handle::current(),
+            open: Sender::new(()),
+        }
+    }
+}
+
+impl<T: Resource> Objects<T> for KubeObjects<T> {
+    async fn create(&self, object: T) -> Result<T, Error> {
+        let (endpoint, metadata) = (&self.endpoint, object.metadata());
+        check_name(&metadata.name)?;
+        let body = json!({
+            "apiVersion": format!("{DRIVER_NAME}/{VERSION}"),
+            "kind": T::API_KIND,
+            "metadata": {
+                "name": metadata.name, "namespace": endpoint.namespace, "finalizers": metadata.finalizers,
+            },
+            "spec": endpoint.serialize_part(&object, "spec")?,
+        });
+        let target = format!("{}?{WRITE}", endpoint.path);
+        endpoint
+            .write(Method::POST, &target, &object, (JSON, &body))
+            .await
+    }
+
+    async fn get(&self, name: &str) -> Result<Option<T>, Error> {
+        check_name(name)?;
+        let endpoint = &self.endpoint;
+        let target = format!("{}/{name}", endpoint.path);
+        match endpoint.send(Method::GET, &target, Some(name), None).await {
+            Err(Error::NotFound(..)) => Ok(None),
+            found => endpoint.read(&found?).map(Some),
+        }
+    }
+
+    async fn list(&self) -> Result<ObjectList<T>, Error> {
+        let (mut objects, mut unreadable) = (Vec::new(), Vec::new());
+        for item in self.endpoint.list_items(None).await?.items {
+            match self.endpoint.read_or_report(&item) {
+                Some(object) => objects.push(object),
+                None => unreadable.push(name_of(&item).to_owned()),
+            }
+        }
+        objects.sort_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
+        unreadable.sort();
+        Ok(ObjectList {
+            objects,
+            unreadable,
+        })
+    }
+
+    async fn update_spec(&self, object: T) -> Result<T, Error> {
+        let (endpoint, metadata) = (&self.endpoint, object.metadata());
+        check_name(&metadata.name)?;
+        // The version makes the write a conflict if another writer was faster. Versions are never reused, so a write to
+        // an earlier object with the same name is a conflict too.
+        let body = json!([
+            {"op": "replace", "path": "/metadata/resourceVersion", "value": metadata.resource_version},
+            {"op": "add", "path": "/metadata/finalizers", "value": metadata.finalizers},
+            {"op": "replace", "path": "/spec", "value": endpoint.serialize_part(&object, "spec")?},
+        ]);
+        let target = format!("{}/{}?{WRITE}", endpoint.path, metadata.name);
+        endpoint
+            .write(Method::PATCH, &target, &object, (JSON_PATCH, &body))
+            .await
+    }
+
+    async fn update_status(&self, object: T) -> Result<T, Error> {
+        let (endpoint, metadata) = (&self.endpoint, object.metadata());
+        check_name(&metadata.name)?;
+        let body = json!({
+            "apiVersion": format!("{DRIVER_NAME}/{VERSION}"),
+            "kind": T::API_KIND,
+            "metadata": {
+                "name": metadata.name, "namespace": endpoint.namespace, "uid": metadata.uid,
+                "resourceVersion": metadata.resource_version,
+            },
+            "spec": endpoint.serialize_part(&object, "spec")?,
+            "status": endpoint.serialize_part(&object, "status")?,
+        });
+        let target = format!("{}/{}/status?{WRITE}", endpoint.path, metadata.name);
+        endpoint
+            .write(Method::PUT, &target, &object, (JSON, &body))
+            .await
+    }
+
+    /// Writes one field of the status. The API server keeps the others, also those that this version does not know.
+    async fn update_status_field(&self, object: T, field: &'static str) -> Result<T, Error> {
+        let (endpoint, metadata) = (&self.endpoint, object.metadata());
+        check_name(&metadata.name)?;
+        let status = endpoint.serialize_part(&object, "status")?;
+        let body = json!({
+            "metadata": {"resourceVersion": metadata.resource_version},
+            "status": {field: status[field]},
+        });
+        let target = format!("{}/{}/status?{WRITE}", endpoint.path, metadata.name);
+        endpoint
+            .write(Method::PATCH, &target, &object, (MERGE_PATCH, &body))
+            .await
+    }
+
+    async fn delete(&self, object: &T) -> Result<(), Error> {
+        let (endpoint, metadata) = (&self.endpoint, object.metadata());
+        check_name(&metadata.name)?;
+        let body = json!({
+            "apiVersion": "v1",
+            "kind": "DeleteOptions",
+            "preconditions": {"uid": metadata.uid, "resourceVersion": metadata.resource_version},
+        });
+        let target = format!("{}/{}", endpoint.path, metadata.name);
+        let (name, body) = (Some(metadata.name.as_str()), Some((JSON, &body)));
+        let request = endpoint.send(Method::DELETE, &target, name, body);
+        request.await.map(|_: IgnoredAny| ())
+    }
+
+    fn watch(&self, name: Option<&str>) -> Watch<T> {
+        let (endpoint, closed) = (self.endpoint.clone(), self.open.subscribe());
+        watch::start(&self.runtime, endpoint, name, closed)
+    }
+}
+
+/// Sends the requests about objects of one kind, and reads the answers. Their watches share it.
+pub(super) struct Endpoint<T> {
+    client: Client,
+    namespace: String,
+    path: String,
+    reported: Reported,
+    events: OnceLock<EventQueue>,
+    kind: PhantomData<fn() -> T>,
+}
+
+/// A list whose items have not been parsed yet, because some may be unreadable.
+#[derive(Debug, Deserialize)]
+pub(super) struct List {
+    pub(super) metadata: ListMeta,
+    pub(super) items: Vec<Value>,
+}
+
+/// Metadata of a list.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ListMeta {
+    /// The version from which a watch continues.
+    pub(super) resource_version: String,
+}
+
+impl<T: Resource> Endpoint<T> {
+    pub(super) fn new(client: Client, namespace: &str) -> Self {
+        Self {
+            client,
+            namespace: namespace.to_owned(),
+            path: format!(
+                "/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/{}",
+                T::PLURAL
+            ),
+            reported: Reported::default(),
+            events: OnceLock::new(),
+            kind: PhantomData,
+        }
+    }
+
+    /// Makes unreadable objects be reported with Events too.
+    pub(super) fn report_with(&self, events: &EventQueue) {
+        // This is called only once, when the store is created.
+        let _ = self.events.set(events.clone());
+    }
+
+    fn read(&self, item: &Value) -> Result<T, Error> {
+        T::deserialize(item).map_err(|e| Error::Unreadable {
+            kind: T::KIND,
+            name: name_of(item).to_owned(),
+            place: format!("{}/{}", self.path, name_of(item)),
+            problem: e.to_string(),
+        })
+    }
+
+    /// Parses an object for a caller that can continue without it. If that fails, it is reported.
+    pub(super) fn read_or_report(&self, item: &Value) -> Option<T> {
+        let error = match self.read(item) {
+            Ok(object) => return Some(object),
+            Err(error) => error,
+        };
+        let (name, note) = (name_of(item), error.to_string());
+        if self.reported.is_due(name, &note, Instant::now()) {
+            tracing::error!(kind = T::KIND, name, %error, "skipped an object that cannot be read");
+            let owner = ["ownerNode", "nodeName"].map(|key| item["spec"][key].as_str());
+            let owner = owner.into_iter().flatten().next();
+            if let Some(events) = self
+                .events
+                .get()
+                .filter(|events| events.is_responsible_for(owner))
+            {
+                events.push(Event {
+                    severity: Severity::Warning,
+                    reason: reason::UNREADABLE.to_owned(),
+                    action: "Read",
+                    note,
+                    subject: Subject {
+                        kind: T::EVENT_KIND,
+                        name: name.to_owned(),
+                        uid: metadata_of(item, "uid").to_owned(),
+                    },
+                    node: None,
+                });
+            }
+        }
+        None
+    }
+
+    /// Lists all objects or one, with the version of the list.
+    pub(super) async fn list_items(&self, name: Option<&str>) -> Result<List, Error> {
+        let target = format!("{}?{}", self.path, selector(name));
+        self.send(Method::GET, &target, None, None).await
+    }
+
+    /// Watches all objects or one for changes after `version`.
+    pub(super) async fn watch(
+        &self,
+        name: Option<&str>,
+        version: &str,
+    ) -> Result<Events<Value>, Error> {
+        let target = format!("{}?{}&", self.path, selector(name));
+        api::watch(&self.client, &target, version).await
+    }
+
+    /// Sends a change of `object`, and returns its new state.
+    async fn write(
+        &self,
+        verb: Method,
+        target: &str,
+        object: &T,
+        body: (&str, &Value),
+    ) -> Result<T, Error> {
+        let name = Some(object.metadata().name.as_str());
+        self.read(&self.send(verb, target, name, Some(body)).await?)
+    }
+
+    async fn send<R: DeserializeOwned>(
+        &self,
+        verb: Method,
+        target: &str,
+        name: Option<&str>,
+        body: Option<(&str, &Value)>,
+    ) -> Result<R, Error> {
+        api::send_about::<T, R>(&self.client, verb, target, name, body).await
+    }
+
+    /// The `spec` or the `status` of an object in the format of the API.
+    fn serialize_part(&self, object: &T, part: &str) -> Result<Value, Error> {
+        serde_json::to_value(object)
+            .map(|mut value| value[part].take())
+            .map_err(|e| Error::Failed {
+                verb: "serialize".into(),
+                path: format!("{}/{}", self.path, object.metadata().name),
+                problem: e.to_string(),
+            })
+    }
+}
+
+fn selector(name: Option<&str>) -> String {
+    name.map_or_else(String::new, |name| {
+        format!("fieldSelector=metadata.name%3D{name}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use http::{Request, Response};
+
+    use super::*;
+    use crate::model::volume::MAPPED_INITIATORS;
+    use crate::store::conformance::{initiator, volume};
+
+    /// An older controller must not drop what a newer agent has written.
+    #[tokio::test]
+    async fn a_write_of_one_field_of_the_status_contains_no_other() {
+        let mut object = volume("v");
+        object.metadata.resource_version = "7".into();
+        object.status.mapped_initiators = vec![initiator("node0")];
+        let expected = json!({
+            "metadata": {"resourceVersion": "7"},
+            "status": {"mappedInitiators": object.status.mapped_initiators},
+        });
+        let answer = serde_json::to_string(&object).unwrap();
+        let service = tower::service_fn(move |request: Request<kube::client::Body>| {
+            let (expected, answer) = (expected.clone(), answer.clone());
+            async move {
+                let body = request.into_body().collect_bytes().await.unwrap();
+                assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
+                Ok::<_, Infallible>(Response::new(axum::body::Body::from(answer)))
+            }
+        });
+        let volumes = KubeObjects::new(&Client::new(service, "ns"), "ns");
+        let written = volumes.update_status_field(object.clone(), MAPPED_INITIATORS);
+        assert_eq!(written.await.unwrap(), object);
+    }
+}
