@@ -3,10 +3,8 @@
 use zvolt_kernel::zfs::{PoolState, Properties};
 
 use crate::agent::adopt;
-use crate::agent::export::nvme::namespaces::ObservedExport;
 use crate::agent::host::claim;
-use crate::agent::host::dataset::{Dataset, Storage};
-use crate::agent::host::nfs::ObservedShares;
+use crate::agent::host::dataset::{Dataset, Storage, pool_of};
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::site::Site;
 use crate::agent::keys::notes;
@@ -26,17 +24,11 @@ pub fn plan(volume: &Volume, dataset: Option<Dataset>) {
         health: "ONLINE".to_owned(),
     };
     let seen = ObservedVolume {
-        export: ObservedExport::default(),
-        shares: ObservedShares::default(),
         storage: Some(Storage {
             pool: Some(pool),
             dataset,
         }),
-        source: None,
-        dependents: None,
-        must_check_write_cache: false,
-        new_namespace_ids: Vec::new(),
-        now: String::new(),
+        ..ObservedVolume::default()
     };
     drop(plan::plan(volume, &seen, &site(&volume.spec.owner_node)));
 }
@@ -69,7 +61,7 @@ pub fn dataset(data: &[u8]) {
     let found = Dataset::from_properties(&name, &properties, properties.clone(), full);
     let Ok(dataset) = found else { return };
     let pool = PoolState {
-        name: name.split('/').next().unwrap_or_default().to_owned(),
+        name: pool_of(&name).to_owned(),
         guid: POOL_GUID,
         health: "ONLINE".to_owned(),
     };

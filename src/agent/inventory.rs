@@ -11,6 +11,7 @@ use zvolt_kernel::nvmet::{self, ObservedNamespace, Target};
 use zvolt_kernel::{SysError, mount, zfs};
 
 use crate::agent::host::config::Roots;
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::real::nfs::{RUN, SHARES};
 use crate::model::names::{self, Tag};
 use crate::model::share::Share;
@@ -167,7 +168,7 @@ fn add_shares(proc: &Path, volumes: &mut BTreeMap<Option<String>, Volume>) -> Re
             continue;
         };
         let volume = volumes.entry(Some(share.handle)).or_default();
-        let pool = mounted.source.split('/').next().unwrap_or_default();
+        let pool = pool_of(&mounted.source);
         let pool_state = zfs::imported_state(proc, pool)?;
         let shared = volume.shared.get_or_insert(SharedDataset {
             dataset: mounted.source,

@@ -14,21 +14,20 @@ use zvolt_kernel::zfs::{self, PoolState, Properties, Zfs};
 
 use crate::agent::host::claim;
 use crate::agent::host::config::Roots;
-use crate::agent::host::dataset::{Dataset, Format};
+use crate::agent::host::dataset::{Dataset, Format, is_deleted};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::reference_in;
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::real::nfs;
 use crate::agent::host::real::zfs::write_user_properties;
 use crate::agent::host::site::Site;
-use crate::agent::volumes::plan::{changes, preconditions, sharing};
+use crate::agent::volumes::existing;
+use crate::agent::volumes::plan::{preconditions, sharing};
 use crate::model::authentication;
 use crate::model::names::{self, PROPERTY_PREFIX};
-use crate::model::object::Metadata;
 use crate::model::parameters::vol_block_size;
 use crate::model::volume::{
-    Admission, AttachMode, Claim, FINALIZER, FsType, Volume, VolumeMode, VolumeSpec, VolumeStatus,
-    VolumeType,
+    Admission, AttachMode, Claim, FsType, Volume, VolumeMode, VolumeSpec, VolumeStatus,
 };
 
 pub use self::snapshots::{FoundSnapshot, snapshots};
@@ -58,8 +57,7 @@ pub struct BackingDataset {
 impl BackingDataset {
     /// Whether its volume was deleted, and it is only kept for its snapshots.
     pub fn is_deleted(&self) -> bool {
-        let pool = self.dataset.split('/').next().unwrap_or_default();
-        names::is_below(&self.dataset, &names::deleted_parent(pool))
+        is_deleted(&self.dataset)
     }
 }
 
@@ -213,14 +211,8 @@ pub(crate) fn site(node: &str, network_domain: Option<&str>) -> Site {
     Site {
         node: node.to_owned(),
         network_domain: network_domain.map(str::to_owned),
-        portals: Default::default(),
-        pool_addresses: Default::default(),
-        has_multipath: false,
         has_node_secrets: true,
-        loop_port: 0,
-        controller_range: 0,
-        boot_id: String::new(),
-        flush_defect: None,
+        ..Site::default()
     }
 }
 
@@ -280,10 +272,8 @@ fn inspect(
 
 /// The name that the dataset had as a volume. That of a deleted volume has been moved since.
 fn former_name(pool: &str, name: &str, dataset: &Dataset) -> String {
-    let is_deleted = names::is_below(name, &names::deleted_parent(pool));
-    match (&dataset.handle, dataset.volsize) {
-        (Some(handle), Some(_)) if is_deleted => names::zvol(pool, handle),
-        (Some(handle), None) if is_deleted => names::filesystem(pool, handle),
+    match &dataset.handle {
+        Some(handle) if is_deleted(name) => dataset.volume_type().dataset(pool, handle),
         _ => name.to_owned(),
     }
 }
@@ -341,28 +331,15 @@ pub(crate) fn rebuild_volume(
         }
     };
     let claim = ours("claim").and_then(|claim| claim.split_once('/'));
-    let mut spec = VolumeSpec {
-        provenance: Default::default(),
-        backend_path: String::new(),
-        deletion_policy: Default::default(),
-        pool: pool.name.clone(),
-        capacity,
-        volume_type: match is_filesystem {
-            true => VolumeType::Filesystem,
-            false => VolumeType::Block,
-        },
-        root_directory: Default::default(),
+    let mut volume = existing::volume(handle, pool, dataset, site);
+    volume.spec = VolumeSpec {
         fs_type,
         vol_block_size: dataset
             .volblocksize
             .or(record_size)
             .map_or(String::new(), vol_block_size),
         volume_mode,
-        tuning: changes::tuning(dataset),
-        tuning_before: None,
-        mkfs_options: Vec::new(),
         encryption_key_ref: ours(KEY).map(|key| reference_in(key).to_owned()),
-        transport: Default::default(),
         // Versions that did not write this property had only this mode.
         attach: match ours("attach") {
             None => AttachMode::PerVolume,
@@ -376,33 +353,17 @@ pub(crate) fn rebuild_volume(
                 format!("its authentication property is {text:?}, which this version does not know")
             })?),
         },
-        owner_node: site.node.clone(),
-        network_domain: site.network_domain.clone(),
         vol_name: vol_name.to_owned(),
-        volume_id: handle.to_owned(),
-        source_snapshot_id: None,
-        source_volume_id: None,
-        nfs_export_cidrs: Vec::new(),
-        nfs_export_access_mode: "rw".into(),
         claim: claim.map(|(namespace, name)| Claim {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         }),
+        ..volume.spec
     };
     if is_filesystem {
-        sharing::read(properties, &mut spec)?;
+        sharing::read(properties, &mut volume.spec)?;
     }
-    let notes = recorded::complete(&mut spec, properties);
-    let metadata = Metadata {
-        name: handle.to_owned(),
-        finalizers: vec![FINALIZER.to_owned()],
-        ..Metadata::default()
-    };
-    let mut volume = Volume {
-        metadata,
-        spec,
-        status: VolumeStatus::default(),
-    };
+    let notes = recorded::complete(&mut volume.spec, properties);
     let identity = volume.identity(pool.guid, dataset.guid);
     volume.status = VolumeStatus {
         device_guid: Some(identity.nguid_hex()),

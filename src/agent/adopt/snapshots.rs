@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use zvolt_kernel::zfs;
 
 use super::BackingDataset;
-use crate::agent::host::properties::property_name;
-use crate::agent::host::snapshots::{Owner, owner};
+use crate::agent::host::snapshots::{Owner, owner, restore_size, user_property};
 use crate::agent::snapshots::record::Record;
 use crate::model::names;
 use crate::model::object::Metadata;
@@ -37,16 +36,11 @@ pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
         };
         let has_object = |s: &&zfs::Snapshot| owner(s) == Owner::Object && !s.is_deferred;
         for taken in backing.snapshots.iter().filter(has_object) {
-            let written = |key: &str| {
-                taken
-                    .user_properties
-                    .get(&property_name(key))
-                    .map(String::as_str)
-            };
+            let written = |key: &str| user_property(taken, key);
             let (Some(handle), Some(uid), Some(size), Some(record)) = (
                 written("handle").filter(|handle| names::is_handle(handle)),
                 written("uid"),
-                size_of(taken, volume),
+                restore_size(taken, &volume.dataset()),
                 record_of(taken, backing, volume),
             ) else {
                 continue;
@@ -74,12 +68,6 @@ pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
         }
     }
     found.into_values().collect()
-}
-
-/// The space that a restored volume needs: without a zvol's size, that of the data.
-fn size_of(taken: &zfs::Snapshot, volume: &Volume) -> Option<u64> {
-    let data = (!volume.is_zvol()).then_some(taken.referenced);
-    taken.volsize.or(data)
 }
 
 /// The member that a snapshot in the dataset of `volume` is; `None` if that is not known.
@@ -142,6 +130,7 @@ fn source_of(backing: &BackingDataset, volume: &Volume) -> MemberSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::host::properties::property_name;
     use crate::agent::snapshots::record;
     use crate::store::{conformance, full};
 

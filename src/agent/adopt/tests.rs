@@ -7,7 +7,9 @@ use crate::agent::adopt;
 use crate::agent::host::properties::KEY;
 use crate::agent::volumes::plan::preconditions::is_ours;
 use crate::agent::volumes::plan::record;
-use crate::model::volume::{DeletionPolicy, Provenance, Provisioning, Tuning};
+use crate::model::volume::{
+    DeletionPolicy, FINALIZER, Provenance, Provisioning, Tuning, VolumeType,
+};
 use crate::store::full;
 
 const NAME: &str = "tank/csi/block/pvc-1";

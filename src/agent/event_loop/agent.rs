@@ -69,11 +69,7 @@ impl<S: Store, H: Host> Agent<S, H> {
                  --encrypted-port and --tls-port, which also takes the port after it",
             ));
         }
-        if u16::try_from(portals.len())
-            .ok()
-            .and_then(|n| config.port_id_base.checked_add(n))
-            .is_none()
-        {
+        if usize::from(config.port_id_base) + portals.len() > usize::from(u16::MAX) {
             return Err(Error::Config(
                 "the numbers of the target's ports end at 65535: choose a lower base",
             ));

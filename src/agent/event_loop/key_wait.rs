@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::AgentLoop;
 use crate::agent::host::Host;
 use crate::agent::host::keys::SourceKind;
-use crate::agent::host::port_group::{PortGroup, PortKind};
+use crate::agent::host::port_group::PortGroup;
 use crate::agent::volumes::status;
 use crate::model::volume::{Volume, reason};
 use crate::store::Store;
@@ -42,13 +42,9 @@ fn is_waited_for(volume: &Volume) -> bool {
 }
 
 fn waits_for_openbao(volume: &Volume) -> bool {
-    let source = volume
-        .spec
-        .encryption_key_ref
-        .as_deref()
-        .map(SourceKind::of);
+    let reference = volume.spec.encryption_key_ref.as_deref();
     is_waited_for(volume)
-        && source == Some(SourceKind::OpenBao)
+        && reference.map(SourceKind::of) == Some(SourceKind::OpenBao)
         && has_failed(volume, "Ready", reason::KEY_SOURCE)
 }
 
@@ -85,10 +81,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     /// Whether a node waits at these ports for a volume that it could have.
     fn serves_others(&self, group: &PortGroup) -> bool {
         let site = &self.reconciler.site;
-        let is_here = |volume: &Volume| match site.has_former_portal(volume) {
-            true => PortGroup::shared(PortKind::of(volume)) == *group,
-            false => site.port_group(volume) == *group,
-        };
+        let is_here = |volume: &Volume| site.ports_in_use(volume) == *group;
         let mut volumes = self.volumes.all();
         volumes.any(|v| status::is_ready(v) && !v.admissions().is_empty() && is_here(v))
     }

@@ -31,6 +31,7 @@ use self::port_hold::{PortHold, PortHolds};
 use self::queue::Queue;
 use self::report_schedule::ReportSchedule;
 use crate::agent::host::Host;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEvent;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::reconcile::error::{Error, ReconcileError};
@@ -104,15 +105,15 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             }
             event = self.imports.next_event() => drop(self.imports.handle(event)?),
             Some(change) = self.pool_watch.next() => {
-                self.movable.on_pool(change);
+                self.movable.known.on_pool(change, Instant::now());
                 self.look_at_pools();
             }
             Some(change) = self.storage_node_watch.next() => {
-                self.movable.on_host(&change);
+                self.movable.known.on_host(&change);
                 self.look_at_pools();
                 if let Change::Removed(name) = change && name == self.reconciler.storage_node_name() {
                     tracing::warn!(name, "the StorageNode of this host was deleted: it is created again");
-                    self.reconciler.last_report.clear();
+                    *self.reconciler.last_report.locked() = None;
                     self.report_within(report_schedule::SOON);
                 }
             }

@@ -16,8 +16,6 @@ use crate::agent::pools::settle::{Done, Look};
 use crate::agent::reconcile::error::Error;
 use crate::agent::reconcile::listing::list_when_reachable;
 use crate::model::event;
-use crate::model::pool::Pool;
-use crate::model::storage_node::StorageNode;
 use crate::store::{Change, Store};
 
 /// How often to look after a pool that is not here and may have to be taken. No event says that a host has gone.
@@ -28,7 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct MovablePools {
     /// By name.
     pools: BTreeMap<String, Movable>,
-    known: Known,
+    pub(crate) known: Known,
     takes_over: bool,
     /// When to look again.
     pub(crate) next_look: Option<Instant>,
@@ -69,14 +67,6 @@ impl MovablePools {
     pub(crate) fn has(&self, pool: &str) -> bool {
         self.pools.contains_key(pool)
     }
-
-    pub(crate) fn on_pool(&mut self, change: Change<Pool>) {
-        self.known.on_pool(change, Instant::now());
-    }
-
-    pub(crate) fn on_host(&mut self, change: &Change<StorageNode>) {
-        self.known.on_host(change);
-    }
 }
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
@@ -90,10 +80,11 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
         let store = self.reconciler.store.clone();
         for pool in list_when_reachable(store.pools()).await?.objects {
-            self.movable.on_pool(Change::Stored(Arc::new(pool)));
+            let change = Change::Stored(Arc::new(pool));
+            self.movable.known.on_pool(change, Instant::now());
         }
         for host in list_when_reachable(store.storage_nodes()).await?.objects {
-            self.movable.on_host(&Change::Stored(Arc::new(host)));
+            self.movable.known.on_host(&Change::Stored(Arc::new(host)));
         }
         self.look_at_pools();
         while self.movable.pools.values().any(|pool| pool.is_busy)
@@ -183,13 +174,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 .hold_for_volumes(awaited, deadline);
         }
         for prepared in arrived.prepared {
-            if prepared.volume.spec.owner_node == self.reconciler.site.node
-                && self
-                    .volumes
-                    .latest(&prepared.volume.metadata.name)
-                    .is_none()
-            {
-                self.volumes.add_listed(&prepared.volume, prepared.versions);
+            let volume = &prepared.volume;
+            let is_new = self.volumes.latest(&volume.metadata.name).is_none();
+            if is_new && volume.spec.owner_node == self.reconciler.site.node {
+                self.volumes.add_listed(volume, prepared.versions);
             }
         }
         self.resume_pool(pool);

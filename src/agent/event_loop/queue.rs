@@ -114,6 +114,12 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.schedule(name, next);
     }
 
+    /// The same for an object that the agent has not written since.
+    pub(crate) fn add_as_listed(&mut self, object: T) {
+        let versions = vec![object.metadata().resource_version.clone()];
+        self.add_listed(&Arc::new(object), versions);
+    }
+
     /// Waits for the next event. No event is lost when the future is dropped.
     pub(crate) async fn next_event(&mut self) -> QueueEvent<T> {
         let event = async {
@@ -280,16 +286,12 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
                 .position(|next| !self.running.contains_key(&next.object))
             && let Some(next) = queue.waiting.remove(at)
         {
-            let WaitingReconcile {
-                object,
-                tracker_id,
-                from,
-            } = next;
+            let (object, tracker_id) = (next.object, next.tracker_id);
             let tracker = self.trackers.get(&object);
             let Some(tracker) = tracker.filter(|tracker| tracker.id == tracker_id) else {
                 continue;
             };
-            let from = tracker.refresh(from);
+            let from = tracker.refresh(next.from);
             let running = RunningReconcile {
                 tracker_id,
                 lane: lane.clone(),

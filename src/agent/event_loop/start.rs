@@ -1,6 +1,6 @@
 //! Start-up: builds every export before any port of the target answers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{AgentLoop, wait_until};
 use crate::agent::host::Host;
-use crate::agent::host::port_group::{PortGroup, PortKind};
+use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::Error;
 use crate::agent::reconcile::listing::list_when_reachable;
 use crate::agent::volumes::restore::{Prepared, Restored};
@@ -44,22 +44,16 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             .await??;
         let site = &self.reconciler.site;
         volumes.retain(|v| !self.movable.has(&v.spec.pool) || site.has_former_portal(v));
-        let mut prepared = Vec::new();
-        // Also those for which volumes exist, but no port any more.
-        let group_of = |volume: &Volume| match site.has_former_portal(volume) {
-            true => PortGroup::shared(PortKind::of(volume)),
-            false => site.port_group(volume),
-        };
-        let all = volumes.iter().map(|volume| group_of(volume));
         let shared = site.port_groups().filter(|group| group.pool.is_none());
-        let mut by_group = Vec::new();
-        let groups: BTreeSet<PortGroup> = shared.cloned().chain(all).collect();
-        for group in groups {
-            let mut served = volumes.clone();
-            served.retain(|volume| group_of(volume) == group);
-            by_group.push((served, group));
+        let mut by_group: BTreeMap<_, _> =
+            shared.map(|group| (group.clone(), Vec::new())).collect();
+        // This also adds the groups for which volumes exist, but no port any more.
+        for volume in volumes {
+            let group = site.ports_in_use(&volume);
+            by_group.entry(group).or_default().push(volume);
         }
-        for (served, group) in by_group {
+        let mut prepared = Vec::new();
+        for (group, served) in by_group {
             prepared.extend(self.restore(served, &group).await?);
         }
         for prepared in prepared {
@@ -76,14 +70,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             }
         }
         self.open_ports_when_linked().await?;
-        let snapshots = self.list_snapshots().await?;
-        let own = snapshots
-            .objects
-            .into_iter()
-            .filter(|s| s.spec.owner_node == self.reconciler.site.node);
-        for snapshot in own {
-            let versions = vec![snapshot.metadata.resource_version.clone()];
-            self.snapshots.add_listed(&Arc::new(snapshot), versions);
+        for snapshot in self.list_snapshots().await?.objects {
+            if snapshot.spec.owner_node == self.reconciler.site.node {
+                self.snapshots.add_as_listed(snapshot);
+            }
         }
         self.list_imports().await;
         self.finish_report(self.reconciler.clone().report().await);
@@ -95,8 +85,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         match self.reconciler.store.imports().list().await {
             Ok(listed) => {
                 for import in listed.objects {
-                    let versions = vec![import.metadata.resource_version.clone()];
-                    self.imports.add_listed(&Arc::new(import), versions);
+                    self.imports.add_as_listed(import);
                 }
             }
             Err(error) => {

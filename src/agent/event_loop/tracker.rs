@@ -171,9 +171,7 @@ impl<T: Object> Tracker<T> {
             }
         }
     }
-}
 
-impl<T> Tracker<T> {
     fn retry_delay(&self) -> Duration {
         FIRST_DELAY
             .saturating_mul(2u32.saturating_pow(self.failures))

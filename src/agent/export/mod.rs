@@ -14,14 +14,12 @@ use crate::model::volume::Admission;
 pub trait Export {
     /// What this kind of export can change in the kernel.
     type Act;
-    /// Cuts off the hosts that must not have the volume any more; `None` when there are none. It does not need to observe the
-    /// storage, and waits for no disk.
-    fn fence(&self) -> Option<Fence<Self::Act>>;
+    /// Cuts off the hosts that must not have the volume any more. It does not need to observe the storage, and
+    /// waits for no disk.
+    fn fence(&self) -> Fence<Self::Act>;
     /// Removes what fenced hosts have left, once the pool has finished the requests that the target accepted from them. No
     /// other host is admitted before that. Afterwards a deleted volume has no export at all.
     fn remove_fenced(&self) -> Vec<Self::Act>;
-    /// Whether every admitted host finds the volume once it reaches the ports.
-    fn is_built(&self) -> bool;
     /// Whether every host that should have the volume is recorded in the status and reaches it.
     fn is_converged(&self) -> bool;
     /// Builds what is missing for these hosts.

@@ -71,40 +71,29 @@ impl<'a> NfsExport<'a> {
 impl Export for NfsExport<'_> {
     type Act = NfsAct;
 
-    fn fence(&self) -> Option<Fence<NfsAct>> {
-        let leaving: Vec<_> = self.recorded.iter().filter(|a| !self.remains(a)).collect();
-        (!leaving.is_empty()).then(|| Fence {
-            acts: leaving
-                .iter()
-                .map(|a| NfsAct::Withdraw(a.share.clone()))
-                .collect(),
-            hosts: leaving.iter().map(|a| a.initiator_id.clone()).collect(),
-        })
+    fn fence(&self) -> Fence<NfsAct> {
+        let leaving = self.recorded.iter().filter(|a| !self.remains(a));
+        let acts = leaving.clone().map(|a| NfsAct::Withdraw(a.share.clone()));
+        Fence {
+            acts: acts.collect(),
+            hosts: leaving.map(|a| a.initiator_id.clone()).collect(),
+        }
     }
 
     fn remove_fenced(&self) -> Vec<NfsAct> {
         let admissions = self.recorded.iter().chain(&self.observed.pending);
         let wanted: BTreeSet<&Share> = admissions.map(|a| &a.share).collect();
         let unwanted = |share: &&Share| !wanted.contains(share);
-        let ObservedShares {
-            exported,
-            stale,
-            left,
-            ..
-        } = self.observed;
-        let served = exported.keys().chain(stale).filter(unwanted);
+        let seen = self.observed;
+        let served = seen.exported.keys().chain(&seen.stale).filter(unwanted);
         let withdrawals = served.clone().cloned().map(NfsAct::Withdraw);
-        let removals = served.chain(left.iter().filter(unwanted));
+        let removals = served.chain(seen.left.iter().filter(unwanted));
         let removals = removals.cloned().map(NfsAct::Remove);
         withdrawals.chain(removals).collect()
     }
 
-    fn is_built(&self) -> bool {
-        self.build(HostPhase::Admitted).is_empty()
-    }
-
     fn is_converged(&self) -> bool {
-        self.is_built()
+        self.build(HostPhase::Admitted).is_empty()
             && self.link(HostPhase::Admitted).is_empty()
             && self.observed.pending.is_empty()
     }

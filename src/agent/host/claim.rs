@@ -3,9 +3,10 @@
 //! which one has it now.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use super::failure::Failure;
+use super::locks::Locked as _;
 use crate::model::volume::reason;
 use crate::store::time;
 
@@ -25,13 +26,10 @@ pub(crate) struct Claim {
 impl Claim {
     /// The text in the pool's property.
     pub(crate) fn to_text(&self) -> String {
-        let Self {
-            store,
-            node,
-            tenure,
-            since,
-        } = self;
-        format!("{store} {node} {tenure} {since}")
+        format!(
+            "{} {} {} {}",
+            self.store, self.node, self.tenure, self.since
+        )
     }
 
     /// The tenure that `node` has, or gets when it claims a pool with this claim.
@@ -75,12 +73,12 @@ pub(crate) struct Claims(Mutex<HashMap<u64, Claim>>);
 impl Claims {
     /// Reads all claims again when they are next needed: a pool may have been elsewhere.
     pub(crate) fn forget(&self) {
-        self.lock().clear();
+        self.0.locked().clear();
     }
 
     /// This host's claim on a pool, if it has read or written one since the pools last changed.
     pub(crate) fn known(&self, guid: u64) -> Option<Claim> {
-        self.lock().get(&guid).cloned()
+        self.0.locked().get(&guid).cloned()
     }
 
     /// Refuses a pool with volumes of another store. Writes nothing.
@@ -90,7 +88,7 @@ impl Claims {
         store: &str,
         (pool, guid): (&str, u64),
     ) -> Result<(), Failure> {
-        if self.lock().contains_key(&guid) {
+        if self.0.locked().contains_key(&guid) {
             return Ok(());
         }
         let Some(foreign) = foreign_claim(host, store, pool)? else {
@@ -114,19 +112,15 @@ impl Claims {
         (store, node): (&str, &str),
         (pool, guid): (&str, u64),
     ) -> Result<Option<Claim>, Failure> {
-        if let Some(claim) = self.lock().get(&guid) {
-            return Ok(Some(claim.clone()));
+        if let Some(claim) = self.known(guid) {
+            return Ok(Some(claim));
         }
         if !host.has_container(pool)? || self.check(host, store, (pool, guid)).is_err() {
             return Ok(None);
         }
         let claim = take(host, (store, node), pool)?;
-        self.lock().insert(guid, claim.clone());
+        self.0.locked().insert(guid, claim.clone());
         Ok(Some(claim))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Claim>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,7 +6,8 @@ use zvolt_kernel::zfs::{PoolState, Properties, locked_by};
 use super::failure::Failure;
 use super::key_record::reference_in;
 use super::properties::{KEY, property_name};
-use crate::model::volume::FsType;
+use crate::model::names;
+use crate::model::volume::{FsType, VolumeType};
 use crate::model::write_cache::CacheMode;
 
 /// Pool and dataset of a volume.
@@ -124,6 +125,12 @@ impl Dataset {
                 ))
             }),
         };
+        let name_in = |property: &str| {
+            let found = properties.get(property);
+            found
+                .filter(|name| !name.is_empty() && *name != "-")
+                .cloned()
+        };
         let ours = |key: &str| properties.get(&property_name(key)).cloned();
         let (volsize, volblocksize) = (number("volsize")?, number("volblocksize")?);
         let quota = number("quota")?.filter(|bytes| *bytes != 0);
@@ -147,23 +154,28 @@ impl Dataset {
             reserved,
             cache: CacheMode::of(properties.get("sync").map(String::as_str)),
             own,
-            origin: properties
-                .get("origin")
-                .filter(|o| !o.is_empty() && *o != "-")
-                .cloned(),
+            origin: name_in("origin"),
             handle: ours("handle"),
             uid: ours("uid"),
             format: Format::parse(ours("format").as_deref()),
             locked_by: locked_by(properties).cloned(),
-            encryption_root: properties
-                .get("encryptionroot")
-                .filter(|root| !root.is_empty() && *root != "-")
-                .cloned(),
+            encryption_root: name_in("encryptionroot"),
         })
     }
-}
 
-impl Dataset {
+    /// The type of volume that it can be.
+    pub fn volume_type(&self) -> VolumeType {
+        match self.volsize {
+            Some(_) => VolumeType::Block,
+            None => VolumeType::Filesystem,
+        }
+    }
+
+    /// One of zvolt's user properties, by its name without the prefix, if it is set on the dataset itself.
+    pub fn property(&self, key: &str) -> Option<&str> {
+        self.own.get(&property_name(key)).map(String::as_str)
+    }
+
     /// The size of the volume, in bytes.
     pub fn size(&self) -> Option<u64> {
         self.volsize.or(self.refquota)
@@ -177,8 +189,7 @@ impl Dataset {
 
     /// The `encryptionKeyRef` of the volume that it was made for.
     pub fn key_reference(&self) -> Option<&str> {
-        let key = self.own.get(&property_name(KEY))?;
-        Some(reference_in(key))
+        self.property(KEY).map(reference_in)
     }
 
     /// The UUID of its filesystem, according to the format record.
@@ -188,6 +199,25 @@ impl Dataset {
             _ => None,
         }
     }
+}
+
+/// The pool in the full name of a dataset.
+pub fn pool_of(dataset: &str) -> &str {
+    dataset.split('/').next().unwrap_or_default()
+}
+
+/// The datasets of a pool below which volumes are, and what is kept of deleted ones.
+pub fn volume_parents(pool: &str) -> [String; 3] {
+    [
+        names::block_parent(pool),
+        names::filesystem_parent(pool),
+        names::deleted_parent(pool),
+    ]
+}
+
+/// Whether a dataset is what was kept of a deleted volume.
+pub fn is_deleted(dataset: &str) -> bool {
+    names::is_below(dataset, &names::deleted_parent(pool_of(dataset)))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Why something could not be done, as the status of an object reports it.
 
+use zvolt_kernel::{SysError, nvmet};
+
 use crate::model::reason::is_declared;
 use crate::model::volume::reason;
 
@@ -50,5 +52,18 @@ impl Failure {
     /// The failure of a system call, or of something else for which the API has no reason.
     pub fn kernel(error: impl std::fmt::Display) -> Self {
         Self::transient(reason::KERNEL, error.to_string())
+    }
+}
+
+// There is none for ZFS' errors: what they mean for a volume depends on the call.
+impl From<SysError> for Failure {
+    fn from(error: SysError) -> Self {
+        Self::kernel(error)
+    }
+}
+
+impl From<nvmet::Error> for Failure {
+    fn from(error: nvmet::Error) -> Self {
+        Self::kernel(error)
     }
 }

@@ -4,11 +4,22 @@
 //! ever, and a search through a whole pool could miss a snapshot that is moved meanwhile.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::failure::Failure;
 use crate::model::volume::reason;
+
+/// Locks a mutex also after a thread has panicked with it.
+pub(crate) trait Locked<T> {
+    fn locked(&self) -> MutexGuard<'_, T>;
+}
+
+impl<T> Locked<T> for Mutex<T> {
+    fn locked(&self) -> MutexGuard<'_, T> {
+        self.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// The locks of all pools.
 #[derive(Debug, Clone, Default)]
@@ -16,7 +27,7 @@ pub struct PoolLocks(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    locked: Mutex<HashSet<String>>,
+    held: Mutex<HashSet<String>>,
     unlocked: Condvar,
 }
 
@@ -30,25 +41,18 @@ pub(crate) struct PoolLock {
 impl PoolLocks {
     /// Locks the pool, waiting for it until `deadline`.
     pub(crate) fn lock(&self, pool: &str, deadline: Instant) -> Result<PoolLock, Failure> {
-        let mut locked = self.0.locked.lock().unwrap_or_else(PoisonError::into_inner);
-        while locked.contains(pool) {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(Failure::transient(
-                    reason::BUSY,
-                    format!(
-                        "other snapshots or clones of pool {pool} are still being worked on: it is tried again"
-                    ),
-                ));
-            }
-            locked = self
-                .0
-                .unlocked
-                .wait_timeout(locked, left)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+        let Shared { held, unlocked } = &*self.0;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let waited = unlocked.wait_timeout_while(held.locked(), left, |held| held.contains(pool));
+        let (mut held, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if !held.insert(pool.to_owned()) {
+            return Err(Failure::transient(
+                reason::BUSY,
+                format!(
+                    "other snapshots or clones of pool {pool} are still being worked on: it is tried again"
+                ),
+            ));
         }
-        locked.insert(pool.to_owned());
         Ok(PoolLock {
             locks: self.clone(),
             pool: pool.to_owned(),
@@ -59,8 +63,7 @@ impl PoolLocks {
 impl Drop for PoolLock {
     fn drop(&mut self) {
         let shared = &self.locks.0;
-        let mut locked = shared.locked.lock().unwrap_or_else(PoisonError::into_inner);
-        locked.remove(&self.pool);
+        shared.held.locked().remove(&self.pool);
         shared.unlocked.notify_all();
     }
 }

@@ -27,3 +27,6 @@ pub const WRITE_CACHE: &str = "write-cache";
 pub const FLUSHED: &str = "flushed";
 /// The user property that says when a lost cache was last found, for the commands that do not ask the store.
 pub const CACHE_LOST_AT: &str = "write-cache-lost";
+
+/// Properties with their full names and their values, in the order in which they are set.
+pub type PropertyList = Vec<(String, String)>;

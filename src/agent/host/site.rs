@@ -12,7 +12,7 @@ use crate::model::names;
 use crate::model::volume::{Admission, Volume};
 
 /// What plans need to know about this storage host, and what of it the Volumes' statuses record.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Site {
     /// Name of the storage host's node.
     pub node: String,
@@ -87,6 +87,14 @@ impl Site {
         })
     }
 
+    /// The ports at which nodes that have the volume wait for it.
+    pub(crate) fn ports_in_use(&self, volume: &Volume) -> PortGroup {
+        match self.has_former_portal(volume) {
+            true => PortGroup::shared(PortKind::of(volume)),
+            false => self.port_group(volume),
+        }
+    }
+
     /// The groups of ports that this host has.
     pub(crate) fn port_groups(&self) -> impl Iterator<Item = &PortGroup> {
         self.portals.keys()
@@ -101,10 +109,10 @@ impl Site {
             .unwrap_or_default()
     }
 
-    /// The further portals of a volume, if nodes are to use all of them.
+    /// The further portals of a zvol, if nodes are to use all of them.
     pub(crate) fn other_portals(&self, volume: &Volume) -> Vec<String> {
         let portals = self.portals.get(&self.port_group(volume));
-        let portals = portals.filter(|_| self.has_multipath && volume.is_zvol());
+        let portals = portals.filter(|_| self.has_multipath);
         portals.into_iter().flatten().skip(1).cloned().collect()
     }
 

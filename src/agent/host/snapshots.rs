@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use zvolt_kernel::zfs::{self, Destroy, SnapshotAndClones};
 
-use super::dataset::Dataset;
+use super::dataset::{Dataset, pool_of, volume_parents};
 use super::failure::Failure;
 use super::properties::property_name;
 use super::zfs::Datasets;
@@ -64,17 +64,21 @@ impl Dependents {
 
 /// Whether a dataset is the zvol of a volume, or was kept of a deleted one.
 pub fn is_ours(name: &str, dataset: Option<&Dataset>) -> bool {
-    let pool = name.split('/').next().unwrap_or_default();
-    let is_placed = names::is_below(name, &names::block_parent(pool))
-        || names::is_below(name, &names::filesystem_parent(pool))
-        || names::is_below(name, &names::deleted_parent(pool));
+    let parents = volume_parents(pool_of(name));
+    let is_placed = parents.iter().any(|parent| names::is_below(name, parent));
     // A clone that has gone meanwhile is in nobody's way, so it does not count as foreign.
     is_placed && dataset.is_none_or(|d| d.handle.is_some())
 }
 
+/// One of zvolt's user properties, by its name without the prefix.
+pub fn user_property<'a>(snapshot: &'a zfs::Snapshot, key: &str) -> Option<&'a str> {
+    let value = snapshot.user_properties.get(&property_name(key));
+    value.map(String::as_str)
+}
+
 /// Who needs `snapshot`, according to the user properties that it was taken with.
 pub fn owner(snapshot: &zfs::Snapshot) -> Owner {
-    let has = |key: &str| snapshot.user_properties.contains_key(&property_name(key));
+    let has = |key: &str| user_property(snapshot, key).is_some();
     if has("clone") {
         Owner::Clone
     } else if has("uid") {
@@ -86,18 +90,12 @@ pub fn owner(snapshot: &zfs::Snapshot) -> Owner {
 
 /// Whether `snapshot` was taken for the Snapshot object with this uid.
 pub fn is_taken_for(snapshot: &zfs::Snapshot, uid: &str) -> bool {
-    snapshot
-        .user_properties
-        .get(&property_name("uid"))
-        .is_some_and(|found| found == uid)
+    user_property(snapshot, "uid") == Some(uid)
 }
 
 /// Whether `snapshot` was taken internally, to make the volume with this uid from another volume.
 pub fn is_clone_source_for(snapshot: &zfs::Snapshot, uid: &str) -> bool {
-    snapshot
-        .user_properties
-        .get(&property_name("clone"))
-        .is_some_and(|found| found == uid)
+    user_property(snapshot, "clone") == Some(uid)
 }
 
 /// What a snapshot's plan can change in the kernel.
@@ -136,4 +134,10 @@ impl ops::Step for SnapshotAct {
             Self::Destroy { .. } => "zfs.destroy-snapshot",
         }
     }
+}
+
+/// The size that a volume needs to be restored from this snapshot of `dataset`: that of the zvol, or that of a filesystem's data.
+pub fn restore_size(snapshot: &zfs::Snapshot, dataset: &str) -> Option<u64> {
+    let data = names::is_filesystem(dataset).then_some(snapshot.referenced);
+    snapshot.volsize.or(data)
 }

@@ -39,7 +39,7 @@ pub trait Datasets {
     fn record_ended(&self, dataset: &str, entry: String);
     /// Waits until these entries are on disk, as far as their pools take them.
     fn flush_ended(&self, deadline: Instant);
-    /// Carries out an act on a zvol. Every wait inside it ends by `deadline`.
+    /// Carries out an act on a zvol or a filesystem. Every wait inside it ends by `deadline`.
     fn act_on_dataset(&self, act: &DatasetAct, deadline: Instant) -> Result<(), Failure>;
 }
 
@@ -138,14 +138,14 @@ pub enum DatasetAct {
         /// The UUID of the volume's filesystem.
         uuid: Uuid,
     },
-    /// Destroy the zvol, never recursively.
+    /// Destroy the dataset, never recursively.
     Destroy {
         /// Full dataset name.
         dataset: String,
         /// The dataset's GUID. Another dataset of this name is not destroyed.
         guid: u64,
     },
-    /// Create a zvol as a clone, with all its properties.
+    /// Create a dataset as a clone, with all its properties.
     Clone {
         /// All properties except `refreservation`.
         spec: Box<CloneSpec>,
@@ -159,17 +159,17 @@ pub enum DatasetAct {
         /// The clone.
         clone: String,
     },
-    /// Remove the space reservation of a zvol.
+    /// Remove the space reservation of a dataset.
     Unreserve {
         /// Full dataset name.
         dataset: String,
     },
-    /// Roll a zvol that nobody has open back to its newest snapshot.
+    /// Roll a dataset that nobody has open back to its newest snapshot.
     Rollback {
         /// `dataset@component`.
         snapshot: String,
     },
-    /// Rename the zvol of a deleted volume to keep it for its snapshots. The new parent dataset is made if it is
+    /// Rename the dataset of a deleted volume to keep it for its snapshots. The new parent dataset is made if it is
     /// missing.
     KeepDeleted {
         /// Full dataset name.

@@ -17,10 +17,10 @@ use crate::agent::reconcile::object::{Planned, Reconciled};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{Step, VolumeAct, Work};
-use crate::agent::volumes::status::{Changes, Exported, ready};
+use crate::agent::volumes::status::{Changes, Exported, READY, ready, set};
 use crate::model::event::{self, Event};
 use crate::model::names;
-use crate::model::object::{Object, Verdict, set_condition};
+use crate::model::object::Object;
 use crate::model::volume::{self, Volume, VolumeMode};
 use crate::model::volume_import::{
     ImportState, VolumeImport, VolumeImportSpec, VolumeImportStatus, reason,
@@ -61,12 +61,8 @@ impl Reconciled for VolumeImport {
             true => ImportState::Pending,
             false => ImportState::Failed,
         };
-        status(
-            self,
-            state,
-            ("False", failure.reason, &failure.message),
-            now,
-        )
+        let verdict = ("False", failure.reason, failure.message.as_str());
+        status(self, state, verdict, now)
     }
 
     fn events(&self, before: &Self) -> Vec<Event> {
@@ -97,15 +93,14 @@ impl Reconciled for VolumeImport {
             ..status(self, ImportState::Ready, verdict, &time::now())
         };
         let is_written = wanted == self.status;
-        Ok((!is_written)
-            .then(|| Work::Run(operation::IMPORT, vec![Step::Status(Box::new(wanted))])))
+        Ok((!is_written).then(|| Work::Run(operation::IMPORT, vec![Step::status(wanted)])))
     }
 }
 
 fn status(
     import: &VolumeImport,
     state: ImportState,
-    (status, reason, message): (&str, &str, &str),
+    verdict: (&str, &str, &str),
     now: &str,
 ) -> VolumeImportStatus {
     let generation = import.metadata.generation;
@@ -114,13 +109,7 @@ fn status(
         observed_generation: generation,
         ..import.status.clone()
     };
-    let verdict = Verdict {
-        kind: "Ready",
-        status,
-        reason,
-        message,
-    };
-    set_condition(&mut new.conditions, verdict, generation, now);
+    set(&mut new.conditions, READY, verdict, generation, now);
     new
 }
 

@@ -8,13 +8,11 @@ use zvolt_kernel::zfs::PoolState;
 use crate::agent::host::dataset::{Dataset, Storage};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
-use crate::agent::volumes::plan::{changes, preconditions};
+use crate::agent::volumes::existing;
+use crate::agent::volumes::plan::preconditions;
 use crate::model::network::Network;
-use crate::model::object::Metadata;
-use crate::model::parameters::vol_block_size;
 use crate::model::volume::{
-    DeletionPolicy, FINALIZER, FsType, Provenance, Volume, VolumeMode, VolumeSpec, VolumeStatus,
-    VolumeType,
+    DeletionPolicy, FsType, Provenance, Volume, VolumeMode, VolumeSpec, VolumeType,
 };
 use crate::model::volume_import::{VolumeImport, reason};
 
@@ -53,9 +51,10 @@ pub(super) fn check_backend<'a>(
         return refuse(reason::BACKEND_NOT_FOUND, why);
     };
     preconditions::check_unlocked(Some(dataset), site)?;
-    let (found, described) = match dataset.volsize {
-        Some(_) => (VolumeType::Block, "is a zvol"),
-        None => (VolumeType::Filesystem, "is a filesystem of ZFS"),
+    let found = dataset.volume_type();
+    let described = match found {
+        VolumeType::Block => "is a zvol",
+        VolumeType::Filesystem => "is a filesystem of ZFS",
     };
     if spec.volume_type.is_some_and(|wanted| wanted != found) {
         return refuse(
@@ -99,52 +98,25 @@ pub(super) fn make_volume(
     site: &Site,
 ) -> Volume {
     let spec = &import.spec;
-    let size = dataset.size().unwrap_or_default();
-    let is_zvol = dataset.volsize.is_some();
-    Volume {
-        metadata: Metadata {
-            name: handle.to_owned(),
-            finalizers: vec![FINALIZER.to_owned()],
-            ..Metadata::default()
+    let mut volume = existing::volume(handle, pool, dataset, site);
+    volume.spec = VolumeSpec {
+        provenance: Provenance::Imported,
+        backend_path: spec.backend_path.clone(),
+        deletion_policy: DeletionPolicy::Retain,
+        fs_type: filesystem
+            .and_then(|found| FsType::parse(found.kind.name()))
+            .unwrap_or_default(),
+        volume_mode: spec.volume_mode,
+        transport: spec.transport,
+        nfs_export_cidrs: match volume.spec.volume_type {
+            VolumeType::Block => Vec::new(),
+            VolumeType::Filesystem => spec.nfs_export_cidrs.clone(),
         },
-        spec: VolumeSpec {
-            provenance: Provenance::Imported,
-            backend_path: spec.backend_path.clone(),
-            deletion_policy: DeletionPolicy::Retain,
-            pool: pool.name.clone(),
-            capacity: size,
-            volume_type: match is_zvol {
-                true => VolumeType::Block,
-                false => VolumeType::Filesystem,
-            },
-            fs_type: filesystem
-                .and_then(|found| FsType::parse(found.kind.name()))
-                .unwrap_or_default(),
-            vol_block_size: dataset.volblocksize.map_or(String::new(), vol_block_size),
-            volume_mode: spec.volume_mode,
-            tuning: changes::tuning(dataset),
-            tuning_before: None,
-            mkfs_options: Vec::new(),
-            encryption_key_ref: None,
-            transport: spec.transport,
-            attach: Default::default(),
-            authentication: None,
-            owner_node: site.node.clone(),
-            network_domain: site.network_domain.clone(),
-            vol_name: handle.to_owned(),
-            volume_id: handle.to_owned(),
-            source_snapshot_id: None,
-            source_volume_id: None,
-            root_directory: Default::default(),
-            nfs_export_cidrs: match is_zvol {
-                true => Vec::new(),
-                false => spec.nfs_export_cidrs.clone(),
-            },
-            nfs_export_access_mode: spec.nfs_export_access_mode.clone(),
-            claim: spec.claim.clone(),
-        },
-        status: VolumeStatus::default(),
-    }
+        nfs_export_access_mode: spec.nfs_export_access_mode.clone(),
+        claim: spec.claim.clone(),
+        ..volume.spec
+    };
+    volume
 }
 
 #[cfg(test)]

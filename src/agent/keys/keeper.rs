@@ -13,6 +13,7 @@ use super::acts::{KeyAct, OwnKey, Proof, is_own};
 use super::notes::{self, OldVersions};
 use super::proof::{self, Naming, Verdict};
 use crate::agent::host::Host;
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::{KEY_WORK_LIMIT, lock_key, notes_dataset};
 use crate::agent::host::locks::PoolLocks;
@@ -146,7 +147,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         label: &str,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let pool = dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(dataset);
         let _lock = lock_key(self.host, reference, deadline)?;
         if !is_own(reference) {
             self.host.rotate_key(dataset, reference, deadline)?;

@@ -232,17 +232,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             admissions.retain(|admission| volume.is_mapped(&admission.initiator_id));
             for admission in admissions {
                 let (nqn, nsid) = (&admission.target_nqn, admission.nsid);
-                let is_there = self
-                    .host
-                    .observe_subsystem(nqn, nsid)?
-                    .is_some_and(|found| {
-                        !found.ports.is_empty() && found.namespaces.iter().any(|n| n.enabled)
-                    });
-                if !is_there
-                    && !self
-                        .revived_admissions(volume)?
-                        .contains(&Admission::Namespace(admission))
-                {
+                let found = self.host.observe_subsystem(nqn, nsid)?;
+                let is_there = found
+                    .is_some_and(|s| !s.ports.is_empty() && s.namespaces.iter().any(|n| n.enabled));
+                let admission = Admission::Namespace(admission);
+                if !is_there && !self.revived_admissions(volume)?.contains(&admission) {
                     return not_yet(format!("volume {} is not exported", volume.metadata.name));
                 }
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::port_group::PortKind;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::ReconcileError;
@@ -128,11 +129,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Writes the status, if the last report differs from it in something relevant.
     async fn write_report(&self, status: StorageNodeStatus) -> Result<(), ReconcileError> {
         let nodes = self.store.storage_nodes();
-        let node = match self.last_report.get() {
+        let last = self.last_report.locked().clone();
+        let node = match last {
             Some(node) => node,
             None => {
                 let node = self.get_or_create_storage_node(nodes).await?;
-                self.last_report.set(node.clone());
+                *self.last_report.locked() = Some(node.clone());
                 node
             }
         };
@@ -144,13 +146,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let have_pools_changed = has_changed(&node.status.pools, &status.pools, REPORTED_FRACTION);
         if is_first || has_new_settings || have_pools_changed {
             // Before the write: when it fails, nobody knows whether the store has it.
-            self.last_report.clear();
+            *self.last_report.locked() = None;
             let before = (!is_first).then(|| node.status.pools.clone());
             let written = nodes.update_status(StorageNode { status, ..node }).await?;
             for event in event::of_pools(before.as_deref(), &written) {
                 self.store.publish_event(event);
             }
-            self.last_report.set(written);
+            *self.last_report.locked() = Some(written);
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::Reconciler;
-use crate::agent::volumes::plan::write_cache;
+use crate::agent::volumes::plan::{kind, write_cache};
 use crate::model::volume::Volume;
 use crate::store::{Objects as _, Store};
 
@@ -17,7 +17,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     pub(crate) fn flush_write_caches(&self, pool: &str, deadline: Instant) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let mut cached = listed.map_err(Failure::kernel)?.objects;
-        cached.retain(|volume| volume.spec.pool == pool && write_cache::may_have_record(volume));
+        cached
+            .retain(|volume| volume.spec.pool == pool && kind::of(volume).may_have_cache_record());
         let flush = |volume: &Volume| {
             let dataset = self.host.dataset(&volume.dataset())?;
             let act = dataset.and_then(|dataset| write_cache::flush(volume, &dataset, &self.site));

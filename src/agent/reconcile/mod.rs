@@ -1,7 +1,6 @@
 //! What the reconciles of all kinds of objects share. A kind implements [`object::Reconciled`].
 
 pub(crate) mod error;
-mod last_report;
 pub(crate) mod listing;
 pub(crate) mod object;
 pub(crate) mod operation;
@@ -10,23 +9,21 @@ mod pool_gates;
 pub(crate) mod running_operation;
 mod snapshot_moves;
 pub(crate) mod steps;
-mod unchecked_records;
 
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use self::error::ReconcileError;
-use self::last_report::LastReport;
 use self::object::Reconciled;
 use self::pass::Pass;
 use self::pool_gates::PoolGates;
 use self::snapshot_moves::SnapshotMoves;
 use self::steps::VolumeAct;
-use self::unchecked_records::UncheckedRecords;
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
 use crate::agent::host::claim::Claims;
@@ -36,6 +33,7 @@ use crate::agent::host::site::Site;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::keys::keeper::KeyKeeper;
 use crate::model::names;
+use crate::model::storage_node::StorageNode;
 use crate::ops::{Journal, Step as _};
 use crate::store::Store;
 
@@ -91,8 +89,12 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) store_identity: OnceLock<String>,
     pub(crate) snapshot_moves: SnapshotMoves,
     pub(crate) namespaces: Namespaces,
-    pub(crate) unchecked_records: UncheckedRecords,
-    pub(crate) last_report: LastReport,
+    /// The volumes whose record of the write cache may be from before the agent's start or their pool's arrival, by name. It is
+    /// brought up to date at once, so that no publish has to wait for that write (rule 14).
+    pub(crate) unchecked_records: Mutex<HashSet<String>>,
+    /// The StorageNode as this agent last wrote it, so that it need not be read for each report. When somebody else has written it
+    /// since, the next write ends with a conflict.
+    pub(crate) last_report: Mutex<Option<StorageNode>>,
     /// Whether the zvol of a deleted volume was left that has to be collected later.
     pub(crate) full_collection_requested: AtomicBool,
 }
@@ -117,8 +119,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             store_identity: OnceLock::new(),
             snapshot_moves: SnapshotMoves::default(),
             namespaces,
-            unchecked_records: UncheckedRecords::default(),
-            last_report: LastReport::default(),
+            unchecked_records: Mutex::default(),
+            last_report: Mutex::default(),
             full_collection_requested: AtomicBool::new(false),
         }
     }

@@ -9,6 +9,7 @@ use super::running_operation::RunningOperation;
 use super::steps::{Finalize, Step, VolumeAct, Work};
 use super::{DEADLINE, Effects, Outcome, Reconciler};
 use crate::agent::host::Host;
+use crate::agent::host::dataset::is_deleted;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLock;
 use crate::agent::host::snapshots::SnapshotAct;
@@ -148,7 +149,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 reconciler.act(&act, deadline, effects)?;
                 object.note_done(&act, &reconciler.host);
                 if let VolumeAct::Snapshot(SnapshotAct::Destroy { snapshot, .. }) = &act {
-                    to_collect.extend(deleted_zvol_of(snapshot));
+                    let (dataset, _) = names::split_snapshot(snapshot);
+                    to_collect.extend(is_deleted(dataset).then(|| dataset.to_owned()));
                 }
                 Ok(())
             }
@@ -163,12 +165,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 Ok::<_, ReconcileError>(())
             }
         };
-        Ok(ops::run(
-            &mut self.operation.timeline,
-            deadline,
-            steps,
-            run,
-        )?)
+        let timeline = &mut self.operation.timeline;
+        Ok(ops::run(timeline, deadline, steps, run)?)
     }
 
     /// Removes the agent's finalizer from a deleted object.
@@ -257,11 +255,4 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
 fn replace<T: Object>(object: &mut Arc<T>, written: T, versions: &mut Vec<String>) {
     versions.push(written.metadata().resource_version.clone());
     *object = Arc::new(written);
-}
-
-/// The dataset of this snapshot, if it is the zvol of a deleted volume.
-fn deleted_zvol_of(snapshot: &str) -> Option<String> {
-    let (dataset, _) = names::split_snapshot(snapshot);
-    let pool = dataset.split('/').next().unwrap_or_default();
-    names::is_below(dataset, &names::deleted_parent(pool)).then(|| dataset.to_owned())
 }

@@ -1,8 +1,9 @@
 //! Which pools may be worked on. A pool that is about to leave this host, or is not here, has a closed gate: its volumes are left
 //! alone, and no failure is reported for them.
 
+use crate::agent::host::locks::Locked as _;
 use std::collections::HashMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 /// The gates of all pools. A pool without one is open.
@@ -31,7 +32,7 @@ pub(crate) struct Entered<'a> {
 impl PoolGates {
     /// Begins work on a pool; `None` while its gate is closed.
     pub(crate) fn enter(&self, pool: &str) -> Option<Entered<'_>> {
-        let mut gates = self.lock();
+        let mut gates = self.gates.locked();
         let gate = gates.entry(pool.to_owned()).or_default();
         if gate.is_closed {
             return None;
@@ -45,28 +46,38 @@ impl PoolGates {
 
     /// Whether the pool's gate is closed.
     pub(crate) fn is_closed(&self, pool: &str) -> bool {
-        self.lock().get(pool).is_some_and(|gate| gate.is_closed)
+        self.gates
+            .locked()
+            .get(pool)
+            .is_some_and(|gate| gate.is_closed)
     }
 
     /// Whether another host has taken over the pool, which is still imported here.
     pub(crate) fn is_lost(&self, pool: &str) -> bool {
-        self.lock().get(pool).is_some_and(|gate| gate.is_lost)
+        self.gates
+            .locked()
+            .get(pool)
+            .is_some_and(|gate| gate.is_lost)
     }
 
     /// Closes the gate of a pool that is not served here, without waiting for what runs: that may hang with the pool.
     pub(crate) fn shut(&self, pool: &str, is_lost: bool) {
-        let mut gates = self.lock();
+        let mut gates = self.gates.locked();
         let gate = gates.entry(pool.to_owned()).or_default();
         (gate.is_closed, gate.is_lost) = (true, is_lost);
     }
 
     pub(crate) fn open(&self, pool: &str) {
-        self.lock().entry(pool.to_owned()).or_default().is_closed = false;
+        self.gates
+            .locked()
+            .entry(pool.to_owned())
+            .or_default()
+            .is_closed = false;
     }
 
     /// Lets no further work begin, and waits for what runs. Returns whether all has ended by the deadline.
     pub(crate) fn close(&self, pool: &str, deadline: Instant) -> bool {
-        let mut gates = self.lock();
+        let mut gates = self.gates.locked();
         gates.entry(pool.to_owned()).or_default().is_closed = true;
         let left = deadline.saturating_duration_since(Instant::now());
         let is_busy = |gates: &mut HashMap<String, Gate>| gates[pool].running > 0;
@@ -74,15 +85,11 @@ impl PoolGates {
         let (gates, _) = waited.unwrap_or_else(PoisonError::into_inner);
         gates[pool].running == 0
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Gate>> {
-        self.gates.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Entered<'_> {
     fn drop(&mut self) {
-        if let Some(gate) = self.gates.lock().get_mut(&self.pool) {
+        if let Some(gate) = self.gates.gates.locked().get_mut(&self.pool) {
             gate.running -= 1;
         }
         self.gates.changed.notify_all();

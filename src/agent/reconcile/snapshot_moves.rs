@@ -1,13 +1,14 @@
 //! Finds snapshots that a promotion or a rename has taken to another dataset.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use zvolt_kernel::zfs;
 
 use super::pass::Pass;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::model::names;
 use crate::store::Store;
 
@@ -20,7 +21,7 @@ pub(crate) struct SnapshotMoves(Mutex<VecDeque<(String, String)>>);
 
 impl SnapshotMoves {
     pub(crate) fn record(&self, from: &str, to: &str) {
-        let mut moves = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moves = self.0.locked();
         if moves.len() == REMEMBERED {
             moves.pop_front();
         }
@@ -29,7 +30,7 @@ impl SnapshotMoves {
 
     /// The datasets to which a snapshot of `dataset` can have been moved, in the order of the moves.
     pub(crate) fn destinations(&self, dataset: &str) -> Vec<String> {
-        let moves = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let moves = self.0.locked();
         let mut reached = vec![dataset.to_owned()];
         for (from, to) in moves.iter() {
             if reached.contains(from) && !reached.contains(to) {

@@ -57,6 +57,11 @@ impl<S, A> Step<S, A> {
     pub fn of(act: impl Into<A>) -> Self {
         Self::Act(act.into())
     }
+
+    /// The step that writes this status.
+    pub fn status(status: S) -> Self {
+        Self::Status(Box::new(status))
+    }
 }
 
 impl From<NvmeAct> for VolumeAct {

@@ -15,6 +15,7 @@ use crate::agent::reconcile::operation;
 use crate::agent::reconcile::pass::Pass;
 use crate::model::event::{self, Event};
 use crate::model::names;
+use crate::model::object::Object as _;
 use crate::model::snapshot::{FINALIZER, MemberSpec, Snapshot, SnapshotStatus};
 use crate::model::volume::reason;
 use crate::store::{Objects, Store, time};
@@ -66,7 +67,7 @@ impl Reconciled for Snapshot {
     }
 
     fn likely_operation(&self) -> &'static str {
-        if self.metadata.deletion_timestamp.is_some() {
+        if self.is_deleting() {
             operation::DELETE_SNAPSHOT
         } else if self.status.was_ready {
             operation::FOLLOW_SNAPSHOT
@@ -102,7 +103,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         if !is_usable {
             return Ok(seen);
         }
-        if snapshot.metadata.deletion_timestamp.is_some() {
+        if snapshot.is_deleting() {
             // The deletion of a volume moves its snapshots to another dataset. One that was moved after this look would be
             // missing at its old path, be taken for destroyed, and stay for good.
             self.lock_pool(&spec.pool)?;
@@ -111,7 +112,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             *member = self.observe_member(snapshot, source)?;
         }
         if seen.members.iter().any(|m| m.found.is_none()) {
-            if snapshot.metadata.deletion_timestamp.is_some() && !snapshot.status.was_ready {
+            if snapshot.is_deleting() && !snapshot.status.was_ready {
                 seen.strays = self.find_strays(snapshot)?;
             }
             self.check_pool_stays(&spec.pool, &spec.pool_guid)?;

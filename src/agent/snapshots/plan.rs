@@ -7,12 +7,13 @@ use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::properties::property_name;
 use crate::agent::host::site::Site;
-use crate::agent::host::snapshots::{SnapshotAct, is_taken_for};
+use crate::agent::host::snapshots::{SnapshotAct, is_taken_for, restore_size};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{SnapshotStep, Work};
 use crate::agent::volumes::plan::preconditions;
+use crate::agent::volumes::status::{READY, set};
 use crate::model::names;
-use crate::model::object::{Verdict, set_condition};
+use crate::model::object::Object as _;
 use crate::model::snapshot::{
     FINALIZER, MemberSpec, MemberStatus, Snapshot, SnapshotKind, SnapshotState, SnapshotStatus,
 };
@@ -45,7 +46,7 @@ pub type Plan = Option<Work<SnapshotStatus, SnapshotAct>>;
 
 /// Plans the next steps for a Snapshot.
 pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<Plan, Failure> {
-    if snapshot.metadata.deletion_timestamp.is_some() {
+    if snapshot.is_deleting() {
         return delete(snapshot, seen, site);
     }
     let pool = usable_pool(snapshot, seen, site)?;
@@ -73,7 +74,7 @@ pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result
         true => operation::FOLLOW_SNAPSHOT,
         false => operation::SNAPSHOT,
     };
-    let steps = vec![SnapshotStep::Status(Box::new(status))];
+    let steps = vec![SnapshotStep::status(status)];
     Ok(Some(Work::Run(operation, steps)))
 }
 
@@ -201,14 +202,8 @@ fn ready_status(
 ) -> Result<SnapshotStatus, Failure> {
     let members = (snapshot.spec.members.iter().zip(found))
         .map(|(source, found)| {
-            let size = match found.volsize {
-                Some(size) => size,
-                None if names::is_filesystem(&source.dataset_path) => found.referenced,
-                None => {
-                    let problem = format!("{}: ZFS gives no volsize", found.name);
-                    return Err(Failure::kernel(problem));
-                }
-            };
+            let size = restore_size(found, &source.dataset_path)
+                .ok_or_else(|| Failure::kernel(format!("{}: ZFS gives no volsize", found.name)))?;
             Ok(MemberStatus {
                 volume_id: source.volume_id.clone(),
                 snapshot_path: found.name.clone(),
@@ -224,33 +219,23 @@ fn ready_status(
         was_ready: true,
         ..snapshot.status.clone()
     };
-    let verdict = Verdict {
-        kind: "Ready",
-        status: "True",
-        reason: reason::RECONCILED,
-        message: "the snapshot is taken",
-    };
+    let verdict = ("True", reason::RECONCILED, "the snapshot is taken");
     let generation = snapshot.metadata.generation;
-    set_condition(&mut status.conditions, verdict, generation, now);
+    set(&mut status.conditions, READY, verdict, generation, now);
     Ok(status)
 }
 
 /// The status after a failure.
 pub fn failed_status(snapshot: &Snapshot, failure: &Failure, now: &str) -> SnapshotStatus {
     let mut status = snapshot.status.clone();
-    if snapshot.metadata.deletion_timestamp.is_some() {
+    if snapshot.is_deleting() {
         status.state = SnapshotState::Deleting;
     } else if failure.class == Class::Permanent {
         status.state = SnapshotState::Error;
     }
-    let verdict = Verdict {
-        kind: "Ready",
-        status: "False",
-        reason: failure.reason,
-        message: &failure.message,
-    };
+    let verdict = ("False", failure.reason, failure.message.as_str());
     let generation = snapshot.metadata.generation;
-    set_condition(&mut status.conditions, verdict, generation, now);
+    set(&mut status.conditions, READY, verdict, generation, now);
     status
 }
 

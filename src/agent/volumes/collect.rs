@@ -9,7 +9,7 @@ use zvolt_kernel::zfs::PoolState;
 
 use super::plan::delete::{self, Next};
 use crate::agent::host::Host;
-use crate::agent::host::dataset::Dataset;
+use crate::agent::host::dataset::{Dataset, pool_of};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::Dependents;
 use crate::agent::keys::acts::OwnKey;
@@ -37,7 +37,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 
     fn collect_zvol(&mut self, dataset: &str) -> Result<(), Failure> {
-        let pool = dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(dataset);
         self.lock_pool(pool)?;
         let host = &self.reconciler.host;
         let Some(pool) = host.pool(pool)? else {
@@ -88,7 +88,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
 
 /// Whether the dataset has the name that the deletion of its volume gives it (rule 15). Somebody may have put another one there.
 fn was_kept(dataset: &str, found: &Dataset) -> bool {
-    let pool = dataset.split('/').next().unwrap_or_default();
+    let pool = pool_of(dataset);
     let uid = dataset.rsplit_once('.').map_or("", |(_, uid)| uid);
     let is_named = |handle: &String| names::deleted_zvol(pool, handle, uid) == dataset;
     uid.len() == 8 && found.handle.as_ref().is_some_and(is_named)

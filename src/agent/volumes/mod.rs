@@ -1,6 +1,7 @@
 //! Volumes: their reconcile asks [`plan`] what to do, and observes what the plan asks for.
 
 mod collect;
+pub(crate) mod existing;
 mod observe;
 pub(crate) mod plan;
 pub(crate) mod restore;
@@ -10,6 +11,7 @@ pub(crate) mod status;
 use self::plan::{Plan, ended};
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::object::{Planned, Reconciled};
 use crate::agent::reconcile::operation;
@@ -93,7 +95,10 @@ impl Reconciled for Volume {
         for _ in 0..MAX_OBSERVATIONS {
             match plan::plan(self, &seen, &reconciler.site)? {
                 Plan::Nothing => {
-                    reconciler.unchecked_records.remove(self);
+                    reconciler
+                        .unchecked_records
+                        .locked()
+                        .remove(&self.metadata.name);
                     return Ok(None);
                 }
                 Plan::Run(operation, steps) => return Ok(Some(Work::Run(operation, steps))),

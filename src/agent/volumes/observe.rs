@@ -8,13 +8,13 @@ use super::plan::source::Source;
 use super::startup_pools::StartupPools;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::host::properties::ENDED_MAX_ENTRIES;
 use crate::agent::host::snapshots::{Dependents, is_clone_source_for};
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::pass::Pass;
-use crate::model::object::Object;
 use crate::model::snapshot::{self, Snapshot};
 use crate::model::volume::{Volume, VolumeType};
 use crate::model::{names, write_cache};
@@ -27,11 +27,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         volume: &Volume,
         timeline: &mut Timeline,
     ) -> Result<ObservedVolume, Failure> {
-        let (mut export, mut shares) = Default::default();
+        let mut seen = ObservedVolume::default();
         match volume.spec.volume_type {
             VolumeType::Filesystem => {
-                shares =
-                    timeline.step("nfs.observe", || Ok::<_, Failure>(self.host.shares(volume)))?;
+                let look = || Ok::<_, Failure>(self.host.shares(volume));
+                seen.shares = timeline.step("nfs.observe", look)?;
             }
             VolumeType::Block => {
                 let mut ports = vec![self.site.port_group(volume)];
@@ -39,21 +39,18 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     ports.push(PortGroup::shared(PortKind::of(volume)));
                 }
                 let look = || self.namespaces.observe(&self.host, volume, &ports);
-                export = timeline.step("nvmet.observe", look)?;
+                seen.export = timeline.step("nvmet.observe", look)?;
             }
         }
-        Ok(ObservedVolume {
-            export,
-            shares,
-            storage: None,
-            source: None,
-            dependents: None,
-            // A volume without the condition is from a release that left `sync` to the pool.
-            must_check_write_cache: volume.condition(write_cache::CONDITION).is_none()
-                || self.unchecked_records.has(volume),
-            new_namespace_ids: Vec::new(),
-            now: time::now(),
-        })
+        let is_unchecked = self
+            .unchecked_records
+            .locked()
+            .contains(&volume.metadata.name);
+        // A volume without the condition is from a release that left `sync` to the pool.
+        seen.must_check_write_cache =
+            is_unchecked || volume.condition(write_cache::CONDITION).is_none();
+        seen.now = time::now();
+        Ok(seen)
     }
 
     pub(super) fn observe_storage(
@@ -79,10 +76,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             }
             Ok::<_, Failure>(storage)
         })?;
-        Ok(ObservedVolume {
-            storage: Some(storage),
-            ..seen
-        })
+        seen.storage = Some(storage);
+        Ok(seen)
     }
 
     /// Observes the storage, and replaces pending admissions whose namespace IDs the dataset has had before.
@@ -122,10 +117,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             seen = reconciler.observe_storage(volume, seen, &StartupPools::default(), timeline)?;
             dependents = self.observe_snapshots_of(&dataset)?;
         }
-        Ok(ObservedVolume {
-            dependents: Some(dependents),
-            ..seen
-        })
+        seen.dependents = Some(dependents);
+        Ok(seen)
     }
 
     fn observe_snapshots_of(&mut self, dataset: &str) -> Result<Dependents, Failure> {
@@ -220,7 +213,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         })?;
         // Deleting the source may have moved the snapshot, and it must not be left behind: the clone would keep its space.
         let source_stays = object.as_ref().is_some_and(|o| !o.is_deleting());
-        let may_be_left = own.is_some() || Object::is_deleting(volume) || !source_stays;
+        let may_be_left = own.is_some() || volume.is_deleting() || !source_stays;
         if internal.is_none() && may_be_left {
             internal = self.find_snapshot(pool, &path, |found| is_clone_source_for(found, uid))?;
         }

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use super::plan::{preconditions, restoration, write_cache};
+use super::plan::{kind, preconditions, restoration};
 use super::startup_pools::StartupPools;
 use crate::agent::export::nvme::namespaces::plan_startup_cleanup;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::nvme::NvmeAct;
 use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::{Error, ReconcileError};
@@ -56,10 +57,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.load_keys(&locked).await?;
             prepared.extend(self.prepare_all(locked, &pools, parallel).await?);
         }
-        let mut awaited: Vec<String> = match waits {
-            false => Vec::new(),
-            true => names_of(prepared.iter().filter(|p| p.is_awaited)),
-        };
+        let awaited = prepared.iter().filter(|p| waits && p.is_awaited);
+        let mut awaited: Vec<_> = awaited.map(|p| p.volume.metadata.name.clone()).collect();
         let built = prepared.iter_mut().filter_map(|p| p.built.take()).collect();
         let (reconciler, stays_held) = (self.clone(), !awaited.is_empty());
         let ports = group.clone();
@@ -107,10 +106,6 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
         Ok(prepared)
     }
-}
-
-fn names_of<'a>(prepared: impl Iterator<Item = &'a Prepared>) -> Vec<String> {
-    prepared.map(|p| p.volume.metadata.name.clone()).collect()
 }
 
 /// A volume whose export was built at start-up, as far as that was possible.
@@ -218,8 +213,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     pub(crate) fn prepare(&self, volume: Arc<Volume>, pools: &StartupPools) -> Prepared {
         let mut pass = Pass::start(self, &volume.metadata.name);
         pass.versions.push(volume.metadata.resource_version.clone());
-        if write_cache::may_have_record(&volume) {
-            self.unchecked_records.add(&volume);
+        if kind::of(&volume).may_have_cache_record() {
+            let name = volume.metadata.name.clone();
+            self.unchecked_records.locked().insert(name);
         }
         let links = pass.build_export(&volume, pools);
         let may_pass =

@@ -3,14 +3,16 @@
 use uuid::Uuid;
 use zvolt_kernel::zfs::PoolState;
 
+use super::plan::kind;
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::site::Site;
-use crate::model::object::{Verdict, set_condition};
+use crate::model::object::{Condition, Verdict, set_condition};
 use crate::model::volume::{Admission, State, Volume, VolumeStatus, WriteProtect, reason};
-use crate::model::write_cache::{self, CacheMode};
+use crate::model::write_cache::{CONDITION as DURABLE, CacheMode, LOST_CONDITION};
 
-const READY: &str = "Ready";
+/// The condition that says whether an object is what its spec asks for.
+pub const READY: &str = "Ready";
 const APPLIED: &str = "Applied";
 const ENCRYPTED: &str = "Encrypted";
 
@@ -43,23 +45,20 @@ pub struct Exported<'a> {
 /// The status of a volume that is exported.
 pub fn ready(volume: &Volume, exported: Exported<'_>, site: &Site, now: &str) -> VolumeStatus {
     let identity = volume.identity(exported.pool.guid, exported.dataset.guid);
-    let path = volume.dataset();
     let old = &volume.status;
-    let mut status = admitted(volume, exported.published, exported.admissions);
-    status = VolumeStatus {
+    let mut status = VolumeStatus {
         state: State::Ready,
         portal: Some(site.portal(volume)),
-        other_portals: site.other_portals(volume),
         device_guid: Some(identity.nguid_hex()),
         device_uuid: Some(identity.namespace_uuid),
-        zvol_path: volume.is_zvol().then(|| format!("/dev/zvol/{path}")),
-        dataset_path: Some(path),
+        dataset_path: Some(volume.dataset()),
         actual_capacity: exported.dataset.size(),
         pool_guid: Some(exported.pool.guid.to_string()),
         filesystem_uuid: exported.filesystem,
         was_ready: true,
-        ..status
+        ..admitted(volume, exported.published, exported.admissions)
     };
+    kind::of(volume).set_paths(&mut status, site);
     let generation = volume.metadata.generation;
     if exported.changes == Changes::Applied {
         status.observed_generation = generation;
@@ -68,7 +67,7 @@ pub fn ready(volume: &Volume, exported: Exported<'_>, site: &Site, now: &str) ->
             .is_some_and(|c| c.status != "True");
         if old.was_ready && (old.observed_generation != generation || was_refused) {
             let verdict = ("True", reason::RECONCILED, "ZFS has what was changed");
-            set(&mut status, APPLIED, verdict, generation, now);
+            set(&mut status.conditions, APPLIED, verdict, generation, now);
         }
     }
     let reached = status.observed_generation;
@@ -76,42 +75,21 @@ pub fn ready(volume: &Volume, exported: Exported<'_>, site: &Site, now: &str) ->
         status.key_status = Some("Available".into());
         let message = format!("the volume is encrypted with {key}");
         let verdict = ("True", reason::RECONCILED, message.as_str());
-        set(&mut status, ENCRYPTED, verdict, reached, now);
+        set(&mut status.conditions, ENCRYPTED, verdict, reached, now);
     }
     let verdict = ("True", reason::RECONCILED, "the volume is exported");
-    set(&mut status, READY, verdict, reached, now);
+    set(&mut status.conditions, READY, verdict, reached, now);
     // Until a volume has this condition, every reconcile compares its properties with the spec.
-    if exported.changes == Changes::Applied || volume.condition(write_cache::CONDITION).is_some() {
-        let (truth, reason, message) = describe_cache(volume, exported.dataset.cache, site);
+    if exported.changes == Changes::Applied || volume.condition(DURABLE).is_some() {
+        let (truth, reason, message) = match exported.dataset.cache {
+            CacheMode::WriteBack => kind::of(volume).describe_write_back(site),
+            mode @ CacheMode::WriteThrough => ("True", mode.reason(), mode.describe().into()),
+            mode @ CacheMode::SyncDisabled => ("False", mode.reason(), mode.describe().into()),
+        };
         let verdict = (truth, reason, message.as_str());
-        set(&mut status, write_cache::CONDITION, verdict, reached, now);
+        set(&mut status.conditions, DURABLE, verdict, reached, now);
     }
     status
-}
-
-/// The status, the reason and the message of the condition `Durable`.
-fn describe_cache(
-    volume: &Volume,
-    mode: CacheMode,
-    site: &Site,
-) -> (&'static str, &'static str, String) {
-    match (mode, &site.flush_defect) {
-        (CacheMode::SyncDisabled, _) => ("False", mode.reason(), mode.describe().into()),
-        (CacheMode::WriteBack, _) if !volume.is_zvol() => {
-            let message =
-                "write-back: if the storage host loses power, nodes send their writes again";
-            ("True", mode.reason(), message.into())
-        }
-        (CacheMode::WriteBack, Some(defect)) => {
-            let message = format!(
-                "the volume is write-back, and on {} {defect}: a power cut loses writes that fsync has confirmed; upgrade \
-                 ZFS, or change sync to always",
-                site.node
-            );
-            ("False", reason::FLUSH_IGNORED, message)
-        }
-        _ => ("True", mode.reason(), mode.describe().into()),
-    }
 }
 
 /// The status of a volume that has lost its write cache, with the admissions that its nodes get instead of their old ones.
@@ -124,16 +102,10 @@ pub fn cache_lost(volume: &Volume, admissions: Vec<Admission>, now: &str) -> Vol
     );
     // Its time is that of the last loss: failover restarts the pods that are older.
     let conditions = &mut status.conditions;
-    conditions.retain(|c| c.kind != write_cache::LOST_CONDITION);
+    conditions.retain(|c| c.kind != LOST_CONDITION);
     let verdict = ("True", reason::WRITE_CACHE_LOST, message.as_str());
     let generation = volume.metadata.generation;
-    set(
-        &mut status,
-        write_cache::LOST_CONDITION,
-        verdict,
-        generation,
-        now,
-    );
+    set(conditions, LOST_CONDITION, verdict, generation, now);
     status
 }
 
@@ -158,7 +130,7 @@ pub fn admitted(
         None => (None, None),
     };
     let mut conditions = volume.status.conditions.clone();
-    conditions.retain(|c| c.kind != write_cache::LOST_CONDITION || !admissions.is_empty());
+    conditions.retain(|c| c.kind != LOST_CONDITION || !admissions.is_empty());
     VolumeStatus {
         conditions,
         target_nqn,
@@ -186,7 +158,13 @@ pub fn failed(volume: &Volume, failure: &Failure, now: &str) -> VolumeStatus {
         status.key_status = Some("Unavailable".into());
     }
     let verdict = ("False", failure.reason, failure.message.as_str());
-    set(&mut status, READY, verdict, volume.metadata.generation, now);
+    set(
+        &mut status.conditions,
+        READY,
+        verdict,
+        volume.metadata.generation,
+        now,
+    );
     status
 }
 
@@ -198,7 +176,7 @@ pub fn refused(volume: &Volume, failure: &Failure, now: &str) -> VolumeStatus {
         ..volume.status.clone()
     };
     let verdict = ("False", failure.reason, failure.message.as_str());
-    set(&mut status, APPLIED, verdict, generation, now);
+    set(&mut status.conditions, APPLIED, verdict, generation, now);
     status
 }
 
@@ -216,20 +194,21 @@ pub fn is_current(volume: &Volume) -> bool {
         && volume.condition(APPLIED).is_none_or(|c| c.status == "True")
 }
 
-fn set(
-    status: &mut VolumeStatus,
+/// Adds or replaces a condition, given as its status, its reason and its message.
+pub fn set(
+    conditions: &mut Vec<Condition>,
     kind: &str,
-    (truth, reason, message): (&str, &str, &str),
+    (status, reason, message): (&str, &str, &str),
     generation: i64,
     now: &str,
 ) {
     let verdict = Verdict {
         kind,
-        status: truth,
+        status,
         reason,
         message,
     };
-    set_condition(&mut status.conditions, verdict, generation, now);
+    set_condition(conditions, verdict, generation, now);
 }
 
 #[cfg(test)]

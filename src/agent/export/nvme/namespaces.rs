@@ -5,12 +5,13 @@
 //! that died before it could write the status. It is rebuilt at every start.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
 
 use super::plan::{is_for_readers, remote_hosts};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::nvme::{NvmeAct, NvmeTarget};
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::model::names::{self, Tag};
@@ -107,7 +108,7 @@ impl Namespaces {
         volumes: impl IntoIterator<Item = &'a Volume>,
         subsystems: &[ObservedSubsystem],
     ) {
-        let mut index = self.lock();
+        let mut index = self.index.locked();
         for subsystem in subsystems {
             for (tag, nsid) in volumes_in(subsystem) {
                 index.insert(tag, (subsystem.nqn.clone(), nsid));
@@ -133,7 +134,7 @@ impl Namespaces {
         // A failure to admit one host must not keep others from being fenced.
         let admission_failure = self.admit_missing(target, volume, &recorded).err();
         let (keys, pending) = {
-            let mut index = self.lock();
+            let mut index = self.index.locked();
             for admission in &recorded {
                 index.insert(tag, namespace_key(admission));
             }
@@ -149,7 +150,7 @@ impl Namespaces {
             let is_replaced = admissions().any(|a| a.target_nqn == key.0)
                 && subsystem.as_ref().is_none_or(|s| s.namespaces.is_empty());
             if !is_wanted && (is_replaced || !has_remains(subsystem.as_ref())) {
-                self.lock().remove(tag, &key);
+                self.index.locked().remove(tag, &key);
                 continue;
             }
             let backing = BackingDevice::Unknown;
@@ -166,7 +167,7 @@ impl Namespaces {
     /// Drops a volume's pending admissions. The next observation makes new ones, with other IDs.
     pub fn drop_pending(&self, volume: &Volume) {
         let tag = names::tag(&volume.metadata.name);
-        self.lock().pending.remove(&tag);
+        self.index.locked().pending.remove(&tag);
     }
 
     /// Makes a pending admission for each host that should have the volume and has no recorded one.
@@ -180,7 +181,7 @@ impl Namespaces {
         let mut missing: Vec<_> = remote_hosts(volume).collect();
         missing.retain(|m| recorded.iter().all(|a| a.initiator_id != m.initiator_id));
         {
-            let mut index = self.lock();
+            let mut index = self.index.locked();
             let pending = index.pending.entry(tag).or_default();
             pending.retain(|a| {
                 let mut missing = missing.iter();
@@ -207,7 +208,7 @@ impl Namespaces {
                 (None, Some(method)) => Some(target.new_authentication(method)?),
                 _ => None,
             };
-            let mut index = self.lock();
+            let mut index = self.index.locked();
             let admission = shared.unwrap_or_else(|| NamespaceAdmission {
                 authentication,
                 ..index.new_admission(volume, initiator, pool, nsid, self.limit)
@@ -230,7 +231,7 @@ impl Namespaces {
             return None;
         }
         let tag = names::tag(&volume.metadata.name);
-        let index = self.lock();
+        let index = self.index.locked();
         let is_mapped = |a: &&NamespaceAdmission| {
             remote_hosts(volume).any(|m| m.initiator_id == a.initiator_id)
         };
@@ -241,10 +242,6 @@ impl Namespaces {
             initiator_id: initiator.initiator_id.clone(),
             ..other.clone()
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -125,10 +125,6 @@ impl<'a> NvmeExport<'a> {
         })
     }
 
-    fn dataset(&self) -> String {
-        self.volume.dataset()
-    }
-
     /// The ports through which other machines reach a subsystem.
     fn network_ports(&self, subsystem: &ObservedSubsystem) -> Vec<u16> {
         let ports = subsystem.ports.iter().copied();
@@ -149,15 +145,9 @@ impl<'a> NvmeExport<'a> {
         let mut others = self.remaining().chain(&self.observed.pending);
         let is_shared = others.any(|a| a.target_nqn == subsystem.nqn);
         if !is_shared {
-            acts.extend(
-                subsystem
-                    .namespaces
-                    .iter()
-                    .map(|n| NvmeAct::MakeInaccessible {
-                        nqn: nqn(),
-                        nsid: n.nsid,
-                    }),
-            );
+            for nsid in subsystem.namespaces.iter().map(|n| n.nsid) {
+                acts.push(NvmeAct::MakeInaccessible { nqn: nqn(), nsid });
+            }
         }
         if !is_for_many_volumes(&subsystem.nqn) {
             // Also a host that somebody has unlinked by hand: its entry below `hosts/` must go too.
@@ -177,26 +167,20 @@ impl<'a> NvmeExport<'a> {
     }
 
     /// Removes a namespace that nobody should have, together with its subsystem where that is the volume's own.
-    fn remove(&self, (nqn, nsid): &NamespaceKey, subsystem: &ObservedSubsystem) -> Vec<NvmeAct> {
+    fn remove(&self, key: &NamespaceKey, subsystem: &ObservedSubsystem) -> Vec<NvmeAct> {
+        let (nqn, nsid) = key.clone();
         let namespace = subsystem.namespaces.first();
         let mut acts = Vec::new();
         if namespace.is_some_and(|n| n.enabled && !n.is_inaccessible) {
-            acts.push(NvmeAct::MakeInaccessible {
-                nqn: nqn.clone(),
-                nsid: *nsid,
-            });
+            let nqn = nqn.clone();
+            acts.push(NvmeAct::MakeInaccessible { nqn, nsid });
         }
-        let dataset = namespace.filter(|n| n.enabled).map(|_| self.dataset());
-        acts.push(match is_for_many_volumes(nqn) {
-            true => NvmeAct::RemoveNamespace {
-                nqn: nqn.clone(),
-                nsid: *nsid,
-                dataset,
-            },
-            false => NvmeAct::Teardown {
-                nqn: nqn.clone(),
-                dataset,
-            },
+        let dataset = namespace
+            .filter(|n| n.enabled)
+            .map(|_| self.volume.dataset());
+        acts.push(match is_for_many_volumes(&nqn) {
+            true => NvmeAct::RemoveNamespace { nqn, nsid, dataset },
+            false => NvmeAct::Teardown { nqn, dataset },
         });
         acts
     }
@@ -210,6 +194,13 @@ impl<'a> NvmeExport<'a> {
                 && Some(n.uuid) == admission.device_uuid
                 && Some(n.nguid) == admission.nguid()
         })
+    }
+
+    /// Whether every admitted host finds the volume once it reaches the ports.
+    pub fn is_built(&self) -> bool {
+        let mut remaining = self.remaining();
+        remaining
+            .all(|a| self.has_namespace(a) && self.allowed_hosts(a).contains(&a.connecting_nqn()))
     }
 
     /// The namespaces that hosts were given to write to, and that the target does not have.
@@ -227,14 +218,14 @@ impl<'a> NvmeExport<'a> {
             && self.state(admission).is_some_and(|s| match &s.backing {
                 BackingDevice::Unknown => true,
                 BackingDevice::Missing => false,
-                BackingDevice::Zvol(dataset) => *dataset == self.dataset(),
+                BackingDevice::Zvol(dataset) => *dataset == self.volume.dataset(),
             })
     }
 
     fn by_namespace(
         admissions: Vec<&NamespaceAdmission>,
     ) -> BTreeMap<NamespaceKey, Vec<&NamespaceAdmission>> {
-        let mut groups: BTreeMap<NamespaceKey, Vec<&NamespaceAdmission>> = BTreeMap::new();
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
         for admission in admissions {
             let group = groups.entry(namespace_key(admission)).or_default();
             group.push(admission);
@@ -298,7 +289,7 @@ impl<'a> NvmeExport<'a> {
             acts.push(NvmeAct::Namespace(ZvolNamespace {
                 nqn: nqn.clone(),
                 nsid: *nsid,
-                dataset: self.dataset(),
+                dataset: self.volume.dataset(),
                 uuid,
                 nguid,
             }));
@@ -352,18 +343,13 @@ impl<'a> NvmeExport<'a> {
 impl Export for NvmeExport<'_> {
     type Act = NvmeAct;
 
-    fn fence(&self) -> Option<Fence<NvmeAct>> {
+    fn fence(&self) -> Fence<NvmeAct> {
         let leaving: Vec<_> = self.recorded.iter().filter(|a| !self.remains(a)).collect();
-        if leaving.is_empty() {
-            return None;
-        }
         let hosts = leaving.iter().map(|a| a.initiator_id.clone()).collect();
         let groups = Self::by_namespace(leaving).into_iter();
         let acts = groups.flat_map(|((nqn, _), leaving)| self.cut_off(&nqn, &leaving));
-        Some(Fence {
-            acts: acts.collect(),
-            hosts,
-        })
+        let acts = acts.collect();
+        Fence { acts, hosts }
     }
 
     fn remove_fenced(&self) -> Vec<NvmeAct> {
@@ -371,12 +357,6 @@ impl Export for NvmeExport<'_> {
         unwanted
             .flat_map(|(key, subsystem)| self.remove(key, subsystem))
             .collect()
-    }
-
-    fn is_built(&self) -> bool {
-        let mut remaining = self.remaining();
-        remaining
-            .all(|a| self.has_namespace(a) && self.allowed_hosts(a).contains(&a.connecting_nqn()))
     }
 
     fn is_converged(&self) -> bool {
@@ -408,7 +388,7 @@ impl Export for NvmeExport<'_> {
         let revalidate = |(nqn, nsid)| NvmeAct::Revalidate {
             nqn,
             nsid,
-            dataset: self.dataset(),
+            dataset: self.volume.dataset(),
             bytes,
         };
         namespaces.map(revalidate).collect()

@@ -75,12 +75,12 @@ impl KernelHost {
         let shutdown_lock = shutdown::install();
         let boot_id = attr::read("/proc/sys/kernel/random/boot_id".as_ref());
         let host_events = Arc::new(HostEventSender::default());
-        let zvols = zvols::start(sys, dev, host_events.clone()).map_err(Failure::kernel)?;
+        let zvols = zvols::start(sys, dev, host_events.clone())?;
         let nvme = KernelTarget::start(config, zvols.clone(), host_events.clone())?;
         let zfs = Arc::new(Zfs::load().map_err(Failure::kernel)?);
         forward_pool_events(&zfs, host_events.clone()).map_err(Failure::kernel)?;
         Ok(Self {
-            boot_id: boot_id.map_err(Failure::kernel)?,
+            boot_id: boot_id?,
             _shutdown_lock: shutdown_lock,
             namespace_ids: NamespaceIds::new(zfs.clone()),
             ended_admissions: EndedAdmissions::new(zfs.clone()),

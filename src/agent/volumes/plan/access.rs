@@ -19,13 +19,11 @@ pub(super) fn fence(
 ) -> Option<Vec<VolumeStep>> {
     let status = &volume.status;
     let mapped: BTreeSet<String> = mapped_hosts(volume).collect();
-    let (acts, mut leaving) = match export.fence() {
-        Some(fence) => (fence.acts, fence.hosts),
-        None => Default::default(),
-    };
+    let fence = export.fence();
+    let mut leaving = fence.hosts;
     let published = status.published_initiators.iter();
     leaving.extend(published.filter(|host| !mapped.contains(*host)).cloned());
-    let mut steps: Vec<VolumeStep> = steps_of(acts).collect();
+    let mut steps: Vec<VolumeStep> = steps_of(fence.acts).collect();
     let local = volume
         .local_consumer()
         .filter(|local| leaving.contains(local));
@@ -46,7 +44,7 @@ pub(super) fn fence(
     if volume.is_deleting() {
         status.state = State::Deleting;
     }
-    steps.push(VolumeStep::Status(Box::new(status)));
+    steps.push(VolumeStep::status(status));
     steps.extend(repair_filesystem(volume).filter(|_| is_only_local));
     Some(steps)
 }
@@ -79,10 +77,7 @@ pub(super) fn admit_local_consumer(volume: &Volume) -> Plan {
     published.push(local);
     published.sort();
     let status = status::admitted(volume, published, volume.admissions());
-    Plan::Run(
-        operation::PUBLISH,
-        vec![VolumeStep::Status(Box::new(status))],
-    )
+    Plan::Run(operation::PUBLISH, vec![VolumeStep::status(status)])
 }
 
 /// Checks, before the first host is admitted, that the zvol is not mounted on the storage host. Someone may have mounted it by

@@ -1,21 +1,20 @@
 //! What can be changed after a volume's creation: compares the spec with ZFS, property by property.
 
-use super::{bad_property, growth, record};
+use super::{bad_property, kind, record};
 use crate::agent::host::dataset::{Dataset, Reserved};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{KEY_RETENTION, KEY_ROTATION, property_name};
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::keys::acts::KeyAct;
 use crate::agent::reconcile::steps::VolumeStep;
-use crate::model::parameters::block_bytes;
-use crate::model::volume::{Provisioning, Tuning, Volume, VolumeType};
+use crate::agent::volumes::status;
+use crate::model::volume::{Provisioning, Tuning, Volume, VolumeMode};
 
 /// The value of `sync` that a volume should have. It is never inherited: the pool must not decide whether writes are safe.
 fn sync(volume: &Volume) -> &str {
-    match (volume.spec.tuning.sync.as_str(), volume.spec.volume_type) {
-        ("", VolumeType::Block) => "always",
-        ("", VolumeType::Filesystem) => "standard",
-        (given, _) => given,
+    match volume.spec.tuning.sync.as_str() {
+        "" => kind::of(volume).default_sync(),
+        given => given,
     }
 }
 
@@ -62,84 +61,88 @@ pub(crate) fn tuning(dataset: &Dataset) -> Tuning {
 /// then changes both together or refuses both (`zfs_add_synthetic_resv`). In the other order the reservation could be refused
 /// after the volume has grown. A volume never shrinks.
 pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep>, Failure> {
-    let path = volume.dataset();
-    let set = |property: &str, value: String| {
-        VolumeStep::of(DatasetAct::Set {
-            dataset: path.clone(),
-            guid: dataset.guid,
-            property: property.to_owned(),
-            value,
-        })
-    };
-    let mut steps = Vec::new();
     if volume.is_imported() {
-        let resize =
-            growth(volume, dataset)?.map(|(property, bytes)| set(property, bytes.to_string()));
-        return Ok(growth::steps(volume, dataset, resize));
+        return grow_import(volume, dataset);
     }
+    let set = |property: &str, value: &str| VolumeStep::of(set(volume, dataset, property, value));
     // First, so that a change that ZFS refuses does not keep a new deletion policy from being recorded.
-    steps.extend(record::steps(volume, dataset));
-    for (property, wanted) in zfs_properties(volume) {
-        let found = dataset.own.get(property).map_or("", String::as_str);
-        if found != wanted {
+    let mut steps = record::steps(volume, dataset);
+    let mut set_if_different = |property: &str, wanted: &str| {
+        if dataset.own.get(property).map_or("", String::as_str) != wanted {
             steps.push(set(property, wanted));
         }
+    };
+    for (property, wanted) in zfs_properties(volume) {
+        set_if_different(property, &wanted);
     }
-    let retention = property_name(KEY_RETENTION);
-    let wanted = &volume.spec.tuning.key_retention;
-    if dataset.own.get(&retention).map_or("", String::as_str) != wanted {
-        steps.push(set(&retention, wanted.clone()));
-    }
+    let retention = &volume.spec.tuning.key_retention;
+    set_if_different(&property_name(KEY_RETENTION), retention);
     let label = property_name(KEY_ROTATION);
     let (wanted, found) = (&volume.spec.tuning.key_rotation, dataset.own.get(&label));
     if !wanted.is_empty() && found != Some(wanted) {
         steps.push(match &volume.spec.encryption_key_ref {
             Some(reference) => VolumeStep::of(KeyAct::Change {
-                dataset: path.clone(),
+                dataset: volume.dataset(),
                 reference: reference.clone(),
                 label: wanted.clone(),
             }),
             // A VolumeAttributesClass may be for volumes of both kinds.
-            None => set(&label, wanted.clone()),
+            None => set(&label, wanted),
         });
     }
     match (volume.spec.tuning.provisioning, dataset.reserved) {
         (Provisioning::Thin, Reserved::Part | Reserved::All) => {
-            steps.push(set("refreservation", "none".into()));
+            steps.push(set("refreservation", "none"));
         }
         (Provisioning::Thick, Reserved::Nothing | Reserved::Part) => {
             let all = match dataset.refquota {
                 Some(bytes) => bytes.to_string(),
                 None => "auto".to_owned(),
             };
-            steps.push(set("refreservation", all));
+            steps.push(set("refreservation", &all));
         }
         (Provisioning::Thin, Reserved::Nothing) | (Provisioning::Thick, Reserved::All) => {}
     }
-    steps
-        .extend(growth(volume, dataset)?.map(|(property, bytes)| set(property, bytes.to_string())));
+    steps.extend(growth(volume, dataset)?);
     Ok(steps)
 }
 
-/// The property that gives the dataset the size that the spec asks for, unless it has at least that.
-fn growth(volume: &Volume, dataset: &Dataset) -> Result<Option<(&'static str, u64)>, Failure> {
+/// The act that sets a property of the volume's dataset. An empty value lets it inherit the property.
+pub(super) fn set(volume: &Volume, dataset: &Dataset, property: &str, value: &str) -> DatasetAct {
+    DatasetAct::Set {
+        dataset: volume.dataset(),
+        guid: dataset.guid,
+        property: property.to_owned(),
+        value: value.to_owned(),
+    }
+}
+
+/// An import grows only when somebody has asked for it, and not when its zvol ends with the metadata of something else. One that its
+/// owner has made smaller stays so: only a spec that the agent has not answered yet asks for something.
+fn grow_import(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep>, Failure> {
+    let Some(resize) = growth(volume, dataset)?.filter(|_| !status::is_current(volume)) else {
+        return Ok(Vec::new());
+    };
+    // What is at the end of a raw device is its workload's, and so is moving it.
+    if dataset.volsize.is_none() || volume.spec.volume_mode == VolumeMode::Block {
+        return Ok(vec![resize]);
+    }
+    let dataset = volume.dataset();
+    Ok(vec![
+        VolumeStep::of(DatasetAct::CheckEnd { dataset }),
+        resize,
+    ])
+}
+
+/// The step that gives the dataset the size that the spec asks for, unless it has at least that.
+fn growth(volume: &Volume, dataset: &Dataset) -> Result<Option<VolumeStep>, Failure> {
     let (property, wanted) = match (dataset.volsize, dataset.volblocksize) {
         (Some(_), Some(block)) => ("volsize", volsize(volume.spec.capacity, block)?),
         _ if dataset.has_quota() => ("quota", volume.spec.capacity),
         _ => ("refquota", volume.spec.capacity),
     };
     let is_smaller = dataset.size().is_none_or(|now| wanted > now);
-    Ok(is_smaller.then_some((property, wanted)))
-}
-
-/// The block size that the spec asks for, in bytes.
-pub(super) fn block_size(volume: &Volume) -> Result<u64, Failure> {
-    let text = &volume.spec.vol_block_size;
-    block_bytes(text).ok_or_else(|| {
-        bad_property(format!(
-            "volBlockSize is {text:?}, but must be a power of two from 512 to 128k"
-        ))
-    })
+    Ok(is_smaller.then(|| VolumeStep::of(set(volume, dataset, property, &wanted.to_string()))))
 }
 
 /// A capacity as a `volsize`: rounded up to the block size (rule 7).

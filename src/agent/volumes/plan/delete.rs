@@ -8,10 +8,9 @@
 use zvolt_kernel::zfs::{self, Destroy, PoolState, SnapshotAndClones};
 
 use super::observed::ObservedVolume;
-use super::{Plan, preconditions, source};
+use super::{Plan, kind, preconditions, source};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::{Dependents, Owner, SnapshotAct, is_ours, owner};
 use crate::agent::host::zfs::DatasetAct;
@@ -109,10 +108,10 @@ pub(super) fn needs_agent(volume: &Volume) -> bool {
 /// Ready. One without this record has nothing in any pool, and can go at once.
 pub(super) fn record_pool(volume: &Volume, pool: &PoolState) -> Option<VolumeStep> {
     volume.status.pool_guid.is_none().then(|| {
-        VolumeStep::Status(Box::new(VolumeStatus {
+        VolumeStep::status(VolumeStatus {
             pool_guid: Some(pool.guid.to_string()),
             ..volume.status.clone()
-        }))
+        })
     })
 }
 
@@ -124,8 +123,7 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         .filter(|_| is_retained)
         .map(VolumeAct::from);
     if preconditions::check_supported(volume).is_err() || (is_retained && !may_leave_snapshot) {
-        let is_given_back = is_retained && !volume.is_zvol();
-        let release = is_given_back.then(|| NfsAct::Release.into());
+        let release = kind::of(volume).give_back().filter(|_| is_retained);
         return Ok(Plan::Finish(keep_key.into_iter().chain(release).collect()));
     }
     let Some(storage) = &seen.storage else {

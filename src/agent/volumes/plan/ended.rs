@@ -15,7 +15,7 @@ use crate::agent::export::nvme::plan::{NvmeExport, is_for_readers};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::nvme::NvmeAct;
-use crate::agent::host::properties::{ENDED, ENDED_DIGITS, property_name};
+use crate::agent::host::properties::{ENDED, ENDED_DIGITS};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
@@ -60,7 +60,7 @@ pub fn by_act(act: &VolumeAct) -> Option<String> {
 
 /// The admissions that the status has although they have ended.
 pub fn revived(volume: &Volume, dataset: &Dataset) -> Vec<Admission> {
-    let Some(record) = dataset.own.get(&property_name(ENDED)) else {
+    let Some(record) = dataset.property(ENDED) else {
         return Vec::new();
     };
     let mut admissions = volume.admissions();
@@ -82,7 +82,7 @@ pub fn exports_any(act: &NfsAct, admissions: &[Admission]) -> bool {
 /// destroyed while an imported zvol kept its record.
 pub fn is_reused(seen: &ObservedVolume) -> bool {
     let dataset = seen.storage.as_ref().and_then(|s| s.dataset.as_ref());
-    let record = dataset.and_then(|dataset| dataset.own.get(&property_name(ENDED)));
+    let record = dataset.and_then(|dataset| dataset.property(ENDED));
     let mut writers = seen.export.pending.iter().filter(|a| !is_for_readers(a));
     record.is_some_and(|record| writers.any(|a| record.contains(&digest(&a.target_nqn, a.nsid))))
 }
@@ -114,6 +114,6 @@ pub(super) fn drop_shares(volume: &Volume, dataset: &Dataset) -> Option<Plan> {
     let mut admissions = volume.admissions();
     admissions.retain(|admission| !revived.contains(admission));
     let status = status::admitted(volume, published, admissions);
-    let steps = vec![VolumeStep::Status(Box::new(status))];
+    let steps = vec![VolumeStep::status(status)];
     Some(Plan::Run(operation::FENCE, steps))
 }

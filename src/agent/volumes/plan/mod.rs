@@ -8,8 +8,7 @@ pub(crate) mod changes;
 mod create;
 pub(crate) mod delete;
 pub(crate) mod ended;
-mod growth;
-mod mkfs;
+pub(crate) mod kind;
 pub(crate) mod observed;
 pub(crate) mod preconditions;
 pub(crate) mod record;
@@ -20,7 +19,7 @@ pub(crate) mod source;
 mod tests;
 pub(crate) mod write_cache;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use zvolt_kernel::zfs::PoolState;
 
@@ -31,7 +30,6 @@ use self::observed::ObservedVolume;
 use self::preconditions::Content;
 use super::status::{self, Changes, Exported};
 use crate::agent::export::nfs::NfsExport;
-use crate::agent::export::nvme::namespaces::namespace_key;
 use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::export::{Export, HostPhase};
 use crate::agent::host::dataset::Dataset;
@@ -40,7 +38,7 @@ use crate::agent::host::site::Site;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
-use crate::model::volume::{Admission, Volume, VolumeType, reason};
+use crate::model::volume::{Volume, VolumeType, reason};
 
 /// Acts as steps.
 fn steps_of(acts: Vec<impl Into<VolumeAct>>) -> impl Iterator<Item = VolumeStep> {
@@ -153,9 +151,10 @@ fn plan_creation(
     site: &Site,
 ) -> Result<Plan, Failure> {
     preconditions::check_node_secrets(volume, site)?;
-    write_cache::check_flushes_work(volume, None, site)?;
+    let kind = kind::of(volume);
+    kind.check_flushes_work(None, site)?;
     let act = match (source::has_source(volume), &seen.source) {
-        (false, _) => create::act(volume)?.into(),
+        (false, _) => kind.create()?.into(),
         (true, None) => return Ok(Plan::ObserveSource),
         (true, Some(source)) => source::next_act(volume, pool, source, site)?,
     };
@@ -172,15 +171,11 @@ fn plan_for_dataset(
     seen: &ObservedVolume,
     site: &Site,
 ) -> Result<Plan, Failure> {
-    let replacement = match volume.spec.volume_type {
-        VolumeType::Block => replace_namespaces(volume, dataset, seen, site),
-        // NFS has no cache to lose: clients notice a restart of the server, and send again what it had not committed.
-        VolumeType::Filesystem => ended::drop_shares(volume, dataset),
-    };
-    if let Some(plan) = replacement {
+    let kind = kind::of(volume);
+    if let Some(plan) = kind.replace_admissions(dataset, seen, site) {
         return Ok(plan);
     }
-    let flushes_work = write_cache::check_flushes_work(volume, Some(dataset), site);
+    let flushes_work = kind.check_flushes_work(Some(dataset), site);
     let changes = flushes_work.and_then(|()| changes::steps(volume, dataset));
     if !volume.status.was_ready {
         // The volume becomes Ready only with the properties and the size that the spec asks for.
@@ -193,13 +188,7 @@ fn plan_for_dataset(
     let (preparation, filesystem) = match preconditions::check_format(volume, dataset)? {
         Content::Raw | Content::Directory => (Vec::new(), None),
         Content::Filesystem(uuid) => (source::replay_journal(volume, dataset), Some(uuid)),
-        Content::Unformatted => match volume.spec.volume_type {
-            VolumeType::Block => (
-                mkfs::acts(volume, &identity)?,
-                Some(identity.filesystem_uuid),
-            ),
-            VolumeType::Filesystem => (create::root_acts(volume), None),
-        },
+        Content::Unformatted => kind.format(&identity)?,
     };
     if source::may_have_internal_snapshot(volume) {
         let Some(source) = &seen.source else {
@@ -209,7 +198,7 @@ fn plan_for_dataset(
             return Ok(Plan::Run(operation::CREATE, vec![VolumeStep::of(release)]));
         }
     }
-    let mut steps: Vec<VolumeStep> = preparation.into_iter().map(VolumeStep::of).collect();
+    let mut steps: Vec<VolumeStep> = steps_of(preparation).collect();
     steps.extend(steps_of(export.build(HostPhase::Admitted)));
     steps.extend(steps_of(export.link(HostPhase::Admitted)));
     let is_repair = !steps.is_empty();
@@ -247,7 +236,7 @@ fn plan_for_dataset(
         steps.extend(steps_of(export.resize(bytes)));
     }
     if wanted != volume.status {
-        steps.push(VolumeStep::Status(Box::new(wanted)));
+        steps.push(VolumeStep::status(wanted));
     }
     let operation = match volume.status.was_ready {
         false => operation::CREATE,
@@ -264,49 +253,6 @@ fn plan_for_dataset(
             (true, Ok(changes), _) => Plan::Run(operation::MODIFY, changes),
         },
     )
-}
-
-/// Replaces the admissions that must not be exported again, and then brings the record of the write cache up to date; `None` if
-/// nothing is to do.
-fn replace_namespaces(
-    volume: &Volume,
-    dataset: &Dataset,
-    seen: &ObservedVolume,
-    site: &Site,
-) -> Option<Plan> {
-    let export = NvmeExport::new(volume, &seen.export, site);
-    let lost = write_cache::lost_namespaces(dataset, &export, site);
-    let is_cache_lost = !lost.is_empty();
-    // A lost cache takes every namespace that has ended with it.
-    let replaced = match is_cache_lost {
-        true => lost,
-        false => ended::namespaces(volume, dataset, &export),
-    };
-    if replaced.is_empty() {
-        let act = write_cache::update_record(volume, dataset, site)?;
-        let steps = vec![VolumeStep::of(act)];
-        return Some(Plan::Run(likely_operation(volume), steps));
-    }
-    if seen.new_namespace_ids.len() < replaced.len() {
-        return Some(Plan::AllocateNamespaceIds(replaced.len()));
-    }
-    let new_ids: BTreeMap<_, _> = replaced.into_iter().zip(&seen.new_namespace_ids).collect();
-    let mut admissions = volume.admissions();
-    for admission in &mut admissions {
-        if let Admission::Namespace(admission) = admission
-            && let Some(nsid) = new_ids.get(&namespace_key(admission))
-        {
-            admission.nsid = **nsid;
-        }
-    }
-    let steps = if is_cache_lost {
-        write_cache::record_loss(volume, dataset, admissions, site, &seen.now)
-    } else {
-        let published = volume.status.published_initiators.clone();
-        let status = status::admitted(volume, published, admissions);
-        vec![VolumeStep::Status(Box::new(status))]
-    };
-    Some(Plan::Run(operation::FENCE, steps))
 }
 
 /// The failure of a spec that cannot be met as it is.

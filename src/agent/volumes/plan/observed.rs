@@ -7,7 +7,7 @@ use crate::agent::host::nfs::ObservedShares;
 use crate::agent::host::snapshots::Dependents;
 
 /// What was observed of a volume: together with the Volume, all that a plan depends on.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ObservedVolume {
     /// The namespaces through which nodes reach a block volume.
     pub export: ObservedExport,

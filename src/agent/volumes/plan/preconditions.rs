@@ -184,7 +184,7 @@ pub(crate) fn usable<'a>(
 /// that never was, by the handle and the Volume's uid that its creation wrote. The handle alone is not enough: a later volume
 /// may have the same name.
 pub(crate) fn is_ours(volume: &Volume, pool: &PoolState, dataset: &Dataset) -> bool {
-    if !is_right_kind(volume, dataset) {
+    if dataset.volume_type() != volume.spec.volume_type {
         return false;
     }
     if volume.status.was_ready {
@@ -198,16 +198,11 @@ pub(crate) fn is_ours(volume: &Volume, pool: &PoolState, dataset: &Dataset) -> b
         && dataset.uid.as_ref() == Some(&volume.metadata.uid)
 }
 
-/// Whether the dataset is a zvol or a filesystem as the volume's type says.
-fn is_right_kind(volume: &Volume, dataset: &Dataset) -> bool {
-    dataset.volsize.is_some() == volume.is_zvol()
-}
-
 /// Whether this is a dataset whose creation was cut short. ZFS first makes a dataset and then writes its properties: a power cut
 /// in between leaves one without any. The step that creates the zvol again checks that it is blank.
 fn is_unfinished(volume: &Volume, dataset: &Dataset) -> bool {
     !volume.status.was_ready
-        && is_right_kind(volume, dataset)
+        && dataset.volume_type() == volume.spec.volume_type
         && dataset.own.keys().all(|property| !property.contains(':'))
         && (&dataset.handle, &dataset.uid, &dataset.format) == (&None, &None, &Format::Absent)
         && dataset.origin.is_some() == has_source(volume)
@@ -215,7 +210,7 @@ fn is_unfinished(volume: &Volume, dataset: &Dataset) -> bool {
 
 /// Says why the dataset is not this volume's.
 fn describe_owner(volume: &Volume, dataset: &Dataset) -> String {
-    if !is_right_kind(volume, dataset) {
+    if dataset.volume_type() != volume.spec.volume_type {
         return match volume.spec.volume_type {
             VolumeType::Filesystem => "it is a zvol".into(),
             VolumeType::Block => "it is no zvol".into(),

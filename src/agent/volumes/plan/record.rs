@@ -9,14 +9,16 @@ use serde::{Deserialize, Serialize};
 use zvolt_kernel::zfs::Properties;
 
 use super::observed::ObservedVolume;
-use super::{Plan, preconditions, sharing};
+use super::{Plan, changes, kind, preconditions};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::site::Site;
-use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::VolumeStep;
-use crate::model::volume::{BlockTransport, DeletionPolicy, FsType, Tuning, Volume, VolumeSpec};
+use crate::model::quote;
+use crate::model::volume::{
+    BlockTransport, DeletionPolicy, FsType, Tuning, Volume, VolumeMode, VolumeSpec, VolumeType,
+};
 
 /// The property that has a [`Record`], as JSON. One property changes in one transaction group, and never by halves.
 pub(crate) const SPEC: &str = "spec";
@@ -94,6 +96,38 @@ impl Record {
         }
     }
 
+    /// The reverse of [`Self::of`], for a spec that has what ZFS itself tells. Returns a note for everything that is lost.
+    pub(crate) fn restore(self, spec: &mut VolumeSpec) -> Vec<String> {
+        spec.deletion_policy = self.deletion_policy;
+        spec.tuning = self.tuning;
+        spec.mkfs_options = self.mkfs_options;
+        spec.transport = self.transport;
+        spec.source_snapshot_id = self.source_snapshot;
+        spec.source_volume_id = self.source_volume;
+        // Where a zvol itself tells these two, that counts.
+        if spec.volume_mode == VolumeMode::Block {
+            spec.fs_type = self.fs_type;
+        }
+        if spec.volume_type == VolumeType::Filesystem {
+            spec.vol_block_size = self.vol_block_size;
+        }
+        let mut notes = Vec::new();
+        // The domain is that of the host, which may be another one now.
+        if let (Some(domain), None) = (&self.network_domain, &spec.network_domain) {
+            notes.push(format!(
+                "it was in network domain {}, and is in none now: pass --network-domain if its agent has one",
+                quote(domain)
+            ));
+        }
+        for field in self.unknown.keys() {
+            notes.push(format!(
+                "its record has {}, which this version does not know and leaves out",
+                quote(field)
+            ));
+        }
+        notes
+    }
+
     /// The record among the properties of a dataset; `None` if there is none, and an error if it cannot be read.
     pub(crate) fn read(properties: &Properties) -> Option<serde_json::Result<Self>> {
         let text = properties.get(&property_name(SPEC))?;
@@ -116,9 +150,7 @@ pub(crate) fn properties(volume: &Volume) -> Vec<(String, String)> {
     if let Some(method) = spec.authentication {
         properties.push((property_name("authentication"), method.as_str().to_owned()));
     }
-    if !volume.is_zvol() {
-        properties.extend(sharing::properties(volume));
-    }
+    properties.extend(kind::of(volume).recorded_properties());
     if let Some(claim) = &spec.claim {
         let claim = format!("{}/{}", claim.namespace, claim.name);
         properties.push((property_name("claim"), claim));
@@ -128,17 +160,12 @@ pub(crate) fn properties(volume: &Volume) -> Vec<(String, String)> {
 
 /// The steps that write the properties that differ. The caller has checked that the dataset is the volume's.
 pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Vec<VolumeStep> {
-    let differs = |(property, value): &(String, String)| dataset.own.get(property) != Some(value);
-    let set = |(property, value)| {
-        VolumeStep::of(DatasetAct::Set {
-            dataset: volume.dataset(),
-            guid: dataset.guid,
-            property,
-            value,
-        })
-    };
-    let all = properties(volume).into_iter();
-    all.filter(differs).map(set).collect()
+    let mut wanted = properties(volume);
+    wanted.retain(|(property, value)| dataset.own.get(property) != Some(value));
+    let acts = wanted
+        .iter()
+        .map(|(property, value)| changes::set(volume, dataset, property, value));
+    acts.map(VolumeStep::of).collect()
 }
 
 /// Records a `Retain` that came so shortly before the deletion that the dataset may still say `Delete`; `None` when there is

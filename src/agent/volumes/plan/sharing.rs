@@ -7,7 +7,7 @@ use crate::model::network::Network;
 use crate::model::volume::{RootDirectory, Volume, VolumeSpec};
 
 const NETWORKS: &str = "nfs-networks";
-const ACCESS_MODE: &str = "nfs-access";
+pub(crate) const ACCESS_MODE: &str = "nfs-access";
 const ROOT: &str = "root";
 
 /// The properties, with their full names.

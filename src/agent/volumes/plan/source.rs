@@ -6,7 +6,7 @@
 
 use zvolt_kernel::zfs::{self, CloneSpec, Destroy, PoolState};
 
-use super::{bad_property, changes, create, preconditions};
+use super::{bad_property, create, kind, preconditions};
 use crate::agent::host::dataset::{Dataset, Format};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{KEY, property_name};
@@ -15,9 +15,9 @@ use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::model::names;
-use crate::model::parameters::block_bytes;
+use crate::model::object::Object as _;
 use crate::model::snapshot::{Snapshot, SnapshotState};
-use crate::model::volume::{Provisioning, Volume, VolumeMode, VolumeType, reason};
+use crate::model::volume::{Volume, VolumeMode, VolumeType, reason};
 
 /// What a volume is made from, as it is now.
 #[derive(Debug, Clone)]
@@ -82,7 +82,7 @@ pub(super) fn release_internal_snapshot(source: &Source) -> Option<SnapshotAct> 
     }
 }
 
-/// The next act that is needed to make the volume's zvol.
+/// The next act that is needed to make the volume's dataset.
 pub(super) fn next_act(
     volume: &Volume,
     pool: &PoolState,
@@ -104,7 +104,7 @@ pub(super) fn next_act(
                     internal.name
                 ))
             })?;
-            clone(volume, internal, record).map(VolumeAct::from)
+            clone(volume, internal, record)
         }
         Source::Volume {
             object, dataset, ..
@@ -124,20 +124,17 @@ fn from_snapshot(
         .source_snapshot_id
         .as_deref()
         .unwrap_or_default();
-    let missing = |why: &str| source_missing(format!("snapshot {id} {why}"));
+    let name = format!("snapshot {id}");
+    let missing = |why: &str| source_missing(format!("{name} {why}"));
     let object = object.ok_or_else(|| missing("does not exist"))?;
     let handle = names::split_snapshot(id).0;
     let Some((source, taken)) = object.member(handle) else {
         return Err(missing("does not exist: no such member"));
     };
-    if object.metadata.deletion_timestamp.is_some() {
+    if object.is_deleting() {
         return Err(missing("is being deleted"));
     }
-    check_same_pool(
-        volume,
-        (&object.spec.owner_node, &object.spec.pool),
-        &format!("snapshot {id}"),
-    )?;
+    check_same_pool(volume, &object.spec.owner_node, &object.spec.pool, &name)?;
     if object.spec.pool_guid != pool.guid.to_string() {
         return Err(bad_property(format!(
             "snapshot {id} was taken in the pool with GUID {}, and pool {} on {} has {}",
@@ -165,7 +162,7 @@ fn from_snapshot(
         true => VolumeType::Filesystem,
         false => VolumeType::Block,
     };
-    check_same_type(volume, source_type, &format!("snapshot {id}"))?;
+    check_same_type(volume, source_type, &name)?;
     let record = match (volume.spec.volume_mode, source.volume_mode) {
         _ if is_of_filesystem => Format::DATASET.to_owned(),
         (VolumeMode::Block, _) => Format::RAW.to_owned(),
@@ -181,8 +178,8 @@ fn from_snapshot(
             Format::record(source.fs_type, uuid)
         }
     };
-    check_same_block_size(volume, &source.vol_block_size, &format!("snapshot {id}"))?;
-    clone(volume, found, record).map(VolumeAct::from)
+    kind::of(volume).check_block_size(&name, &source.vol_block_size)?;
+    clone(volume, found, record)
 }
 
 fn from_volume(
@@ -193,16 +190,13 @@ fn from_volume(
     site: &Site,
 ) -> Result<VolumeAct, Failure> {
     let id = volume.spec.source_volume_id.as_deref().unwrap_or_default();
-    let missing = |why: &str| source_missing(format!("volume {id} {why}"));
+    let name = format!("volume {id}");
+    let missing = |why: &str| source_missing(format!("{name} {why}"));
     let object = object.ok_or_else(|| missing("does not exist"))?;
     if object.is_deleting() {
         return Err(missing("is being deleted"));
     }
-    check_same_pool(
-        volume,
-        (&object.spec.owner_node, &object.spec.pool),
-        &format!("volume {id}"),
-    )?;
+    check_same_pool(volume, &object.spec.owner_node, &object.spec.pool, &name)?;
     if !object.status.was_ready {
         return Err(Failure::transient(
             reason::BUSY,
@@ -215,7 +209,7 @@ fn from_volume(
             pool.name, site.node
         )));
     };
-    check_same_type(volume, object.spec.volume_type, &format!("volume {id}"))?;
+    check_same_type(volume, object.spec.volume_type, &name)?;
     let record = match (volume.spec.volume_mode, &dataset.format) {
         (VolumeMode::Filesystem, Format::Dataset) => Format::DATASET.to_owned(),
         (VolumeMode::Block, _) => Format::RAW.to_owned(),
@@ -226,7 +220,7 @@ fn from_volume(
             )));
         }
     };
-    check_same_block_size(volume, &object.spec.vol_block_size, &format!("volume {id}"))?;
+    kind::of(volume).check_block_size(&name, &object.spec.vol_block_size)?;
     let component = names::clone_snapshot_name(&volume.metadata.uid);
     let snapshot = SnapshotAct::Take {
         names: vec![format!("{}@{component}", object.dataset())],
@@ -239,56 +233,24 @@ fn from_volume(
     Ok(snapshot.into())
 }
 
-/// Clones a snapshot. The clone has the block size of its origin, and is never smaller.
-fn clone(volume: &Volume, origin: &zfs::Snapshot, record: String) -> Result<DatasetAct, Failure> {
-    let spec = &volume.spec;
-    let (properties, block) = match spec.volume_type {
-        VolumeType::Block => (
-            zvol_properties(volume, origin)?,
-            block_bytes(&spec.vol_block_size),
-        ),
-        VolumeType::Filesystem => (create::filesystem_properties(volume), None),
-    };
-    Ok(DatasetAct::Clone {
-        spec: Box::new(CloneSpec {
-            dataset: volume.dataset(),
-            origin: origin.name.clone(),
-            properties,
-            user_properties: user_properties(volume, record),
-        }),
-        thick: block.filter(|_| spec.tuning.provisioning == Provisioning::Thick),
-    })
-}
-
-fn zvol_properties(
-    volume: &Volume,
-    origin: &zfs::Snapshot,
-) -> Result<Vec<(String, String)>, Failure> {
-    let origin_size = origin
-        .volsize
-        .ok_or_else(|| bad_property(format!("{} is not a snapshot of a zvol", origin.name)))?;
-    let volsize =
-        changes::volsize(volume.spec.capacity, changes::block_size(volume)?)?.max(origin_size);
-    let mut properties = create::native_properties(volume);
-    properties.push(("volsize".into(), volsize.to_string()));
-    Ok(properties)
-}
-
-/// The user properties of a clone. ZFS gives it the key of its origin. The step that makes the clone adds the rest of that key's
-/// record to the reference.
-fn user_properties(volume: &Volume, record: String) -> Vec<(String, String)> {
-    let mut properties = create::user_properties(volume, record);
-    let key = volume.spec.encryption_key_ref.iter().cloned();
-    properties.extend(key.map(|key| (property_name(KEY), key)));
-    properties
+/// The act that makes the volume a clone of this snapshot, with this format record.
+fn clone(volume: &Volume, origin: &zfs::Snapshot, record: String) -> Result<VolumeAct, Failure> {
+    let (properties, thick) = kind::of(volume).clone_properties(origin)?;
+    let mut user_properties = create::user_properties(volume, record);
+    // ZFS gives a clone the key of its origin. The step that makes the clone adds the rest of that key's record to the reference.
+    let key = volume.spec.encryption_key_ref.clone();
+    user_properties.extend(key.map(|key| (property_name(KEY), key)));
+    let spec = Box::new(CloneSpec {
+        dataset: volume.dataset(),
+        origin: origin.name.clone(),
+        properties,
+        user_properties,
+    });
+    Ok(DatasetAct::Clone { spec, thick }.into())
 }
 
 /// Checks that the source is in the volume's own pool: ZFS can clone only within a pool.
-fn check_same_pool(
-    volume: &Volume,
-    (owner, pool): (&str, &str),
-    source: &str,
-) -> Result<(), Failure> {
+fn check_same_pool(volume: &Volume, owner: &str, pool: &str, source: &str) -> Result<(), Failure> {
     let spec = &volume.spec;
     if (owner, pool) == (spec.owner_node.as_str(), spec.pool.as_str()) {
         return Ok(());
@@ -309,17 +271,6 @@ fn check_same_type(volume: &Volume, source_type: VolumeType, source: &str) -> Re
     };
     Err(bad_property(format!(
         "{source} is of type {has}: a volume of type {asked} cannot be made from it"
-    )))
-}
-
-fn check_same_block_size(volume: &Volume, block: &str, source: &str) -> Result<(), Failure> {
-    // A filesystem writes new files with its own recordsize.
-    if !volume.is_zvol() || volume.spec.vol_block_size == block {
-        return Ok(());
-    }
-    Err(bad_property(format!(
-        "volBlockSize is {}, but that of {source} is {block}: a volume made from it must have the same",
-        volume.spec.vol_block_size
     )))
 }
 

@@ -8,41 +8,20 @@
 //! kernels remove the old device and fail its requests, as after a fence. All other names stay, so that the publish context
 //! that the orchestrator has kept still leads to the volume when a pod is started again.
 
-use super::{bad_property, changes};
+use super::changes;
 use crate::agent::export::nvme::namespaces::NamespaceKey;
 use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::host::dataset::Dataset;
-use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{CACHE_LOST_AT, FLUSHED, WRITE_CACHE, property_name};
 use crate::agent::host::site::Site;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::steps::VolumeStep;
 use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume};
-use crate::model::write_cache::{CONDITION, CacheMode};
-
-fn record(dataset: &Dataset) -> Option<&str> {
-    dataset
-        .own
-        .get(&property_name(WRITE_CACHE))
-        .map(String::as_str)
-}
+use crate::model::write_cache::CacheMode;
 
 fn set(volume: &Volume, dataset: &Dataset, key: &str, value: &str) -> DatasetAct {
-    DatasetAct::Set {
-        dataset: volume.dataset(),
-        guid: dataset.guid,
-        property: property_name(key),
-        value: value.to_owned(),
-    }
-}
-
-/// Whether the volume's zvol may have a record, as far as its object tells.
-pub fn may_have_record(volume: &Volume) -> bool {
-    let is_write_through = volume.condition(CONDITION).is_some()
-        && !volume.has_write_cache()
-        && changes::wants_write_through(volume);
-    volume.is_zvol() && !is_write_through
+    changes::set(volume, dataset, &property_name(key), value)
 }
 
 /// The namespaces that must not come back, because writes that were acknowledged on them may be gone.
@@ -51,7 +30,7 @@ pub(super) fn lost_namespaces(
     export: &NvmeExport<'_>,
     site: &Site,
 ) -> Vec<NamespaceKey> {
-    let is_whole = match record(dataset) {
+    let is_whole = match dataset.property(WRITE_CACHE) {
         Some(record) => record == FLUSHED || record == site.boot_id,
         None => dataset.cache == CacheMode::WriteThrough,
     };
@@ -76,13 +55,14 @@ pub(super) fn update_record(volume: &Volume, dataset: &Dataset, site: &Site) -> 
         _ if changes::wants_write_through(volume) && !is_used => return None,
         _ => Some(site.boot_id.as_str()),
     };
-    (record(dataset) != wanted)
+    (dataset.property(WRITE_CACHE) != wanted)
         .then(|| set(volume, dataset, WRITE_CACHE, wanted.unwrap_or_default()))
 }
 
 /// Flushes a zvol that no node can reach any more, and records that; `None` if this host has no cache of it.
 pub fn flush(volume: &Volume, dataset: &Dataset, site: &Site) -> Option<DatasetAct> {
-    (record(dataset) == Some(&site.boot_id)).then(|| set(volume, dataset, WRITE_CACHE, FLUSHED))
+    (dataset.property(WRITE_CACHE) == Some(&site.boot_id))
+        .then(|| set(volume, dataset, WRITE_CACHE, FLUSHED))
 }
 
 /// The steps that record the loss of the cache, and the admissions that the nodes get instead of their old ones.
@@ -96,26 +76,8 @@ pub(super) fn record_loss(
     let status = status::cache_lost(volume, admissions, now);
     let mut steps = vec![
         VolumeStep::of(set(volume, dataset, CACHE_LOST_AT, now)),
-        VolumeStep::Status(Box::new(status)),
+        VolumeStep::status(status),
     ];
     steps.extend(update_record(volume, dataset, site).map(VolumeStep::of));
     steps
-}
-
-/// Refuses to make a zvol write-back where ZFS would ignore its flushes. One that is write-back already stays so.
-pub(super) fn check_flushes_work(
-    volume: &Volume,
-    dataset: Option<&Dataset>,
-    site: &Site,
-) -> Result<(), Failure> {
-    let is_asked =
-        volume.is_zvol() && !volume.is_imported() && volume.spec.tuning.sync == "standard";
-    let is_new = dataset.is_none_or(|dataset| dataset.cache != CacheMode::WriteBack);
-    match &site.flush_defect {
-        Some(defect) if is_asked && is_new => Err(bad_property(format!(
-            "sync is standard, but on {} {defect}; until then, leave sync out or write always",
-            site.node
-        ))),
-        _ => Ok(()),
-    }
 }

@@ -6,10 +6,11 @@ use std::time::Instant;
 use zvolt_kernel::zfs::{self, CloneSpec, KeyMention, Properties};
 
 use super::job::{Job, NewDataset};
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::{KeyRecord, reference_in};
 use crate::agent::host::keys::{KEY_WORK_LIMIT, KeyHost, SourceKind, lock_key, notes_dataset};
-use crate::agent::host::locks::{PoolLock, PoolLocks};
+use crate::agent::host::locks::{Locked as _, PoolLock, PoolLocks};
 use crate::agent::host::properties::{KEY, KEY_ROTATION, property_name};
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::zfs_failure;
@@ -55,7 +56,7 @@ impl KeyHost for KernelHost {
     fn rotate_key(&self, dataset: &str, reference: &str, deadline: Instant) -> Result<(), Failure> {
         let change = Job::Change(dataset.to_owned());
         self.keys.run(SourceKind::of(reference), change, deadline)?;
-        let pool = dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(dataset);
         let found = self.key_mentions(pool, reference)?;
         outdated(&found).try_for_each(|found| self.record_key(&found.dataset))
     }
@@ -87,7 +88,8 @@ impl KeyHost for KernelHost {
             return Ok(());
         }
         let guid = self.pool(pool)?.map(|pool| pool.guid);
-        let Some(guid) = guid.filter(|guid| !self.keys.completed_pools().contains(guid)) else {
+        let Some(guid) = guid.filter(|guid| !self.keys.completed_pools.locked().contains(guid))
+        else {
             return Ok(());
         };
         // Every reference has a slash.
@@ -95,7 +97,7 @@ impl KeyHost for KernelHost {
             let _lock = self.lock_key_of(&found.dataset)?;
             self.record_key(&found.dataset)?;
         }
-        self.keys.completed_pools().insert(guid);
+        self.keys.completed_pools.locked().insert(guid);
         Ok(())
     }
 

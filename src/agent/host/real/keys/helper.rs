@@ -18,13 +18,9 @@ const MAX_BLANK: u64 = 128 << 10;
 
 /// Reads a job from standard input, does it, and writes the outcomes to standard output.
 pub fn run() -> ExitCode {
-    let outcomes = protect_memory().map_err(|error| Problem {
-        kind: ProblemKind::Kernel,
-        message: error.to_string(),
-    });
-    let outcomes = match outcomes {
+    let outcomes = match protect_memory() {
         Ok(()) => read_order().map_or_else(|problem| vec![Err(problem)], do_job),
-        Err(problem) => vec![Err(problem)],
+        Err(error) => vec![Err(Problem::new(ProblemKind::Kernel, error.to_string()))],
     };
     let written = serde_json::to_vec(&outcomes).map(|text| std::io::stdout().write_all(&text));
     match written {
@@ -48,11 +44,7 @@ fn read_order() -> Result<Order, Problem> {
 fn do_job(order: Order) -> Outcomes {
     let deadline = Instant::now() + Duration::from_millis(order.millis);
     let mut sources = Sources::new(order.settings, deadline);
-    let zfs = || {
-        Zfs::load()
-            .map(|zfs| zfs.with_deadline(deadline))
-            .map_err(Problem::from)
-    };
+    let zfs = || Ok::<_, Problem>(Zfs::load()?.with_deadline(deadline));
     match order.job {
         Job::Shred(reference) => vec![sources.find(&reference).and_then(|key| key.shred())],
         Job::Retire { record, kept } => vec![retire(&mut sources, &record, &kept)],
@@ -159,12 +151,8 @@ fn check_blank(
     found: &Properties,
     received: &Properties,
 ) -> Result<(), Problem> {
-    let number = |property: &str| {
-        found
-            .get(property)
-            .and_then(|text| text.parse::<u64>().ok())
-    };
-    let is_blank = number("logicalreferenced").is_some_and(|bytes| bytes <= MAX_BLANK);
+    let used = found.get("logicalreferenced");
+    let is_blank = used.is_some_and(|text| text.parse().is_ok_and(|bytes: u64| bytes <= MAX_BLANK));
     let is_encrypted = found.get("encryptionroot").is_some_and(|root| root == name);
     let location = found.get("keylocation").filter(|text| *text != "none");
     let is_ours = |text: &String| KeyRecord::parse(text).is_some_and(|r| r.reference == reference);
@@ -287,10 +275,7 @@ impl From<zfs::Error> for Problem {
             zfs::Error::WrongKey { .. } => ProblemKind::Foreign,
             _ => ProblemKind::Kernel,
         };
-        Self {
-            kind,
-            message: error.to_string(),
-        }
+        Self::new(kind, error.to_string())
     }
 }
 

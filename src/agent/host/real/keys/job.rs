@@ -114,13 +114,15 @@ impl ProblemKind {
 }
 
 impl Problem {
+    pub(super) fn new(kind: ProblemKind, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { kind, message }
+    }
+
     /// The problem of a request about something that was written just before. A standby server may answer from older data.
     pub(super) fn after_write(self) -> Self {
         match self.kind {
-            ProblemKind::Rejected => Self {
-                kind: ProblemKind::NotYet,
-                ..self
-            },
+            ProblemKind::Rejected => Self::new(ProblemKind::NotYet, self.message),
             _ => self,
         }
     }

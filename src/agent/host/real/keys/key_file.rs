@@ -99,10 +99,8 @@ pub(super) fn random_key() -> Result<WrappingKey, Problem> {
 
 /// The library gives no reasons.
 fn broken() -> Problem {
-    Problem {
-        kind: ProblemKind::Kernel,
-        message: "the kernel gives no random numbers, or the key cannot be used".into(),
-    }
+    let message = "the kernel gives no random numbers, or the key cannot be used";
+    Problem::new(ProblemKind::Kernel, message)
 }
 
 #[cfg(test)]

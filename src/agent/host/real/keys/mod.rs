@@ -13,7 +13,7 @@ pub(crate) mod pause;
 mod source;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::helper as process;
@@ -103,17 +103,9 @@ impl KeyJobs {
         self.settings != KeySettings::default()
     }
 
-    fn completed_pools(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        let pools = self.completed_pools.lock();
-        pools.unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn renew_token(&self) {
-        if let Err(error) = self.run(
-            SourceKind::OpenBao,
-            Job::RenewToken,
-            Instant::now() + TIMEOUT,
-        ) {
+        let deadline = Instant::now() + TIMEOUT;
+        if let Err(error) = self.run(SourceKind::OpenBao, Job::RenewToken, deadline) {
             tracing::warn!(%error, "the token of OpenBao could not be renewed: volumes that are in use go on, and others wait");
         }
     }

@@ -4,13 +4,13 @@
 //! OpenBao locks a role for 15 minutes, on all hosts, after five wrong secrets with less than 15 minutes between them.
 
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::job::{Outcomes, Problem, ProblemKind};
 use crate::agent::host::config::Login;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::PoolLocks;
+use crate::agent::host::locks::{Locked as _, PoolLocks};
 use crate::model::volume::reason;
 
 /// For how long a server that did not answer, or has refused the login, is not asked again.
@@ -77,25 +77,21 @@ impl Pause {
         job: impl FnOnce() -> Result<Outcomes, Failure>,
     ) -> Result<Outcomes, Failure> {
         let stamp = stamp(login);
-        let is_doubtful = || stamp.is_some_and(|stamp| !self.state().trusts(stamp));
+        let is_doubtful = || stamp.is_some_and(|stamp| !self.state.locked().trusts(stamp));
         let mut turn = None;
         if is_doubtful() {
-            self.state().check(stamp, Instant::now())?;
+            self.state.locked().check(stamp, Instant::now())?;
             let late = "the login to OpenBao takes long: it is tried again";
             let lock = self.first_login.lock("", deadline);
             let lock = lock.map_err(|_| Failure::transient(reason::KEY_SOURCE, late))?;
             turn = Some(lock).filter(|_| is_doubtful());
         }
-        self.state().begin(stamp, Instant::now())?;
+        self.state.locked().begin(stamp, Instant::now())?;
         let outcomes = job();
         let seen = outcomes.as_ref().map_or(&[][..], Vec::as_slice);
-        self.state().end(stamp, seen, Instant::now());
+        self.state.locked().end(stamp, seen, Instant::now());
         drop(turn);
         outcomes
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -98,10 +98,7 @@ impl Sources {
 }
 
 pub(super) fn refused(message: String) -> Problem {
-    Problem {
-        kind: ProblemKind::Refused,
-        message,
-    }
+    Problem::new(ProblemKind::Refused, message)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use zvolt_kernel::error::Errno;
@@ -13,6 +13,7 @@ use zvolt_kernel::{SysError, mount};
 use super::server::KernelServer;
 use super::shares::{Answer, DOMAIN, Reply};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEvent;
 use crate::model::share::Share;
 
@@ -44,20 +45,19 @@ impl KernelServer {
     /// root now, that of a share when it is exported. Until then the old one serves the node.
     pub(super) fn attach(self: &Arc<Self>, server: Server) -> Result<&Attached, Failure> {
         self.make_root()?;
-        let allowed = server.allow_connections(CONNECTIONS);
-        allowed.map_err(Failure::kernel)?;
-        let upcalls = Upcalls::open(&self.proc).map_err(Failure::kernel)?;
-        let known = upcalls.handles().map_err(Failure::kernel)?;
+        server.allow_connections(CONNECTIONS)?;
+        let upcalls = Upcalls::open(&self.proc)?;
+        let known = upcalls.handles()?;
         let granted = known.into_iter().filter(|known| known.is_granted);
         let inherited: BTreeSet<Handle> = granted.map(|known| known.handle).collect();
-        let has_old_answers = server.threads().map_err(Failure::kernel)? > 0;
+        let has_old_answers = server.threads()? > 0;
         let this = self.clone();
         std::thread::Builder::new()
             .name("nfs-answers".into())
             .spawn(move || this.answer_all(this.attached.wait()))
-            .map_err(|e| Failure::kernel(SysError::io("clone3", "nfs-answers".as_ref(), &e)))?;
+            .map_err(|e| SysError::io("clone3", "nfs-answers".as_ref(), &e))?;
         for handle in &inherited {
-            self.lock_shares().note_granted(handle);
+            self.shares.locked().note_granted(handle);
         }
         let attached = self.attached.get_or_init(|| Attached {
             server,
@@ -88,7 +88,7 @@ impl KernelServer {
         let Some(attached) = self.attached.get() else {
             return;
         };
-        let mut open = attached.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = attached.open.locked();
         // The kernel asks again every two minutes.
         open.retain(|upcall| !new.contains(upcall));
         open.extend(new);
@@ -98,30 +98,30 @@ impl KernelServer {
     /// Gives the answers about these handles without being asked, as far as they are known.
     pub(super) fn renew(&self, attached: &Attached, handles: BTreeSet<Handle>) {
         for handle in handles.into_iter().filter(|h| h.domain.starts_with(DOMAIN)) {
-            let _turn = attached.open.lock().unwrap_or_else(PoisonError::into_inner);
+            let _turn = attached.open.locked();
             self.try_answer(attached, &Upcall::Handle(handle));
         }
     }
 
     /// Has the kernel forget all paths, and so let go of all mounts. It gets those back that nodes may use.
     pub(super) fn renew_all(&self, attached: &Attached) -> Result<(), Failure> {
-        attached.upcalls.forget_paths().map_err(Failure::kernel)?;
+        attached.upcalls.forget_paths()?;
         self.restore(attached).map(drop)
     }
 
     /// Gives the answers again that nodes need and the kernel does not have, because somebody has emptied its caches or has answered
     /// otherwise. Without them, nodes would wait whenever the agent is away. Returns whether any was missing.
     pub(super) fn restore(&self, attached: &Attached) -> Result<bool, Failure> {
-        let mut missing = self.lock_shares().granted();
+        let mut missing = self.shares.locked().granted();
         if missing.is_empty() {
             return Ok(false);
         }
         let upcalls = &attached.upcalls;
         let mut domains: BTreeSet<String> = missing.iter().map(|h| h.domain.clone()).collect();
-        for domain in upcalls.domains().map_err(Failure::kernel)? {
+        for domain in upcalls.domains()? {
             domains.remove(&domain);
         }
-        for known in upcalls.handles().map_err(Failure::kernel)? {
+        for known in upcalls.handles()? {
             if known.is_granted {
                 missing.remove(&known.handle);
             }
@@ -137,14 +137,14 @@ impl KernelServer {
     fn try_answer(&self, attached: &Attached, upcall: &Upcall) -> bool {
         // A host on which no node has a filesystem volume may have got an NFS server of its own.
         let is_unused = || {
-            let shares = self.lock_shares();
+            let shares = self.shares.locked();
             let is_refused = self.needs_serve.load(Ordering::Relaxed);
             !shares.has_exported() || (is_refused && shares.granted().is_empty())
         };
         if matches!(upcall, Upcall::Client(_)) && is_unused() && self.rival().is_some() {
             return true;
         }
-        let reply = self.lock_shares().reply(upcall);
+        let reply = self.shares.locked().reply(upcall);
         let (answer, share) = match reply {
             Reply::Grant(share, answer) => (answer, Some(share)),
             Reply::Other(answer) => (answer, None),
@@ -160,7 +160,7 @@ impl KernelServer {
             return false;
         }
         if let (Some(_), Upcall::Handle(handle)) = (&share, upcall) {
-            self.lock_shares().note_granted(handle);
+            self.shares.locked().note_granted(handle);
         }
         match give(&attached.upcalls, &answer) {
             Ok(()) => {}
@@ -183,7 +183,7 @@ impl KernelServer {
             mount::mount_id_at(&root, name.as_ref()).map(|_| held)
         };
         let held = open();
-        if held.is_none() && self.lock_shares().note_unmounted(share) {
+        if held.is_none() && self.shares.locked().note_unmounted(share) {
             tracing::warn!(
                 volume = share.handle,
                 "somebody has unmounted the dataset that a node uses: the node waits until it is mounted again"

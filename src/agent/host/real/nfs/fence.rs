@@ -11,6 +11,7 @@ use super::answers::{KEPT, REFUSED};
 use super::server::KernelServer;
 use super::shares::{client_in, is_handle_of};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::model::share::Share;
 use crate::model::volume::reason;
 
@@ -21,15 +22,11 @@ impl KernelServer {
     /// Refuses all that the kernel would still accept from the share's node, and waits for what it has accepted.
     pub(super) fn withdraw(&self, share: &Share) -> Result<(), Failure> {
         // The kernel may have forgotten a handle on which it still works.
-        let (path, mut handles, may_be_used) = {
-            let mut shares = self.lock_shares();
-            shares.withdraw(share);
-            (
-                shares.path_of(share),
-                shares.handles_of(share),
-                shares.may_be_used(share),
-            )
-        };
+        let mut shares = self.shares.locked();
+        shares.withdraw(share);
+        let (path, mut handles) = (shares.path_of(share), shares.handles_of(share));
+        let may_be_used = shares.may_be_used(share);
+        drop(shares);
         let opened;
         let upcalls = match self.attached.get() {
             Some(attached) => {
@@ -39,12 +36,12 @@ impl KernelServer {
             }
             // Whoever uses the server now, it may have answers of an earlier agent.
             None if self.has_caches() => {
-                opened = Upcalls::open(&self.proc).map_err(Failure::kernel)?;
+                opened = Upcalls::open(&self.proc)?;
                 &opened
             }
             None => return Ok(()),
         };
-        let known = upcalls.handles().map_err(Failure::kernel)?;
+        let known = upcalls.handles()?;
         let known = known.into_iter().map(|known| known.handle);
         handles.extend(known.filter(|handle| is_handle_of(share, handle)));
         for handle in &handles {
@@ -59,14 +56,14 @@ impl KernelServer {
             }
         }
         // Requests that have come since the first try are refused, and must not make this one wait.
-        let earlier = self.lock_unfinished().remove(share);
+        let earlier = self.unfinished.locked().remove(share);
         let mut unfinished = match earlier {
             Some(earlier) => earlier,
             None => requests_of(&handles, may_be_used)?,
         };
         let outcome = wait_for_requests(&mut unfinished, &share.handle);
         if outcome.is_err() {
-            self.lock_unfinished().insert(share.clone(), unfinished);
+            self.unfinished.locked().insert(share.clone(), unfinished);
         }
         outcome
     }
@@ -74,9 +71,7 @@ impl KernelServer {
 
 /// What the server works on. A kernel that does not tell is not waited for.
 pub(super) fn requests() -> Result<Vec<Request>, Failure> {
-    Ok(nfsd::requests()
-        .map_err(Failure::kernel)?
-        .unwrap_or_default())
+    Ok(nfsd::requests()?.unwrap_or_default())
 }
 
 /// The requests of the clients with these handles. If the handles of an earlier agent's share are lost, that can be any client.

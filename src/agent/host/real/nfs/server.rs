@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ use super::upkeep::threads_for;
 use super::{CONTROL, LEASE_SECONDS, SHARES};
 use crate::agent::host::config::AgentConfig;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEventSender;
 use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume};
 use crate::model::share::Share;
@@ -67,9 +68,9 @@ pub struct KernelServer {
     pub(super) root: PathBuf,
     settings: Settings,
     pub(super) events: Arc<HostEventSender>,
-    shares: Mutex<Shares>,
+    pub(super) shares: Mutex<Shares>,
     /// The requests for which the fence of a share still waits.
-    unfinished: Mutex<BTreeMap<Share, Vec<Request>>>,
+    pub(super) unfinished: Mutex<BTreeMap<Share, Vec<Request>>>,
     pub(super) attached: OnceLock<Attached>,
     /// Locked while the server is started.
     starting: Mutex<()>,
@@ -115,25 +116,22 @@ impl KernelServer {
         let names = folders.filter_map(|folder| folder.file_name().into_string().ok());
         let left: Vec<Share> = names.filter_map(|name| Share::parse_name(&name)).collect();
         let has_none = volumes.is_empty() && left.is_empty();
-        let Settings {
-            node,
-            movable_pools,
-            await_shares,
-            ..
-        } = &self.settings;
-        self.lock_shares().begin(volumes, left, node, movable_pools);
+        let settings = &self.settings;
+        self.shares
+            .locked()
+            .begin(volumes, left, &settings.node, &settings.movable_pools);
         self.held_until
-            .get_or_init(|| Instant::now() + *await_shares);
+            .get_or_init(|| Instant::now() + settings.await_shares);
         // On a host without filesystem volumes, the server may be somebody else's.
         if has_none || !self.has_caches() {
-            self.lock_shares().note_server_stopped();
+            self.shares.locked().note_server_stopped();
             return Ok(());
         }
         let server = self.open_server()?;
         if server.threads().is_ok_and(|threads| threads == 0) {
-            self.lock_shares().note_server_stopped();
+            self.shares.locked().note_server_stopped();
         }
-        if nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings {
+        if self.has_own_settings() {
             self.attach(server)?;
         }
         Ok(())
@@ -141,13 +139,13 @@ impl KernelServer {
 
     /// The datasets of these volumes are about to be served: upcalls about them stay open until they are.
     pub fn expect(&self, volumes: &[&Volume]) {
-        self.lock_shares().expect(volumes);
+        self.shares.locked().expect(volumes);
     }
 
     /// Lets go of all datasets of a pool that leaves this host. Clients do not reach the server by its address any more.
     /// Returns whether it has served any.
     pub fn let_go_of(&self, pool: &str) -> Result<bool, Failure> {
-        let shares = self.lock_shares().take_pool(pool);
+        let shares = self.shares.locked().take_pool(pool);
         if shares.is_empty() {
             return Ok(false);
         }
@@ -166,7 +164,7 @@ impl KernelServer {
     /// Observes a volume's shares.
     pub fn observe(&self, volume: &Volume) -> ObservedShares {
         let is_served = self.is_served() || self.is_held();
-        self.lock_shares().observe(volume, is_served)
+        self.shares.locked().observe(volume, is_served)
     }
 
     /// Runs one act.
@@ -186,26 +184,16 @@ impl KernelServer {
             return Ok(());
         };
         let asked = Instant::now();
-        let mut last = self.released.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.released.locked();
         if last.is_some_and(|last| last > asked) {
             return Ok(());
         }
         let wait = attached.upcalls.time_until_release();
-        std::thread::park_timeout(wait.map_err(Failure::kernel)?.min(RELEASE_WAIT));
+        std::thread::park_timeout(wait?.min(RELEASE_WAIT));
         let begun = Instant::now();
         self.renew_all(attached)?;
         *last = Some(begun);
         Ok(())
-    }
-
-    pub(super) fn lock_shares(&self) -> MutexGuard<'_, Shares> {
-        self.shares.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn lock_unfinished(&self) -> MutexGuard<'_, BTreeMap<Share, Vec<Request>>> {
-        self.unfinished
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the module `nfsd` is loaded.
@@ -219,12 +207,16 @@ impl KernelServer {
         attached.is_some_and(|a| a.server.threads().is_ok_and(|n| n > 0))
     }
 
+    /// Whether an agent has started the server.
+    pub(super) fn has_own_settings(&self) -> bool {
+        nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings
+    }
+
     fn is_served(&self) -> bool {
         // While no share is exported, nothing notices that somebody else has started the server anew.
-        let is_watched = self.lock_shares().has_exported();
-        let is_own = || nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings;
+        let is_watched = self.shares.locked().has_exported();
         let is_running = self.is_running();
-        if is_running && !is_watched && !is_own() {
+        if is_running && !is_watched && !self.has_own_settings() {
             self.needs_serve.store(true, Ordering::Relaxed);
         }
         is_running && !self.needs_serve.load(Ordering::Relaxed)
@@ -234,11 +226,9 @@ impl KernelServer {
     /// the other, and uses no volume of this host before it has all (`nfs4_do_open_reclaim`). If it had to wait for one, the time in
     /// which it can claim its locks would pass.
     pub(super) fn is_held(&self) -> bool {
-        let is_early = self
-            .held_until
-            .get()
-            .is_some_and(|end| Instant::now() < *end);
-        let has_late = self.lock_shares().has_late();
+        let end = self.held_until.get();
+        let is_early = end.is_some_and(|end| Instant::now() < *end);
+        let has_late = self.shares.locked().has_late();
         is_early && has_late && !self.is_running()
     }
 
@@ -259,7 +249,7 @@ impl KernelServer {
         self.make_root()?;
         let name = volume.share.name();
         make_folder(&self.root.join(&name), 0o700)?;
-        let root = mount::open_base(&self.root).map_err(Failure::kernel)?;
+        let root = mount::open_base(&self.root)?;
         if mount::mount_id_at(&root, name.as_ref()).is_none() {
             let dataset = FsMount {
                 fs_type: "zfs",
@@ -267,13 +257,13 @@ impl KernelServer {
                 access: Access::ReadWrite,
                 options: &[],
             };
-            mount::mount_at(&dataset, root.as_fd(), name.as_ref()).map_err(Failure::kernel)?;
+            mount::mount_at(&dataset, root.as_fd(), name.as_ref())?;
         }
-        let before = self.lock_shares().export(volume);
+        let before = self.shares.locked().export(volume);
         if let Some(attached) = self.attached.get() {
             // With this, an answer that was decided before the change has reached the kernel.
             self.answer(Vec::new());
-            let handles = self.lock_shares().handles_of(&volume.share);
+            let handles = self.shares.locked().handles_of(&volume.share);
             self.renew(attached, handles);
             if before.is_some_and(|before| before != *volume) {
                 // Clients may have lost or got the volume with a network.
@@ -291,7 +281,7 @@ impl KernelServer {
     /// Fails where the kernel's server knows nothing of TLS. Such a kernel ignores that an export asks for it, and would serve the
     /// volume unencrypted to whoever has a node's address (`svc_export_parse`).
     fn check_tls(&self) -> Result<(), Failure> {
-        let release = module::release(&self.proc).map_err(Failure::kernel)?;
+        let release = module::release(&self.proc)?;
         let mut numbers = release.split(['.', '-', '+']).map(str::parse::<u32>);
         let version = (numbers.next(), numbers.next());
         if let (Some(Ok(major)), Some(Ok(minor))) = version
@@ -311,12 +301,12 @@ impl KernelServer {
 
     fn open_server(&self) -> Result<Server, Failure> {
         make_folder(&self.run, 0o755)?;
-        let run = mount::open_base(&self.run).map_err(Failure::kernel)?;
+        let run = mount::open_base(&self.run)?;
         Server::open(&run, CONTROL.as_ref()).map_err(Failure::kernel)
     }
 
     fn serve(self: &Arc<Self>) -> Result<(), Failure> {
-        let _turn = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.starting.locked();
         if self.is_served() {
             return Ok(());
         }
@@ -329,9 +319,9 @@ impl KernelServer {
             None => self.attach(server)?,
         };
         // Somebody who has used the server may have left answers.
-        attached.upcalls.forget_clients().map_err(Failure::kernel)?;
+        attached.upcalls.forget_clients()?;
         self.renew_all(attached)?;
-        if attached.server.threads().map_err(Failure::kernel)? == 0 {
+        if attached.server.threads()? == 0 {
             self.start(&attached.server)?;
         }
         self.needs_serve.store(false, Ordering::Relaxed);
@@ -340,9 +330,9 @@ impl KernelServer {
 
     fn start(&self, server: &Server) -> Result<(), Failure> {
         let state = &self.settings.state;
-        fs::create_dir_all(state).map_err(|e| Failure::kernel(SysError::io("mkdir", state, &e)))?;
+        fs::create_dir_all(state).map_err(|e| SysError::io("mkdir", state, &e))?;
         // That folder does not tell: the kernel leaves it empty where nfs-utils notes the clients.
-        let has_clients = self.lock_shares().has_clients();
+        let has_clients = self.shares.locked().has_clients();
         let started = server.start(threads_for(0), state, LEASE_SECONDS);
         started.map_err(|error| match error.errno {
             Errno::EADDRINUSE => Failure::transient(
@@ -358,13 +348,13 @@ impl KernelServer {
     }
 
     fn remove(&self, share: &Share) -> Result<(), Failure> {
-        let is_last = self.lock_shares().is_last(share);
+        let is_last = self.shares.locked().is_last(share);
         if is_last {
             // Nobody may use the volume any more. A client that has other volumes would keep its files open, and the dataset busy.
             self.release_files(share)?;
         }
         self.unmount(share)?;
-        self.lock_shares().remove(share);
+        self.shares.locked().remove(share);
         Ok(())
     }
 
@@ -379,19 +369,17 @@ impl KernelServer {
     fn unmount(&self, share: &Share) -> Result<(), Failure> {
         let root = match mount::open_base(&self.root) {
             Err(error) if error.errno == Errno::ENOENT => return Ok(()),
-            root => root.map_err(Failure::kernel)?,
+            root => root?,
         };
         let name = share.name();
-        mount::detach_at(&root, name.as_ref()).map_err(Failure::kernel)?;
+        mount::detach_at(&root, name.as_ref())?;
         mount::remove_dir(root.as_fd(), name.as_ref()).map_err(Failure::kernel)
     }
 }
 
 fn make_folder(path: &Path, mode: u32) -> Result<(), Failure> {
-    match DirBuilder::new().recursive(true).mode(mode).create(path) {
-        Ok(()) => Ok(()),
-        Err(error) => Err(Failure::kernel(SysError::io("mkdir", path, &error))),
-    }
+    let made = DirBuilder::new().recursive(true).mode(mode).create(path);
+    Ok(made.map_err(|error| SysError::io("mkdir", path, &error))?)
 }
 
 #[cfg(test)]

@@ -5,18 +5,17 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::nfsd::{self, State};
 use zvolt_kernel::{SysError, mount};
 
 use super::answers::Attached;
 use super::server::KernelServer;
-use super::{CONTROL, LEASE_SECONDS};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEvent;
 
 const PERIOD: Duration = Duration::from_secs(5);
@@ -30,7 +29,7 @@ pub(super) fn threads_for(clients: usize) -> u32 {
 impl KernelServer {
     /// Starts the looks, or has them go on.
     pub(super) fn wake_upkeep(self: &Arc<Self>) -> Result<(), Failure> {
-        let mut upkeep = self.upkeep.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut upkeep = self.upkeep.locked();
         if let Some(thread) = &*upkeep {
             thread.unpark();
             return Ok(());
@@ -39,7 +38,7 @@ impl KernelServer {
         let started = thread::Builder::new()
             .name("nfs-upkeep".into())
             .spawn(move || this.keep_up())
-            .map_err(|e| Failure::kernel(SysError::io("clone3", "nfs-upkeep".as_ref(), &e)))?;
+            .map_err(|e| SysError::io("clone3", "nfs-upkeep".as_ref(), &e))?;
         *upkeep = Some(started.thread().clone());
         Ok(())
     }
@@ -51,7 +50,7 @@ impl KernelServer {
                 .is_some_and(|a| a.has_old_answers.load(Relaxed))
         };
         loop {
-            while !has_old_answers() && !self.lock_shares().has_exported() {
+            while !has_old_answers() && !self.shares.locked().has_exported() {
                 thread::park();
             }
             // A publish wakes this thread, and must not have to share the processor with a look.
@@ -68,8 +67,8 @@ impl KernelServer {
     }
 
     fn look_at_mounts(&self) -> Result<(), Failure> {
-        let exported = self.lock_shares().exported();
-        let mounts = mount::mounts(&self.proc.join("self")).map_err(Failure::kernel)?;
+        let exported = self.shares.locked().exported();
+        let mounts = mount::mounts(&self.proc.join("self"))?;
         let mounted: BTreeSet<PathBuf> = mounts.into_iter().map(|mount| mount.path).collect();
         for share in exported {
             if !mounted.contains(&self.root.join(share.name())) {
@@ -80,8 +79,8 @@ impl KernelServer {
     }
 
     fn look_at_server(&self) -> Result<(), Failure> {
-        let state = nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS);
-        let attached = self.attached.get().filter(|_| state == State::OwnSettings);
+        let is_own = self.has_own_settings();
+        let attached = self.attached.get().filter(|_| is_own);
         let Some(attached) = attached.filter(|_| !self.needs_serve.load(Relaxed)) else {
             self.request_serve();
             return Ok(());
@@ -92,9 +91,9 @@ impl KernelServer {
         if (was_touched || has_old_answers) && self.rival().is_some() {
             self.request_serve();
         } else if has_foreign_clients {
-            attached.upcalls.forget_clients().map_err(Failure::kernel)?;
+            attached.upcalls.forget_clients()?;
         }
-        if has_old_answers && self.lock_shares().knows_all_handles() {
+        if has_old_answers && self.shares.locked().knows_all_handles() {
             self.renew_all(attached)?;
             attached.has_old_answers.store(false, Relaxed);
         }
@@ -125,10 +124,10 @@ impl KernelServer {
 
     /// Never removes threads, so an administrator may add more.
     fn add_threads(&self, attached: &Attached) -> Result<(), Failure> {
-        let granted = self.lock_shares().granted();
+        let granted = self.shares.locked().granted();
         let clients: BTreeSet<&String> = granted.iter().map(|handle| &handle.domain).collect();
         let (server, wanted) = (&attached.server, threads_for(clients.len()));
-        match server.threads().map_err(Failure::kernel)? {
+        match server.threads()? {
             threads if threads == 0 || threads >= wanted => Ok(()),
             _ => server.set_threads(wanted).map_err(Failure::kernel),
         }

@@ -5,13 +5,15 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::{self, Requests};
 use zvolt_kernel::error::Errno;
 
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::model::volume::reason;
 use crate::ops::bounded::bounded;
 
@@ -20,6 +22,9 @@ use crate::ops::bounded::bounded;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first pause between two looks at the counters; each further one is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
+
+/// The devices whose flush has not ended. Each holds one thread, however often the drain is tried again.
+static UNANSWERED_FLUSHES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// Waits until `device` has finished the requests that it has. Where others use the device too, its progress shows that.
 pub(crate) fn wait_for_requests(
@@ -33,12 +38,12 @@ pub(crate) fn wait_for_requests(
     let path = device.to_owned();
     // ZFS counts a zvol's request only when it starts to work on it, and never counts flushes. Once this flush has ended, all
     // earlier requests are counted, and no earlier flush hangs.
-    if !unanswered_flushes().insert(path.clone()) {
+    if !UNANSWERED_FLUSHES.locked().insert(path.clone()) {
         return Err(still_busy(device, dataset)); // The flush of an earlier try has not ended.
     }
     let flushed = bounded("zvol-answers", end, move || {
         let flushed = block::flush_write_cache(&path);
-        unanswered_flushes().remove(&path);
+        UNANSWERED_FLUSHES.locked().remove(&path);
         flushed
     });
     match flushed {
@@ -49,7 +54,7 @@ pub(crate) fn wait_for_requests(
         Ok(None) => return Err(still_busy(device, dataset)),
         Err(error) => {
             // The thread that would remove it was not started.
-            unanswered_flushes().remove(device);
+            UNANSWERED_FLUSHES.locked().remove(device);
             return Err(Failure::kernel(error));
         }
     }
@@ -77,19 +82,13 @@ fn is_gone(errno: Errno) -> bool {
     matches!(errno, Errno::ENOENT | Errno::ENXIO | Errno::ENODEV)
 }
 
-/// The devices whose flush has not ended. Each holds one thread, however often the drain is tried again.
-fn unanswered_flushes() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    static DEVICES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    DEVICES.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Whether the requests that were in flight at `first` have ended: none is in flight, or more have ended than were then.
 fn has_finished(first: Requests, now: Requests) -> bool {
     now.in_flight == 0 || now.done.saturating_sub(first.done) > first.in_flight
 }
 
 fn still_busy(device: &Path, dataset: &str) -> Failure {
-    let pool = dataset.split('/').next().unwrap_or_default();
+    let pool = pool_of(dataset);
     Failure::transient(
         reason::BUSY,
         format!(

@@ -48,18 +48,11 @@ impl Loopback {
         self.port.id
     }
 
-    /// The agent's host NQN.
-    pub(crate) fn nqn(&self) -> &str {
-        &self.host.nqn
-    }
-
     /// Allows the agent and links the subsystem to the loop port. The caller holds the lock `KernelTarget::hosts`, which guards the port
     /// too: several volumes share both.
     pub(crate) fn admit_agent(&self, target: &Target, nqn: &str) -> Result<(), Failure> {
-        target.converge_port(&self.port).map_err(Failure::kernel)?;
-        target
-            .allow_host(nqn, self.nqn())
-            .map_err(Failure::kernel)?;
+        target.converge_port(&self.port)?;
+        target.allow_host(nqn, &self.host.nqn)?;
         // The first link loads the module nvme-loop, if it is installed.
         target
             .link_port(nqn, self.port.id)
@@ -98,11 +91,7 @@ impl Loopback {
         nsid: u32,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let timeout = || {
-            deadline
-                .saturating_duration_since(Instant::now())
-                .min(COMMAND_TIMEOUT)
-        };
+        let timeout = || COMMAND_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         nvme::set_write_protect(&self.dev, controller, nsid, WriteProtect::On, timeout())
             .map_err(Failure::kernel)?;
         match nvme::write_protect(&self.dev, controller, nsid, timeout())
@@ -118,16 +107,10 @@ impl Loopback {
     /// Unlinks the loop port, which disconnects the agent, and removes the agent from the hosts. Succeeds when that is done
     /// already. The caller holds the lock `KernelTarget::hosts`.
     pub(crate) fn remove_agent(&self, target: &Target, nqn: &str) -> Result<(), Failure> {
-        target
-            .unlink_port(nqn, self.port.id)
-            .map_err(Failure::kernel)?;
-        target
-            .disallow_host(nqn, self.nqn())
-            .map_err(Failure::kernel)?;
-        target
-            .remove_host(self.nqn())
-            .map(drop)
-            .map_err(Failure::kernel)
+        target.unlink_port(nqn, self.port.id)?;
+        target.disallow_host(nqn, &self.host.nqn)?;
+        target.remove_host(&self.host.nqn)?;
+        Ok(())
     }
 
     /// Adds what to do when the error may come of a missing module. A module that is built into the kernel is not found either.

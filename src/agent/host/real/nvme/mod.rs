@@ -24,7 +24,7 @@ impl NvmeTarget for KernelHost {
     }
 
     fn loop_port(&self) -> u16 {
-        self.nvme.loop_port()
+        self.nvme.loopback.port()
     }
 
     fn converge_ports(&self, in_use: &[SocketAddr]) -> Result<(), Failure> {
@@ -44,7 +44,7 @@ impl NvmeTarget for KernelHost {
         nqn: &str,
         nsid: u32,
     ) -> Result<Option<ObservedSubsystem>, Failure> {
-        self.nvme.observe_one(nqn, nsid)
+        Ok(self.nvme.target.observe_one(nqn, nsid)?)
     }
 
     fn subsystems(&self) -> Result<Vec<ObservedSubsystem>, Failure> {

@@ -7,11 +7,12 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use zvolt_kernel::zfs::{Counter, Zfs};
 
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::volume::reason;
@@ -20,7 +21,7 @@ use crate::model::volume::reason;
 const BLOCK: u32 = 4096;
 /// The next block is reserved in the background when so few IDs are left.
 const LOW: usize = 1024;
-/// The first ID. Format 1 used those below it for one volume after the other.
+/// The first ID. Those below it were given out before pools had a counter, so nodes may know any of them.
 const FIRST: u32 = 1025;
 
 /// Allocates namespace IDs of all pools.
@@ -61,19 +62,19 @@ impl NamespaceIds {
     /// Allocates an ID of the pool that has this name and GUID.
     pub(crate) fn allocate(self: &Arc<Self>, pool: &str, guid: u64) -> Result<u32, Failure> {
         self.reserve_ahead(pool, guid);
-        if let Some(id) = self.lock().entry(guid).or_default().take() {
+        if let Some(id) = self.pools.locked().entry(guid).or_default().take() {
             return Ok(id);
         }
         let mut block = self.reserve_block(pool, guid)?;
         let id = block.next();
-        self.lock().entry(guid).or_default().ids.push(block);
+        self.pools.locked().entry(guid).or_default().ids.push(block);
         id.ok_or_else(|| Failure::kernel(format!("pool {pool} has given no namespace ID")))
     }
 
     /// Reserves a block in the background when few IDs are left, so that [`Self::allocate`] need not wait.
     pub(crate) fn reserve_ahead(self: &Arc<Self>, pool: &str, guid: u64) {
         {
-            let mut pools = self.lock();
+            let mut pools = self.pools.locked();
             let reserved = pools.entry(guid).or_default();
             if reserved.is_reserving || reserved.left() > LOW {
                 return;
@@ -83,7 +84,7 @@ impl NamespaceIds {
         let (this, pool) = (self.clone(), pool.to_owned());
         let reserve = move || {
             let block = this.reserve_block(&pool, guid);
-            let mut pools = this.lock();
+            let mut pools = this.pools.locked();
             let reserved = pools.entry(guid).or_default();
             reserved.is_reserving = false;
             match block {
@@ -95,7 +96,7 @@ impl NamespaceIds {
         let thread = std::thread::Builder::new().name("namespace-ids".into());
         if let Err(error) = thread.spawn(reserve) {
             tracing::warn!(%error, "no namespace IDs were reserved ahead");
-            self.lock().entry(guid).or_default().is_reserving = false;
+            self.pools.locked().entry(guid).or_default().is_reserving = false;
         }
     }
 
@@ -118,10 +119,6 @@ impl NamespaceIds {
                 format!("pool {name} is not the one with GUID {guid} any more"),
             )),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Reserved>> {
-        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::error::Errno;
@@ -10,6 +10,7 @@ use zvolt_kernel::net::{self, AddressEvent, AddressEvents};
 use zvolt_kernel::nvmet::{self, CONTROLLER_IDS, Outcome, PortSpec, SubsystemSpec, Target};
 
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::model::subsystem;
@@ -61,7 +62,7 @@ impl Ports {
             host_events,
         });
         for port in ports.newly_available() {
-            ports.available().insert(port.id);
+            ports.available.locked().insert(port.id);
         }
         let weak = Arc::downgrade(&ports);
         std::thread::Builder::new()
@@ -76,35 +77,28 @@ impl Ports {
     /// address, because the kernel refuses to change it; another portal gets another port.
     pub fn converge(&self, recorded: &[SocketAddr]) -> Result<(), Failure> {
         let mut in_use = Vec::new();
-        for (id, address) in self.target.tcp_ports().map_err(Failure::kernel)? {
-            if self.target.is_listening(id).map_err(Failure::kernel)? {
+        for (id, address) in self.target.tcp_ports()? {
+            if self.target.is_listening(id)? {
                 in_use.push((id, address));
             }
         }
-        let mut addresses: Vec<_> = self
-            .specs()
-            .iter()
-            .filter_map(|port| port.address)
-            .collect();
-        addresses.extend(recorded);
+        let own = self.specs().into_iter().filter_map(|port| port.address);
+        let addresses: Vec<_> = own.chain(recorded.iter().copied()).collect();
         let mut specs = assign_ports(&addresses, &in_use, self.base);
         for port in &mut specs {
             port.has_tls = self.group_of(port).kind.has_tls();
         }
-        *self.lock_specs() = specs;
-        self.available().clear();
+        *self.specs.locked() = specs;
+        self.available.locked().clear();
         for port in self.newly_available() {
-            self.available().insert(port.id);
+            self.available.locked().insert(port.id);
         }
         for port in &self.specs() {
-            self.target.converge_port(port).map_err(Failure::kernel)?;
+            self.target.converge_port(port)?;
         }
-        for port in self
-            .specs()
-            .iter()
-            .filter(|port| !self.available().contains(&port.id))
-        {
-            if let Some(address) = port.address {
+        for port in self.specs() {
+            let is_available = self.available.locked().contains(&port.id);
+            if !is_available && let Some(address) = port.address {
                 tracing::warn!(
                     portal = %address,
                     "no interface has the address of this portal (see ip address): the portal is served as soon as one has"
@@ -142,14 +136,14 @@ impl Ports {
     /// refused for good (`NVME_SC_CONNECT_INVALID_PARAM` with DNR, `nvmet_alloc_ctrl`), and loses its mounts. A host that gets
     /// no answer tries again.
     pub fn hold(&self, group: &PortGroup) -> Result<bool, Failure> {
-        let mut silent = self.silent();
+        let mut silent = self.silent.locked();
         if let Some(opened) = group.pool.as_ref().and_then(|pool| silent.get_mut(pool)) {
             opened.remove(&group.kind);
         }
         drop(silent);
         let mut is_any_held = false;
         for port in &self.specs_of(group) {
-            is_any_held |= self.hold_port(port).map_err(Failure::kernel)?;
+            is_any_held |= self.hold_port(port)?;
         }
         Ok(is_any_held)
     }
@@ -182,13 +176,11 @@ impl Ports {
             model: "zvolt".into(),
             controller_ids: CONTROLLER_IDS,
         };
-        self.target
-            .converge_subsystem(&empty)
-            .map_err(Failure::kernel)?;
+        self.target.converge_subsystem(&empty)?;
         for port in self.usable(group) {
             self.link(&empty.nqn, port)?;
         }
-        let mut silent = self.silent();
+        let mut silent = self.silent.locked();
         if let Some(opened) = group.pool.as_ref().and_then(|pool| silent.get_mut(pool)) {
             opened.insert(group.kind);
             return Ok(());
@@ -199,17 +191,17 @@ impl Ports {
     /// Drops what the ports of a pool's own address would answer, until [`Ports::end_silence`]. Unlike [`Ports::hold`], this includes
     /// ports that listen: a port goes on listening when its address goes, with whatever subsystems a failed move has left.
     pub fn begin_silence(&self, pool: &str) -> Result<(), Failure> {
-        let mut silent = self.silent();
+        let mut silent = self.silent.locked();
         silent.insert(pool.to_owned(), BTreeSet::new());
         for address in self.specs_of_pool(pool).iter().filter_map(|p| p.address) {
-            net::blackhole(address).map_err(Failure::kernel)?;
+            net::blackhole(address)?;
         }
         Ok(())
     }
 
     /// Lets those ports of a pool answer that were opened since [`Ports::begin_silence`]. The others stay held until they are.
     pub fn end_silence(&self, pool: &str) -> Result<(), Failure> {
-        let mut silent = self.silent();
+        let mut silent = self.silent.locked();
         for kind in silent.remove(pool).unwrap_or_default() {
             let pool = Some(pool.to_owned());
             self.let_answer(&PortGroup { pool, kind })?;
@@ -222,7 +214,7 @@ impl Ports {
             match net::unblackhole(address) {
                 Ok(_) => {}
                 // Without CAP_NET_ADMIN this process cannot have held the port, but another may have.
-                Err(error) if error.errno == Errno::EPERM && !is_held(address)? => {}
+                Err(error) if error.errno == Errno::EPERM && !net::is_blackholed(address)? => {}
                 Err(error) => {
                     return Err(Failure::kernel(format!(
                         "{error}: portal {address} answers nobody while its routing rule exists: delete it (ip rule, priority 1)"
@@ -236,7 +228,11 @@ impl Ports {
     /// Numbers of the ports of this group that subsystems can be linked to.
     pub fn usable(&self, group: &PortGroup) -> Vec<u16> {
         let ids: BTreeSet<u16> = self.specs_of(group).iter().map(|port| port.id).collect();
-        self.available().intersection(&ids).copied().collect()
+        self.available
+            .locked()
+            .intersection(&ids)
+            .copied()
+            .collect()
     }
 
     /// Links a subsystem. A port whose address is gone is skipped until the address is back.
@@ -245,7 +241,7 @@ impl Ports {
             Ok(Outcome::Changed | Outcome::Unchanged) => Ok(()),
             Err(nvmet::Error::Sys(error)) if error.errno == Errno::EADDRNOTAVAIL => {
                 tracing::warn!(nqn, %error, "no interface has the port's address any more: the port is linked when the address is back");
-                self.available().remove(&port);
+                self.available.locked().remove(&port);
                 Ok(())
             }
             Err(error) => Err(Failure::kernel(error)),
@@ -262,7 +258,7 @@ impl Ports {
             }
         };
         let mut ports = self.specs();
-        ports.retain(|port| !self.available().contains(&port.id));
+        ports.retain(|port| !self.available.locked().contains(&port.id));
         ports.retain(|port| port.address.is_some_and(can_listen));
         ports
     }
@@ -270,17 +266,15 @@ impl Ports {
     /// Makes the ports of a pool's own address available for links, now that this machine has it.
     pub fn add_pool(&self, pool: &str) {
         let ports = self.specs_of_pool(pool).into_iter().map(|port| port.id);
-        self.available().extend(ports);
+        self.available.locked().extend(ports);
     }
 
     /// Makes the ports of a pool's own address stop listening.
     pub fn remove_pool(&self, pool: &str) -> Result<(), Failure> {
         for port in self.specs_of_pool(pool) {
-            self.available().remove(&port.id);
-            let linked = self.target.linked_subsystems(port.id);
-            for nqn in linked.map_err(Failure::kernel)? {
-                let unlinked = self.target.unlink_port(&nqn, port.id);
-                unlinked.map_err(Failure::kernel)?;
+            self.available.locked().remove(&port.id);
+            for nqn in self.target.linked_subsystems(port.id)? {
+                self.target.unlink_port(&nqn, port.id)?;
             }
         }
         Ok(())
@@ -295,27 +289,13 @@ impl Ports {
             if let Err(error) = self.hold_port(port) {
                 tracing::warn!(%error, "a port could not be held while all exports are linked to it");
             }
-            self.available().insert(port.id);
+            self.available.locked().insert(port.id);
         }
         !ports.is_empty()
     }
 
     fn specs(&self) -> Vec<PortSpec> {
-        self.lock_specs().clone()
-    }
-
-    fn lock_specs(&self) -> MutexGuard<'_, Vec<PortSpec>> {
-        self.specs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn silent(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<PortKind>>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn available(&self) -> MutexGuard<'_, BTreeSet<u16>> {
-        self.available
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.specs.locked().clone()
     }
 
     /// Whether this event may make a port available.
@@ -351,10 +331,6 @@ fn assign_ports(
         }));
     }
     specs
-}
-
-fn is_held(address: SocketAddr) -> Result<bool, Failure> {
-    net::is_blackholed(address).map_err(Failure::kernel)
 }
 
 fn watch_addresses(mut events: AddressEvents, ports: &Weak<Ports>) {

@@ -1,7 +1,7 @@
 //! Runs the acts on the kernel's target.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use zvolt_kernel::nvmet::{NamespaceSpec, ObservedNamespace, ObservedSubsystem, Target};
@@ -13,23 +13,23 @@ use super::node_secrets::NodeSecrets;
 use super::ports::Ports;
 use crate::agent::host::config::{AgentConfig, Roots};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEventSender;
 use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
-use crate::agent::host::real::zfs::zvols::DEVICE_TIMEOUT;
 use crate::model::authentication::Keys;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
-use crate::zvols::{Opened, Zvols};
+use crate::zvols::Zvols;
 
 /// The NVMe target of this host.
 #[derive(Debug)]
 pub struct KernelTarget {
     sys: PathBuf,
-    target: Target,
+    pub(super) target: Target,
     zvols: Arc<Zvols>,
     /// The target's TCP ports, one for each portal.
     pub ports: Arc<Ports>,
-    loopback: Loopback,
+    pub(super) loopback: Loopback,
     /// Held while a subsystem is made, because several volumes may share it, and while entries below `hosts/` are added or
     /// removed: a host may leave one volume while it is admitted to another.
     hosts: Mutex<()>,
@@ -52,7 +52,7 @@ impl KernelTarget {
             config.port_id_base,
             host_events,
         );
-        let taken = target.tcp_ports().map_err(Failure::kernel)?;
+        let taken = target.tcp_ports()?;
         // The highest free number: those of the portals, from the base up, change with the settings.
         let free = (0..=u16::MAX)
             .rev()
@@ -61,29 +61,19 @@ impl KernelTarget {
             sys: sys.clone(),
             target,
             zvols,
-            ports: ports.map_err(Failure::kernel)?,
+            ports: ports?,
             loopback: Loopback::new(sys, dev, &config.node_name, free.unwrap_or(u16::MAX)),
             hosts: Mutex::new(()),
             secrets: NodeSecrets::new(config.node_secrets.clone()),
         })
     }
 
-    /// The port through which the agent connects to its own target.
-    pub fn loop_port(&self) -> u16 {
-        self.loopback.port()
-    }
-
-    /// A subsystem with only this one of its namespaces.
-    pub fn observe_one(&self, nqn: &str, nsid: u32) -> Result<Option<ObservedSubsystem>, Failure> {
-        self.target.observe_one(nqn, nsid).map_err(Failure::kernel)
-    }
-
     /// All subsystems of ours with all their namespaces. Only for the start: it reads the whole target.
     pub fn subsystems(&self) -> Result<Vec<ObservedSubsystem>, Failure> {
         let mut found = Vec::new();
-        for nqn in self.target.subsystems().map_err(Failure::kernel)? {
+        for nqn in self.target.subsystems()? {
             if Subsystem::parse(&nqn).is_some() {
-                found.extend(self.target.observe(&nqn).map_err(Failure::kernel)?);
+                found.extend(self.target.observe(&nqn)?);
             }
         }
         Ok(found)
@@ -91,23 +81,23 @@ impl KernelTarget {
 
     /// Runs one act; every wait inside it ends by `deadline`.
     pub fn act(&self, act: &NvmeAct, deadline: Instant) -> Result<(), Failure> {
-        let done = match act {
+        match act {
             NvmeAct::Subsystem(spec) => {
-                let _hosts = self.lock_hosts();
-                self.target.converge_subsystem(spec).map(drop)
+                let _hosts = self.hosts.locked();
+                self.target.converge_subsystem(spec)?;
             }
             NvmeAct::ControllerIds { nqn, ids } => {
-                let _hosts = self.lock_hosts();
-                self.target.set_controller_ids(nqn, ids)
+                let _hosts = self.hosts.locked();
+                self.target.set_controller_ids(nqn, ids)?;
             }
-            NvmeAct::Namespace(backing) => return self.converge_namespace(backing, deadline),
+            NvmeAct::Namespace(backing) => self.converge_namespace(backing, deadline)?,
             NvmeAct::Revalidate {
                 nqn,
                 nsid,
                 dataset,
                 bytes,
-            } => return self.revalidate(nqn, *nsid, dataset, *bytes),
-            NvmeAct::WriteProtect { nqn, nsid } => return self.write_protect(nqn, *nsid, deadline),
+            } => self.revalidate(nqn, *nsid, dataset, *bytes)?,
+            NvmeAct::WriteProtect { nqn, nsid } => self.write_protect(nqn, *nsid, deadline)?,
             NvmeAct::AllowHost {
                 nqn,
                 host,
@@ -117,52 +107,49 @@ impl KernelTarget {
                     .as_ref()
                     .map(|wanted| self.secrets.keys(wanted, host, nqn))
                     .transpose()?;
-                let _hosts = self.lock_hosts();
+                let _hosts = self.hosts.locked();
                 // The keys come first: without them, the target would ask the host for nothing.
                 match keys {
-                    Some(Keys::Dhchap(keys)) => self.target.set_host_keys(host, &keys),
-                    Some(Keys::Tls(key)) => keyring::add(host, nqn, &key).map_err(Into::into),
-                    None => Ok(()),
+                    Some(Keys::Dhchap(keys)) => self.target.set_host_keys(host, &keys)?,
+                    Some(Keys::Tls(key)) => keyring::add(host, nqn, &key)?,
+                    None => {}
                 }
-                .and_then(|()| self.target.allow_host(nqn, host).map(drop))
+                self.target.allow_host(nqn, host)?;
             }
-            NvmeAct::Link { nqn, port } => return self.ports.link(nqn, *port),
+            NvmeAct::Link { nqn, port } => self.ports.link(nqn, *port)?,
             NvmeAct::MakeInaccessible { nqn, nsid } => {
-                self.target.make_inaccessible(nqn, *nsid).map(drop)
+                self.target.make_inaccessible(nqn, *nsid)?;
             }
             NvmeAct::DisallowHost { nqn, host } => {
-                let _hosts = self.lock_hosts();
+                let _hosts = self.hosts.locked();
                 self.forget_tls_key(nqn, host)?;
-                let disallowed = self.target.disallow_host(nqn, host);
-                disallowed.and_then(|_| self.target.remove_host(host).map(drop))
+                self.target.disallow_host(nqn, host)?;
+                self.target.remove_host(host)?;
             }
-            NvmeAct::Unlink { nqn, port } => self.target.unlink_port(nqn, *port).map(drop),
+            NvmeAct::Unlink { nqn, port } => {
+                self.target.unlink_port(nqn, *port)?;
+            }
             NvmeAct::Cut { nqn, ports } => {
                 for port in ports {
-                    let unlinked = self.target.unlink_port(nqn, *port);
-                    unlinked.map_err(Failure::kernel)?;
+                    self.target.unlink_port(nqn, *port)?;
                 }
-                return ports
-                    .iter()
-                    .try_for_each(|port| self.ports.link(nqn, *port));
+                for port in ports {
+                    self.ports.link(nqn, *port)?;
+                }
             }
             NvmeAct::RemoveNamespace { nqn, nsid, dataset } => {
-                let found = self.observe_one(nqn, *nsid)?;
+                let found = self.target.observe_one(nqn, *nsid)?;
                 let namespaces = found.map(|s| s.namespaces).unwrap_or_default();
                 let opened = self.drain(&namespaces, dataset.as_deref(), deadline)?;
-                let removed = self.target.remove_namespace(nqn, *nsid).map(drop);
+                let removed = self.target.remove_namespace(nqn, *nsid);
                 drain::close_in_background(opened);
-                removed
+                removed?;
             }
             NvmeAct::Teardown { nqn, dataset } => {
-                return self.teardown(nqn, dataset.as_deref(), deadline);
+                self.teardown(nqn, dataset.as_deref(), deadline)?
             }
-        };
-        done.map_err(Failure::kernel)
-    }
-
-    fn lock_hosts(&self) -> MutexGuard<'_, ()> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+        }
+        Ok(())
     }
 
     /// Takes the key of a host that may have connected with TLS.
@@ -173,12 +160,6 @@ impl KernelTarget {
         }
     }
 
-    /// Waits for a zvol's device and opens it.
-    fn open_zvol(&self, dataset: &str, deadline: Instant) -> Result<Opened, Failure> {
-        self.zvols
-            .appear(dataset, deadline.min(Instant::now() + DEVICE_TIMEOUT))
-    }
-
     fn converge_namespace(
         &self,
         backing: &ZvolNamespace,
@@ -186,43 +167,39 @@ impl KernelTarget {
     ) -> Result<(), Failure> {
         // This keeps the zvol open until the target has opened it too. The first open of a zvol may take long, and the target
         // would hold its one global lock meanwhile.
-        let opened = self.open_zvol(&backing.dataset, deadline)?;
+        let opened = self.zvols.appear(&backing.dataset, deadline)?;
         let namespace = NamespaceSpec {
             nsid: backing.nsid,
             device: opened.device.clone(),
             uuid: backing.uuid,
             nguid: backing.nguid,
         };
-        self.target
-            .converge_namespace(&backing.nqn, &namespace)
-            .map(drop)
-            .map_err(Failure::kernel)
+        self.target.converge_namespace(&backing.nqn, &namespace)?;
+        Ok(())
     }
 
     /// Has the target read a zvol's size again, after checking that the device has the new one.
     fn revalidate(&self, nqn: &str, nsid: u32, dataset: &str, bytes: u64) -> Result<(), Failure> {
         let device = self.zvols.device_of(dataset)?;
-        let file = block::open(&device).map_err(Failure::kernel)?;
-        let size = block::size_bytes(&file, &device).map_err(Failure::kernel)?;
+        let file = block::open(&device)?;
+        let size = block::size_bytes(&file, &device)?;
         if size != bytes {
             return Err(Failure::kernel(format!(
                 "{} has {size} bytes, but volsize of {dataset} is {bytes}: see the kernel log",
                 device.display()
             )));
         }
-        self.target
-            .revalidate_size(nqn, nsid)
-            .map_err(Failure::kernel)
+        Ok(self.target.revalidate_size(nqn, nsid)?)
     }
 
     /// Admits the agent, switches the protection on, and removes the agent again, also after a failure.
     fn write_protect(&self, nqn: &str, nsid: u32, deadline: Instant) -> Result<(), Failure> {
         let admitted = {
-            let _hosts = self.lock_hosts();
+            let _hosts = self.hosts.locked();
             self.loopback.admit_agent(&self.target, nqn)
         };
         let protected = admitted.and_then(|()| self.loopback.write_protect(nqn, nsid, deadline));
-        let _hosts = self.lock_hosts();
+        let _hosts = self.hosts.locked();
         let removed = self.loopback.remove_agent(&self.target, nqn);
         protected.and(removed)
     }
@@ -238,13 +215,9 @@ impl KernelTarget {
         let mut opened = Vec::new();
         for namespace in namespaces.iter().filter(|n| n.enabled) {
             if let Some(device) = drain::device_of(namespace) {
-                opened.push(block::open(&device).map_err(Failure::kernel)?);
-                drain::wait_for_requests(
-                    &self.sys,
-                    &device,
-                    dataset.unwrap_or_default(),
-                    deadline,
-                )?;
+                opened.push(block::open(&device)?);
+                let dataset = dataset.unwrap_or_default();
+                drain::wait_for_requests(&self.sys, &device, dataset, deadline)?;
             }
         }
         Ok(opened)
@@ -252,19 +225,17 @@ impl KernelTarget {
 
     /// Removes a subsystem in the order of rule 8.
     fn teardown(&self, nqn: &str, dataset: Option<&str>, deadline: Instant) -> Result<(), Failure> {
-        let Some(found) = self.target.observe(nqn).map_err(Failure::kernel)? else {
+        let Some(found) = self.target.observe(nqn)? else {
             return Ok(());
         };
         for port in &found.ports {
-            self.target
-                .unlink_port(nqn, *port)
-                .map_err(Failure::kernel)?;
+            self.target.unlink_port(nqn, *port)?;
         }
         let opened = self.drain(&found.namespaces, dataset, deadline)?;
         for host in &found.allowed_hosts {
             self.forget_tls_key(nqn, host)?;
         }
-        let _hosts = self.lock_hosts();
+        let _hosts = self.hosts.locked();
         let removed = self.target.remove_subsystem(nqn).map(drop);
         drain::close_in_background(opened);
         removed.map_err(Failure::kernel)

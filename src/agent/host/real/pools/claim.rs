@@ -3,6 +3,7 @@
 use zvolt_kernel::zfs::{self, Zfs};
 
 use crate::agent::host::claim::ClaimedPools;
+use crate::agent::host::dataset::volume_parents;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::real::KernelHost;
@@ -18,12 +19,7 @@ impl ClaimedPools for Zfs {
     }
 
     fn has_volumes(&self, pool: &str) -> Result<bool, Failure> {
-        let parents = [
-            names::block_parent(pool),
-            names::filesystem_parent(pool),
-            names::deleted_parent(pool),
-        ];
-        for parent in parents {
+        for parent in volume_parents(pool) {
             if !self.children(&parent).map_err(zfs_failure)?.is_empty() {
                 return Ok(true);
             }

@@ -9,11 +9,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::net::{self, OwnAddress};
+use zvolt_kernel::nvmet::ObservedSubsystem;
 use zvolt_kernel::{block, nfsd, process, zfs};
 
 use self::reserve::reserve_disks;
 use super::zfs_errors::zfs_failure;
 use super::{KernelHost, shutdown};
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::{NvmeAct, NvmeTarget as _};
 use crate::agent::host::pools::PoolHost;
@@ -41,7 +43,7 @@ impl PoolHost for KernelHost {
 
     fn check_importable(&self, name: &str, guid: u64) -> Result<(), Failure> {
         for address in self.addresses_of(name)? {
-            address.check_interface().map_err(Failure::kernel)?;
+            address.check_interface()?;
         }
         match self.pools_on_disks(name)?.contains(&guid) {
             true => Ok(()),
@@ -131,7 +133,7 @@ impl PoolHost for KernelHost {
 
     fn has_address(&self, pool: &str) -> Result<bool, Failure> {
         for address in self.addresses_of(pool)? {
-            if !address.is_here().map_err(Failure::kernel)? {
+            if !address.is_here()? {
                 return Ok(false);
             }
         }
@@ -147,9 +149,8 @@ impl PoolHost for KernelHost {
             self.nvme.ports.begin_silence(pool)?;
         }
         for address in self.addresses_of(pool)? {
-            let held = net::blackhole(SocketAddr::new(address.ip, nfsd::PORT));
-            held.map_err(Failure::kernel)?;
-            address.add().map_err(Failure::kernel)?;
+            net::blackhole(SocketAddr::new(address.ip, nfsd::PORT))?;
+            address.add()?;
         }
         self.nvme.ports.add_pool(pool);
         shutdown::include(pool);
@@ -159,8 +160,7 @@ impl PoolHost for KernelHost {
     fn announce_address(&self, pool: &str) -> Result<(), Failure> {
         self.nvme.ports.end_silence(pool)?;
         for address in self.addresses_of(pool)? {
-            let opened = net::unblackhole(SocketAddr::new(address.ip, nfsd::PORT));
-            opened.map_err(Failure::kernel)?;
+            net::unblackhole(SocketAddr::new(address.ip, nfsd::PORT))?;
             if let Err(error) = address.announce() {
                 tracing::warn!(%error, pool, "the network was not told that the pool's address is here now: nodes may look for it for some seconds");
             }
@@ -170,9 +170,8 @@ impl PoolHost for KernelHost {
 
     fn drop_address(&self, pool: &str) -> Result<(), Failure> {
         for address in self.addresses_of(pool)? {
-            address.remove().map_err(Failure::kernel)?;
-            let opened = net::unblackhole(SocketAddr::new(address.ip, nfsd::PORT));
-            opened.map_err(Failure::kernel)?;
+            address.remove()?;
+            net::unblackhole(SocketAddr::new(address.ip, nfsd::PORT))?;
         }
         Ok(())
     }
@@ -188,18 +187,7 @@ impl PoolHost for KernelHost {
 
     fn remove_exports(&self, pool: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
         for subsystem in self.subsystems()? {
-            let is_of_pool = match Subsystem::parse(&subsystem.nqn).and_then(|s| s.pool()) {
-                Some(of) => of == guid,
-                // Those of format 1 do not name their pool.
-                None => {
-                    let mut behind = subsystem.namespaces.iter().filter(|n| n.enabled);
-                    behind.any(|n| {
-                        let zvol = self.zvol_behind(n).ok().flatten();
-                        zvol.is_some_and(|zvol| zvol.split('/').next() == Some(pool))
-                    })
-                }
-            };
-            if is_of_pool {
+            if self.serves_pool(&subsystem, pool, guid) {
                 let teardown = NvmeAct::Teardown {
                     nqn: subsystem.nqn,
                     dataset: Some(pool.to_owned()),
@@ -218,6 +206,16 @@ impl PoolHost for KernelHost {
 }
 
 impl KernelHost {
+    /// Whether a subsystem is for volumes of this pool. Where its name does not say so, the zvols behind it do.
+    fn serves_pool(&self, subsystem: &ObservedSubsystem, pool: &str, guid: u64) -> bool {
+        if let Some(named) = Subsystem::parse(&subsystem.nqn).and_then(|s| s.pool()) {
+            return named == guid;
+        }
+        let enabled = subsystem.namespaces.iter().filter(|n| n.enabled);
+        let mut zvols = enabled.filter_map(|n| self.zvol_behind(n).ok().flatten());
+        zvols.any(|zvol| pool_of(&zvol) == pool)
+    }
+
     fn addresses_of(&self, pool: &str) -> Result<&[OwnAddress], Failure> {
         let missing = || Failure::kernel(format!("pool {pool} has no address: see --pool-address"));
         let found = self.pool_addresses.get(pool);
@@ -234,7 +232,7 @@ impl KernelHost {
         let (zfs, sys) = (self.zfs.clone(), self.sys.clone());
         let deadline = Instant::now() + limit;
         let read = bounded("pool-labels", deadline, move || seen::labels(&zfs, &sys));
-        let read = read.map_err(Failure::kernel)?;
+        let read = read?;
         let read = read.ok_or_else(|| Failure::kernel("a disk of this host does not answer"))?;
         read.map_err(Failure::kernel)
     }
@@ -242,15 +240,15 @@ impl KernelHost {
     /// Somebody on this host who uses a zvol of the pool, other than the NVMe target.
     fn find_user_of(&self, pool: &str) -> Result<Option<String>, Failure> {
         let mut devices = Vec::new();
-        for name in block::list(&self.sys, "zd").map_err(Failure::kernel)? {
-            let found = self.zvols.identify(&name).map_err(Failure::kernel)?;
-            let zvol = found.filter(|zvol| zvol.dataset.split('/').next() == Some(pool));
+        for name in block::list(&self.sys, "zd")? {
+            let found = self.zvols.identify(&name)?;
+            let zvol = found.filter(|zvol| pool_of(&zvol.dataset) == pool);
             if let Some(zvol) = zvol {
                 devices.push((zvol.id, zvol.device.clone(), zvol.dataset.clone()));
             }
         }
         for (_, device, dataset) in &devices {
-            if block::is_held(device).map_err(Failure::kernel)? {
+            if block::is_held(device)? {
                 let device = device.display();
                 return Ok(Some(format!(
                     "{dataset} ({device}) is mounted or held: see zvolt holders {device}"
@@ -258,7 +256,7 @@ impl KernelHost {
             }
         }
         let ids: Vec<_> = devices.iter().map(|(id, ..)| *id).collect();
-        let openers = process::openers("/proc".as_ref(), &ids).map_err(Failure::kernel)?;
+        let openers = process::openers("/proc".as_ref(), &ids)?;
         Ok(openers.first().map(|pid| {
             format!("process {pid} has one of its zvols open: see ls -l /proc/{pid}/fd")
         }))

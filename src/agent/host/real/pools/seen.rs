@@ -1,7 +1,7 @@
 //! Which pools are on the disks of this host, and which host has each.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -9,6 +9,7 @@ use zvolt_kernel::zfs::{Label, Zfs};
 use zvolt_kernel::{SysError, block, nvme};
 
 use crate::agent::host::claim::read_claim;
+use crate::agent::host::locks::Locked as _;
 use crate::model::subsystem::Subsystem;
 use crate::ops::bounded::bounded;
 
@@ -104,17 +105,14 @@ impl Reads {
         limit: Duration,
         read: impl FnOnce() -> Option<T>,
     ) -> Option<T> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if lock()
-            .iter()
-            .any(|(other, since)| other == name && since.elapsed() >= limit)
-        {
+        let hangs = |(other, since): &(String, Instant)| other == name && since.elapsed() >= limit;
+        if self.0.locked().iter().any(hangs) {
             return None;
         }
         let own = (name.to_owned(), Instant::now());
-        lock().push(own.clone());
+        self.0.locked().push(own.clone());
         let found = read();
-        lock().retain(|running| *running != own);
+        self.0.locked().retain(|running| *running != own);
         found
     }
 }

@@ -1,7 +1,5 @@
 //! Creates datasets, and the parent datasets that they inherit from.
 
-use std::collections::HashMap;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Instant;
 
 use zvolt_kernel::mount;
@@ -9,7 +7,9 @@ use zvolt_kernel::zfs::{self, FilesystemSpec, ZvolSpec};
 
 use super::zvols::DEVICE_TIMEOUT;
 use super::{format, mount_dataset, write_user_properties};
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::keys::job::NewDataset;
 use crate::agent::host::real::zfs_errors::zfs_failure;
@@ -28,7 +28,7 @@ impl KernelHost {
         key: Option<&str>,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let pool = spec.dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(&spec.dataset);
         self.ensure_parent_datasets(pool)?;
         let mut spec = spec.clone();
         if provisioning == Provisioning::Thick {
@@ -58,7 +58,7 @@ impl KernelHost {
         key: Option<&str>,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let pool = spec.dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(&spec.dataset);
         self.ensure_filesystem_parent(pool)?;
         if let Some(key) = key {
             return self.create_encrypted(key, NewDataset::from(spec), deadline);
@@ -120,15 +120,12 @@ impl KernelHost {
         let is_new = match origin {
             Some(origin) => found.get("origin").is_some_and(|found| found == origin),
             None if names::is_filesystem(dataset) => {
-                let tree = mount_dataset(dataset).map_err(Failure::kernel)?;
-                mount::is_empty(&tree).map_err(Failure::kernel)?
+                let tree = mount_dataset(dataset)?;
+                mount::is_empty(&tree)?
             }
             None => {
-                let device = self
-                    .zvols
-                    .appear(dataset, Instant::now() + DEVICE_TIMEOUT)?
-                    .device
-                    .clone();
+                let deadline = Instant::now() + DEVICE_TIMEOUT;
+                let device = self.zvols.appear(dataset, deadline)?.device;
                 format::is_blank(&device)?
             }
         };
@@ -147,13 +144,7 @@ impl KernelHost {
 
     /// The parent datasets may be gone: the next creation looks again.
     pub(crate) fn forget_parent_datasets(&self, pool: &str) {
-        self.parent_datasets().remove(pool);
-    }
-
-    fn parent_datasets(&self) -> MutexGuard<'_, HashMap<String, u64>> {
-        self.parent_datasets
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.parent_datasets.locked().remove(pool);
     }
 
     /// Makes the parent datasets `<pool>/csi` and `<pool>/csi/block`, if this has not been done yet. The zvols below
@@ -166,12 +157,12 @@ impl KernelHost {
             })
         };
         let guid = state.ok_or_else(missing)?.guid;
-        if self.parent_datasets().get(pool) == Some(&guid) {
+        if self.parent_datasets.locked().get(pool) == Some(&guid) {
             return Ok(());
         }
         let devices = [("volmode", "dev"), ("snapdev", "hidden")];
         self.ensure_parent(&names::block_parent(pool), &devices)?;
-        self.parent_datasets().insert(pool.to_owned(), guid);
+        self.parent_datasets.locked().insert(pool.to_owned(), guid);
         self.namespace_ids.reserve_ahead(pool, guid);
         Ok(())
     }

@@ -4,12 +4,14 @@
 //! observations see at once what it has not written yet.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use zvolt_kernel::zfs::{self, Properties, Zfs};
 
+use crate::agent::host::dataset::pool_of;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::properties::{ENDED, ENDED_MAX_BYTES, property_name};
 
 /// How many entries are kept in memory, whether they are written or not.
@@ -73,12 +75,12 @@ impl EndedAdmissions {
 
     /// Adds an entry to the record of a dataset, without waiting for its pool.
     pub(crate) fn add(self: &Arc<Self>, dataset: &str, word: String) {
-        let (mut state, entry) = (self.lock(), (dataset.to_owned(), word));
+        let (mut state, entry) = (self.state.locked(), (dataset.to_owned(), word));
         // Several steps of a fence name the same admission.
         if state.recent.contains(&entry) {
             return;
         }
-        let pool = dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(dataset);
         if !state.writers.contains_key(pool) {
             let (this, pool) = (self.clone(), pool.to_owned());
             let writer = thread::Builder::new().name("ended-admissions".into());
@@ -97,7 +99,7 @@ impl EndedAdmissions {
 
     /// Completes the record among the properties of a dataset by what may not be written yet.
     pub(crate) fn complete(&self, dataset: &str, properties: &mut Properties) {
-        let state = self.lock();
+        let state = self.state.locked();
         for (_, word) in state.recent.iter().filter(|(of, _)| of == dataset) {
             add_to(properties, word);
         }
@@ -106,7 +108,7 @@ impl EndedAdmissions {
     /// Waits until this pool, or every pool, has written its entries or has refused them once more.
     pub(crate) fn flush(&self, only: Option<&str>, deadline: Instant) {
         let is_meant = |pool: &String| only.is_none_or(|only| only == pool);
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         for (_, writer) in state.writers.iter_mut().filter(|(pool, _)| is_meant(pool)) {
             writer.is_pausing = false;
         }
@@ -121,7 +123,7 @@ impl EndedAdmissions {
 
     /// Drops the unwritten entries of a pool that this host must not write to any more.
     pub(crate) fn abandon(&self, pool: &str) {
-        if let Some(writer) = self.lock().writers.get_mut(pool) {
+        if let Some(writer) = self.state.locked().writers.get_mut(pool) {
             writer.unwritten.clear();
         }
     }
@@ -140,7 +142,7 @@ impl EndedAdmissions {
             {
                 tracing::warn!(%error, pool, "ended admissions are recorded when the pool is back");
             }
-            let mut state = self.lock();
+            let mut state = self.state.locked();
             let writer = state.writers.entry(pool.into()).or_default();
             match outcome {
                 Ok(()) => writer.unwritten.retain(|entry| !entries.contains(entry)),
@@ -155,7 +157,7 @@ impl EndedAdmissions {
 
     /// What a pool's thread writes next; `None` if it is to end.
     fn next_entries(&self, pool: &str) -> Option<Vec<Entry>> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let writer = state.writers.get_mut(pool)?;
         writer.is_pausing = false;
         if !writer.unwritten.is_empty() {
@@ -164,10 +166,6 @@ impl EndedAdmissions {
         state.writers.remove(pool);
         self.changed.notify_all();
         None
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -234,7 +232,10 @@ mod tests {
         flush(&ended);
         let batch = Batch::from([("tank/a".into(), "two one".into())]);
         assert_eq!(*pool.written.lock().unwrap(), [batch]);
-        assert!(ended.lock().writers.is_empty(), "the thread has ended");
+        assert!(
+            ended.state.locked().writers.is_empty(),
+            "the thread has ended"
+        );
     }
 
     #[test]
@@ -244,6 +245,9 @@ mod tests {
         pool.is_full.store(false, SeqCst);
         flush(&ended);
         assert_eq!(*pool.written.lock().unwrap(), []);
-        assert!(ended.lock().writers.is_empty(), "the thread has ended");
+        assert!(
+            ended.state.locked().writers.is_empty(),
+            "the thread has ended"
+        );
     }
 }

@@ -35,15 +35,15 @@ pub fn make_filesystem(
     uuid: Uuid,
 ) -> Result<(), Failure> {
     let kind = options.kind();
-    let file = block::open(device).map_err(Failure::kernel)?;
-    let owner = block::zvol_name(&file, device).map_err(Failure::kernel)?;
+    let file = block::open(device)?;
+    let owner = block::zvol_name(&file, device)?;
     if owner != dataset {
         return Err(Failure::kernel(format!(
             "{} is the device of zvol {owner}, not of {dataset}: nothing was written",
             device.display()
         )));
     }
-    let old_content = match inspect(&file, device, kind, uuid).map_err(Failure::kernel)? {
+    let old_content = match inspect(&file, device, kind, uuid)? {
         Verdict::Format(old_content) => old_content,
         Verdict::Refuse(what) => {
             return Err(Failure::permanent(
@@ -90,37 +90,37 @@ fn is_about_options(error: &format::Error) -> bool {
 
 /// Whether a zvol seems never to have been written to, as far as that can be seen without reading all of it.
 pub fn is_blank(device: &Path) -> Result<bool, Failure> {
-    let file = block::open(device).map_err(Failure::kernel)?;
+    let file = block::open(device)?;
     probe::is_blank(&file, device).map_err(Failure::kernel)
 }
 
 /// Repairs the ext4 with this UUID on `device`, if its superblock says that it has errors. Nobody may use the device,
 /// which has to be that of the zvol `dataset`. Returns the output of e2fsck; `None` when there was nothing to repair.
 pub fn repair_ext4(device: &Path, dataset: &str, uuid: Uuid) -> Result<Option<String>, Failure> {
-    let file = block::open(device).map_err(Failure::kernel)?;
-    let owner = block::zvol_name(&file, device).map_err(Failure::kernel)?;
+    let file = block::open(device)?;
+    let owner = block::zvol_name(&file, device)?;
     if owner != dataset {
         return Ok(None);
     }
     // The target keeps the device open, so the page cache may have blocks from before the last writes of a node.
-    block::flush(&file, device).map_err(Failure::kernel)?;
-    match probe::superblock(&file, device).map_err(Failure::kernel)? {
+    block::flush(&file, device)?;
+    match probe::superblock(&file, device)? {
         Content::Filesystem(found)
             if found.kind == FsKind::Ext4 && found.uuid == uuid && found.has_errors => {}
         _ => return Ok(None),
     }
     let output =
         format::repair_ext4(device).map_err(|e| Failure::kernel(format!("{dataset}: {e}")))?;
-    block::flush(&file, device).map_err(Failure::kernel)?;
+    block::flush(&file, device)?;
     Ok(Some(output))
 }
 
 /// Replays the journal of the filesystem with this UUID on `device`, which has to be that of the zvol `dataset`: a new
 /// clone that nobody has used yet.
 pub fn replay_journal(device: &Path, dataset: &str, uuid: Uuid) -> Result<(), Failure> {
-    let file = block::open(device).map_err(Failure::kernel)?;
-    let owner = block::zvol_name(&file, device).map_err(Failure::kernel)?;
-    let found = match probe::superblock(&file, device).map_err(Failure::kernel)? {
+    let file = block::open(device)?;
+    let owner = block::zvol_name(&file, device)?;
+    let found = match probe::superblock(&file, device)? {
         Content::Filesystem(found) if owner == dataset && found.uuid == uuid => found,
         other => {
             return Err(Failure::permanent(

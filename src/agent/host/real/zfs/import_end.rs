@@ -32,7 +32,7 @@ pub(crate) fn check_end(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
             )
         }))
     };
-    match find().map_err(Failure::kernel)? {
+    match find()? {
         None => Ok(()),
         Some(why) => Err(Failure::permanent(
             reason::FOREIGN_DATA,

@@ -43,14 +43,14 @@ fn wait_for_process(dataset: &str, pid: Option<u32>) -> Result<(), Failure> {
 
 fn check_zvol(host: &KernelHost, dataset: &str) -> Result<(), Failure> {
     // Nobody can use a zvol that has no device.
-    let found = host.zvols.find(dataset).map_err(Failure::kernel)?;
+    let found = host.zvols.find(dataset)?;
     let Some((id, device)) = found.map(|zvol| (zvol.id, zvol.device)) else {
         return Ok(());
     };
-    let name = block::kernel_name(&host.sys, id).map_err(Failure::kernel)?;
-    let parts = block::holders(&host.sys, &name).map_err(Failure::kernel)?;
+    let name = block::kernel_name(&host.sys, id)?;
+    let parts = block::holders(&host.sys, &name)?;
     let ids: Vec<DevId> = parts.iter().map(|part| part.id).chain([id]).collect();
-    for export in block::exports(&host.sys.join("kernel/config")).map_err(Failure::kernel)? {
+    for export in block::exports(&host.sys.join("kernel/config"))? {
         let (target, folder) = (export.target, export.folder.display());
         let exported = match &export.backing {
             Backing::Number(id) => *id,
@@ -74,27 +74,27 @@ fn check_zvol(host: &KernelHost, dataset: &str) -> Result<(), Failure> {
             return refuse(dataset, why);
         }
     }
-    for (name, file) in block::loops(&host.sys).map_err(Failure::kernel)? {
+    for (name, file) in block::loops(&host.sys)? {
         // Any other path may lead to a filesystem that does not answer.
         if file.starts_with("/dev") && block::dev_id(&file).is_ok_and(|id| ids.contains(&id)) {
             let why = format!("is behind a loop device: losetup --detach /dev/{name}");
             return refuse(dataset, why);
         }
     }
-    if block::is_held(&device).map_err(Failure::kernel)? {
+    if block::is_held(&device)? {
         let why = format!(
             "is mounted on the storage host, or held by LVM, md, DRBD or the like: end that (lsblk {})",
             device.display()
         );
         return refuse(dataset, why);
     }
-    let openers = process::openers(Path::new(PROC), &ids).map_err(Failure::kernel)?;
+    let openers = process::openers(Path::new(PROC), &ids)?;
     wait_for_process(dataset, openers.first().copied())
 }
 
 fn check_filesystem(dataset: &str, properties: &Properties) -> Result<(), Failure> {
     let proc = Path::new(PROC);
-    let namespaces = process::mount_namespaces(proc).map_err(Failure::kernel)?;
+    let namespaces = process::mount_namespaces(proc)?;
     if let Some(why) = lasting_use(dataset, properties, &namespaces) {
         return refuse(dataset, why);
     }
@@ -103,7 +103,7 @@ fn check_filesystem(dataset: &str, properties: &Properties) -> Result<(), Failur
     let Some(mount) = mounts.find(|mount| mount.source == dataset) else {
         return Ok(());
     };
-    let holders = process::holders(proc, &[mount.device], &namespaces).map_err(Failure::kernel)?;
+    let holders = process::holders(proc, &[mount.device], &namespaces)?;
     wait_for_process(dataset, holders.first().map(|holder| holder.pid))
 }
 

@@ -43,20 +43,20 @@ pub(crate) fn destroy(
             Err(error) => return Err(zfs_failure(error)),
         };
         if let Some(closings) = &closings {
-            closings.wait(RETRY_INTERVAL).map_err(Failure::kernel)?;
+            closings.wait(RETRY_INTERVAL)?;
             continue;
         }
         let Ok(device) = host.zvols.device_of(dataset) else {
             return Err(zfs_failure(busy));
         };
         // The device may have been closed before this listens, so the destroy is tried once before waiting.
-        closings = Some(CloseWatch::of(&device).map_err(Failure::kernel)?);
+        closings = Some(CloseWatch::of(&device)?);
     }
 }
 
 /// Fails while somebody on this host uses the zvol.
 pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Result<(), Failure> {
-    let found = zvols.find(dataset).map_err(Failure::kernel)?;
+    let found = zvols.find(dataset)?;
     // A zvol without a device cannot be in use. Only the path is kept, because an open device would count as used.
     let Some(device) = found.map(|zvol| zvol.device) else {
         return Ok(());
@@ -68,7 +68,7 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
         )
     };
     let path = device.display();
-    if block::is_held(&device).map_err(Failure::kernel)? {
+    if block::is_held(&device)? {
         return Err(busy(format!(
             "{path} is mounted or held: unpublish and unstage it, or unmount it (findmnt {path}; ls \
              /sys/block/*/holders)"
@@ -77,7 +77,7 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
     if mode == VolumeMode::Filesystem {
         return Ok(());
     }
-    if !process::sees_all_processes(Path::new(PROC)).map_err(Failure::kernel)? {
+    if !process::sees_all_processes(Path::new(PROC))? {
         return Err(Failure::transient(
             reason::BUSY,
             format!(
@@ -86,8 +86,8 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
             ),
         ));
     }
-    let id = block::dev_id(&device).map_err(Failure::kernel)?;
-    let openers = process::openers(Path::new(PROC), &[id]).map_err(Failure::kernel)?;
+    let id = block::dev_id(&device)?;
+    let openers = process::openers(Path::new(PROC), &[id])?;
     match openers.first() {
         None => Ok(()),
         Some(first) => Err(busy(format!(

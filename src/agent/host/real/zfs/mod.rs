@@ -21,10 +21,9 @@ use zvolt_kernel::mount::{self, Access, FsMount};
 use zvolt_kernel::zfs::{self, DatasetProperties, PoolState, Zfs};
 
 use self::space::status_without_space;
-use self::zvols::DEVICE_TIMEOUT;
 use super::KernelHost;
 use super::zfs_errors::{succeed_if_gone, zfs_failure};
-use crate::agent::host::dataset::{Dataset, Reserved, Storage};
+use crate::agent::host::dataset::{Dataset, Reserved, Storage, pool_of};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost as _;
 use crate::agent::host::machine::HostEvent;
@@ -157,7 +156,7 @@ impl Datasets for KernelHost {
             }
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline),
             DatasetAct::SetRoot { dataset, root } => {
-                let tree = mount_dataset(dataset).map_err(Failure::kernel)?;
+                let tree = mount_dataset(dataset)?;
                 mount::set_root(&tree, (root.uid, root.gid), root.mode).map_err(Failure::kernel)
             }
             DatasetAct::Set {
@@ -166,10 +165,7 @@ impl Datasets for KernelHost {
                 property,
                 value,
             } => self.set_property(dataset, *guid, property, value),
-            DatasetAct::WaitForDevice { dataset } => {
-                let deadline = deadline.min(Instant::now() + DEVICE_TIMEOUT);
-                self.zvols.appear(dataset, deadline).map(drop)
-            }
+            DatasetAct::WaitForDevice { dataset } => self.zvols.appear(dataset, deadline).map(drop),
             DatasetAct::Format {
                 dataset,
                 options,
@@ -198,7 +194,7 @@ impl Datasets for KernelHost {
             DatasetAct::Destroy { dataset, guid } => {
                 local_use::destroy(self, dataset, *guid, deadline)
             }
-            DatasetAct::Clone { spec, thick } => self.clone_zvol(spec, *thick, deadline),
+            DatasetAct::Clone { spec, thick } => self.clone_dataset(spec, *thick, deadline),
             DatasetAct::Promote { from, clone } => self.promote(from, clone),
             DatasetAct::Unreserve { dataset } => self
                 .zfs
@@ -236,7 +232,7 @@ impl KernelHost {
         mut found: DatasetProperties,
     ) -> Result<Dataset, Failure> {
         self.ended_admissions.complete(name, &mut found.own);
-        let pool = name.split('/').next().unwrap_or_default();
+        let pool = pool_of(name);
         Dataset::from_properties(name, &found.properties, found.own, |size, block| {
             self.full_reservation(pool, size, block)
         })

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use zvolt_kernel::zfs::{self, CloneSpec, SnapshotAndClones};
 
+use crate::agent::host::dataset::{pool_of, volume_parents};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
@@ -24,12 +25,7 @@ impl Snapshots for KernelHost {
 
     fn snapshots_named(&self, pool: &str, component: &str) -> Result<Vec<zfs::Snapshot>, Failure> {
         let mut found = Vec::new();
-        let parents = [
-            names::block_parent(pool),
-            names::filesystem_parent(pool),
-            names::deleted_parent(pool),
-        ];
-        for parent in parents {
+        for parent in volume_parents(pool) {
             let here = self.zfs.snapshots_called(&parent, component);
             found.append(&mut here.map_err(zfs_failure)?);
         }
@@ -86,13 +82,13 @@ impl KernelHost {
     }
 
     /// Makes a clone. If a dataset of that name exists already, the next observation decides whose it is.
-    pub(crate) fn clone_zvol(
+    pub(crate) fn clone_dataset(
         &self,
         spec: &CloneSpec,
         thick: Option<u64>,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let pool = spec.dataset.split('/').next().unwrap_or_default();
+        let pool = pool_of(&spec.dataset);
         match names::is_filesystem(&spec.dataset) {
             true => self.ensure_filesystem_parent(pool)?,
             false => self.ensure_parent_datasets(pool)?,
@@ -145,7 +141,7 @@ impl KernelHost {
     /// Renames the zvol of a deleted volume, to keep it for its snapshots. Its device goes first, so that nobody uses it:
     /// once the zvol has its new name, a repeated deletion does not look at it again.
     pub(crate) fn keep_deleted_zvol(&self, from: &str, to: &str) -> Result<(), Failure> {
-        let pool = from.split('/').next().unwrap_or_default();
+        let pool = pool_of(from);
         self.zfs
             .ensure_parent_filesystem(&names::deleted_parent(pool))
             .map_err(zfs_failure)?;

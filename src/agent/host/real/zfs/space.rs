@@ -1,27 +1,14 @@
 //! How much space a pool has left, and what a volume costs there.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use zvolt_kernel::zfs::{self, Pool};
 
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::real::KernelHost;
 use crate::model::names;
 use crate::model::storage_node::PoolStatus;
-
-impl KernelHost {
-    pub(crate) fn cached_costs(&self, key: (u64, u64)) -> Option<BTreeMap<u64, u64>> {
-        let costs = self.costs.lock().unwrap_or_else(PoisonError::into_inner);
-        costs.get(&key).cloned()
-    }
-
-    pub(crate) fn cache_costs(&self, key: (u64, u64), of_gib: BTreeMap<u64, u64>) {
-        let mut costs = self.costs.lock().unwrap_or_else(PoisonError::into_inner);
-        costs.retain(|(guid, _), _| *guid != key.0);
-        costs.insert(key, of_gib);
-    }
-}
 
 pub(crate) fn status_without_space(pool: &Pool) -> PoolStatus {
     PoolStatus {
@@ -63,17 +50,16 @@ impl KernelHost {
     /// pool's size changes.
     fn costs(&self, pool: &Pool) -> Result<BTreeMap<u64, u64>, Failure> {
         let key = (pool.guid, pool.size);
-        if let Some(known) = self.cached_costs(key) {
-            return Ok(known);
+        if let Some(known) = self.costs.locked().get(&key) {
+            return Ok(known.clone());
         }
-        let costs = (9..=17)
-            .map(|shift| 1 << shift)
-            .map(|block| {
-                let cost = self.full_reservation(&pool.name, 1 << 30, block)?;
-                Ok((block, cost))
-            })
-            .collect::<Result<BTreeMap<_, _>, Failure>>()?;
-        self.cache_costs(key, costs.clone());
+        let mut costs = BTreeMap::new();
+        for block in (9..=17).map(|shift| 1 << shift) {
+            costs.insert(block, self.full_reservation(&pool.name, 1 << 30, block)?);
+        }
+        let mut cached = self.costs.locked();
+        cached.retain(|(guid, _), _| *guid != pool.guid);
+        cached.insert(key, costs.clone());
         Ok(costs)
     }
 }

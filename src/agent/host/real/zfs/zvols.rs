@@ -1,20 +1,21 @@
 //! The zvols of a storage host: the agent follows their uevents, and reports a missing device as a [`Failure`].
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::uevent::{Received, UeventSocket};
 
 use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::zfs::ZvolDevices;
 use crate::zvols::{Opened, Zvols};
 
 /// How long to wait for a zvol's device. A busy pool may take longer to make it; the next try waits again.
-pub(crate) const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl ZvolDevices for KernelHost {
     fn is_linked(&self, dataset: &str) -> bool {
@@ -62,13 +63,14 @@ fn follow_uevents(socket: &UeventSocket, zvols: &Zvols) {
 }
 
 impl Zvols {
-    /// Waits for the device of `dataset` until `deadline`.
+    /// Waits for the device of `dataset` until `deadline`, and at most for [`DEVICE_TIMEOUT`].
     pub fn appear(&self, dataset: &str, deadline: Instant) -> Result<Opened, Failure> {
+        let deadline = deadline.min(Instant::now() + DEVICE_TIMEOUT);
         if let Ok(Some(zvol)) = self.wait_for(dataset, deadline) {
             return Ok(zvol);
         }
         // Its uevent may have been lost.
-        let found = self.find(dataset).map_err(Failure::kernel)?;
+        let found = self.find(dataset)?;
         found.ok_or_else(|| {
             Failure::kernel(format!(
                 "no device of zvol {dataset} has appeared: see its properties volmode (dev is needed) and snapdev, \
@@ -79,7 +81,7 @@ impl Zvols {
 
     /// The device of `dataset`, which must exist.
     pub fn device_of(&self, dataset: &str) -> Result<PathBuf, Failure> {
-        let found = self.find(dataset).map_err(Failure::kernel)?;
+        let found = self.find(dataset)?;
         found.map(|zvol| zvol.device).ok_or_else(|| {
             Failure::kernel(format!(
                 "zvol {dataset} has no device: see its property volmode"
@@ -91,7 +93,7 @@ impl Zvols {
     /// second of two first opens sleep.
     pub fn open_known(&self, dataset: &str) -> Option<Opened> {
         static OPENING: Mutex<()> = Mutex::new(());
-        let _one_at_a_time = OPENING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = OPENING.locked();
         self.find_known(dataset).ok().flatten()
     }
 }

@@ -5,7 +5,6 @@ use zvolt_kernel::zfs::{self, SnapshotAndClones};
 use super::*;
 use crate::agent::host::snapshots::Dependents;
 use crate::agent::keys::acts::{KeyAct, Proof};
-use crate::agent::volumes::plan::create;
 use crate::agent::volumes::status;
 
 const KEY: &str = "transit/zvolt-v-0a1b2c3d";
@@ -26,7 +25,7 @@ fn encrypted_by(root: &str, locked: bool) -> Dataset {
 #[test]
 fn a_new_volume_is_created_with_its_key_and_says_so() {
     let volume = encrypted(new_volume(), KEY);
-    let Ok(DatasetAct::Create { key, .. }) = create::act(&volume) else {
+    let Ok(DatasetAct::Create { key, .. }) = kind::of(&volume).create() else {
         panic!("a create")
     };
     assert_eq!(key.as_deref(), Some(KEY));

@@ -161,10 +161,8 @@ impl Requests {
     }
 
     fn away(&self, why: &str) -> Problem {
-        Problem {
-            kind: ProblemKind::Away,
-            message: format!("OpenBao at {} does not answer: {why}", self.address),
-        }
+        let message = format!("OpenBao at {} does not answer: {why}", self.address);
+        Problem::new(ProblemKind::Away, message)
     }
 
     /// The problem behind an error status. Its texts name paths and policies, and repeat nothing of the request.

@@ -60,10 +60,8 @@ impl KeySource for TransitKey<'_> {
         let (key, wrapped) = self.new_data_key().map_err(Problem::after_write)?;
         // With the version of the old data key, that one could not be made useless.
         if version_in(&wrapped) <= version_in(live) {
-            return Err(Problem {
-                kind: ProblemKind::NotYet,
-                message: format!("OpenBao still uses the old version after {path}"),
-            });
+            let message = format!("OpenBao still uses the old version after {path}");
+            return Err(Problem::new(ProblemKind::NotYet, message));
         }
         Ok((key, wrapped))
     }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use zvolt_kernel::nfsd::{Export, Handle, Upcall};
 
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::nfs::{ObservedShares, SharedVolume};
 use crate::model::names::{self, Tag};
 use crate::model::share::{self, Share};
@@ -52,7 +53,7 @@ pub(super) enum Reply {
 }
 
 /// The shares of all volumes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Shares {
     /// The folder in which each share has a folder of its own.
     root: PathBuf,
@@ -91,11 +92,7 @@ impl Shares {
     pub(super) fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
-            volumes: HashMap::new(),
-            pending: HashMap::new(),
-            used: BTreeMap::new(),
-            late: BTreeSet::new(),
-            was_stopped: false,
+            ..Self::default()
         }
     }
 
@@ -146,7 +143,7 @@ impl Shares {
         let mut taken = Vec::new();
         for (share, state) in self.volumes.values_mut().flatten() {
             if let State::Exported(volume) | State::Unmounted(volume) = state
-                && volume.dataset.split('/').next() == Some(pool)
+                && pool_of(&volume.dataset) == pool
             {
                 *state = State::Awaited;
                 self.used.remove(share);

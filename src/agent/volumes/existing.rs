@@ -1,0 +1,50 @@
+//! The Volume of a dataset that exists already. An import and `zvolt adopt` both start from it.
+
+use zvolt_kernel::zfs::PoolState;
+
+use super::plan::changes;
+use crate::agent::host::dataset::Dataset;
+use crate::agent::host::site::Site;
+use crate::model::object::Metadata;
+use crate::model::parameters::vol_block_size;
+use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeSpec, VolumeStatus};
+
+/// A Volume of this host with what ZFS itself tells of the dataset, and with defaults for the rest.
+pub fn volume(handle: &str, pool: &PoolState, dataset: &Dataset, site: &Site) -> Volume {
+    Volume {
+        metadata: Metadata {
+            name: handle.to_owned(),
+            finalizers: vec![FINALIZER.to_owned()],
+            ..Metadata::default()
+        },
+        spec: VolumeSpec {
+            pool: pool.name.clone(),
+            capacity: dataset.size().unwrap_or_default(),
+            volume_type: dataset.volume_type(),
+            vol_block_size: dataset.volblocksize.map_or(String::new(), vol_block_size),
+            tuning: changes::tuning(dataset),
+            owner_node: site.node.clone(),
+            network_domain: site.network_domain.clone(),
+            vol_name: handle.to_owned(),
+            volume_id: handle.to_owned(),
+            provenance: Default::default(),
+            backend_path: String::new(),
+            deletion_policy: Default::default(),
+            fs_type: Default::default(),
+            volume_mode: VolumeMode::Filesystem,
+            tuning_before: None,
+            mkfs_options: Vec::new(),
+            encryption_key_ref: None,
+            transport: Default::default(),
+            attach: Default::default(),
+            authentication: None,
+            source_snapshot_id: None,
+            source_volume_id: None,
+            root_directory: Default::default(),
+            nfs_export_cidrs: Vec::new(),
+            nfs_export_access_mode: "rw".into(),
+            claim: None,
+        },
+        status: VolumeStatus::default(),
+    }
+}
