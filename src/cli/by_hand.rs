@@ -17,9 +17,9 @@ use super::output::{Output, print, print_json};
 use super::subject::Subject;
 use super::waterfall;
 use crate::model::access::{AccessMode, ReadOnly};
-use crate::model::publish::{Content, Published, SharedTarget};
+use crate::model::publish::{Content, Published};
 use crate::node::survey::State;
-use crate::node::{self, Node, PublishRequest, PublishShare, StageRequest, StageShare};
+use crate::node::{self, Node, PublishRequest, StageRequest};
 use crate::ops::Journal;
 
 /// How long a call may take.
@@ -101,28 +101,21 @@ pub(super) struct Detach {
 pub(super) fn attach(options: &Attach) -> Result<Exit> {
     let common = &options.common;
     let caller = Caller::new(common)?;
-    let published = options.context.published(&common.volume, &caller.node_id)?;
+    let mut target = options.context.published(&common.volume, &caller.node_id)?;
     let path = path_or_default(options.path.as_ref(), &common.volume);
     let resolved = path.canonicalize().unwrap_or_else(|_| path.clone());
     refuse_if_mounted_elsewhere(&caller.machine, &common.volume, &resolved)?;
-    let mut target = match published {
-        Published::Device(target) => target,
-        Published::Share(target) => {
-            make_folder(&path)?;
-            let request = share_request(common, &resolve_parent(&path)?, options.read_only, target);
-            let outcome = caller.node.stage_share(&request, Instant::now() + TIMEOUT);
-            return caller.report(outcome, || format!("it is on {}", path.display()));
+    if let Published::Device(device) = &mut target {
+        if options.read_only && device.owner_node == caller.node_id {
+            device.read_only = ReadOnly::Yes;
         }
-    };
-    if options.read_only && target.owner_node == caller.node_id {
-        target.read_only = ReadOnly::Yes;
+        refuse_if_nodes_allowed(&caller.machine, &common.volume)?;
     }
-    refuse_if_nodes_allowed(&caller.machine, &common.volume)?;
-    make_folder(&path)?;
+    fs::create_dir_all(&path).with_context(|| format!("mkdir {}", path.display()))?;
     let request = StageRequest {
         volume: common.volume.clone(),
         staging_path: resolve_parent(&path)?,
-        access: access(options.read_only, target.read_only),
+        access: access(options.read_only, target.read_only()),
         mount_flags: Vec::new(),
         secret: options.secrets.secret_for(&target)?,
         target,
@@ -130,6 +123,7 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
     let outcome = caller.node.stage(&request, Instant::now() + TIMEOUT);
     // Until the volume was mounted, the agent may have allowed a node to connect. So this is checked again.
     if outcome.is_ok()
+        && matches!(request.target, Published::Device(_))
         && let Err(error) = inspect_for(common)
             .and_then(|machine| refuse_if_nodes_allowed(&machine, &common.volume))
     {
@@ -145,9 +139,11 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
         })?;
         return Err(error);
     }
-    caller.report(outcome, || match request.target.content {
-        Content::Raw => "it is connected: zvolt volumes shows its device".to_owned(),
-        Content::Filesystem { .. } => format!("it is on {}", path.display()),
+    caller.report(outcome, || match &request.target {
+        Published::Device(device) if device.content == Content::Raw => {
+            "it is connected: zvolt volumes shows its device".to_owned()
+        }
+        _ => format!("it is on {}", path.display()),
     })
 }
 
@@ -155,39 +151,26 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
 pub(super) fn publish(options: &Publish) -> Result<Exit> {
     let common = &options.common;
     let caller = Caller::new(common)?;
-    let published = options.context.published(&common.volume, &caller.node_id)?;
+    let target = options.context.published(&common.volume, &caller.node_id)?;
     let attached = path_or_default(options.attached.as_ref(), &common.volume);
     let staging_path = resolve_parent(&attached)?;
     let target_path = resolve_parent(&options.path)?;
     let is_read_only = is_read_only_at(&caller.machine, &common.volume, &staging_path);
-    let (mode, deadline) = (AccessMode::SingleNodeMultiWriter, Instant::now() + TIMEOUT);
-    let outcome = match published {
-        Published::Device(target) => {
-            let request = PublishRequest {
-                target_path,
-                mode,
-                access: access(options.read_only, target.read_only),
-                stage: StageRequest {
-                    volume: common.volume.clone(),
-                    staging_path,
-                    access: access(is_read_only, target.read_only),
-                    mount_flags: Vec::new(),
-                    secret: options.secrets.secret_for(&target)?,
-                    target,
-                },
-            };
-            caller.node.publish(&request, deadline)
-        }
-        Published::Share(target) => {
-            let request = PublishShare {
-                target_path,
-                mode,
-                access: access(options.read_only, target.read_only),
-                stage: share_request(common, &staging_path, is_read_only, target),
-            };
-            caller.node.publish_share(&request, deadline)
-        }
+    let deadline = Instant::now() + TIMEOUT;
+    let request = PublishRequest {
+        target_path,
+        mode: AccessMode::SingleNodeMultiWriter,
+        access: access(options.read_only, target.read_only()),
+        stage: StageRequest {
+            volume: common.volume.clone(),
+            staging_path,
+            access: access(is_read_only, target.read_only()),
+            mount_flags: Vec::new(),
+            secret: options.secrets.secret_for(&target)?,
+            target,
+        },
     };
+    let outcome = caller.node.publish(&request, deadline);
     caller.report(outcome, || format!("it is on {}", options.path.display()))
 }
 
@@ -220,25 +203,6 @@ pub(super) fn detach(options: &Detach) -> Result<Exit> {
     caller.report(outcome, || {
         format!("{volume} is not on this machine any more")
     })
-}
-
-fn make_folder(path: &Path) -> Result<()> {
-    fs::create_dir_all(path).with_context(|| format!("mkdir {}", path.display()))
-}
-
-fn share_request(
-    common: &Common,
-    staging_path: &Path,
-    read_only: bool,
-    target: SharedTarget,
-) -> StageShare {
-    StageShare {
-        volume: common.volume.clone(),
-        staging_path: staging_path.to_owned(),
-        access: access(read_only, target.read_only),
-        mount_flags: Vec::new(),
-        target,
-    }
 }
 
 /// Makes one call to the node's code, in this process.

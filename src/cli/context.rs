@@ -40,15 +40,11 @@ pub(super) struct SecretSource {
 
 impl SecretSource {
     /// The secret that the volume asks for, if there is a folder.
-    pub(super) fn secret_for(&self, target: &Target) -> Result<Option<NodeSecret>> {
-        let (Some(folder), Some(authentication)) = (&self.node_secrets, &target.authentication)
-        else {
+    pub(super) fn secret_for(&self, target: &Published) -> Result<Option<NodeSecret>> {
+        let (Some(folder), Some(name)) = (&self.node_secrets, target.secret_name()) else {
             return Ok(None);
         };
-        let (name, path) = (
-            authentication.secret(),
-            folder.join(authentication.secret()),
-        );
+        let path = folder.join(name);
         let content = std::fs::read(&path).with_context(|| path.display().to_string())?;
         let secret = NodeSecret::new(name, &Zeroizing::new(content));
         secret.map(Some).map_err(anyhow::Error::msg)

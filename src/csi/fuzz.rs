@@ -10,7 +10,7 @@ use zvolt_proto::csi::volume_capability::{
 };
 use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 
-use super::check::{self, Either};
+use super::check::{self, PublishCall, StageCall};
 use super::controller::WantedVolume;
 use super::notice::Notice;
 use super::topology;
@@ -150,7 +150,9 @@ pub fn node_volume(data: &[u8]) {
         secrets: fields.map('s'),
         ..csi::NodeStageVolumeRequest::default()
     };
-    if let Ok(Either::Device(request)) = check::stage(&stage, &kubelet_dir) {
+    if let Ok(call) = StageCall::new(&stage, &kubelet_dir)
+        && let Ok(request) = call.with_context(&stage.publish_context, &stage.secrets)
+    {
         check_path(&request.staging_path);
         for flag in &request.mount_flags {
             assert!(!flag.is_empty() && flag.len() <= 2 * MOUNT_FLAG_MAX);
@@ -166,7 +168,9 @@ pub fn node_volume(data: &[u8]) {
         secrets: stage.secrets,
         ..csi::NodePublishVolumeRequest::default()
     };
-    if let Ok(Either::Device(request)) = check::publish(&publish, &kubelet_dir) {
+    if let Ok(call) = PublishCall::new(&publish, &kubelet_dir)
+        && let Ok(request) = call.with_context(&publish.publish_context, &publish.secrets)
+    {
         check_path(&request.target_path);
     }
     let expand = csi::NodeExpandVolumeRequest {

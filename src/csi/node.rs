@@ -1,7 +1,6 @@
 //! The Node service. The kernel interfaces block, so each call runs on a blocking thread.
 
 use std::collections::HashMap;
-use std::mem::take;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,14 +18,13 @@ use zvolt_proto::csi::volume_usage::Unit;
 
 use super::admissions::{Admissions, Permit};
 use super::calls::{self, Calls, Work};
-use super::check::{self, Either};
+use super::check;
 use super::pod_waits::{PodCall, PodWaits};
 use super::status::{Kind, Refusal};
 use super::topology;
+use crate::model::publish::Published;
 use crate::node::health::{HealthProblem, Severity};
-use crate::node::{
-    self, KubeletDir, Node, PublishRequest, PublishShare, StageRequest, StageShare, Stats,
-};
+use crate::node::{self, KubeletDir, Node, StageRequest, Stats};
 
 const CAPABILITIES: [Rpc; 6] = [
     Rpc::StageUnstageVolume,
@@ -128,47 +126,12 @@ async fn run_blocking<T: Send + 'static, E: Into<Refusal> + Send + 'static>(
 
 fn stage(
     node: &Arc<Node>,
-    request: Either<StageRequest, StageShare>,
+    request: &StageRequest<Published>,
     deadline: Instant,
 ) -> Result<(), node::Error> {
-    match request {
-        Either::Device(stage) => {
-            node.stage(&stage, deadline)?;
-            if !stage.target.other_portals.is_empty() {
-                node.clone().add_paths(stage);
-            }
-            Ok(())
-        }
-        Either::Share(stage) => node.stage_share(&stage, deadline),
-    }
-}
-
-fn publish(
-    node: &Node,
-    request: &Either<PublishRequest, PublishShare>,
-    deadline: Instant,
-) -> Result<(), node::Error> {
-    match request {
-        Either::Device(publish) => node.publish(publish, deadline),
-        Either::Share(publish) => node.publish_share(publish, deadline),
-    }
-}
-
-/// Stages the volume of a publish, which kubelet takes for staged.
-fn stage_again(
-    node: &Arc<Node>,
-    request: &Either<PublishRequest, PublishShare>,
-    deadline: Instant,
-) -> Result<(), node::Error> {
-    let request = match request {
-        Either::Device(publish) => Either::Device(publish.stage.clone()),
-        Either::Share(publish) => Either::Share(publish.stage.clone()),
-    };
-    match stage(node, request, deadline) {
-        // It is staged with the other access. The publish knows what to do about that.
-        Err(error) if error.kind() == node::ErrorKind::AlreadyExists => Ok(()),
-        outcome => outcome,
-    }
+    node.stage(request, deadline)?;
+    node.clone().add_paths(request);
+    Ok(())
 }
 
 fn to_i64(number: u64) -> i64 {
@@ -231,26 +194,23 @@ impl csi::node_server::Node for NodeService {
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
         let (_waiting, caller) = oneshot::channel();
         self.calls
-            .serve(request, |mut message| {
-                let (volume, path, _) = check::stage_without_context(&message, self.kubelet_dir())?;
+            .serve(request, |message| {
+                let call = check::StageCall::new(&message, self.kubelet_dir())?;
+                let volume = call.volume.clone();
                 let Some(admissions) = &self.admissions else {
-                    let request = check::stage(&message, self.kubelet_dir())?;
+                    let request = call.with_context(&message.publish_context, &message.secrets)?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
-                        stage(node, request, deadline).map(|()| csi::NodeStageVolumeResponse {})
+                        stage(node, &request, deadline).map(|()| csi::NodeStageVolumeResponse {})
                     }));
                 };
-                let asked = (volume, path, take(&mut message.publish_context));
-                Ok(self.when_admitted(
-                    admissions,
-                    asked,
-                    caller,
-                    move |node, mut permit, deadline| {
-                        message.publish_context = take(&mut permit.context);
-                        stage(node, check::stage(&message, node.kubelet_dir())?, deadline)?;
-                        permit.set_staged();
-                        Ok(csi::NodeStageVolumeResponse {})
-                    },
-                ))
+                let asked = (volume, call.staging_path.clone(), message.publish_context);
+                let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
+                    let request = call.with_context(&permit.context, &message.secrets)?;
+                    stage(node, &request, deadline)?;
+                    permit.set_staged();
+                    Ok(csi::NodeStageVolumeResponse {})
+                };
+                Ok(self.when_admitted(admissions, asked, caller, act))
             })
             .await
     }
@@ -283,32 +243,31 @@ impl csi::node_server::Node for NodeService {
         let pod_call = PodCall::of(request.get_ref());
         let answer = self
             .calls
-            .serve(request, |mut message| {
-                let (volume, [_, path], _) =
-                    check::publish_without_context(&message, self.kubelet_dir())?;
+            .serve(request, |message| {
+                let call = check::PublishCall::new(&message, self.kubelet_dir())?;
+                let volume = call.stage.volume.clone();
                 let Some(admissions) = &self.admissions else {
-                    let request = check::publish(&message, self.kubelet_dir())?;
+                    let request = call.with_context(&message.publish_context, &message.secrets)?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
-                        publish(node, &request, deadline)
-                            .map(|()| csi::NodePublishVolumeResponse {})
+                        node.publish(&request, deadline)?;
+                        Ok(csi::NodePublishVolumeResponse {})
                     }));
                 };
-                let asked = (volume, path, take(&mut message.publish_context));
-                Ok(self.when_admitted(
-                    admissions,
-                    asked,
-                    caller,
-                    move |node, mut permit, deadline| {
-                        message.publish_context = take(&mut permit.context);
-                        let request = check::publish(&message, node.kubelet_dir())?;
-                        if !permit.is_staged() {
-                            stage_again(node, &request, deadline)?;
-                            permit.set_staged();
+                let asked = (volume, call.target_path.clone(), message.publish_context);
+                let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
+                    let request = call.with_context(&permit.context, &message.secrets)?;
+                    if !permit.is_staged() {
+                        match stage(node, &request.stage, deadline) {
+                            // It is staged with the other access. The publish knows what to do about that.
+                            Err(error) if error.kind() == node::ErrorKind::AlreadyExists => {}
+                            outcome => outcome?,
                         }
-                        publish(node, &request, deadline)?;
-                        Ok(csi::NodePublishVolumeResponse {})
-                    },
-                ))
+                        permit.set_staged();
+                    }
+                    node.publish(&request, deadline)?;
+                    Ok(csi::NodePublishVolumeResponse {})
+                };
+                Ok(self.when_admitted(admissions, asked, caller, act))
             })
             .await?;
         if let Some(call) = pod_call {

@@ -64,6 +64,22 @@ pub enum Published {
 }
 
 impl Published {
+    /// The name of the secret with which the node authenticates, if it needs one.
+    pub fn secret_name(&self) -> Option<&str> {
+        match self {
+            Self::Device(target) => target.authentication.as_ref().map(Authentication::secret),
+            Self::Share(_) => None,
+        }
+    }
+
+    /// Whether the node may only read.
+    pub fn read_only(&self) -> ReadOnly {
+        match self {
+            Self::Device(target) => target.read_only,
+            Self::Share(target) => target.read_only,
+        }
+    }
+
     /// Parses a publish context. No value in it is trusted.
     pub fn from_context(context: &HashMap<String, String>) -> Result<Self, BadContext> {
         if !context.contains_key(NFS_PATH) {

@@ -58,7 +58,7 @@ pub use inspect::stats::Stats;
 pub use inspect::{health, holders, orphans, survey};
 pub use paths::KubeletDir;
 pub use release::StagingMount;
-pub use request::{ExpandRequest, PublishRequest, PublishShare, StageRequest, StageShare};
+pub use request::{ExpandRequest, PublishRequest, StageRequest};
 pub use zvolt_kernel::preflight::{KUBELET_DIR, Roots};
 
 use attach::nvme::pins::Pins;

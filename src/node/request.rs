@@ -6,15 +6,15 @@ use zvolt_kernel::mount::Access;
 
 use crate::model::access::AccessMode;
 use crate::model::authentication::NodeSecret;
-use crate::model::publish::{SharedTarget, Target};
+use crate::model::publish::Target;
 
-/// A NodeStageVolume request for a block volume.
+/// A NodeStageVolume request. A call has the publish context of any kind of volume as `T`, and each way to attach gets its own.
 #[derive(Debug, Clone)]
-pub struct StageRequest {
+pub struct StageRequest<T = Target> {
     /// Volume handle.
     pub volume: String,
-    /// From the publish context: how the volume is reached, and what its device must be.
-    pub target: Target,
+    /// From the publish context: how the volume is reached, and what must be found there.
+    pub target: T,
     /// Where the filesystem is mounted. Nothing is mounted there for a raw block volume.
     pub staging_path: PathBuf,
     /// Whether this node may write, as the access mode, the publish context and the mount options say.
@@ -25,26 +25,25 @@ pub struct StageRequest {
     pub secret: Option<NodeSecret>,
 }
 
-/// A NodeStageVolume request for a filesystem volume.
-#[derive(Debug, Clone)]
-pub struct StageShare {
-    /// Volume handle.
-    pub volume: String,
-    /// From the publish context: where the volume is.
-    pub target: SharedTarget,
-    /// Where it is mounted.
-    pub staging_path: PathBuf,
-    /// Whether this node may write.
-    pub access: Access,
-    /// The caller's mount options without `ro` and `rw`.
-    pub mount_flags: Vec<String>,
+impl<T> StageRequest<T> {
+    /// The same request with another form of its publish context.
+    pub(super) fn with_target<U>(&self, target: U) -> StageRequest<U> {
+        StageRequest {
+            volume: self.volume.clone(),
+            target,
+            staging_path: self.staging_path.clone(),
+            access: self.access,
+            mount_flags: self.mount_flags.clone(),
+            secret: self.secret.clone(),
+        }
+    }
 }
 
-/// A NodePublishVolume request, by default for a block volume.
+/// A NodePublishVolume request.
 #[derive(Debug, Clone)]
-pub struct PublishRequest<S = StageRequest> {
+pub struct PublishRequest<T = Target> {
     /// The stage request that belongs to it. It is repeated when the staged mount has become unusable.
-    pub stage: S,
+    pub stage: StageRequest<T>,
     /// The pod's path.
     pub target_path: PathBuf,
     /// How many pods and nodes may use the volume at the same time.
@@ -53,8 +52,17 @@ pub struct PublishRequest<S = StageRequest> {
     pub access: Access,
 }
 
-/// A NodePublishVolume request for a filesystem volume.
-pub type PublishShare = PublishRequest<StageShare>;
+impl<T> PublishRequest<T> {
+    /// The same request with another form of its publish context.
+    pub(super) fn with_target<U>(&self, target: U) -> PublishRequest<U> {
+        PublishRequest {
+            stage: self.stage.with_target(target),
+            target_path: self.target_path.clone(),
+            mode: self.mode,
+            access: self.access,
+        }
+    }
+}
 
 /// A NodeExpandVolume request.
 #[derive(Debug, Clone)]

@@ -22,7 +22,7 @@ fn step_names(plan: &[impl Step]) -> Vec<&'static str> {
 impl Node {
     /// The steps of a NodeStageVolume.
     pub fn plan_stage(&self, request: &StageRequest) -> Steps {
-        let stage = Stage::new(self, request, &request.staging_path, Instant::now())?;
+        let stage = Stage::new(self, request, Instant::now())?;
         let unrecorded = &mut Timeline::start("dry run", &request.volume, None);
         Ok(match self.device_kind(&request.target) {
             DeviceKind::Nvme => {
@@ -36,7 +36,7 @@ impl Node {
 
     /// The steps of a NodePublishVolume.
     pub fn plan_publish(&self, request: &PublishRequest) -> Steps {
-        let call = Publish::new(self, request, &request.stage.staging_path, Instant::now())?;
+        let call = Publish::new(self, request, Instant::now())?;
         let observed = publish::observe(&call, self.device_kind(&request.stage.target))?;
         if publish_plan::must_restage(request, &observed) {
             return Ok(vec![publish::RESTAGE]); // The call observes again after this step, and plans the rest then.

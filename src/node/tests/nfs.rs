@@ -7,7 +7,6 @@ use crate::node::attach::nfs::Nfs;
 use crate::node::attach::nfs::plan::{
     PublishState, PublishStep, StageStep, Staging, check_request, publish,
 };
-use crate::node::{PublishShare, StageShare};
 
 const POD: &str = "/var/lib/kubelet/pod";
 const BIND: [PublishStep; 2] = [
@@ -15,8 +14,8 @@ const BIND: [PublishStep; 2] = [
     PublishStep::Bind(Access::ReadWrite),
 ];
 
-fn request() -> StageShare {
-    StageShare {
+fn request() -> StageRequest<SharedTarget> {
+    StageRequest {
         volume: "pvc-1".into(),
         target: SharedTarget {
             server: "10.0.0.1:2049".parse().expect("an address"),
@@ -27,11 +26,12 @@ fn request() -> StageShare {
         staging_path: "/var/lib/kubelet/s".into(),
         access: Access::ReadWrite,
         mount_flags: Vec::new(),
+        secret: None,
     }
 }
 
-fn publish_request() -> PublishShare {
-    PublishShare {
+fn publish_request() -> PublishRequest<SharedTarget> {
+    PublishRequest {
         stage: request(),
         target_path: "/var/lib/kubelet/t".into(),
         mode: AccessMode::SingleNodeMultiWriter,

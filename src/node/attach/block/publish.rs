@@ -8,7 +8,7 @@ use zvolt_kernel::mount;
 use super::ExpectedDevice;
 use super::publish_plan::{PublishState, Step, is_staging_unusable, must_restage, plan};
 use crate::model::access::AccessMode;
-use crate::model::publish::Content;
+use crate::model::publish::{Content, Published};
 use crate::node::attach::Publish;
 use crate::node::observe::{DeviceKind, PathState, mount_access};
 use crate::node::{Error, ErrorKind};
@@ -32,7 +32,8 @@ pub(crate) fn publish(
             if !observed.staging.is_gone() {
                 staging.unmount(deadline)?;
             }
-            node.stage(&request.stage, deadline)
+            let published = Published::Device(request.stage.target.clone());
+            node.stage(&request.stage.with_target(published), deadline)
         })?;
         observed = timeline.step("observe", || observe(publish, device_kind))?;
     }

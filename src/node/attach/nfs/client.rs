@@ -15,7 +15,7 @@ use crate::model::names;
 use crate::model::publish::SharedTarget;
 use crate::node::attach::Stage;
 use crate::node::paths::MountPoint;
-use crate::node::{Error, ErrorKind, Node, StageShare};
+use crate::node::{Error, ErrorKind, Node};
 use crate::ops::bounded::bounded;
 use crate::ops::turns::Turn;
 
@@ -25,7 +25,7 @@ const CLIENT_TURN: Duration = Duration::from_secs(1);
 const CONNECTIONS: &str = "nconnect=4";
 
 /// Mounts the volume on the staging path. The wait for the server ends at the deadline.
-pub(super) fn mount(stage: &Stage<'_, StageShare>) -> Result<(), Error> {
+pub(super) fn mount(stage: &Stage<'_, SharedTarget>) -> Result<(), Error> {
     let (request, staging, deadline) = (stage.request, &stage.staging, stage.deadline);
     let SharedTarget { server, share, .. } = &request.target;
     let source = source_of(*server, &share.path());

@@ -10,9 +10,10 @@ use zvolt_kernel::mount::Access;
 
 use super::{Attach, Publish, Stage};
 use crate::model::access::AccessMode;
+use crate::model::publish::SharedTarget;
 use crate::node::observe::PathState;
 use crate::node::paths::MountPoint;
-use crate::node::{Error, ErrorKind, Node, StageShare};
+use crate::node::{Error, ErrorKind, Node, StageRequest};
 use crate::ops::{Step as _, Timeline};
 
 pub(crate) use client::ask_server;
@@ -22,11 +23,11 @@ use plan::{PublishState, PublishStep, StageStep, Staging, mount_of};
 pub(crate) struct Nfs;
 
 impl Attach for Nfs {
-    type Request = StageShare;
+    type Target = SharedTarget;
     type Observed = Staging;
     type Step = StageStep;
 
-    fn observe(stage: &Stage<'_, StageShare>, timeline: &mut Timeline) -> Result<Staging, Error> {
+    fn observe(stage: &Stage<'_, SharedTarget>, timeline: &mut Timeline) -> Result<Staging, Error> {
         let (observer, staging) = (stage.node.observer(), &stage.staging);
         let state = timeline.step("observe", || observer.path_state(staging))?;
         let Some(mounted) = mount_of(&stage.request.volume, &state) else {
@@ -41,12 +42,15 @@ impl Attach for Nfs {
         }
     }
 
-    fn plan(request: &StageShare, observed: &Staging) -> Result<Vec<StageStep>, Error> {
+    fn plan(
+        request: &StageRequest<SharedTarget>,
+        observed: &Staging,
+    ) -> Result<Vec<StageStep>, Error> {
         plan::stage(request, observed)
     }
 
     fn run(
-        stage: &Stage<'_, StageShare>,
+        stage: &Stage<'_, SharedTarget>,
         plan: &[StageStep],
         timeline: &mut Timeline,
     ) -> Result<(), Error> {
@@ -59,7 +63,7 @@ impl Attach for Nfs {
         })
     }
 
-    fn publish(publish: &Publish<'_, StageShare>, timeline: &mut Timeline) -> Result<(), Error> {
+    fn publish(publish: &Publish<'_, SharedTarget>, timeline: &mut Timeline) -> Result<(), Error> {
         let observed = timeline.step("observe", || observe_publish(publish))?;
         let plan = plan::publish(publish.request, &observed)?;
         plan.iter().try_for_each(|step| {
@@ -72,7 +76,7 @@ impl Attach for Nfs {
     }
 }
 
-fn observe_publish(publish: &Publish<'_, StageShare>) -> Result<PublishState, Error> {
+fn observe_publish(publish: &Publish<'_, SharedTarget>) -> Result<PublishState, Error> {
     let (request, observer) = (publish.request, publish.node.observer());
     let mut observed = PublishState {
         staging: observer.path_state(&publish.staging)?,

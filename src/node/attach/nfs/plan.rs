@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use zvolt_kernel::mount::Access;
 
 use crate::model::access::AccessMode;
+use crate::model::publish::SharedTarget;
 use crate::node::error::{failed_precondition, not_a_directory_error};
 use crate::node::observe::{MountedDevice, PathState};
-use crate::node::{Error, ErrorKind, PublishShare, StageShare};
+use crate::node::{Error, ErrorKind, PublishRequest, StageRequest};
 use crate::ops;
 
 /// Options that a mount gets by its publish context, or that would lead it elsewhere.
@@ -90,7 +91,7 @@ impl ops::Step for PublishStep {
 }
 
 /// Refuses the publish context of another volume, and mount options that would lead to another server (rule 12).
-pub(crate) fn check_request(request: &StageShare) -> Result<(), Error> {
+pub(crate) fn check_request(request: &StageRequest<SharedTarget>) -> Result<(), Error> {
     if request.target.share.handle != request.volume {
         return Err(Error::new(
             ErrorKind::InvalidArgument,
@@ -114,7 +115,10 @@ pub(crate) fn check_request(request: &StageShare) -> Result<(), Error> {
     }
 }
 
-pub(super) fn stage(request: &StageShare, observed: &Staging) -> Result<Vec<StageStep>, Error> {
+pub(super) fn stage(
+    request: &StageRequest<SharedTarget>,
+    observed: &Staging,
+) -> Result<Vec<StageStep>, Error> {
     let path = &request.staging_path;
     match observed {
         Staging::Working(access) => {
@@ -130,7 +134,7 @@ pub(super) fn stage(request: &StageShare, observed: &Staging) -> Result<Vec<Stag
 }
 
 pub(crate) fn publish(
-    request: &PublishShare,
+    request: &PublishRequest<SharedTarget>,
     observed: &PublishState,
 ) -> Result<Vec<PublishStep>, Error> {
     let (stage, path) = (&request.stage, &request.target_path);

@@ -14,6 +14,7 @@ use zvolt_kernel::error::Errno;
 use zvolt_kernel::nvme::{self, Discovery, HostIdentity};
 
 use super::connection;
+use crate::model::publish::Published;
 use crate::model::subsystem::Subsystem;
 use crate::node::{Node, StageRequest};
 
@@ -89,8 +90,12 @@ impl Node {
 
     /// Adds the other paths to a volume that has just been staged, in the background. A portal that does not answer is connected as
     /// soon as it does.
-    pub fn add_paths(self: Arc<Self>, request: StageRequest) {
-        let target = &request.target;
+    pub fn add_paths(self: Arc<Self>, request: &StageRequest<Published>) {
+        let target = match &request.target {
+            Published::Device(target) if !target.other_portals.is_empty() => target,
+            _ => return,
+        };
+        let request = request.with_target(target.clone());
         let portals = [target.portal]
             .into_iter()
             .chain(target.other_portals.clone());

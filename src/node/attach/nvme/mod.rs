@@ -13,6 +13,7 @@ mod steps;
 
 use super::block::{self, stage_plan};
 use super::{Attach, Publish, Stage};
+use crate::model::publish::Target;
 use crate::node::observe::DeviceKind;
 use crate::node::{Error, StageRequest};
 use crate::ops::Timeline;
@@ -20,7 +21,7 @@ use crate::ops::Timeline;
 pub(crate) struct Nvme;
 
 impl Attach for Nvme {
-    type Request = StageRequest;
+    type Target = Target;
     type Observed = stage_plan::StageState;
     type Step = stage_plan::Step<plan::NvmeStep>;
 

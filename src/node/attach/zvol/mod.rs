@@ -8,6 +8,7 @@ use super::block::stage::{StagedDevice, observe};
 use super::block::stage_plan::{self, StageState, Step};
 use super::nvme::disconnect;
 use super::{Attach, Publish, Stage};
+use crate::model::publish::Target;
 use crate::node::observe::DeviceKind;
 use crate::node::{Error, ErrorKind, StageRequest};
 use crate::ops::{self, Timeline};
@@ -18,7 +19,7 @@ use plan::ZvolStep;
 pub(crate) struct Zvol;
 
 impl Attach for Zvol {
-    type Request = StageRequest;
+    type Target = Target;
     type Observed = StageState;
     type Step = Step<ZvolStep>;
 

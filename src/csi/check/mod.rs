@@ -1,0 +1,13 @@
+//! Checks every request before anything is done with it: what arrives by RPC is data (rule 12).
+
+mod capabilities;
+mod ids;
+mod node_calls;
+mod paths;
+#[cfg(test)]
+mod tests;
+
+pub(super) use capabilities::{capabilities, capability};
+pub(super) use ids::{VolumeId, handle, handle_or_not_found, id, node_id, string, volume_id};
+pub(super) use node_calls::{PublishCall, StageCall, expand};
+pub(super) use paths::{any_path, kubelet_path, optional_path};
