@@ -6,7 +6,7 @@ use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use serde_json::Value;
 use zeroize::Zeroizing;
@@ -18,7 +18,7 @@ use crate::agent::adopt;
 use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::{Content, Published, Target};
-use crate::model::volume::{Volume, VolumeMode};
+use crate::model::volume::{Volume, VolumeMode, VolumeType};
 use crate::node::KUBELET_DIR;
 
 /// Where to read the publish context.
@@ -139,14 +139,15 @@ fn target_from_zvol(volume: &str, node_id: &str) -> Result<Target> {
     let known = found
         .volume
         .map_err(|why| anyhow!("{}: {why}", found.dataset))?;
-    ensure!(
-        known.is_zvol(),
-        "volume {volume} is a filesystem of this host, which is mounted without zvolt: \
-         mount -i -t zfs {} PATH",
-        found.dataset
-    );
-    local_target(&known, found.dataset)
-        .ok_or_else(|| anyhow!("the zvol of volume {volume} has no recorded identifiers"))
+    match known.spec.volume_type {
+        VolumeType::Block => local_target(&known, found.dataset)
+            .ok_or_else(|| anyhow!("the zvol of volume {volume} has no recorded identifiers")),
+        VolumeType::Filesystem => bail!(
+            "volume {volume} is a filesystem of this host, which is mounted without zvolt: \
+             mount -i -t zfs {} PATH",
+            found.dataset
+        ),
+    }
 }
 
 fn local_target(volume: &Volume, dataset: String) -> Option<Target> {

@@ -13,6 +13,7 @@ use zvolt_kernel::dhchap::{DhchapKey, DhchapKeys};
 use zvolt_kernel::keyring::TlsKey;
 
 use super::names::is_label_value;
+use super::values::parse_variant;
 
 /// The shortest secret, in bytes.
 const MIN_LENGTH: usize = 32;
@@ -42,9 +43,7 @@ impl Method {
 
     /// Parses the name in the API.
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::Chap, Self::MutualChap, Self::Tls]
-            .into_iter()
-            .find(|method| method.as_str() == name)
+        parse_variant(name)
     }
 }
 

@@ -216,8 +216,7 @@ pub fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
     let was = |kind| before.condition(kind);
     let mut events = Vec::new();
     if let Some(event) = ready_event(was("Ready"), after.condition("Ready"), subject()) {
-        events.extend(claim_event(after, &event));
-        events.push(event);
+        events.extend(with_claim_event(after, event));
     }
     events.extend(rejection_event(was("Applied"), after));
     events.extend(write_cache_events(before, after));
@@ -251,8 +250,7 @@ fn write_cache_events(before: &Volume, after: &Volume) -> Vec<Event> {
         let (note, subject) = (now.message.clone(), Subject::of(Kind::Volume, after));
         if kind == write_cache::LOST_CONDITION || now.reason == volume::reason::FLUSH_IGNORED {
             let event = Event::warning(ACTION, &now.reason, note, subject);
-            events.extend(claim_event(after, &event));
-            events.push(event);
+            events.extend(with_claim_event(after, event));
         } else if before.status.was_ready {
             events.push(Event::normal(
                 ACTION,
@@ -313,13 +311,10 @@ pub fn of_pools(before: Option<&[PoolStatus]>, after: &StorageNode) -> Vec<Event
             let note = format!(
                 "pool {name} has left {node}: kubectl get pools.zfs.csi.randomvariable.co.uk says who has it"
             );
-            let subject = Subject::of(Kind::StorageNode, after);
-            events.push(Event::normal(
-                "ObservePool",
-                reason::POOL_MOVED,
-                note,
-                subject,
-            ));
+            events.push(Event {
+                severity: Severity::Normal,
+                ..warning(reason::POOL_MOVED, note)
+            });
         }
     }
     for pool in pools {
@@ -392,10 +387,7 @@ pub fn filesystem_repaired(volume: &Volume) -> Vec<Event> {
     );
     let subject = Subject::of(Kind::Volume, volume);
     let event = Event::warning("Mend", reason::REPAIRED, note, subject);
-    claim_event(volume, &event)
-        .into_iter()
-        .chain([event.clone()])
-        .collect()
+    with_claim_event(volume, event)
 }
 
 /// The Event for a change of the `Ready` condition: it became false, is false for another reason, or is true again.
@@ -440,17 +432,17 @@ fn rejection_event(before: Option<&Condition>, volume: &Volume) -> Option<Event>
     Some(Event::warning("Modify", reason, note, subject))
 }
 
-/// Repeats an Event for the claim for which the volume was created.
-fn claim_event(volume: &Volume, event: &Event) -> Option<Event> {
-    let claim = volume.spec.claim.as_ref()?;
-    if !volume.status.was_ready || volume.is_deleting() {
-        return None;
-    }
+/// An Event, preceded by its copy for the claim for which the volume was created.
+fn with_claim_event(volume: &Volume, event: Event) -> Vec<Event> {
+    let is_in_use = volume.status.was_ready && !volume.is_deleting();
+    let Some(claim) = volume.spec.claim.as_ref().filter(|_| is_in_use) else {
+        return vec![event];
+    };
     // external-provisioner names a volume after the claim's uid. With it, the Event is not shown for a later claim that
     // has the same name.
     let uid = volume.spec.vol_name.strip_prefix("pvc-");
     let uid = uid.filter(|uid| Uuid::try_parse(uid).is_ok());
-    Some(Event {
+    let copy = Event {
         subject: Subject {
             kind: Kind::Claim {
                 namespace: claim.namespace.clone(),
@@ -459,7 +451,8 @@ fn claim_event(volume: &Volume, event: &Event) -> Option<Event> {
             uid: uid.unwrap_or_default().to_owned(),
         },
         ..event.clone()
-    })
+    };
+    vec![copy, event]
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ pub mod access;
 pub mod authentication;
 pub mod capability;
 pub mod capacity;
+mod earlier_formats;
 pub mod encryption;
 pub mod event;
 pub mod mkfs;
@@ -48,8 +49,6 @@ pub fn truncate(text: &str, max: usize) -> String {
     if text.len() <= max {
         return text.to_owned();
     }
-    let end = (0..=max.saturating_sub(MORE.len_utf8()))
-        .rev()
-        .find(|end| text.is_char_boundary(*end));
-    format!("{}{MORE}", &text[..end.unwrap_or(0)])
+    let end = text.floor_char_boundary(max.saturating_sub(MORE.len_utf8()));
+    format!("{}{MORE}", &text[..end])
 }

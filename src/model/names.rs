@@ -176,10 +176,7 @@ pub type Tag = [u8; 8];
 
 /// The tag of the volume with this handle.
 pub fn tag(handle: &str) -> Tag {
-    let mut tag = Tag::default();
-    let digest = Uuid::new_v5(&uuid_namespace(), format!("handle:{handle}").as_bytes());
-    tag.copy_from_slice(&digest.as_bytes()[..8]);
-    tag
+    nguid_tag(derived_uuid(&format!("handle:{handle}")).as_bytes())
 }
 
 /// The tag in the NGUID of a pooled volume's namespace.
@@ -225,7 +222,7 @@ pub fn is_node_label(text: &str) -> bool {
 /// The host NQN with which a node connects to a subsystem that asks for authentication. The kernel's target keeps keys by host
 /// NQN, so that a node needs one for each.
 pub fn authenticated_host_nqn(host_nqn: &str, subsystem_nqn: &str) -> String {
-    let digest = Uuid::new_v5(&uuid_namespace(), subsystem_nqn.as_bytes());
+    let digest = derived_uuid(subsystem_nqn);
     format!("{host_nqn}:{}", digest.simple())
 }
 
@@ -253,7 +250,7 @@ pub fn node_of(host_nqn: &str) -> &str {
 /// The trace ID of all work on a volume (W3C Trace Context, "trace-id"). It is derived from the handle, so that every
 /// process finds the same one.
 pub fn trace_id(handle: &str) -> Uuid {
-    Uuid::new_v5(&uuid_namespace(), format!("trace:{handle}").as_bytes())
+    derived_uuid(&format!("trace:{handle}"))
 }
 
 /// The host NQN with which the agent of a storage host connects to its own target.
@@ -264,7 +261,7 @@ pub fn agent_nqn(node_id: &str) -> String {
 /// The host ID for a host NQN. The kernel requires both, and rejects a host ID that it already knows with another host
 /// NQN.
 pub fn host_id(host_nqn: &str) -> Uuid {
-    Uuid::new_v5(&uuid_namespace(), format!("host:{host_nqn}").as_bytes())
+    derived_uuid(&format!("host:{host_nqn}"))
 }
 
 /// Maximum length of a node ID (CSI spec, NodeGetInfo).
@@ -318,12 +315,7 @@ pub struct Identity {
 impl Identity {
     /// Derives the identifiers from the GUIDs of the pool and the dataset.
     pub fn new(pool_guid: u64, dataset_guid: u64) -> Self {
-        let derive = |what: &str| {
-            Uuid::new_v5(
-                &uuid_namespace(),
-                format!("{what}:{pool_guid}:{dataset_guid}").as_bytes(),
-            )
-        };
+        let derive = |what: &str| derived_uuid(&format!("{what}:{pool_guid}:{dataset_guid}"));
         Self {
             namespace_uuid: derive("namespace"),
             nguid: *derive("nguid").as_bytes(),
@@ -334,12 +326,7 @@ impl Identity {
     /// The identifiers of the namespace with number `nsid`, which is used only once in a pool. The NGUID begins with
     /// the [`Tag`] of the handle. There is no filesystem UUID.
     pub fn of_namespace(handle: &str, pool_guid: u64, nsid: u32) -> Self {
-        let derive = |what: &str| {
-            Uuid::new_v5(
-                &uuid_namespace(),
-                format!("{what}:{pool_guid}:{nsid}").as_bytes(),
-            )
-        };
+        let derive = |what: &str| derived_uuid(&format!("{what}:{pool_guid}:{nsid}"));
         Self {
             namespace_uuid: derive("admission"),
             nguid: *derive("admission-nguid").as_bytes(),
@@ -360,23 +347,26 @@ impl Identity {
     pub fn nguid_hex(&self) -> String {
         Uuid::from_bytes(self.nguid).simple().to_string()
     }
-
-    /// The subsystem's serial number: 20 hex digits.
-    pub fn serial(&self) -> String {
-        let mut digits = self.namespace_uuid.simple().to_string();
-        digits.truncate(20);
-        digits
-    }
 }
 
-/// The UUID namespace (RFC 9562, version 5) of all UUIDs that zvolt derives.
-pub(super) fn uuid_namespace() -> Uuid {
-    Uuid::new_v5(&Uuid::NAMESPACE_DNS, PROPERTY_PREFIX.as_bytes())
+/// The UUID that zvolt derives from a text (RFC 9562, version 5).
+pub(super) fn derived_uuid(text: &str) -> Uuid {
+    let namespace = Uuid::new_v5(&Uuid::NAMESPACE_DNS, PROPERTY_PREFIX.as_bytes());
+    Uuid::new_v5(&namespace, text.as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Identity {
+        /// The subsystem's serial number: 20 hex digits.
+        pub fn serial(&self) -> String {
+            let mut digits = self.namespace_uuid.simple().to_string();
+            digits.truncate(20);
+            digits
+        }
+    }
 
     #[test]
     fn a_label_is_its_own_handle() {

@@ -10,7 +10,7 @@ use super::authentication;
 use super::encryption::{Encryption, retention_seconds};
 use super::values::{
     Suffixes, one_of, parse_block_size, parse_compression, parse_label, parse_mode, parse_networks,
-    parse_number, parse_object_name, parse_pools,
+    parse_number, parse_object_name, parse_pools, parse_variant,
 };
 use super::volume::{
     AttachMode, Claim, DeletionPolicy, FsType, Provisioning, RootDirectory, Tuning, VolumeType,
@@ -231,12 +231,7 @@ impl Parameters {
         let pools = given
             .parse(POOL, parse_pools)?
             .ok_or_else(|| invalid(POOL, "is missing: set it to the ZFS pool for the volume"))?;
-        let volume_type = given.parse(TYPE, |text| match text {
-            "block" => Some(VolumeType::Block),
-            "filesystem" => Some(VolumeType::Filesystem),
-            _ => None,
-        })?;
-        let volume_type = volume_type.unwrap_or_default();
+        let volume_type = given.parse(TYPE, parse_variant)?.unwrap_or_default();
         given.parse(TRANSPORT, |text| (text == "nvme-tcp").then_some(()))?;
         given.parse(PV_NAME, parse_object_name)?;
         let claim = match (
@@ -246,13 +241,8 @@ impl Parameters {
             (Some(namespace), Some(name)) => Some(Claim { namespace, name }),
             _ => None,
         };
-        let provisioning = given.parse(PROVISIONING, |text| match text {
-            "thin" => Some(Provisioning::Thin),
-            "thick" => Some(Provisioning::Thick),
-            _ => None,
-        })?;
         let explicit = Changes {
-            provisioning,
+            provisioning: given.parse(PROVISIONING, parse_variant)?,
             ..Changes::parse_any_time(&given)?
         };
         let authentication = given.parse(AUTHENTICATION, authentication::Method::parse)?;
@@ -291,11 +281,7 @@ impl Parameters {
             tuning: explicit.clone().apply(&Tuning::default()),
             explicit,
             deletion_policy: given
-                .parse(RECLAIM_POLICY, |text| match text {
-                    "Delete" => Some(DeletionPolicy::Delete),
-                    "Retain" => Some(DeletionPolicy::Retain),
-                    _ => None,
-                })?
+                .parse(RECLAIM_POLICY, parse_variant)?
                 .unwrap_or_default(),
             encryption: given.parse(ENCRYPTION, Encryption::parse)?,
             claim,

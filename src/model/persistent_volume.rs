@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::DRIVER_NAME as DRIVER;
-use super::volume::Volume;
+use super::volume::{Volume, VolumeType};
 
 /// The label of a Node that has its network domain.
 pub const NETWORK_DOMAIN_LABEL: &str = "topology.zfs.csi.randomvariable.co.uk/network";
@@ -16,6 +16,10 @@ pub fn persistent_volume(volume: &Volume, class: &str) -> Value {
     if let Some(fs_type) = volume.filesystem_on_zvol() {
         csi["fsType"] = json!(fs_type.as_str());
     }
+    let access_mode = match spec.volume_type {
+        VolumeType::Block => "ReadWriteOnce",
+        VolumeType::Filesystem => "ReadWriteMany",
+    };
     let mut object = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
@@ -25,7 +29,7 @@ pub fn persistent_volume(volume: &Volume, class: &str) -> Value {
         },
         "spec": {
             "capacity": {"storage": spec.capacity.to_string()},
-            "accessModes": [if volume.is_zvol() { "ReadWriteOnce" } else { "ReadWriteMany" }],
+            "accessModes": [access_mode],
             "volumeMode": spec.volume_mode,
             "persistentVolumeReclaimPolicy": "Retain",
             "storageClassName": class,

@@ -10,7 +10,8 @@ use super::authentication::Authentication;
 use super::names::is_node_id;
 use super::quote;
 use super::share::Share;
-use super::volume::FsType;
+use super::values::parse_variant;
+use super::volume::{FsType, VolumeMode};
 
 /// Where a node finds a volume, and what it must find there. None of it is secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -203,23 +204,13 @@ impl Target {
 
     /// Parses a publish context. No value in it is trusted.
     pub fn from_context(context: &HashMap<String, String>) -> Result<Self, BadContext> {
-        let is_block = parse_entry(
-            context,
-            VOLUME_MODE,
-            "Filesystem or Block",
-            |mode| match mode {
-                "Filesystem" => Some(false),
-                "Block" => Some(true),
-                _ => None,
-            },
-        )?;
-        let content = if is_block {
-            Content::Raw
-        } else {
-            Content::Filesystem {
+        let content = match parse_entry(context, VOLUME_MODE, "Filesystem or Block", parse_variant)?
+        {
+            VolumeMode::Block => Content::Raw,
+            VolumeMode::Filesystem => Content::Filesystem {
                 fs_type: parse_entry(context, FS_TYPE, "ext4 or xfs", FsType::parse)?,
                 uuid: parse_entry(context, FILESYSTEM_UUID, "a UUID", |v| v.parse().ok())?,
-            }
+            },
         };
         Ok(Self {
             nqn: parse_entry(context, NQN, "an NQN of at most 223 bytes", |v| {

@@ -7,8 +7,9 @@
 use std::net::IpAddr;
 
 use sha2::{Digest, Sha256};
-use uuid::{Builder, Uuid, Version};
+use uuid::{Builder, Uuid};
 
+use super::earlier_formats;
 use super::names::{self, Tag, is_handle};
 
 /// The path of one admission, below the root of the server.
@@ -55,16 +56,9 @@ impl Share {
 
     /// The identifier of the filesystem in the file handles of the client with this address. It begins with the volume's [`Tag`],
     /// by which nodes recognise it, and the server finds it.
-    ///
-    /// The address counts only for an admission that an earlier release has made, whose token is a UUID of another version. Its node
-    /// has file handles with the address in them, and would take any others for those of another filesystem.
     pub fn id_for(&self, client: IpAddr) -> [u8; 16] {
         let mut digest = Sha256::new().chain_update(self.token.as_bytes());
-        if self.token.get_version() != Some(Version::Custom) {
-            let address = match client.to_canonical() {
-                IpAddr::V4(address) => address.to_ipv6_mapped(),
-                IpAddr::V6(address) => address,
-            };
+        if let Some(address) = earlier_formats::address_in_file_handles(self.token, client) {
             digest.update(address.octets());
         }
         let digest = digest.finalize();

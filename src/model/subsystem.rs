@@ -2,12 +2,10 @@
 //!
 //! A node keeps no state files, and finds the controllers of a volume by these names. The names do not contain the
 //! storage host, so that another machine can serve the pool under the same names.
-//!
-//! "Format 1" is the layout that the first version of zvolt gave its subsystems. Existing ones are still served.
 
-use uuid::Uuid;
-
-use super::access::ReadOnly;
+use super::earlier_formats;
+#[cfg(test)]
+pub use super::earlier_formats::volume_nqn as format1;
 use super::names::{self, NQN_PREFIX};
 
 /// An empty subsystem that no host may use. It is linked to every port, because a port only listens while a subsystem
@@ -84,12 +82,12 @@ impl<'a> Subsystem<'a> {
             Self::Readers { pool, handle, nsid } => {
                 format!("{NQN_PREFIX}.readers:{pool}:{handle}:{nsid}")
             }
-            Self::Format1Volume { handle } => format!("{NQN_PREFIX}:{handle}"),
+            Self::Format1Volume { handle } => earlier_formats::volume_nqn(handle),
             Self::Format1Pooled {
                 owner,
                 node,
                 number,
-            } => format!("{NQN_PREFIX}.pooled:{owner}:{node}:{number}"),
+            } => earlier_formats::pooled_nqn(owner, node, *number),
         }
     }
 
@@ -100,9 +98,6 @@ impl<'a> Subsystem<'a> {
         let node = |text: &'a str| names::is_node_label(text).then_some(text);
         let volume = |text: &'a str| names::is_handle(text).then_some(text);
         let subsystem = match (kind, parts.as_slice()) {
-            ("", [handle]) => Self::Format1Volume {
-                handle: volume(handle)?,
-            },
             (".pool", [pool, label, number]) => Self::Pool {
                 pool: pool.parse().ok()?,
                 node: node(label)?,
@@ -119,12 +114,7 @@ impl<'a> Subsystem<'a> {
                 handle: volume(handle)?,
                 nsid: nsid.parse().ok()?,
             },
-            (".pooled", [owner, label, number]) => Self::Format1Pooled {
-                owner: node(owner)?,
-                node: node(label)?,
-                number: number.parse().ok()?,
-            },
-            _ => return None,
+            _ => earlier_formats::parse_subsystem(kind, &parts)?,
         };
         // Every subsystem has exactly one name: `01` for `1` is rejected, for example.
         (subsystem.nqn() == nqn).then_some(subsystem)
@@ -161,48 +151,15 @@ impl<'a> Subsystem<'a> {
         }
     }
 
-    /// The storage host, if the name says it.
-    pub fn storage_host(&self) -> Option<&'a str> {
-        match *self {
-            Self::Format1Pooled { owner, .. } => Some(owner),
-            _ => None,
-        }
-    }
-
-    /// Whether a host can stay in this subsystem when it is to be a reader, or a writer.
-    pub fn suits(&self, access: ReadOnly) -> bool {
-        match self {
-            Self::Format1Volume { .. } => true,
-            _ => access.is_set() == matches!(self, Self::Readers { .. }),
-        }
-    }
-
     /// The GUID of the pool; `None` in format 1.
     pub fn pool(&self) -> Option<u64> {
         match self {
             Self::Pool { pool, .. } | Self::Volume { pool, .. } | Self::Readers { pool, .. } => {
                 Some(*pool)
             }
-            Self::Format1Volume { .. } | Self::Format1Pooled { .. } => None,
+            _ => None,
         }
     }
-
-    /// The serial number, 20 hex digits. `namespace` is the UUID of its first namespace, from which format 1 derived it.
-    pub fn serial(&self, namespace: Uuid) -> String {
-        let uuid = match self {
-            Self::Format1Volume { .. } => namespace,
-            _ => Uuid::new_v5(&names::uuid_namespace(), self.nqn().as_bytes()),
-        };
-        let mut digits = uuid.simple().to_string();
-        digits.truncate(20);
-        digits
-    }
-}
-
-/// The NQN of a volume's own subsystem in format 1.
-#[cfg(test)]
-pub fn format1(handle: &str) -> String {
-    Subsystem::Format1Volume { handle }.nqn()
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use serde::de::{DeserializeOwned, value};
+
 use super::names;
 use super::network::Network;
 
@@ -52,6 +54,11 @@ pub(super) enum Suffixes {
     Binary,
     /// No suffix.
     None,
+}
+
+/// Parses a variant of an enum by the name that it has in the API.
+pub(super) fn parse_variant<T: DeserializeOwned>(name: &str) -> Option<T> {
+    T::deserialize(value::StrDeserializer::<value::Error>::new(name)).ok()
 }
 
 /// Makes a parser that accepts the given values of a ZFS property and no others.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::access::AccessMode;
+use super::earlier_formats;
 use super::names::{self, Identity};
 pub use super::object::{Condition, Metadata};
 use super::object::{Object, object_parts};
@@ -14,7 +15,6 @@ use super::workload::PodRef;
 use super::write_cache::{self, CacheMode};
 
 mod admission;
-mod earlier_formats;
 pub mod reason;
 mod spec;
 
@@ -216,14 +216,6 @@ pub struct VolumeStatus {
     pub was_ready: bool,
 }
 
-#[cfg(test)]
-impl VolumeStatus {
-    /// The admissions as they are stored.
-    pub fn namespaces(&self) -> Vec<NamespaceAdmission> {
-        self.admissions.iter().cloned().map(Into::into).collect()
-    }
-}
-
 impl Object for Volume {
     const KIND: &'static str = "volume";
     const PLURAL: &'static str = "volumes";
@@ -390,6 +382,13 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl VolumeStatus {
+        /// The admissions as they are stored.
+        pub fn namespaces(&self) -> Vec<NamespaceAdmission> {
+            self.admissions.iter().cloned().map(Into::into).collect()
+        }
+    }
 
     #[test]
     fn an_admission_has_room_for_the_addresses_of_two_connections() {

@@ -141,12 +141,13 @@ pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Resu
         )));
     }
     capability.check_type(spec.volume_type)?;
-    let fs_type = capability.fs_type.filter(|_| volume.is_zvol());
-    if let Some(asked) = fs_type.filter(|asked| *asked != spec.fs_type) {
+    if let (Some(asked), Some(has)) = (capability.fs_type, volume.filesystem_on_zvol())
+        && asked != has
+    {
         return Err(Refusal::invalid(format!(
             "volume_capability asks for {}, but the filesystem of volume {handle} is {}",
             asked.as_str(),
-            spec.fs_type.as_str()
+            has.as_str()
         )));
     }
     Ok(())

@@ -235,22 +235,16 @@ pub fn choose_pool(
         .iter()
         .filter(|c| demand.bytes <= c.total && c.can_take(demand))
         .min_by_key(|c| (c.rank, Reverse(c.unclaimed), c.node, &c.pool.name));
-    chosen.map_or_else(
-        || {
-            Err(PlacementError::Full {
-                bytes: demand.bytes,
-                free: describe(&candidates, |c| format!("has {} left", c.free)),
-            })
-        },
-        |chosen| {
-            Ok(Placement {
-                node: chosen.node.to_owned(),
-                pool: chosen.pool.name.clone(),
-                health: chosen.pool.health.clone(),
-                network_domain: chosen.domain.map(str::to_owned),
-            })
-        },
-    )
+    let chosen = chosen.ok_or_else(|| PlacementError::Full {
+        bytes: demand.bytes,
+        free: describe(&candidates, |c| format!("has {} left", c.free)),
+    })?;
+    Ok(Placement {
+        node: chosen.node.to_owned(),
+        pool: chosen.pool.name.clone(),
+        health: chosen.pool.health.clone(),
+        network_domain: chosen.domain.map(str::to_owned),
+    })
 }
 
 /// How much space is left for new volumes.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::authentication;
 use crate::model::names;
+use crate::model::values::parse_variant;
 
 /// How the storage came to be managed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,9 +83,7 @@ impl AttachMode {
 
     /// Parses the name in the API.
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::PerVolume, Self::Pooled]
-            .into_iter()
-            .find(|mode| mode.as_str() == name)
+        parse_variant(name)
     }
 }
 
@@ -168,11 +167,7 @@ impl FsType {
 
     /// Parses the name in the kernel.
     pub fn parse(name: &str) -> Option<Self> {
-        match name {
-            "ext4" => Some(Self::Ext4),
-            "xfs" => Some(Self::Xfs),
-            _ => None,
-        }
+        parse_variant(name)
     }
 }
 

@@ -1,14 +1,88 @@
-//! Fills in what earlier releases left out of a Volume's status. The names of their subsystems are in [`Subsystem`].
+//! Reads what earlier releases have left behind: the names of their subsystems, the gaps in a Volume's status, and their NFS file
+//! handles.
+//!
+//! "Format 1" is the layout that the first version of zvolt gave its subsystems. They are served for as long as a node uses them.
 
-use super::{Admission, NamespaceAdmission, Volume};
-use crate::model::names::Identity;
-use crate::model::subsystem::Subsystem;
+use std::net::{IpAddr, Ipv6Addr};
+
+use uuid::{Uuid, Version};
+
+use super::access::ReadOnly;
+use super::names::{self, Identity, NQN_PREFIX};
+use super::subsystem::Subsystem;
+use super::volume::{Admission, NamespaceAdmission, Volume};
+
+/// The NQN of a volume's own subsystem in format 1.
+pub fn volume_nqn(handle: &str) -> String {
+    format!("{NQN_PREFIX}:{handle}")
+}
+
+pub(super) fn pooled_nqn(owner: &str, node: &str, number: u32) -> String {
+    format!("{NQN_PREFIX}.pooled:{owner}:{node}:{number}")
+}
+
+/// Parses what follows the prefix in an NQN of format 1.
+pub(super) fn parse_subsystem<'a>(kind: &str, parts: &[&'a str]) -> Option<Subsystem<'a>> {
+    match (kind, parts) {
+        ("", &[handle]) if names::is_handle(handle) => Some(Subsystem::Format1Volume { handle }),
+        (".pooled", &[owner, node, number])
+            if names::is_node_label(owner) && names::is_node_label(node) =>
+        {
+            let number = number.parse().ok()?;
+            Some(Subsystem::Format1Pooled {
+                owner,
+                node,
+                number,
+            })
+        }
+        _ => None,
+    }
+}
+
+/// The properties of a subsystem that depend on its format.
+impl<'a> Subsystem<'a> {
+    /// The storage host, if the name says it.
+    pub fn storage_host(&self) -> Option<&'a str> {
+        match *self {
+            Self::Format1Pooled { owner, .. } => Some(owner),
+            _ => None,
+        }
+    }
+
+    /// Whether a host can stay in this subsystem when it is to be a reader, or a writer.
+    pub fn suits(&self, access: ReadOnly) -> bool {
+        match self {
+            Self::Format1Volume { .. } => true,
+            _ => access.is_set() == matches!(self, Self::Readers { .. }),
+        }
+    }
+
+    /// The serial number, 20 hex digits. `namespace` is the UUID of its first namespace, from which format 1 derived it.
+    pub fn serial(&self, namespace: Uuid) -> String {
+        let uuid = match self {
+            Self::Format1Volume { .. } => namespace,
+            _ => names::derived_uuid(&self.nqn()),
+        };
+        let mut digits = uuid.simple().to_string();
+        digits.truncate(20);
+        digits
+    }
+}
+
+/// The client's address, if it is part of the file handles for this token. An earlier release made tokens of another UUID version,
+/// and put the address into their file handles. Their nodes would take any others for those of another filesystem.
+pub(super) fn address_in_file_handles(token: Uuid, client: IpAddr) -> Option<Ipv6Addr> {
+    (token.get_version() != Some(Version::Custom)).then(|| match client.to_canonical() {
+        IpAddr::V4(address) => address.to_ipv6_mapped(),
+        IpAddr::V6(address) => address,
+    })
+}
 
 /// All admissions of a volume. Format 1 recorded only those of pooled volumes.
 pub(super) fn admissions(volume: &Volume) -> Vec<Admission> {
     let status = &volume.status;
     let mut admissions = status.admissions.clone();
-    if status.target_nqn == Some(own_subsystem(volume)) {
+    if status.target_nqn == Some(volume_nqn(&volume.metadata.name)) {
         let local = volume.local_host();
         let is_recorded = |host: &str| status.admissions.iter().any(|a| a.host() == host);
         let published = status.published_initiators.iter();
@@ -25,16 +99,11 @@ pub(super) fn admissions(volume: &Volume) -> Vec<Admission> {
     admissions
 }
 
-fn own_subsystem(volume: &Volume) -> String {
-    let handle = &volume.metadata.name;
-    Subsystem::Format1Volume { handle }.nqn()
-}
-
 /// The one namespace that format 1 gave all hosts of a volume. It has the identifiers of the volume.
 pub(super) fn volume_namespace(volume: &Volume, host: String) -> NamespaceAdmission {
     NamespaceAdmission {
         initiator_id: host,
-        target_nqn: own_subsystem(volume),
+        target_nqn: volume_nqn(&volume.metadata.name),
         nsid: 1,
         device_uuid: volume.status.device_uuid,
         device_guid: volume.status.device_guid.clone(),
@@ -64,8 +133,6 @@ fn complete(volume: &Volume, admission: &mut NamespaceAdmission) {
 
 #[cfg(test)]
 mod tests {
-    use uuid::Uuid;
-
     use super::*;
 
     /// Otherwise the agent would give the namespace other identifiers, and the node's kernel would drop it.
