@@ -6,8 +6,9 @@
 //! volumes.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use super::lock;
 use super::status::{Kind, Refusal};
 use crate::model::names;
 use crate::model::volume::Volume;
@@ -49,7 +50,7 @@ impl AttachLimit {
             match change {
                 Change::Stored(volume) => self.update(&volume),
                 Change::Removed(handle) => {
-                    self.handles().remove(&handle);
+                    lock(&self.handles).remove(&handle);
                 }
             }
         }
@@ -58,8 +59,8 @@ impl AttachLimit {
     fn update(&self, volume: &Volume) {
         let handle = &volume.metadata.name;
         match self.is_attached(volume) {
-            true => self.handles().insert(handle.clone()),
-            false => self.handles().remove(handle),
+            true => lock(&self.handles).insert(handle.clone()),
+            false => lock(&self.handles).remove(handle),
         };
     }
 
@@ -73,7 +74,7 @@ impl AttachLimit {
         if host != self.host_nqn || self.is_attached(volume) {
             return Ok(());
         }
-        let count = self.handles().len();
+        let count = lock(&self.handles).len();
         if count < self.max_volumes {
             return Ok(());
         }
@@ -84,10 +85,6 @@ impl AttachLimit {
                 self.node, self.max_volumes
             ),
         ))
-    }
-
-    fn handles(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -146,7 +143,7 @@ mod tests {
         tokio::spawn(limit.clone().follow(store.clone()));
         let wait_for_count = async |count: usize| {
             let counted = async {
-                while limit.handles().len() != count {
+                while lock(&limit.handles).len() != count {
                     tokio::task::yield_now().await;
                 }
             };

@@ -10,16 +10,10 @@ use super::calls::{Calls, Work};
 use super::topology::Topology;
 use crate::model::DRIVER_NAME;
 
-/// Whether this process serves the Controller service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Controller {
-    Served,
-    Elsewhere,
-}
-
 #[derive(Debug)]
 pub(super) struct IdentityService {
-    pub(super) controller: Controller,
+    /// Whether this process serves the Controller service.
+    pub(super) has_controller: bool,
     pub(super) topology: Topology,
     pub(super) calls: Calls,
 }
@@ -43,7 +37,7 @@ impl csi::identity_server::Identity for IdentityService {
         request: Request<csi::GetPluginCapabilitiesRequest>,
     ) -> Result<Response<csi::GetPluginCapabilitiesResponse>, Status> {
         let answer = csi::GetPluginCapabilitiesResponse {
-            capabilities: capabilities(self.controller, self.topology),
+            capabilities: capabilities(self),
         };
         self.calls.serve(request, |_| Ok(Work::Done(answer))).await
     }
@@ -60,21 +54,21 @@ impl csi::identity_server::Identity for IdentityService {
 
 /// Accessibility constraints are advertised only where nodes report their domains: a provisioner that sees this
 /// capability creates no volume for a node without a topology.
-fn capabilities(controller: Controller, topology: Topology) -> Vec<csi::PluginCapability> {
+fn capabilities(identity: &IdentityService) -> Vec<csi::PluginCapability> {
     let service = |service: service::Type| {
         Type::Service(Service {
             r#type: service.into(),
         })
     };
     let mut all = Vec::new();
-    if controller == Controller::Served {
+    if identity.has_controller {
         all.push(service(service::Type::ControllerService));
         all.push(service(service::Type::GroupControllerService));
         all.push(Type::VolumeExpansion(VolumeExpansion {
             r#type: volume_expansion::Type::Online.into(),
         }));
     }
-    if topology == Topology::Domains {
+    if identity.topology == Topology::Domains {
         all.push(service(service::Type::VolumeAccessibilityConstraints));
     }
     let capability = |r#type| csi::PluginCapability {

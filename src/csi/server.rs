@@ -16,7 +16,7 @@ use super::admissions::{self, NodeChannel};
 use super::attach_limit::AttachLimit;
 use super::calls::Calls;
 use super::controller::{Controller, ControllerConfig, ControllerService};
-use super::identity::{self, IdentityService};
+use super::identity::IdentityService;
 use super::node::NodeService;
 use super::pod_waits::PodWaits;
 use super::recreated_socket::RecreatedSocket;
@@ -89,10 +89,7 @@ pub async fn serve<S: Store>(
     // The Controller and the Node service do not share their locks: a node may unstage a volume while the controller
     // publishes it elsewhere.
     let calls = || Calls::new(services.deadline, running.clone());
-    let controller_service = match services.controller {
-        Some(_) => identity::Controller::Served,
-        None => identity::Controller::Elsewhere,
-    };
+
     let topology = match (&services.controller, &services.node) {
         (Some(side), _) => side.topology,
         (None, Some(side)) => Topology::of(side.network_domain.as_deref()),
@@ -101,7 +98,7 @@ pub async fn serve<S: Store>(
     let has_csi = services.controller.is_some() || services.node.is_some();
     let identity = has_csi.then(|| {
         IdentityServer::new(IdentityService {
-            controller: controller_service,
+            has_controller: services.controller.is_some(),
             topology,
             calls: calls(),
         })
@@ -123,8 +120,7 @@ pub async fn serve<S: Store>(
             if let Some(limit) = &attach_limit {
                 tokio::spawn(limit.clone().follow(side.store.clone()));
             }
-            let controller =
-                Controller::new(side.store, config, journal).with_attach_limit(attach_limit);
+            let controller = Controller::new(side.store, config, attach_limit, journal);
             let service = Arc::new(ControllerService::new(Arc::new(controller), calls()));
             (
                 ControllerServer::from_arc(service.clone()),
@@ -132,13 +128,9 @@ pub async fn serve<S: Store>(
             )
         })
         .unzip();
-    let channel = services
-        .node
-        .as_ref()
-        .and_then(|side| side.channel.as_ref());
-    let admissions = channel.map(|channel| channel.admissions.clone());
+    let mut admissions = None;
     let node = services.node.map(|side| {
-        let admissions = side.channel.map(|NodeChannel { folder, admissions }| {
+        admissions = side.channel.map(|NodeChannel { folder, admissions }| {
             let node = (side.node.clone(), side.node_id.clone());
             tokio::spawn(admissions::follow(
                 admissions.clone(),
@@ -151,7 +143,7 @@ pub async fn serve<S: Store>(
         let (journal, kubelet_dir) = (services.journal.clone(), side.node.kubelet_dir().clone());
         NodeServer::new(NodeService {
             pod_waits: Arc::new(PodWaits::new(journal, kubelet_dir, admissions.clone())),
-            admissions,
+            admissions: admissions.clone(),
             node: side.node,
             node_id: side.node_id,
             network_domain: side.network_domain,

@@ -130,48 +130,45 @@ pub(super) fn remove_volume_data(path: &Path) -> Result<(), SysError> {
 pub(super) fn csi_paths(kubelet_dir: &Path) -> Vec<PathBuf> {
     let canonical = kubelet_dir.canonicalize();
     let kubelet_dir = canonical.as_deref().unwrap_or(kubelet_dir);
-    let below = |directory: PathBuf| {
-        let entries = std::fs::read_dir(directory).into_iter().flatten();
-        entries.flatten().map(|entry| entry.path())
-    };
+
     let csi = kubelet_dir.join("plugins/kubernetes.io/csi");
-    let targets = below(kubelet_dir.join("pods"))
-        .flat_map(|pod| below(pod.join("volumes/kubernetes.io~csi")))
+    let targets = entries(kubelet_dir.join("pods"))
+        .flat_map(|pod| entries(pod.join("volumes/kubernetes.io~csi")))
         .map(|volume| volume.join("mount"));
-    let staged = below(csi.join(DRIVER_NAME)).map(|volume| volume.join("globalmount"));
-    let raw = below(csi.join("volumeDevices/staging"));
+    let staged = entries(csi.join(DRIVER_NAME)).map(|volume| volume.join("globalmount"));
+    let raw = entries(csi.join("volumeDevices/staging"));
     targets.chain(staged).chain(raw).collect()
 }
 
 /// The UIDs of the pods that have a control group. Every pod has one from before its volumes are mounted until after they
 /// are unmounted. `None` if kubelet's control groups cannot be seen.
 pub(super) fn living_pods(sys: &Path) -> Option<HashSet<String>> {
-    let below = |directory: &Path| -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        let paths = entries.map(|entry| entry.path());
-        paths.filter(|path| path.is_dir()).collect()
-    };
+    let below = |directory: &Path| entries(directory.to_owned()).filter(|path| path.is_dir());
     let is_kubelets = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with("kubepods")
     };
     let groups = sys.join("fs/cgroup");
-    let top = below(&groups).into_iter().find(is_kubelets)?;
-    let classes = below(&top);
-    let pods = classes.iter().flat_map(|class| below(class));
-    let pods: Vec<_> = pods.chain(classes.clone()).collect();
-    let uids = pods
+    let top = below(&groups).find(is_kubelets)?;
+    let classes: Vec<_> = below(&top).collect();
+    let pods = classes
         .iter()
-        .filter_map(|path| pod_of_cgroup(path.file_name()?.to_str()?));
+        .flat_map(|class| below(class))
+        .chain(classes.clone());
+    let uids = pods.filter_map(|path| pod_of_cgroup(path.file_name()?.to_str()?));
     Some(uids.collect())
 }
 
 /// The names of pods by UID, as `namespace/name`.
 pub(super) fn pod_names() -> HashMap<String, String> {
-    let entries = std::fs::read_dir(POD_LOGS).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| pod_name(entry.file_name().to_str()?))
-        .collect()
+    let names = entries(POD_LOGS.into()).filter_map(|path| pod_name(path.file_name()?.to_str()?));
+    names.collect()
+}
+
+/// What is in a directory; nothing if it cannot be read.
+fn entries(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten();
+    entries.flatten().map(|entry| entry.path())
 }
 
 /// The UID of the pod that a control group belongs to, from `…/kubepods-burstable-pod<uid>.slice/…`, where systemd needs `_`

@@ -4,12 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use zvolt_kernel::block::{self, DevId};
+use zvolt_kernel::block::DevId;
 use zvolt_kernel::mount::Shown;
 
 use super::attach::nvme::refused;
 use super::kubelet::{self, Role};
-use super::observe::{PathState, Source};
 use super::{Error, ErrorKind, Node};
 use crate::ops::locks::Held;
 
@@ -44,6 +43,7 @@ impl Node {
         }
         // Else each attempt would leave another thread behind while the storage host is away.
         if self
+            .observer()
             .devices_of(volume)?
             .into_iter()
             .any(|device| self.flush_lock(device).is_none())
@@ -79,12 +79,10 @@ impl Node {
         let Some(mount_point) = self.paths.resolve_if_present(path)? else {
             return Ok(false);
         };
-        Ok(match self.observer().path_state(&mount_point)? {
-            PathState::Mount(mounted) | PathState::BoundDevice(mounted) => {
-                matches!(mounted.source, Source::Volume(found) if found.owner.is_volume(volume))
-            }
-            _ => false,
-        })
+        let state = self.observer().path_state(&mount_point)?;
+        Ok(state
+            .device()
+            .is_some_and(|m| m.of_volume(volume).is_some()))
     }
 
     /// The lock that a flush of the device holds; `None` while another one runs.
@@ -93,20 +91,10 @@ impl Node {
             .take(&format!("{}:{}", device.major, device.minor))
     }
 
-    /// The block devices of the volume.
-    fn devices_of(&self, volume: &str) -> Result<Vec<DevId>, Error> {
-        let mut devices = Vec::new();
-        for name in self.devices.blocks(volume) {
-            devices.extend(block::number(&self.config.roots.sys, &name)?);
-        }
-        let zvol = self.devices.zvols().find_by_handle(volume)?;
-        devices.extend(zvol.map(|zvol| zvol.id));
-        Ok(devices)
-    }
-
     /// Where the volume's filesystem is mounted, or its device node is bound.
     fn mounts_of(&self, volume: &str) -> Result<Vec<PathBuf>, Error> {
-        let (observer, devices) = (self.observer(), self.devices_of(volume)?);
+        let observer = self.observer();
+        let devices = observer.devices_of(volume)?;
         let mut mounts = Vec::new();
         for device in &devices {
             mounts.extend(observer.binds_of(*device)?);

@@ -12,7 +12,7 @@ mod tests;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
@@ -21,6 +21,7 @@ use tokio::time::timeout_at;
 pub(super) use self::client::follow;
 use self::progress::Progress;
 pub use self::report::NodeChannel;
+use super::lock;
 use super::notice::Notice;
 use super::status::{Kind, Refusal};
 use crate::ops::{Journal, Timeline};
@@ -230,10 +231,6 @@ impl Admissions {
         };
         matches!(notices.get(volume), Some(Notice::Ending(ending)) if ending == id)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Why a call cannot go on yet, with the message for its caller.

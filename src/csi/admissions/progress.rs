@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use zvolt_proto::channel::Waits;
 use zvolt_proto::trace::Admission;
 use zvolt_proto::trace::admission::State;
 
+use crate::csi::lock;
 use crate::csi::notice::Notice;
 use crate::ops::timeline::nanos;
 
@@ -31,7 +32,7 @@ struct OfVolume {
 impl Progress {
     /// Takes note of a notice that has just arrived, or of its end.
     pub(super) fn take_note(&self, volume: &str, notice: Option<&Notice>, waits: Waits) {
-        let mut volumes = self.lock();
+        let mut volumes = lock(&self.0);
         let before = volumes.remove(volume);
         let Some(notice) = notice else { return };
         let (now, kind) = (SystemTime::now(), discriminant(notice));
@@ -51,28 +52,28 @@ impl Progress {
     }
 
     pub(super) fn take_note_of_release(&self, volume: &str, outcome: &Result<(), String>) {
-        if let Some(progress) = self.lock().get_mut(volume) {
+        if let Some(progress) = lock(&self.0).get_mut(volume) {
             progress.release = Some(outcome.clone());
         }
     }
 
     pub(super) fn clear(&self) {
-        self.lock().clear();
+        lock(&self.0).clear();
     }
 
     /// When the controller saw the binding of the pod with this uid.
     pub(in crate::csi) fn bound(&self, volume: &str, uid: &str) -> Option<SystemTime> {
-        self.lock().get(volume)?.bindings.get(uid).copied()
+        lock(&self.0).get(volume)?.bindings.get(uid).copied()
     }
 
     /// Until when another node last kept this one from the volume.
     pub(in crate::csi) fn held_until(&self, volume: &str) -> Option<SystemTime> {
-        self.lock().get(volume)?.held_until
+        lock(&self.0).get(volume)?.held_until
     }
 
     /// How the node stands with a volume whose newest notice is this.
     pub(super) fn describe(&self, volume: &str, notice: &Notice) -> Admission {
-        let volumes = self.lock();
+        let volumes = lock(&self.0);
         let progress = volumes.get(volume);
         let release = progress.and_then(|p| p.release.as_ref());
         let (state, why) = match (notice, release) {
@@ -103,10 +104,6 @@ impl Progress {
                 _ => HashMap::new(),
             },
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, OfVolume>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -31,11 +31,10 @@ impl NodeChannel {
 
 impl Collector for NodeChannel {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let is_up = matches!(*self.admissions.link.borrow(), Link::Up(_));
         let help = "From a node with direct attach: 1 while it is connected to the controller. Without that, no pod gets a volume there";
         let mut gauge =
             encoder.encode_descriptor("channel_connected", help, None, MetricType::Gauge)?;
-        gauge.encode_gauge(&i64::from(is_up))
+        gauge.encode_gauge(&i64::from(self.admissions.is_connected()))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use zvolt_proto::csi;
 
 use super::Controller;
-use super::create::agree_on_fs_type;
+use super::wanted::agree_on_fs_type;
 use crate::csi::status::Refusal;
 use crate::csi::{check, topology};
 use crate::model::capacity;

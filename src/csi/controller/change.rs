@@ -21,8 +21,7 @@ use crate::csi::status::{Kind, Refusal};
 use crate::model::capability::Capability;
 use crate::model::capacity::{self, Range};
 use crate::model::parameters::{Changes, block_bytes};
-use crate::model::volume::VolumeType;
-use crate::model::volume::{Condition, State, Volume, VolumeSpec};
+use crate::model::volume::{Condition, State, Volume, VolumeSpec, VolumeType};
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
 
@@ -209,24 +208,19 @@ impl<S: Store> Controller<S> {
         capability: Option<Capability>,
         deadline: Instant,
     ) -> Result<csi::ControllerExpandVolumeResponse, Refusal> {
-        let mut timeline = Timeline::start("ControllerExpandVolume", handle, Some(&self.journal));
+        let mut timeline = self.timeline("ControllerExpandVolume", handle);
         let outcome = async {
             let volume = self.find_volume(handle, deadline).await?;
             if let Some(capability) = &capability {
                 check_capability(capability, &volume)?;
             }
             self.check_pool_size(&volume, range, deadline).await?;
-            self.run_change(
-                &mut timeline,
-                handle,
-                &VolumeChange::Capacity(range),
-                deadline,
-            )
-            .await
+            let change = VolumeChange::Capacity(range);
+            self.run_change(&mut timeline, handle, &change, deadline)
+                .await
         }
         .await;
-        finish(timeline, &outcome);
-        let volume = outcome?;
+        let volume = finish(timeline, outcome)?;
         let bytes = size_of(&volume);
         if !range.admits(bytes) {
             return Err(Refusal::new(
@@ -251,39 +245,23 @@ impl<S: Store> Controller<S> {
         changes: Changes,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let mut timeline = Timeline::start("ControllerModifyVolume", handle, Some(&self.journal));
+        let mut timeline = self.timeline("ControllerModifyVolume", handle);
         let change = VolumeChange::Tuning(changes);
         let outcome = async {
             let volume = self
                 .run_change(&mut timeline, handle, &change, deadline)
                 .await?;
-            if volume.spec.tuning_before.is_some() {
-                timeline
-                    .wait(
-                        "volume.conclude",
-                        self.forget_previous_tuning(volume, deadline),
-                    )
-                    .await?;
+            // A later rejection is no answer to this change, so the previous properties are dropped. On a conflict there is nothing
+            // to do, because the newer write gets its own answer.
+            let mut spec = volume.spec.clone();
+            if spec.tuning_before.take().is_some() {
+                let write = self.write_spec(volume, spec, deadline);
+                timeline.wait("volume.conclude", write).await?;
             }
             Ok(())
         }
         .await;
-        finish(timeline, &outcome);
-        outcome
-    }
-
-    /// Drops the record of the previous properties: a later rejection is no answer to this change. On a conflict
-    /// there is nothing to do, because the newer write gets its own answer.
-    async fn forget_previous_tuning(
-        &self,
-        volume: Volume,
-        deadline: Instant,
-    ) -> Result<(), Refusal> {
-        let spec = VolumeSpec {
-            tuning_before: None,
-            ..volume.spec.clone()
-        };
-        self.write_spec(volume, spec, deadline).await.map(drop)
+        finish(timeline, outcome)
     }
 
     /// Refuses a size that the pool could not hold even if it were empty: an expansion can never be undone.

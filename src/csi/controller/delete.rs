@@ -13,10 +13,9 @@ use crate::store::{Objects, Store};
 impl<S: Store> Controller<S> {
     /// Deletes the volume and waits until it is gone. Succeeds if it does not exist.
     pub(super) async fn delete(&self, handle: &str, deadline: Instant) -> Result<(), Refusal> {
-        let mut timeline = Timeline::start("DeleteVolume", handle, Some(&self.journal));
+        let mut timeline = self.timeline("DeleteVolume", handle);
         let outcome = self.run_delete(&mut timeline, handle, deadline).await;
-        finish(timeline, &outcome);
-        outcome
+        finish(timeline, outcome)
     }
 
     async fn run_delete(

@@ -45,12 +45,9 @@ impl<S: Store> Controller<S> {
     ) -> Result<csi::ControllerListVolumeHealthResponse, Refusal> {
         let nodes = self.storage_nodes(deadline).await?;
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
-        let all: Vec<_> = volumes
+        let unhealthy = volumes
             .iter()
             .map(|volume| volume_health(volume, &nodes))
-            .collect();
-        let unhealthy = all
-            .into_iter()
             .filter(|health| !health.health_statuses.is_empty())
             .collect();
         let (entries, next_token) = page.select(unhealthy, |health| health.volume_id.clone());

@@ -11,8 +11,7 @@ use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::Capability;
 use crate::model::names::{self, node_of};
 use crate::model::publish::{Content, SharedTarget, Target};
-use crate::model::volume::VolumeType;
-use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode};
+use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
 use crate::store::time;
 
 /// A node, and how it wants to use a volume.
@@ -235,24 +234,16 @@ fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
     )
 }
 
-/// Whether `is_in` holds for the host, or for any host if none is given.
+/// Whether `is_in` holds for a host that has the volume or may still have it: for this one, or for any if none is given.
 pub(super) fn matches_host(
     volume: &Volume,
     host: Option<&str>,
     is_in: impl Fn(&Volume, &str) -> bool,
 ) -> bool {
-    match host {
-        Some(host) => is_in(volume, host),
-        None => {
-            let status = &volume.status;
-            let mapped = status
-                .mapped_initiators
-                .iter()
-                .map(|initiator| initiator.initiator_id.as_str());
-            let published = status.published_initiators.iter().map(String::as_str);
-            mapped.chain(published).any(|host| is_in(volume, host))
-        }
-    }
+    let status = &volume.status;
+    let mapped = status.mapped_initiators.iter().map(|m| &m.initiator_id);
+    let mut all = mapped.chain(&status.published_initiators);
+    all.any(|found| host.is_none_or(|host| host == found) && is_in(volume, found))
 }
 
 /// The publish context for the node, from the volume's status.

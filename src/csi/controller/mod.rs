@@ -27,18 +27,19 @@ mod stranded;
 mod tests;
 mod validate;
 mod wait;
+mod wanted;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 pub use self::agent_metrics::AgentMetrics;
-#[cfg(debug_assertions)]
-pub(super) use self::create::WantedVolume;
 pub use self::direct::{Failover, serve_direct_attach};
 pub use self::owners::follow_owners;
 pub(super) use self::service::ControllerService;
 use self::wait::within;
+#[cfg(debug_assertions)]
+pub(super) use self::wanted::WantedVolume;
 use super::attach_limit::AttachLimit;
 use super::status::Refusal;
 use super::topology::Topology;
@@ -54,6 +55,7 @@ pub(super) struct Controller<S> {
     config: ControllerConfig,
     reservations: place::Reservations,
     unanswered: stranded::Unanswered,
+    /// The volume limit of the node that this process serves.
     attach_limit: Option<Arc<AttachLimit>>,
     journal: Journal,
 }
@@ -88,30 +90,24 @@ impl ControllerConfig {
 }
 
 impl<S: Store> Controller<S> {
-    pub(super) fn new(store: Arc<S>, config: ControllerConfig, journal: Journal) -> Self {
+    pub(super) fn new(
+        store: Arc<S>,
+        config: ControllerConfig,
+        attach_limit: Option<Arc<AttachLimit>>,
+        journal: Journal,
+    ) -> Self {
         Self {
             store,
             config,
             reservations: place::Reservations::default(),
             unanswered: stranded::Unanswered::default(),
-            attach_limit: None,
+            attach_limit,
             journal,
         }
     }
 
-    /// Adds the volume limit of the node that this process serves.
-    pub(super) fn with_attach_limit(self, attach_limit: Option<Arc<AttachLimit>>) -> Self {
-        Self {
-            attach_limit,
-            ..self
-        }
-    }
-
-    fn check_attach_limit(&self, volume: &Volume, host: &str) -> Result<(), Refusal> {
-        match &self.attach_limit {
-            Some(limit) => limit.check(volume, host),
-            None => Ok(()),
-        }
+    fn timeline(&self, call: &'static str, subject: &str) -> Timeline {
+        Timeline::start(call, subject, Some(&self.journal))
     }
 
     async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Refusal> {
@@ -127,7 +123,8 @@ impl<S: Store> Controller<S> {
     }
 }
 
-/// Ends the timeline with the outcome of its call.
-fn finish<T>(timeline: Timeline, outcome: &Result<T, Refusal>) {
+/// Ends the timeline with the outcome of its call, and returns that.
+fn finish<T>(timeline: Timeline, outcome: Result<T, Refusal>) -> Result<T, Refusal> {
     timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
+    outcome
 }

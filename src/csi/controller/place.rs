@@ -2,13 +2,14 @@
 //! it never promises the same space twice. If two controllers do, the agent refuses one of the volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tokio::time::timeout_at;
 
 use super::Controller;
 use super::wait::within;
+use crate::csi::lock;
 use crate::csi::status::{Kind, Refusal};
 use crate::model::placement::{self, Allocated, Claim, Demand, Placement, PlacementError};
 use crate::model::storage_node::{PoolStatus, StorageNode};
@@ -39,8 +40,7 @@ pub(super) struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        claims.remove(&self.volume);
+        lock(&self.claims).remove(&self.volume);
     }
 }
 
@@ -99,10 +99,7 @@ impl<S: Store> Controller<S> {
             allocated: Allocated::Nothing,
         };
         let claims = self.reservations.claims.clone();
-        claims
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(volume.to_owned(), claim);
+        lock(&claims).insert(volume.to_owned(), claim);
         let pool = reported_pool(&nodes, &place.node, &place.pool);
         Ok(Reservation {
             pool_guid: pool.map(|pool| pool.guid.clone()),
@@ -123,13 +120,7 @@ impl<S: Store> Controller<S> {
         deadline: Instant,
     ) -> Result<(Vec<StorageNode>, Vec<Claim>), Refusal> {
         // The reservations are read before the list: one that ends in between has its volume in the list.
-        let reserved = {
-            let claims = &self.reservations.claims;
-            claims
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone()
-        };
+        let reserved = lock(&self.reservations.claims).clone();
         let nodes = self.storage_nodes(deadline).await?;
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
         let mut claims: Vec<_> = volumes.iter().map(Claim::of).collect();

@@ -15,7 +15,7 @@ use crate::model::names;
 use crate::model::quote;
 use crate::model::volume::{DirectAdmission, MAPPED_INITIATORS, MappedInitiator, State, Volume};
 use crate::ops::Timeline;
-use crate::store::{Objects, Store, Watch};
+use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
     /// Admits the node, and returns the publish context. For a read-only node, the agent makes the target refuse
@@ -26,23 +26,21 @@ impl<S: Store> Controller<S> {
         consumer: &Consumer,
         deadline: Instant,
     ) -> Result<HashMap<String, String>, Refusal> {
-        let mut timeline = Timeline::start("ControllerPublishVolume", handle, Some(&self.journal));
-        let mut watch = self.store.volumes().watch(Some(handle));
+        let mut timeline = self.timeline("ControllerPublishVolume", handle);
         let outcome = self
-            .run_publish(&mut timeline, &mut watch, handle, consumer, deadline)
+            .run_publish(&mut timeline, handle, consumer, deadline)
             .await;
-        finish(timeline, &outcome);
-        publish_context(&outcome?, consumer)
+        publish_context(&finish(timeline, outcome)?, consumer)
     }
 
     async fn run_publish(
         &self,
         timeline: &mut Timeline,
-        watch: &mut Watch<Volume>,
         handle: &str,
         consumer: &Consumer,
         deadline: Instant,
     ) -> Result<Volume, Refusal> {
+        let watch = &mut self.store.volumes().watch(Some(handle));
         let (node, host) = (&consumer.node, &consumer.host);
         let mut volume = self.find_volume(handle, deadline).await?;
         if !self.config.has_consumer(node) {
@@ -59,16 +57,12 @@ impl<S: Store> Controller<S> {
             // An earlier unpublish of this node has timed out: its fence must be complete before the node is admitted
             // again.
             let what = format!("has not been taken from node {node}, which is still being fenced,");
-            let fenced = wait_until(
-                watch,
-                Some(volume),
-                deadline,
-                &what,
-                |volume| match volume {
-                    Some(volume) => (!volume.is_published(host)).then(|| Ok(volume.clone())),
-                    None => Some(Err(volume_not_found(handle))),
-                },
-            );
+            let fenced = wait_until(watch, Some(volume), deadline, &what, |volume| {
+                let Some(volume) = volume else {
+                    return Some(Err(volume_not_found(handle)));
+                };
+                (!volume.is_published(host)).then(|| Ok(volume.clone()))
+            });
             volume = timeline.wait("volume.await-fenced", fenced).await?;
         }
         let is_new_mapping = !volume.is_mapped(host);
@@ -113,24 +107,21 @@ impl<S: Store> Controller<S> {
         node: Option<&str>,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let mut timeline =
-            Timeline::start("ControllerUnpublishVolume", handle, Some(&self.journal));
-        let mut watch = self.store.volumes().watch(Some(handle));
+        let mut timeline = self.timeline("ControllerUnpublishVolume", handle);
         let outcome = self
-            .run_unpublish(&mut timeline, &mut watch, handle, node, deadline)
+            .run_unpublish(&mut timeline, handle, node, deadline)
             .await;
-        finish(timeline, &outcome);
-        outcome
+        finish(timeline, outcome)
     }
 
     async fn run_unpublish(
         &self,
         timeline: &mut Timeline,
-        watch: &mut Watch<Volume>,
         handle: &str,
         node: Option<&str>,
         deadline: Instant,
     ) -> Result<(), Refusal> {
+        let watch = &mut self.store.volumes().watch(Some(handle));
         let host = node.map(names::host_nqn);
         let host = host.as_deref();
         let Some(mut volume) = within(deadline, self.store.volumes().get(handle)).await? else {
@@ -152,8 +143,7 @@ impl<S: Store> Controller<S> {
             // An ending admission is waited for. If direct attach is turned off before its fence, the retry makes that.
             let must_end = |volume: &Volume, host: &str| {
                 let direct = self.direct_admission(volume, host);
-                (volume.is_mapped(host) || volume.is_published(host))
-                    && direct.is_none_or(|direct| direct.ending)
+                direct.is_none_or(|direct| direct.ending)
             };
             let is_left = volume.is_some_and(|v| matches_host(v, host, must_end));
             (!is_left).then_some(Ok(()))
@@ -180,7 +170,10 @@ impl<S: Store> Controller<S> {
                 self.store.publish_event(event);
             }
         })?;
-        self.check_attach_limit(volume, &consumer.host)
+        match &self.attach_limit {
+            Some(limit) => limit.check(volume, &consumer.host),
+            None => Ok(()),
+        }
     }
 
     /// Adds the node to `mappedInitiators`. The check is repeated for every state on which the write is based.

@@ -8,10 +8,10 @@ use zvolt_proto::csi::controller_service_capability::rpc::Type as Rpc;
 use zvolt_proto::csi::controller_service_capability::{self, Type};
 
 use super::capacity::CapacityQuery;
-use super::create::WantedVolume;
 use super::holders::{Consumer, volume_not_found};
 use super::page::{Entries, Page};
 use super::snapshot::{Filter, WantedSnapshot};
+use super::wanted::WantedVolume;
 use super::{Controller, validate};
 use crate::csi::calls::{Calls, Work};
 use crate::csi::check::{self, VolumeId};

@@ -6,9 +6,9 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 
 use super::Controller;
-use super::create::WantedVolume;
 use super::holders::{check_not_imported, check_ready};
 use super::wait::within;
+use super::wanted::WantedVolume;
 use crate::csi::check;
 use crate::csi::status::{Kind, Refusal};
 use crate::model::names::{self, is_handle};

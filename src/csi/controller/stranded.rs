@@ -5,13 +5,14 @@
 //! deletion fails if the agent has written one meanwhile. An object that is being deleted never becomes Ready.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use super::Controller;
-use super::create::WantedVolume;
 use super::place::reported_pool;
 use super::wait::{within, write};
+use super::wanted::WantedVolume;
+use crate::csi::lock;
 use crate::csi::status::Refusal;
 use crate::model::volume::{FINALIZER, State, Volume};
 use crate::store::{self, Objects, Store};
@@ -23,20 +24,15 @@ pub(super) struct Unanswered(Mutex<HashMap<String, String>>);
 impl Unanswered {
     pub(super) fn add(&self, volume: &Volume) {
         let metadata = &volume.metadata;
-        self.lock()
-            .insert(metadata.name.clone(), metadata.uid.clone());
+        lock(&self.0).insert(metadata.name.clone(), metadata.uid.clone());
     }
 
     pub(super) fn remove(&self, handle: &str) {
-        self.lock().remove(handle);
+        lock(&self.0).remove(handle);
     }
 
     fn has(&self, volume: &Volume) -> bool {
-        self.lock().get(&volume.metadata.name) == Some(&volume.metadata.uid)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).get(&volume.metadata.name) == Some(&volume.metadata.uid)
     }
 }
 

@@ -3,8 +3,8 @@
 use zvolt_proto::csi;
 use zvolt_proto::csi::validate_volume_capabilities_response::Confirmed;
 
-use super::create::agree_on_fs_type;
 use super::holders::check_capability;
+use super::wanted::agree_on_fs_type;
 use crate::csi::check;
 use crate::csi::status::Refusal;
 use crate::model::capability::Capability;

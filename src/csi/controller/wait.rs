@@ -83,18 +83,22 @@ pub(super) fn creation_failed<T: Reconciled>(object: &T) -> Refusal {
     )
 }
 
+/// Waits for the store's answer, at most until the deadline.
+async fn answer<T>(deadline: Instant, request: impl Future<Output = T>) -> Result<T, Refusal> {
+    timeout_at(deadline.into(), request).await.map_err(|_| {
+        Refusal::new(
+            Kind::DeadlineExceeded,
+            "the store has not answered in time: see whether it is reachable, then try again",
+        )
+    })
+}
+
 /// Waits for one store request, at most until the deadline.
 pub(super) async fn within<T>(
     deadline: Instant,
     request: impl Future<Output = Result<T, store::Error>>,
 ) -> Result<T, Refusal> {
-    match timeout_at(deadline.into(), request).await {
-        Ok(outcome) => Ok(outcome?),
-        Err(_) => Err(Refusal::new(
-            Kind::DeadlineExceeded,
-            "the store has not answered in time: see whether it is reachable, then try again",
-        )),
-    }
+    Ok(answer(deadline, request).await??)
 }
 
 /// Waits for one write, at most until the deadline. Returns `None` on a conflict with another write.
@@ -102,14 +106,10 @@ pub(super) async fn write<T>(
     deadline: Instant,
     request: impl Future<Output = Result<T, store::Error>>,
 ) -> Result<Option<T>, Refusal> {
-    let request = async {
-        match request.await {
-            Ok(written) => Ok(Some(written)),
-            Err(store::Error::Conflict(..)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    };
-    within(deadline, request).await
+    match answer(deadline, request).await? {
+        Err(store::Error::Conflict(..)) => Ok(None),
+        outcome => Ok(Some(outcome?)),
+    }
 }
 
 /// Creates the object, or returns the one that another controller has created meanwhile.
@@ -174,17 +174,11 @@ pub(super) async fn delete_and_wait<T: Reconciled>(
     let Some(deleting) = request_deletion(objects, object, may_delete, deadline).await? else {
         return Ok(());
     };
-    wait_until(
-        watch,
-        Some(deleting),
-        deadline,
-        "is not gone",
-        |object| match object {
-            Some(object) if object.metadata().uid == uid => None,
-            _ => Some(Ok(())),
-        },
-    )
-    .await
+    let is_gone = |object: Option<&T>| {
+        let is_there = object.is_some_and(|object| object.metadata().uid == uid);
+        (!is_there).then_some(Ok(()))
+    };
+    wait_until(watch, Some(deleting), deadline, "is not gone", is_gone).await
 }
 
 /// Deletes an object that the agent has failed to create, so that a refused call leaves nothing behind (rule 7). It is
@@ -214,17 +208,12 @@ async fn request_deletion<T: Reconciled>(
 ) -> Result<Option<T>, Refusal> {
     while !object.is_deleting() {
         may_delete(&object)?;
-        let request = async {
-            match objects.delete(&object).await {
-                Err(store::Error::NotFound(..)) => Ok(Deletion::Gone),
-                Err(store::Error::Conflict(..)) => Ok(Deletion::Conflict),
-                outcome => outcome.map(|()| Deletion::Requested),
-            }
-        };
-        match within(deadline, request).await? {
-            Deletion::Requested => break,
-            Deletion::Gone => return Ok(None),
-            Deletion::Conflict => {}
+        match answer(deadline, objects.delete(&object)).await? {
+            Ok(()) => break,
+            Err(store::Error::NotFound(..)) => return Ok(None),
+            // Another write came first, so the object is looked at again.
+            Err(store::Error::Conflict(..)) => {}
+            Err(error) => return Err(error.into()),
         }
         let metadata = object.metadata();
         match within(deadline, objects.get(&metadata.name)).await? {
@@ -233,13 +222,6 @@ async fn request_deletion<T: Reconciled>(
         }
     }
     Ok(Some(object))
-}
-
-enum Deletion {
-    Requested,
-    Gone,
-    /// Another write came first: look at the object again.
-    Conflict,
 }
 
 fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Refusal {

@@ -8,7 +8,7 @@ use zvolt_kernel::nvme;
 
 use crate::node::attach::nfs::plan::check_unpublished;
 use crate::node::error::failed_precondition;
-use crate::node::observe::{Attachment, MountedDevice, PathState, Source};
+use crate::node::observe::{Attachment, MountedDevice, PathState, Source, any_live};
 use crate::node::{Error, ErrorKind};
 use crate::ops;
 
@@ -91,7 +91,7 @@ impl UnstageState {
     /// Whether none of these controllers reaches its target at the moment.
     pub(crate) fn is_cut_off(&self) -> bool {
         let controllers = self.all_controllers();
-        !controllers.is_empty() && controllers.iter().all(|c| c.state != "live")
+        !controllers.is_empty() && !any_live(controllers)
     }
 }
 

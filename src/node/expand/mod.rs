@@ -5,7 +5,7 @@ pub(super) mod plan;
 use std::os::fd::AsFd;
 use std::time::Instant;
 
-use zvolt_kernel::{block, format, mount, nvme, probe};
+use zvolt_kernel::{block, format, mount, probe};
 
 use super::attach::block::grow::{grow, mount_gone_error};
 use super::devices::Waiter;
@@ -88,7 +88,8 @@ impl<'a> ExpandRun<'a> {
             }
             if !rescanned {
                 rescanned = true;
-                self.rescan(node)?;
+                // A zvol has no controllers: ZFS sets the size of its own device.
+                node.observer().rescan(self.volume.controllers())?;
             }
             if !self.disk_events.wait(deadline) {
                 return Err(Error::new(
@@ -130,15 +131,6 @@ impl<'a> ExpandRun<'a> {
                 self.request.volume
             ),
         ))
-    }
-
-    /// Only a namespace needs this: ZFS sets the size of its own device.
-    fn rescan(&self, node: &Node) -> Result<(), Error> {
-        let controllers = self.volume.controllers();
-        for controller in controllers.iter().filter(|c| c.state == "live") {
-            nvme::rescan(&node.config.roots.sys, &controller.name)?;
-        }
-        Ok(())
     }
 
     fn check_limit(&self) -> Result<(), Error> {

@@ -10,11 +10,11 @@ use zvolt_kernel::preflight::{self, Finding};
 
 use crate::node::attach::nfs::ask_server;
 use crate::node::error::not_found_at;
-use crate::node::observe::{AttachedVolume, PathState, Source};
+use crate::node::observe::{AttachedVolume, PathState, Source, any_live};
 use crate::node::{Error, ErrorKind, Node};
 
 /// How long an NFS server that works may take to answer.
-const PROMPT: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How bad a problem is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,8 +84,8 @@ impl Node {
             controllers: self.devices.per_volume_controllers(volume)?,
             mounted: None,
         };
-        if let Some(problem) = self.share_health(volume)? {
-            return Ok(problem.into_iter().collect());
+        if let Some(problems) = self.share_health(volume)? {
+            return Ok(problems);
         }
         // The staged mount shows everything. The published one is needed only if the staging path is unknown or has no mount.
         for path in [staging_path, publish_path].into_iter().flatten() {
@@ -103,7 +103,7 @@ impl Node {
     }
 
     /// What is wrong with a filesystem volume; `None` if none of this name is mounted.
-    fn share_health(&self, volume: &str) -> Result<Option<Option<HealthProblem>>, Error> {
+    fn share_health(&self, volume: &str) -> Result<Option<Vec<HealthProblem>>, Error> {
         let Some(device) = self.observer().share_of(volume)? else {
             return Ok(None);
         };
@@ -117,14 +117,15 @@ impl Node {
         let Some(mount_point) = ours.next() else {
             return Ok(None);
         };
-        let outcome = ask_server(&mount_point, Instant::now() + PROMPT);
-        Ok(Some(outcome.err().map(|error| {
-            let reason = match error.kind() {
-                ErrorKind::FailedPrecondition => "ShareRefused",
-                _ => "ServerNotAnswering",
-            };
-            HealthProblem::new(Severity::Inaccessible, reason, error.to_string())
-        })))
+        let Err(error) = ask_server(&mount_point, Instant::now() + ANSWER_TIMEOUT) else {
+            return Ok(Some(Vec::new()));
+        };
+        let reason = match error.kind() {
+            ErrorKind::FailedPrecondition => "ShareRefused",
+            _ => "ServerNotAnswering",
+        };
+        let problem = HealthProblem::new(Severity::Inaccessible, reason, error.message);
+        Ok(Some(vec![problem]))
     }
 
     fn inspect_path(
@@ -244,7 +245,7 @@ fn find_problems(volume: &str, state: &VolumeState) -> Option<Vec<HealthProblem>
 
 /// The problem that there are controllers, but none of them is live.
 fn no_live_controller(volume: &str, controllers: &[nvme::Controller]) -> Option<HealthProblem> {
-    if controllers.is_empty() || controllers.iter().any(|c| c.state == "live") {
+    if controllers.is_empty() || any_live(controllers) {
         return None;
     }
     let states: Vec<_> = controllers

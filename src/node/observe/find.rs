@@ -7,7 +7,7 @@ use zvolt_kernel::block::{self, DevId};
 use zvolt_kernel::mount::{self, Access, Mount};
 use zvolt_kernel::{nfs, nvme};
 
-use super::{AttachedVolume, DeviceKind, Observer, PathState, Source, mount_access};
+use super::{AttachedVolume, DeviceKind, Observer, PathState, Source, any_live, mount_access};
 use crate::model::publish::Target;
 use crate::model::share::Share;
 use crate::model::{names, share};
@@ -50,23 +50,24 @@ impl Observer<'_> {
 
     /// Finds the attached device of a volume by the volume's handle alone.
     pub(crate) fn find_attached(&self, volume: &str) -> Result<Option<AttachedVolume>, Error> {
-        let mut devices = Vec::new();
-        for block in self.devices.blocks(volume) {
-            devices.extend(block::number(self.sys, &block)?);
-        }
-        devices.extend(
-            self.devices
-                .zvols()
-                .find_by_handle(volume)?
-                .map(|zvol| zvol.id),
-        );
-        for device in devices {
+        for device in self.devices_of(volume)? {
             match self.identify(device)? {
                 Source::Volume(found) if found.owner.is_volume(volume) => return Ok(Some(found)),
                 _ => {}
             }
         }
         Ok(None)
+    }
+
+    /// The block devices of the volume.
+    pub(crate) fn devices_of(&self, volume: &str) -> Result<Vec<DevId>, Error> {
+        let mut devices = Vec::new();
+        for name in self.devices.blocks(volume) {
+            devices.extend(block::number(self.sys, &name)?);
+        }
+        let zvol = self.devices.zvols().find_by_handle(volume)?;
+        devices.extend(zvol.map(|zvol| zvol.id));
+        Ok(devices)
     }
 
     /// The device that a publish context describes; `None` if it is not attached.
@@ -96,16 +97,20 @@ impl Observer<'_> {
         if found.is_some() {
             return Ok(found);
         }
-        let mut controllers = self.devices.controllers(&target.nqn)?;
-        controllers.retain(|c| c.state == "live");
-        for controller in &controllers {
-            nvme::rescan(self.sys, &controller.name)?;
-        }
+        let is_scanning = self.rescan(&self.devices.controllers(&target.nqn)?)?;
         let end = Instant::now() + DEVICE_TIMEOUT;
-        while found.is_none() && !controllers.is_empty() && events.wait(end) {
+        while found.is_none() && is_scanning && events.wait(end) {
             found = self.devices.namespace(target.namespace_uuid)?;
         }
         Ok(found)
+    }
+
+    /// Asks the live ones among these controllers to look for new and changed namespaces. Returns whether there were any.
+    pub(crate) fn rescan(&self, controllers: &[nvme::Controller]) -> Result<bool, Error> {
+        for controller in controllers.iter().filter(|c| c.state == "live") {
+            nvme::rescan(self.sys, &controller.name)?;
+        }
+        Ok(any_live(controllers))
     }
 
     /// The volume's zvol if its pool is on this machine, and whether it accepts writes. Fails while that pool is suspended, and

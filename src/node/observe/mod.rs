@@ -13,7 +13,9 @@ pub(super) use find::{VolumeAtPath, server_and_share};
 
 pub(super) use identify::mount_access;
 pub(super) use mounts::whole_mounts;
-pub(super) use state::{AttachedVolume, Attachment, DeviceKind, MountedDevice, PathState, Source};
+pub(super) use state::{
+    AttachedVolume, Attachment, DeviceKind, MountedDevice, PathState, Source, any_live,
+};
 
 /// Reads sysfs, the mount table and the index of devices.
 pub(super) struct Observer<'a> {

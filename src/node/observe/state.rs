@@ -152,10 +152,15 @@ impl AttachedVolume {
     /// Whether its device can answer: a controller is live, or no network is needed. Only the server of a share can say that.
     pub(crate) fn is_live(&self) -> bool {
         match &self.attachment {
-            Attachment::Nvme { controllers, .. } => controllers.iter().any(|c| c.state == "live"),
+            Attachment::Nvme { controllers, .. } => any_live(controllers),
             Attachment::Zvol { .. } | Attachment::Share => true,
         }
     }
+}
+
+/// Whether one of these controllers reaches its target.
+pub(crate) fn any_live(controllers: &[nvme::Controller]) -> bool {
+    controllers.iter().any(|c| c.state == "live")
 }
 
 /// Which kind of block device a volume has on this node.

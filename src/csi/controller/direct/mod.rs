@@ -13,7 +13,7 @@ mod tests;
 mod view;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -28,6 +28,7 @@ use self::plan::{Facts, NodeFacts};
 use self::service::Connection;
 use self::view::View;
 use crate::channel::{self, ServerKey};
+use crate::csi::lock;
 use crate::model::volume::Volume;
 use crate::model::workload::ClusterUpdate;
 use crate::ops::Journal;
@@ -163,7 +164,7 @@ impl State {
 
 impl DirectAttach {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn take_note(self: &Arc<Self>, update: ClusterUpdate) {

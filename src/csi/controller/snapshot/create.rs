@@ -11,7 +11,7 @@ use super::super::wait::{
 };
 use super::super::{Controller, finish};
 use super::{group_to_csi, is_ready, members_to_csi};
-use crate::csi::check::{self, VolumeId};
+use crate::csi::check;
 use crate::csi::status::{Kind, Refusal};
 use crate::model::names::{self, is_handle};
 use crate::model::object::{Metadata, Object};
@@ -22,25 +22,24 @@ use crate::model::snapshot::{
 };
 use crate::model::volume::Volume;
 use crate::ops::Timeline;
-use crate::store::{Objects, Store, Watch};
+use crate::store::{Objects, Store};
 
 /// A checked CreateSnapshot or CreateVolumeGroupSnapshot request.
 #[derive(Debug, Clone)]
-pub(in crate::csi::controller) struct WantedSnapshot {
+pub struct WantedSnapshot {
     name: String,
     /// The name of the object in the store.
-    pub(in crate::csi::controller) object: String,
+    pub object: String,
     kind: SnapshotKind,
     /// Volume IDs, sorted and without duplicates.
     volumes: Vec<String>,
 }
 
 impl WantedSnapshot {
-    pub(in crate::csi::controller) fn single(
-        request: &csi::CreateSnapshotRequest,
-    ) -> Result<Self, Refusal> {
+    pub fn single(request: &csi::CreateSnapshotRequest) -> Result<Self, Refusal> {
         check::string("name", &request.name)?;
-        let volume = any_id(check::id("source_volume_id", &request.source_volume_id)?);
+        // A foreign ID is looked up like any other, and not found.
+        check::id("source_volume_id", &request.source_volume_id)?;
         check_parameters(&request.parameters)?;
         let asked = request.accessibility_requirements.as_ref();
         if asked.is_some_and(|asked| !asked.requisite.is_empty() || !asked.preferred.is_empty()) {
@@ -52,23 +51,21 @@ impl WantedSnapshot {
             object: names::handle_of(&request.name),
             name: request.name.clone(),
             kind: SnapshotKind::Single,
-            volumes: vec![volume],
+            volumes: vec![request.source_volume_id.clone()],
         })
     }
 
-    pub(in crate::csi::controller) fn group(
-        request: &csi::CreateVolumeGroupSnapshotRequest,
-    ) -> Result<Self, Refusal> {
+    pub fn group(request: &csi::CreateVolumeGroupSnapshotRequest) -> Result<Self, Refusal> {
         check::string("name", &request.name)?;
         if request.source_volume_ids.is_empty() {
             return Err(Refusal::invalid(
                 "source_volume_ids is missing: name the volumes of the group",
             ));
         }
-        let ids = request.source_volume_ids.iter();
-        let mut volumes = ids
-            .map(|id| Ok(any_id(check::id("source_volume_ids", id)?)))
-            .collect::<Result<Vec<_>, Refusal>>()?;
+        let mut volumes = request.source_volume_ids.clone();
+        for id in &volumes {
+            check::id("source_volume_ids", id)?;
+        }
         volumes.sort();
         if let Some(twice) = volumes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Refusal::invalid(format!(
@@ -120,12 +117,9 @@ impl WantedSnapshot {
             .iter()
             .map(member_source)
             .collect::<Result<_, _>>()?;
-        let (Some(first), Some(pool_guid)) = (
-            volumes.first(),
-            volumes.first().and_then(|v| v.status.pool_guid.clone()),
-        ) else {
-            return Err(incomplete(&self.object));
-        };
+        let first = volumes.first().ok_or_else(|| incomplete(&self.object))?;
+        let pool_guid = first.status.pool_guid.clone();
+        let pool_guid = pool_guid.ok_or_else(|| incomplete(&self.object))?;
         if let Some(other) = volumes.iter().find(|v| location(v) != location(first)) {
             return Err(Refusal::new(
                 Kind::FailedPrecondition,
@@ -152,13 +146,6 @@ impl WantedSnapshot {
             },
             status: SnapshotStatus::default(),
         })
-    }
-}
-
-fn any_id(id: VolumeId) -> String {
-    match id {
-        // A foreign ID is looked up like any other, and not found.
-        VolumeId::Handle(id) | VolumeId::Foreign(id) => id,
     }
 }
 
@@ -207,7 +194,7 @@ fn incomplete(name: &str) -> Refusal {
 
 impl<S: Store> Controller<S> {
     /// Takes a snapshot, or finds it taken.
-    pub(in crate::csi::controller) async fn create_snapshot(
+    pub async fn create_snapshot(
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
@@ -222,7 +209,7 @@ impl<S: Store> Controller<S> {
     }
 
     /// Takes snapshots of several volumes at one moment, or finds them taken.
-    pub(in crate::csi::controller) async fn create_group(
+    pub async fn create_group(
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
@@ -247,22 +234,18 @@ impl<S: Store> Controller<S> {
         wanted: &WantedSnapshot,
         deadline: Instant,
     ) -> Result<Snapshot, Refusal> {
-        let mut timeline = Timeline::start(call, subject, Some(&self.journal));
-        let mut watch = self.store.snapshots().watch(Some(&wanted.object));
-        let outcome = self
-            .run_snapshot(&mut timeline, &mut watch, wanted, deadline)
-            .await;
-        finish(timeline, &outcome);
-        outcome
+        let mut timeline = self.timeline(call, subject);
+        let outcome = self.run_snapshot(&mut timeline, wanted, deadline).await;
+        finish(timeline, outcome)
     }
 
     async fn run_snapshot(
         &self,
         timeline: &mut Timeline,
-        watch: &mut Watch<Snapshot>,
         wanted: &WantedSnapshot,
         deadline: Instant,
     ) -> Result<Snapshot, Refusal> {
+        let watch = &mut self.store.snapshots().watch(Some(&wanted.object));
         let written = timeline
             .wait("snapshot.create", self.write_snapshot(wanted, deadline))
             .await?;

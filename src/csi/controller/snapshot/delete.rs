@@ -18,12 +18,12 @@ use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
     /// Deletes the snapshot of `volume` in `object` and waits until it is gone. Succeeds if it does not exist.
-    pub(in crate::csi::controller) async fn delete_snapshot(
+    pub async fn delete_snapshot(
         &self,
         (volume, object): (&str, &str),
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let mut timeline = Timeline::start("DeleteSnapshot", volume, Some(&self.journal));
+        let mut timeline = self.timeline("DeleteSnapshot", volume);
         let is_wanted = |snapshot: &Snapshot| {
             if snapshot.member(volume).is_none() {
                 return Ok(false);
@@ -39,19 +39,17 @@ impl<S: Store> Controller<S> {
         let outcome = self
             .run_snapshot_delete(&mut timeline, object, is_wanted, deadline)
             .await;
-        finish(timeline, &outcome);
-        outcome
+        finish(timeline, outcome)
     }
 
     /// Deletes the group and waits until it is gone. Succeeds if it does not exist.
-    pub(in crate::csi::controller) async fn delete_group(
+    pub async fn delete_group(
         &self,
         object: &str,
         snapshot_ids: &[String],
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let mut timeline =
-            Timeline::start("DeleteVolumeGroupSnapshot", object, Some(&self.journal));
+        let mut timeline = self.timeline("DeleteVolumeGroupSnapshot", object);
         let is_wanted = |snapshot: &Snapshot| match snapshot.spec.kind {
             SnapshotKind::Single => Ok(false),
             SnapshotKind::Group => check_members(snapshot, snapshot_ids).map(|()| true),
@@ -59,11 +57,10 @@ impl<S: Store> Controller<S> {
         let outcome = self
             .run_snapshot_delete(&mut timeline, object, is_wanted, deadline)
             .await;
-        finish(timeline, &outcome);
-        outcome
+        finish(timeline, outcome)
     }
 
-    pub(in crate::csi::controller) async fn get_group(
+    pub async fn get_group(
         &self,
         id: &str,
         snapshot_ids: &[String],

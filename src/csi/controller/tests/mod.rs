@@ -20,9 +20,9 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
 use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
-use super::create::WantedVolume;
 use super::holders::Consumer;
 use super::snapshot::WantedSnapshot;
+use super::wanted::WantedVolume;
 use super::{Controller, ControllerConfig};
 use crate::csi::check;
 use crate::csi::status::{Kind, Refusal};
@@ -111,7 +111,7 @@ impl Cluster {
         let watch = store.snapshots().watch(None);
         tokio::spawn(simulate_snapshots(store.clone(), watch, agent.clone()));
         Self {
-            controller: Arc::new(Controller::new(store, config, Journal::new(64))),
+            controller: Arc::new(Controller::new(store, config, None, Journal::new(64))),
             agent,
             dir: Arc::new(dir),
         }

@@ -14,7 +14,7 @@ impl Cluster {
             self.controller.config.clone(),
         );
         Self {
-            controller: Arc::new(Controller::new(store, config, Journal::new(64))),
+            controller: Arc::new(Controller::new(store, config, None, Journal::new(64))),
             agent: self.agent.clone(),
             dir: self.dir.clone(),
         }

@@ -11,7 +11,7 @@ use zvolt_kernel::probe::{self, FsKind, Superblock};
 use super::ExpectedDevice;
 use crate::model::publish;
 use crate::model::volume::FsType;
-use crate::node::observe::DeviceKind;
+use crate::node::observe::{DeviceKind, any_live};
 use crate::node::{Error, ErrorKind, Node};
 
 /// Why a read-only filesystem is refused: without the replay of its journal it may lack acknowledged writes, or be torn
@@ -87,7 +87,7 @@ impl ExpectedDevice<'_> {
         let controllers = node
             .devices
             .read_controllers(subsystem.controllers, &target.nqn)?;
-        if controllers.iter().any(|c| c.state == "live") {
+        if any_live(&controllers) {
             return Ok(());
         }
         Err(Error::new(

@@ -3,6 +3,7 @@
 use zvolt_kernel::nvme::Controller;
 
 use crate::model::publish::Target;
+use crate::node::observe::any_live;
 use crate::ops;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,14 +40,13 @@ pub(super) fn device_steps(
     target: &Target,
     controllers: &[Controller],
 ) -> impl Iterator<Item = NvmeStep> {
-    let is_live = controllers.iter().any(|c| c.state == "live");
     let is_portal = |portal| target.portal == portal || target.other_portals.contains(&portal);
     let has_portal = controllers
         .iter()
         .any(|c| c.portal().is_some_and(is_portal));
     // Without a controller at the portal, the storage host may have got another address. A connection to that one revives all
     // volumes of the subsystem.
-    let connect = match (is_live, has_portal) {
+    let connect = match (any_live(controllers), has_portal) {
         (true, true) => None,
         (true, false) => Some(NvmeStep::AskController),
         (false, true) => Some(NvmeStep::AwaitController),

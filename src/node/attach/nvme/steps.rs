@@ -15,7 +15,7 @@ use crate::node::attach::Stage;
 use crate::node::attach::block::stage::StagedDevice;
 use crate::node::attach::block::stage_plan::Step;
 use crate::node::devices::Waiter;
-use crate::node::observe::DeviceKind;
+use crate::node::observe::{DeviceKind, any_live};
 use crate::node::{Error, ErrorKind, Node};
 use crate::ops::{self, RunError, Step as _, Timeline};
 
@@ -116,7 +116,7 @@ impl<'a> StageRun<'a> {
             if controllers.is_empty() {
                 return self.connect(node, deadline);
             }
-            if controllers.iter().any(|c| c.state == "live") {
+            if any_live(&controllers) {
                 return Ok(());
             }
             if !self.controller_events.wait(deadline) {
@@ -253,11 +253,8 @@ impl<'a> StageRun<'a> {
             if !rescanned {
                 // A live controller may have missed the target's event about a new or changed namespace.
                 rescanned = true;
-                for controller in node.devices.controllers(&self.stage.request.target.nqn)? {
-                    if controller.state == "live" {
-                        nvme::rescan(&node.config.roots.sys, &controller.name)?;
-                    }
-                }
+                let controllers = node.devices.controllers(&self.stage.request.target.nqn)?;
+                node.observer().rescan(&controllers)?;
             }
             if !self.namespace_events.wait(deadline) {
                 return Err(self.missing_namespace_error(problem));

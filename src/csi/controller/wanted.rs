@@ -1,0 +1,371 @@
+//! The volume that a CreateVolume request asks for, and whether an existing one matches it. Pure.
+
+use zvolt_proto::csi;
+
+use super::list::size_of;
+use super::source::{Source, SourceInfo};
+use crate::csi::status::{Kind, Refusal};
+use crate::csi::{check, topology};
+use crate::model::capacity::{self, Range};
+use crate::model::encryption::Encryption;
+use crate::model::parameters::{
+    Changes, DEFAULT_BLOCK, Parameters, Sharing, check_mkfs_options, vol_block_size,
+};
+use crate::model::placement::{Demand, Placement, Reach};
+use crate::model::volume::{
+    AttachMode, Claim, DeletionPolicy, FINALIZER, FsType, Metadata, RootDirectory, Tuning, Volume,
+    VolumeMode, VolumeSpec, VolumeStatus, VolumeType,
+};
+use crate::model::{authentication, names, quote};
+
+/// A checked CreateVolume request.
+#[derive(Debug, Clone)]
+pub(in crate::csi) struct WantedVolume {
+    name: String,
+    pub(in crate::csi) handle: String,
+    pub(in crate::csi) volume_type: VolumeType,
+    sharing: Sharing,
+    pub(super) volume_mode: VolumeMode,
+    /// `None` if the caller does not say, and for a volume of type filesystem.
+    pub(super) fs_type: Option<FsType>,
+    /// volblocksize or recordsize in bytes; `None` if the caller does not say.
+    pub(in crate::csi) block: Option<u64>,
+    pub(super) pools: Vec<String>,
+    /// From where the volume must be reachable.
+    pub(super) reach: Reach,
+    /// Only for a new filesystem: a copy has that of its source.
+    mkfs_options: Vec<String>,
+    attach: AttachMode,
+    authentication: Option<authentication::Method>,
+    tuning: Tuning,
+    deletion_policy: DeletionPolicy,
+    pub(super) encryption: Option<Encryption>,
+    claim: Option<Claim>,
+    pub(super) source: Option<Source>,
+    range: Range,
+}
+
+/// The block size, size and filesystem of a new volume, from the request and the source. Sizes are in bytes.
+#[derive(Debug, Clone)]
+pub(super) struct Layout {
+    /// `None` lets a filesystem have the default of ZFS.
+    block: Option<u64>,
+    bytes: u64,
+    fs_type: FsType,
+    encryption_key_ref: Option<String>,
+}
+
+impl WantedVolume {
+    pub(in crate::csi) fn parse(request: &csi::CreateVolumeRequest) -> Result<Self, Refusal> {
+        check::string("name", &request.name)?;
+        let capability = check::capabilities(&request.volume_capabilities)?;
+        let parameters = Parameters::parse(&request.parameters)?;
+        let changes = Changes::parse(&request.mutable_parameters)?;
+        let reach = topology::parse_requirement(request.accessibility_requirements.as_ref())?;
+        capability.check_type(parameters.volume_type)?;
+        // A StorageClass for all kinds of volumes may name a filesystem and options, which not every kind has.
+        let (fs_type, mut mkfs_options) = match (parameters.volume_type, capability.volume_mode) {
+            (VolumeType::Block, VolumeMode::Filesystem) => (
+                agree_on_fs_type(capability.fs_type, parameters.fs_type)?,
+                parameters.mkfs_options,
+            ),
+            _ => (None, Vec::new()),
+        };
+        let source = Source::parse(request.volume_content_source.as_ref())?;
+        if source.is_some() {
+            mkfs_options.clear();
+        }
+        check_mkfs_options(fs_type.unwrap_or_default(), &mkfs_options)?;
+        let asked = request.capacity_range.unwrap_or_default();
+        Ok(Self {
+            handle: names::handle_of(&request.name),
+            name: request.name.clone(),
+            volume_type: parameters.volume_type,
+            sharing: parameters.sharing,
+            volume_mode: capability.volume_mode,
+            fs_type,
+            mkfs_options,
+            block: parameters.block,
+            pools: parameters.pools,
+            reach,
+            attach: parameters.attach,
+            authentication: parameters.authentication,
+            tuning: changes.apply(&parameters.tuning),
+            deletion_policy: parameters.deletion_policy,
+            encryption: parameters.encryption,
+            claim: parameters.claim,
+            source,
+            range: Range::new(asked.required_bytes, asked.limit_bytes)?,
+        })
+    }
+
+    /// The size of a new volume without a source, and the range that it must be in ([`crate::csi::fuzz`]).
+    #[cfg(debug_assertions)]
+    pub(in crate::csi) fn size_and_range(&self) -> Option<(u64, Range)> {
+        let layout = self.layout(None).ok()?;
+        Some((layout.bytes, self.range))
+    }
+
+    pub(super) fn layout(&self, source_info: Option<&SourceInfo>) -> Result<Layout, Refusal> {
+        let (block, fs_type) = match source_info.zip(self.source.as_ref()) {
+            Some((info, source)) => (info.check_copy(self, source)?, info.fs_type),
+            None => (
+                self.block.unwrap_or(DEFAULT_BLOCK),
+                self.fs_type.unwrap_or_default(),
+            ),
+        };
+        let size = |block, fs_type| match source_info {
+            Some(info) => capacity::copy_size(self.range, block, fs_type, info.size),
+            None => capacity::new_volume_size(self.range, block, fs_type),
+        };
+        let formatted = (self.volume_mode == VolumeMode::Filesystem).then_some(fs_type);
+        let (block, bytes, fs_type) = match self.volume_type {
+            VolumeType::Block => (Some(block), size(block, formatted)?, fs_type),
+            // Its quota is exact to the byte.
+            VolumeType::Filesystem => (self.block, size(1, None)?, FsType::default()),
+        };
+        Ok(Layout {
+            block,
+            bytes,
+            fs_type,
+            encryption_key_ref: self.key_ref(source_info),
+        })
+    }
+
+    /// The key of the new volume. ZFS shares that of the source with a copy, whatever the class says.
+    fn key_ref(&self, source_info: Option<&SourceInfo>) -> Option<String> {
+        match source_info {
+            Some(source_info) => source_info.encryption_key_ref.clone(),
+            None => Some(self.encryption.as_ref()?.new_reference(&self.handle)),
+        }
+    }
+
+    pub(super) fn demand<'a>(
+        &'a self,
+        layout: &Layout,
+        source_info: Option<&'a SourceInfo>,
+    ) -> Demand<'a> {
+        Demand {
+            node: source_info.map(|source_info| source_info.owner_node.as_str()),
+            pools: source_info.map_or(self.pools.as_slice(), |source_info| {
+                std::slice::from_ref(&source_info.pool)
+            }),
+            reach: &self.reach,
+            bytes: layout.bytes,
+            block: layout.block.unwrap_or(DEFAULT_BLOCK),
+            provisioning: self.tuning.provisioning,
+        }
+    }
+
+    /// The new volume, as it is written into the store.
+    pub(super) fn to_object(&self, layout: &Layout, place: &Placement) -> Volume {
+        let (source_snapshot_id, source_volume_id) = match self.source.clone() {
+            Some(Source::Snapshot(id)) => (Some(id), None),
+            Some(Source::Volume(id)) => (None, Some(id)),
+            None => (None, None),
+        };
+        let spec = VolumeSpec {
+            provenance: Default::default(),
+            backend_path: String::new(),
+            deletion_policy: self.deletion_policy,
+            capacity: layout.bytes,
+            volume_type: self.volume_type,
+            root_directory: self.sharing.root_directory.clone(),
+            fs_type: layout.fs_type,
+            vol_block_size: layout.block.map(vol_block_size).unwrap_or_default(),
+            volume_mode: self.volume_mode,
+            tuning: self.tuning.clone(),
+            tuning_before: None,
+            mkfs_options: self.mkfs_options.clone(),
+            encryption_key_ref: layout.encryption_key_ref.clone(),
+            transport: Default::default(),
+            attach: self.attach,
+            authentication: self.authentication,
+            pool: place.pool.clone(),
+            owner_node: place.node.clone(),
+            network_domain: place.network_domain.clone(),
+            vol_name: self.name.clone(),
+            volume_id: self.handle.clone(),
+            source_snapshot_id,
+            source_volume_id,
+            nfs_export_cidrs: self.sharing.networks.clone(),
+            nfs_export_access_mode: self.access_mode().into(),
+            claim: self.claim.clone(),
+        };
+        let metadata = Metadata {
+            name: self.handle.clone(),
+            finalizers: vec![FINALIZER.to_owned()],
+            ..Metadata::default()
+        };
+        Volume {
+            metadata,
+            spec,
+            status: VolumeStatus::default(),
+        }
+    }
+
+    /// What NFS clients may do.
+    fn access_mode(&self) -> &'static str {
+        if self.sharing.is_read_only {
+            "ro"
+        } else {
+            "rw"
+        }
+    }
+
+    /// Checks that the existing volume of this name has what the request asks for.
+    pub(super) fn check_matches(&self, existing: &Volume) -> Result<(), Refusal> {
+        let Some(difference) = self.difference(existing) else {
+            return Ok(());
+        };
+        Err(Refusal::new(
+            Kind::AlreadyExists,
+            format!(
+                "volume {} exists and differs from the request: {difference}; use another name, or the same parameters",
+                existing.metadata.name
+            ),
+        ))
+    }
+
+    fn difference(&self, existing: &Volume) -> Option<String> {
+        let spec = &existing.spec;
+        let bytes = size_of(existing);
+        // What the request leaves out comes from the source, or else is the default.
+        let (default_block, default_fs_type) = match (self.volume_type, &self.source) {
+            (VolumeType::Block, None) => (Some(DEFAULT_BLOCK), Some(FsType::default())),
+            _ => (None, None),
+        };
+        let block = self.block.or(default_block).map(vol_block_size);
+        let fs_type = match self.volume_mode {
+            VolumeMode::Filesystem => self.fs_type.or(default_fs_type),
+            VolumeMode::Block => None,
+        };
+        let source = Source::of(spec);
+        if spec.vol_name != self.name {
+            Some(format!("its name is {}", quote(&spec.vol_name)))
+        } else if spec.volume_type != self.volume_type {
+            Some("it is of the other type".to_owned())
+        } else if spec.nfs_export_cidrs != self.sharing.networks {
+            Some(format!(
+                "its nfsExportCIDRs are {}",
+                spec.nfs_export_cidrs.join(",")
+            ))
+        } else if spec.nfs_export_access_mode != self.access_mode() {
+            Some(format!(
+                "its nfsExportAccessMode is {}",
+                spec.nfs_export_access_mode
+            ))
+        } else if spec.root_directory != self.sharing.root_directory {
+            let RootDirectory { uid, gid, mode } = spec.root_directory;
+            Some(format!(
+                "its uid, gid and mode are {uid}, {gid} and {mode:o}"
+            ))
+        } else if !self.pools.contains(&spec.pool) {
+            Some(format!(
+                "its pool is {}, not {}",
+                spec.pool,
+                self.pools.join(" or ")
+            ))
+        } else if self.reach.rank(spec.network_domain.as_deref()).is_none() {
+            Some(format!(
+                "it is in network domain {}, and must be reached from {}",
+                spec.network_domain.as_deref().unwrap_or_default(),
+                self.reach.describe()
+            ))
+        } else if source != self.source {
+            let describe =
+                |source: Option<&Source>| source.map_or("nothing".into(), Source::describe);
+            Some(format!(
+                "it was made from {}, not from {}",
+                describe(source.as_ref()),
+                describe(self.source.as_ref())
+            ))
+        } else if spec.mkfs_options != self.mkfs_options {
+            Some(format!(
+                "its mkfsOptions are {:?}, not {:?}",
+                spec.mkfs_options.join(" "),
+                self.mkfs_options.join(" ")
+            ))
+        } else if spec.attach != self.attach {
+            Some(format!(
+                "its attach is {}, not {}",
+                spec.attach.as_str(),
+                self.attach.as_str()
+            ))
+        } else if spec.authentication != self.authentication {
+            let name =
+                |method: Option<authentication::Method>| method.map_or("none", |m| m.as_str());
+            Some(format!(
+                "its authentication is {}, not {}",
+                name(spec.authentication),
+                name(self.authentication)
+            ))
+        } else if spec.volume_mode != self.volume_mode {
+            Some(format!(
+                "its mode is {:?}, not {:?}",
+                spec.volume_mode, self.volume_mode
+            ))
+        } else if let Some(other) = fs_type.filter(|fs_type| *fs_type != spec.fs_type) {
+            Some(format!(
+                "its filesystem is {}, not {}",
+                spec.fs_type.as_str(),
+                other.as_str()
+            ))
+        } else if let Some(other) = block.filter(|block| *block != spec.vol_block_size) {
+            Some(format!(
+                "its volBlockSize is {}, not {other}",
+                spec.vol_block_size
+            ))
+        } else if spec.tuning != self.tuning && existing.metadata.generation == 1 {
+            // ControllerModifyVolume may have changed the properties of later generations: that is still the same
+            // volume.
+            Some(format!(
+                "its properties are {:?}, not {:?}",
+                spec.tuning, self.tuning
+            ))
+        } else if !self.admits_key(spec.encryption_key_ref.as_deref()) {
+            Some(format!(
+                "its encryptionKeyRef is {}",
+                spec.encryption_key_ref.as_deref().unwrap_or("missing")
+            ))
+        } else if spec.deletion_policy != self.deletion_policy {
+            Some(format!(
+                "its reclaimPolicy is {:?}, not {:?}",
+                spec.deletion_policy, self.deletion_policy
+            ))
+        } else if !self.range.admits(bytes) {
+            Some(format!(
+                "it has {bytes} bytes, and required_bytes is {}, limit_bytes {}",
+                self.range.required, self.range.limit
+            ))
+        } else {
+            None
+        }
+    }
+
+    /// Whether an existing volume with this key is what the request asks for.
+    fn admits_key(&self, existing: Option<&str>) -> bool {
+        match (&self.encryption, existing) {
+            (None, None) => true,
+            // A copy is encrypted as its source is.
+            (None, Some(_)) => self.source.is_some(),
+            (Some(_), None) => false,
+            (Some(wanted), Some(found)) => self.source.is_some() || wanted.admits(found),
+        }
+    }
+}
+
+/// The filesystem that the capability and the parameters ask for; they must not differ.
+pub(super) fn agree_on_fs_type(
+    capability: Option<FsType>,
+    parameter: Option<FsType>,
+) -> Result<Option<FsType>, Refusal> {
+    match (capability, parameter) {
+        (Some(one), Some(other)) if one != other => Err(Refusal::invalid(format!(
+            "volume_capability asks for {}, parameter fsType for {}: they must agree",
+            one.as_str(),
+            other.as_str()
+        ))),
+        (one, other) => Ok(one.or(other)),
+    }
+}
