@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
 use super::lock;
-use super::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names;
 use crate::model::volume::Volume;
 use crate::store::{Change, Objects, Store};
@@ -70,7 +70,7 @@ impl AttachLimit {
     }
 
     /// Refuses a volume that would be one too many on this node.
-    pub(super) fn check(&self, volume: &Volume, host: &str) -> Result<(), Refusal> {
+    pub(super) fn check(&self, volume: &Volume, host: &str) -> Result<(), Error> {
         if host != self.host_nqn || self.is_attached(volume) {
             return Ok(());
         }
@@ -78,8 +78,8 @@ impl AttachLimit {
         if count < self.max_volumes {
             return Ok(());
         }
-        Err(Refusal::new(
-            Kind::ResourceExhausted,
+        Err(Error::new(
+            ErrorKind::ResourceExhausted,
             format!(
                 "node {} has {count} volumes, and may have {}: detach one first, or raise --max-volumes there",
                 self.node, self.max_volumes
@@ -115,7 +115,7 @@ mod tests {
         }
         limit.update(&attached_to("node1", "c"));
         let refusal = limit.check(&volume("d"), &host).unwrap_err();
-        assert_eq!(refusal.kind, Kind::ResourceExhausted);
+        assert_eq!(refusal.kind, ErrorKind::ResourceExhausted);
         assert!(refusal.message.contains("node0 has 2"), "{refusal}");
         limit.check(&volume("d"), &other).unwrap();
         limit.check(&attached_to("node0", "a"), &host).unwrap();

@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status};
 use tracing::{Instrument, Span};
 
 use super::requests::RpcRequest;
-use super::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::CSI_STRING_MAX;
 use crate::ops::locks::Locks;
 use crate::telemetry;
@@ -35,7 +35,7 @@ pub(super) struct Calls {
 /// have ended.
 pub(super) type Running = mpsc::Sender<std::convert::Infallible>;
 
-type WorkFuture<T> = Pin<Box<dyn Future<Output = Result<T, Refusal>> + Send>>;
+type WorkFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 /// Gets the moment by which the work must have ended.
 type StartWork<T> = Box<dyn FnOnce(Instant) -> WorkFuture<T> + Send>;
 
@@ -57,7 +57,7 @@ impl<T> Work<T> {
         start: impl FnOnce(Instant) -> F + Send + 'static,
     ) -> Self
     where
-        F: Future<Output = Result<T, Refusal>> + Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         Self::start(Some(format!("volume {volume}")), start)
     }
@@ -68,7 +68,7 @@ impl<T> Work<T> {
         start: impl FnOnce(Instant) -> F + Send + 'static,
     ) -> Self
     where
-        F: Future<Output = Result<T, Refusal>> + Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         Self::start(Some(format!("snapshot {object}")), start)
     }
@@ -76,14 +76,14 @@ impl<T> Work<T> {
     /// Only reads, and locks nothing.
     pub(super) fn read_only<F>(start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
-        F: Future<Output = Result<T, Refusal>> + Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         Self::start(None, start)
     }
 
     fn start<F>(lock: Option<String>, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
-        F: Future<Output = Result<T, Refusal>> + Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         Self::Start {
             lock,
@@ -128,7 +128,7 @@ impl Calls {
     pub(super) async fn serve<M: RpcRequest, T: Send + 'static>(
         &self,
         request: Request<M>,
-        start: impl FnOnce(M) -> Result<Work<T>, Refusal>,
+        start: impl FnOnce(M) -> Result<Work<T>, Error>,
     ) -> Result<Response<T>, Status> {
         let received = Instant::now();
         let timeout = client_timeout(request.metadata())
@@ -157,7 +157,7 @@ impl Calls {
                 }
                 Err(refusal) => (Err(refusal), Effect::Change),
             };
-            let logged = outcome.as_ref().map(drop).map_err(Refusal::clone);
+            let logged = outcome.as_ref().map(drop).map_err(Error::clone);
             self.log_later(logged, effect, received.elapsed());
             outcome.map(Response::new).map_err(Status::from)
         }
@@ -166,7 +166,7 @@ impl Calls {
     }
 
     /// Logs in another thread, so that a slow reader of the log delays neither the answer nor other calls.
-    fn log_later(&self, outcome: Result<(), Refusal>, effect: Effect, took: Duration) {
+    fn log_later(&self, outcome: Result<(), Error>, effect: Effect, took: Duration) {
         let (running, span) = (self.running.clone(), Span::current());
         tokio::task::spawn_blocking(move || {
             let _running = running;
@@ -182,13 +182,12 @@ impl Calls {
         lock: Option<String>,
         deadlines: Deadlines,
         start: StartWork<T>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, Error> {
         let guard = match &lock {
             Some(lock) => Some(self.locks.take(lock).ok_or_else(|| {
-                Refusal::new(
-                    Kind::Aborted,
-                    format!("another call for {lock} is running: try again when it has ended"),
-                )
+                Error::aborted(format!(
+                    "another call for {lock} is running: try again when it has ended"
+                ))
             })?),
             None => None,
         };
@@ -203,26 +202,20 @@ impl Calls {
         );
         match timeout_at(deadlines.answer.into(), task).await {
             Ok(ended) => ended.unwrap_or_else(|error| Err(task_failed(&error))),
-            Err(_) => Err(Refusal::new(
-                Kind::DeadlineExceeded,
-                match lock {
-                    Some(lock) => format!(
-                        "{method} for {lock} has not ended in time and goes on: a retry gets ABORTED until it has, \
-                         then finds out what is left to do"
-                    ),
-                    None => format!("{method} has not ended in time: try again"),
-                },
-            )),
+            Err(_) => Err(Error::deadline_exceeded(match lock {
+                Some(lock) => format!(
+                    "{method} for {lock} has not ended in time and goes on: a retry gets ABORTED until it has, \
+                     then finds out what is left to do"
+                ),
+                None => format!("{method} has not ended in time: try again"),
+            })),
         }
     }
 }
 
 /// The answer for a task that has panicked.
-pub(super) fn task_failed(error: &JoinError) -> Refusal {
-    Refusal::new(
-        Kind::Internal,
-        format!("the call failed: {error}; see the log"),
-    )
+pub(super) fn task_failed(error: &JoinError) -> Error {
+    Error::internal(format!("the call failed: {error}; see the log"))
 }
 
 /// Decides the log level of a success.
@@ -232,7 +225,7 @@ enum Effect {
 }
 
 /// This is the only place that logs a call's error.
-fn log(outcome: Result<(), Refusal>, effect: Effect, took: Duration) {
+fn log(outcome: Result<(), Error>, effect: Effect, took: Duration) {
     let ms = took.as_secs_f64() * 1e3;
     match (outcome, effect) {
         (Ok(()), Effect::ReadOnly) => tracing::debug!(ms, "done"),

@@ -20,11 +20,11 @@ use super::admissions::{Admissions, Permit};
 use super::calls::{self, Calls, Work};
 use super::check;
 use super::pod_waits::{PodCall, PodWaits};
-use super::status::{Kind, Refusal};
 use super::topology;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::publish::Published;
 use crate::node::health::{HealthProblem, Severity};
-use crate::node::{self, KubeletDir, Node, StageRequest, Stats};
+use crate::node::{KubeletDir, Node, StageRequest, Stats};
 
 const CAPABILITIES: [Rpc; 6] = [
     Rpc::StageUnstageVolume,
@@ -51,7 +51,7 @@ impl NodeService {
     fn on_volume<T: Send + 'static>(
         &self,
         volume: String,
-        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let node = self.node.clone();
         let Some(admissions) = self.admissions.clone() else {
@@ -79,7 +79,7 @@ impl NodeService {
         admissions: &Arc<Admissions>,
         (volume, path, context): (String, PathBuf, HashMap<String, String>),
         caller: oneshot::Receiver<()>,
-        act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Refusal> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let (node, admissions) = (self.node.clone(), admissions.clone());
         Work::on_volume(volume.clone(), move |deadline| async move {
@@ -93,7 +93,7 @@ impl NodeService {
             let permit = tokio::select! {
                 biased;
                 permit = admissions.permit(&volume, &context, deadline) => permit?,
-                _ = caller => return Err(Refusal::new(Kind::Aborted, "the caller has gone")),
+                _ = caller => return Err(Error::aborted("the caller has gone")),
             };
             run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await
         })
@@ -102,7 +102,7 @@ impl NodeService {
     /// Runs `act` on a blocking thread, without a lock.
     fn read_only<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let node = self.node.clone();
         Work::read_only(|deadline| run_blocking(node, deadline, act))
@@ -113,22 +113,21 @@ impl NodeService {
     }
 }
 
-async fn run_blocking<T: Send + 'static, E: Into<Refusal> + Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     node: Arc<Node>,
     deadline: Instant,
-    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, E> + Send + 'static,
-) -> Result<T, Refusal> {
+    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     let span = Span::current();
     let done = tokio::task::spawn_blocking(move || span.in_scope(|| act(&node, deadline)));
-    let outcome = done.await.map_err(|error| calls::task_failed(&error))?;
-    outcome.map_err(Into::into)
+    done.await.map_err(|error| calls::task_failed(&error))?
 }
 
 fn stage(
     node: &Arc<Node>,
     request: &StageRequest<Published>,
     deadline: Instant,
-) -> Result<(), node::Error> {
+) -> Result<(), Error> {
     node.stage(request, deadline)?;
     node.clone().add_paths(request);
     Ok(())
@@ -259,7 +258,7 @@ impl csi::node_server::Node for NodeService {
                     if !permit.is_staged() {
                         match stage(node, &request.stage, deadline) {
                             // It is staged with the other access. The publish knows what to do about that.
-                            Err(error) if error.kind() == node::ErrorKind::AlreadyExists => {}
+                            Err(error) if error.kind == ErrorKind::AlreadyExists => {}
                             outcome => outcome?,
                         }
                         permit.set_staged();

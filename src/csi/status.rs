@@ -1,199 +1,117 @@
 //! The one place where errors get their gRPC codes.
 
-use std::fmt;
-
 use tonic::{Code, Status};
 
 use crate::model::capability::Unsupported;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::parameters::BadParameter;
 use crate::model::placement::PlacementError;
 use crate::model::publish::BadContext;
 use crate::model::{capacity, truncate, volume};
-use crate::{node, store};
+use crate::store;
 
 /// Longest message in bytes: a status travels in HTTP/2 headers, whose size is limited.
 const MESSAGE_MAX: usize = 2 << 10;
 
-/// The kind of an error; each has its gRPC code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// The request is malformed, whatever the state of the system.
-    InvalidArgument,
-    NotFound,
-    /// The object exists, but differs from the request.
-    AlreadyExists,
-    /// Something else must be done first.
-    FailedPrecondition,
-    /// No volume can have the requested size.
-    OutOfRange,
-    /// Not enough space is left, or the node has too many volumes.
-    ResourceExhausted,
-    /// Another call for the same volume is running, or the object has changed meanwhile.
-    Aborted,
-    /// A later retry may succeed.
-    Unavailable,
-    DeadlineExceeded,
-    /// A bug, or an unexpected failure.
-    Internal,
-}
-
-impl Kind {
-    fn code(self) -> Code {
-        match self {
-            Self::InvalidArgument => Code::InvalidArgument,
-            Self::NotFound => Code::NotFound,
-            Self::AlreadyExists => Code::AlreadyExists,
-            Self::FailedPrecondition => Code::FailedPrecondition,
-            Self::OutOfRange => Code::OutOfRange,
-            Self::ResourceExhausted => Code::ResourceExhausted,
-            Self::Aborted => Code::Aborted,
-            Self::Unavailable => Code::Unavailable,
-            Self::DeadlineExceeded => Code::DeadlineExceeded,
-            Self::Internal => Code::Internal,
-        }
-    }
-
-    fn of_node(kind: node::ErrorKind) -> Self {
-        match kind {
-            node::ErrorKind::InvalidArgument => Self::InvalidArgument,
-            node::ErrorKind::FailedPrecondition => Self::FailedPrecondition,
-            node::ErrorKind::NotFound => Self::NotFound,
-            node::ErrorKind::AlreadyExists => Self::AlreadyExists,
-            node::ErrorKind::OutOfRange => Self::OutOfRange,
-            node::ErrorKind::Unavailable => Self::Unavailable,
-            node::ErrorKind::DeadlineExceeded => Self::DeadlineExceeded,
-            node::ErrorKind::Internal => Self::Internal,
-        }
-    }
-
-    fn of_store(error: &store::Error) -> Self {
-        match error {
-            // The object was created or changed during the call: a retry sees its new state.
-            store::Error::Exists(..) | store::Error::Conflict(..) => Self::Aborted,
-            store::Error::NotFound(..) => Self::NotFound,
-            store::Error::BadName(_) => Self::InvalidArgument,
-            // The API server is down, starting or overloaded.
-            error if error.is_transient() => Self::Unavailable,
-            store::Error::Io { .. }
-            | store::Error::Unreadable { .. }
-            | store::Error::NoClient(_)
-            | store::Error::Refused { .. }
-            | store::Error::Failed { .. } => Self::Internal,
-        }
-    }
-
-    /// The kind for the reason of a condition that is false. The agent retries what is `Internal`.
-    pub(super) fn of_reason(reason: &str) -> Self {
-        match reason {
-            volume::reason::POOL_NOT_FOUND | volume::reason::BAD_PROPERTY => Self::InvalidArgument,
-            volume::reason::NO_SPACE => Self::ResourceExhausted,
-            volume::reason::SOURCE_MISSING => Self::NotFound,
-            volume::reason::POOL_REPLACED
-            | volume::reason::DATASET_MISSING
-            | volume::reason::DATASET_FOREIGN
-            | volume::reason::FOREIGN_DATA
-            | volume::reason::KEY_REFUSED
-            | volume::reason::NODE_SECRET => Self::FailedPrecondition,
-            _ => Self::Internal,
-        }
+fn code_of(kind: ErrorKind) -> Code {
+    match kind {
+        ErrorKind::InvalidArgument => Code::InvalidArgument,
+        ErrorKind::NotFound => Code::NotFound,
+        ErrorKind::AlreadyExists => Code::AlreadyExists,
+        ErrorKind::FailedPrecondition => Code::FailedPrecondition,
+        ErrorKind::OutOfRange => Code::OutOfRange,
+        ErrorKind::ResourceExhausted => Code::ResourceExhausted,
+        ErrorKind::Aborted => Code::Aborted,
+        ErrorKind::Unavailable => Code::Unavailable,
+        ErrorKind::DeadlineExceeded => Code::DeadlineExceeded,
+        ErrorKind::Internal => Code::Internal,
     }
 }
 
-/// An error answer. The message says what to do next.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
-    pub(super) kind: Kind,
-    pub(super) message: String,
-}
-
-impl Refusal {
-    pub(super) fn new(kind: Kind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-        }
-    }
-
-    pub(super) fn invalid(message: impl Into<String>) -> Self {
-        Self::new(Kind::InvalidArgument, message)
-    }
-
-    /// Adds that the cleanup has failed, if it has.
-    pub(super) fn with_cleanup(self, cleanup: Result<(), Self>) -> Self {
-        match cleanup {
-            Ok(()) => self,
-            Err(error) => Self::new(
-                self.kind,
-                format!("{self}; the cleanup has not ended: {error}"),
-            ),
-        }
+fn kind_of_store(error: &store::Error) -> ErrorKind {
+    match error {
+        // The object was created or changed during the call: a retry sees its new state.
+        store::Error::Exists(..) | store::Error::Conflict(..) => ErrorKind::Aborted,
+        store::Error::NotFound(..) => ErrorKind::NotFound,
+        store::Error::BadName(_) => ErrorKind::InvalidArgument,
+        // The API server is down, starting or overloaded.
+        error if error.is_transient() => ErrorKind::Unavailable,
+        store::Error::Io { .. }
+        | store::Error::Unreadable { .. }
+        | store::Error::NoClient(_)
+        | store::Error::Refused { .. }
+        | store::Error::Failed { .. } => ErrorKind::Internal,
     }
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
+/// The kind for the reason of a condition that is false. The agent retries what is `Internal`.
+pub(super) fn kind_of_reason(reason: &str) -> ErrorKind {
+    match reason {
+        volume::reason::POOL_NOT_FOUND | volume::reason::BAD_PROPERTY => ErrorKind::InvalidArgument,
+        volume::reason::NO_SPACE => ErrorKind::ResourceExhausted,
+        volume::reason::SOURCE_MISSING => ErrorKind::NotFound,
+        volume::reason::POOL_REPLACED
+        | volume::reason::DATASET_MISSING
+        | volume::reason::DATASET_FOREIGN
+        | volume::reason::FOREIGN_DATA
+        | volume::reason::KEY_REFUSED
+        | volume::reason::NODE_SECRET => ErrorKind::FailedPrecondition,
+        _ => ErrorKind::Internal,
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<Error> for Status {
+    fn from(refusal: Error) -> Self {
         let message = truncate(&refusal.message, MESSAGE_MAX);
-        Self::new(refusal.kind.code(), message)
+        Self::new(code_of(refusal.kind), message)
     }
 }
 
-impl From<node::Error> for Refusal {
-    fn from(error: node::Error) -> Self {
-        Self::new(Kind::of_node(error.kind()), error.to_string())
-    }
-}
-
-impl From<store::Error> for Refusal {
+impl From<store::Error> for Error {
     fn from(error: store::Error) -> Self {
-        Self::new(Kind::of_store(&error), error.to_string())
+        Self::new(kind_of_store(&error), error.to_string())
     }
 }
 
-impl From<capacity::Error> for Refusal {
+impl From<capacity::Error> for Error {
     fn from(error: capacity::Error) -> Self {
         let kind = match error {
-            capacity::Error::Invalid(_) => Kind::InvalidArgument,
-            capacity::Error::OutOfRange(_) => Kind::OutOfRange,
+            capacity::Error::Invalid(_) => ErrorKind::InvalidArgument,
+            capacity::Error::OutOfRange(_) => ErrorKind::OutOfRange,
         };
         Self::new(kind, error.to_string())
     }
 }
 
-impl From<PlacementError> for Refusal {
+impl From<PlacementError> for Error {
     fn from(error: PlacementError) -> Self {
         let kind = match error {
-            PlacementError::UnknownPool { .. } => Kind::InvalidArgument,
-            PlacementError::Unusable(_) => Kind::Unavailable,
+            PlacementError::UnknownPool { .. } => ErrorKind::InvalidArgument,
+            PlacementError::Unusable(_) => ErrorKind::Unavailable,
             // Quotas are raised and pools grow: the size itself is valid.
             PlacementError::TooLarge { .. } | PlacementError::Full { .. } => {
-                Kind::ResourceExhausted
+                ErrorKind::ResourceExhausted
             }
             // CSI requires this code. The provisioner then lets the scheduler choose another node.
-            PlacementError::OutOfReach { .. } => Kind::ResourceExhausted,
+            PlacementError::OutOfReach { .. } => ErrorKind::ResourceExhausted,
         };
         Self::new(kind, error.to_string())
     }
 }
 
-impl From<BadParameter> for Refusal {
+impl From<BadParameter> for Error {
     fn from(error: BadParameter) -> Self {
         Self::invalid(error.to_string())
     }
 }
 
-impl From<Unsupported> for Refusal {
+impl From<Unsupported> for Error {
     fn from(error: Unsupported) -> Self {
         Self::invalid(error.to_string())
     }
 }
 
-impl From<BadContext> for Refusal {
+impl From<BadContext> for Error {
     fn from(error: BadContext) -> Self {
         Self::invalid(error.to_string())
     }
@@ -203,13 +121,13 @@ impl From<BadContext> for Refusal {
 mod tests {
     use super::*;
 
-    fn code(refusal: impl Into<Refusal>) -> Code {
+    fn code(refusal: impl Into<Error>) -> Code {
         Status::from(refusal.into()).code()
     }
 
     #[test]
     fn every_node_error_has_its_code() {
-        use node::ErrorKind as E;
+        use ErrorKind as E;
         for (kind, expected) in [
             (E::InvalidArgument, Code::InvalidArgument),
             (E::FailedPrecondition, Code::FailedPrecondition),
@@ -220,7 +138,7 @@ mod tests {
             (E::DeadlineExceeded, Code::DeadlineExceeded),
             (E::Internal, Code::Internal),
         ] {
-            assert_eq!(code(node::Error::new(kind, "x")), expected, "{kind:?}");
+            assert_eq!(code(Error::new(kind, "x")), expected, "{kind:?}");
         }
     }
 
@@ -265,18 +183,18 @@ mod tests {
     fn every_condition_reason_has_its_kind() {
         use volume::reason;
         for (reason, expected) in [
-            (reason::POOL_NOT_FOUND, Kind::InvalidArgument),
-            (reason::BAD_PROPERTY, Kind::InvalidArgument),
-            (reason::NO_SPACE, Kind::ResourceExhausted),
-            (reason::SOURCE_MISSING, Kind::NotFound),
-            (reason::BUSY, Kind::Internal),
-            (reason::POOL_REPLACED, Kind::FailedPrecondition),
-            (reason::DATASET_MISSING, Kind::FailedPrecondition),
-            (reason::DATASET_FOREIGN, Kind::FailedPrecondition),
-            (reason::KERNEL, Kind::Internal),
-            ("SomethingElse", Kind::Internal),
+            (reason::POOL_NOT_FOUND, ErrorKind::InvalidArgument),
+            (reason::BAD_PROPERTY, ErrorKind::InvalidArgument),
+            (reason::NO_SPACE, ErrorKind::ResourceExhausted),
+            (reason::SOURCE_MISSING, ErrorKind::NotFound),
+            (reason::BUSY, ErrorKind::Internal),
+            (reason::POOL_REPLACED, ErrorKind::FailedPrecondition),
+            (reason::DATASET_MISSING, ErrorKind::FailedPrecondition),
+            (reason::DATASET_FOREIGN, ErrorKind::FailedPrecondition),
+            (reason::KERNEL, ErrorKind::Internal),
+            ("SomethingElse", ErrorKind::Internal),
         ] {
-            assert_eq!(Kind::of_reason(reason), expected, "{reason}");
+            assert_eq!(kind_of_reason(reason), expected, "{reason}");
         }
     }
 
@@ -332,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_message_fits_into_a_header() {
-        let status = Status::from(Refusal::invalid("é".repeat(4000)));
+        let status = Status::from(Error::invalid("é".repeat(4000)));
         assert!(status.message().len() <= MESSAGE_MAX && status.message().ends_with('…'));
     }
 }

@@ -3,7 +3,7 @@
 
 use zvolt_proto::csi;
 
-use super::status::Refusal;
+use crate::model::error::Error;
 use crate::model::placement::Reach;
 use crate::model::{names, quote};
 
@@ -38,13 +38,11 @@ pub(super) fn segment(domain: &str) -> csi::Topology {
 }
 
 /// Parses the topology requirement of CreateVolume.
-pub(super) fn parse_requirement(
-    given: Option<&csi::TopologyRequirement>,
-) -> Result<Reach, Refusal> {
+pub(super) fn parse_requirement(given: Option<&csi::TopologyRequirement>) -> Result<Reach, Error> {
     let Some(given) = given else {
         return Ok(Reach::default());
     };
-    let domains = |all: &[csi::Topology]| -> Result<Vec<String>, Refusal> {
+    let domains = |all: &[csi::Topology]| -> Result<Vec<String>, Error> {
         let named = all
             .iter()
             .map(|one| domain(one).ok_or_else(|| foreign_topology(one)));
@@ -53,7 +51,7 @@ pub(super) fn parse_requirement(
     let (required, preferred) = (domains(&given.requisite)?, domains(&given.preferred)?);
     let is_not_requisite = |domain: &&String| !required.is_empty() && !required.contains(domain);
     if let Some(domain) = preferred.iter().find(is_not_requisite) {
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "{FIELD} prefer {KEY}={domain}, which is not among the requisite ones: name it there too"
         )));
     }
@@ -86,14 +84,14 @@ fn domain(topology: &csi::Topology) -> Option<String> {
     is_own.then(|| value.clone())
 }
 
-fn foreign_topology(topology: &csi::Topology) -> Refusal {
+fn foreign_topology(topology: &csi::Topology) -> Error {
     let mut segments: Vec<_> = topology
         .segments
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
     segments.sort_unstable();
-    Refusal::invalid(format!(
+    Error::invalid(format!(
         "{FIELD} name {}: a topology of this driver has one segment, {KEY}=NAME, as NodeGetInfo gives it",
         quote(&segments.join(","))
     ))
@@ -102,8 +100,8 @@ fn foreign_topology(topology: &csi::Topology) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::csi::status::Kind;
     use crate::model::DRIVER_NAME;
+    use crate::model::error::ErrorKind;
     use crate::model::placement::ANYWHERE;
 
     fn topology(segments: &[(&str, &str)]) -> csi::Topology {
@@ -165,7 +163,7 @@ mod tests {
                     false => given.requisite.push(topology(&segments)),
                 }
                 let refusal = parse_requirement(Some(&given)).unwrap_err();
-                assert_eq!(refusal.kind, Kind::InvalidArgument);
+                assert_eq!(refusal.kind, ErrorKind::InvalidArgument);
                 assert!(refusal.message.contains(word), "{}", refusal.message);
                 assert!(!refusal.message.contains('\n'), "{}", refusal.message);
             }

@@ -10,6 +10,7 @@ pub mod capability;
 pub mod capacity;
 mod earlier_formats;
 pub mod encryption;
+pub(crate) mod error;
 pub mod event;
 pub mod mkfs;
 pub mod names;

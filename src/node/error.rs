@@ -1,56 +1,15 @@
-//! Why node calls fail.
+//! The errors that node calls have in common.
 
 use std::path::Path;
 
 use zvolt_kernel::{SysError, nvme};
 
+use crate::model::error::{Error, ErrorKind};
 use crate::ops::RunError;
-
-/// The kind of an error. `src/csi/status.rs` chooses the gRPC code by it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// The request cannot be served as it is.
-    InvalidArgument,
-    /// The machine is not in the state that the request needs.
-    FailedPrecondition,
-    /// Something that the request names does not exist.
-    NotFound,
-    /// The volume is staged or published already, but not the way that the request wants.
-    AlreadyExists,
-    /// The device is larger than the request allows.
-    OutOfRange,
-    /// The target does not answer or refuses this node, or the call must be repeated.
-    Unavailable,
-    /// The deadline passed before the work was done.
-    DeadlineExceeded,
-    /// A system call failed unexpectedly.
-    Internal,
-}
-
-/// Why a node call failed.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct Error {
-    kind: ErrorKind,
-    message: String,
-}
-
-impl Error {
-    pub fn kind(&self) -> ErrorKind {
-        self.kind
-    }
-
-    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-        }
-    }
-}
 
 impl From<SysError> for Error {
     fn from(error: SysError) -> Self {
-        Self::new(ErrorKind::Internal, error.to_string())
+        Self::internal(error.to_string())
     }
 }
 
@@ -72,9 +31,7 @@ impl From<nvme::Error> for Error {
 impl From<RunError<Error>> for Error {
     fn from(stopped: RunError<Error>) -> Self {
         match stopped {
-            RunError::Deadline { .. } => {
-                Self::new(ErrorKind::DeadlineExceeded, stopped.to_string())
-            }
+            RunError::Deadline { .. } => Self::deadline_exceeded(stopped.to_string()),
             RunError::Failed { step, error } => {
                 Self::new(error.kind, format!("{step}: {}", error.message))
             }
@@ -82,20 +39,10 @@ impl From<RunError<Error>> for Error {
     }
 }
 
-pub(super) fn failed_precondition(message: impl Into<String>) -> Error {
-    Error::new(ErrorKind::FailedPrecondition, message)
-}
-
 pub(super) fn not_found_at(volume: &str, path: &Path) -> Error {
-    Error::new(
-        ErrorKind::NotFound,
-        format!("volume {volume} is not at {}", path.display()),
-    )
+    Error::not_found(format!("volume {volume} is not at {}", path.display()))
 }
 
 pub(super) fn not_a_directory_error(what: &str, path: &Path) -> Error {
-    Error::new(
-        ErrorKind::InvalidArgument,
-        format!("{what} {} is not a directory", path.display()),
-    )
+    Error::invalid(format!("{what} {} is not a directory", path.display()))
 }

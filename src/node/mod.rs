@@ -45,6 +45,7 @@ use std::time::Instant;
 
 use zvolt_kernel::nvme::HostIdentity;
 
+pub use crate::model::error::{Error, ErrorKind};
 use crate::model::names;
 use crate::ops::locks::Locks;
 use crate::ops::turns::Turns;
@@ -53,7 +54,7 @@ use crate::ops::{Journal, Timeline};
 pub use attach::nvme::metrics::Controllers;
 pub use config::NodeConfig;
 pub use devices::udev::RULES_DIR;
-pub use error::{Error, ErrorKind};
+
 pub use inspect::stats::Stats;
 pub use inspect::{health, holders, orphans, survey};
 pub use paths::KubeletDir;
@@ -144,8 +145,7 @@ impl Node {
         let outcome = if Instant::now() < deadline {
             work(&mut timeline)
         } else {
-            Err(Error::new(
-                ErrorKind::DeadlineExceeded,
+            Err(Error::deadline_exceeded(
                 "the deadline passed before the work began",
             ))
         };

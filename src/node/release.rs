@@ -9,7 +9,7 @@ use zvolt_kernel::mount::Shown;
 
 use super::attach::nvme::refused;
 use super::kubelet::{self, Role};
-use super::{Error, ErrorKind, Node};
+use super::{Error, Node};
 use crate::ops::locks::Held;
 
 /// What a release does with a staging mount that no pod uses.
@@ -36,10 +36,10 @@ impl Node {
             .first()
             .filter(|_| staging_mount == StagingMount::Keep);
         if let Some(path) = in_the_way.next().or(kept) {
-            return Err(Error::new(
-                ErrorKind::FailedPrecondition,
-                format!("volume {volume} is still mounted on {}", path.display()),
-            ));
+            return Err(Error::failed_precondition(format!(
+                "volume {volume} is still mounted on {}",
+                path.display()
+            )));
         }
         // Else each attempt would leave another thread behind while the storage host is away.
         if self
@@ -53,10 +53,9 @@ impl Node {
             if observed.is_cut_off() {
                 refused::delete_controllers(self, observed.all_controllers())?;
             }
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("volume {volume} still has data that the storage host has not accepted"),
-            ));
+            return Err(Error::unavailable(format!(
+                "volume {volume} still has data that the storage host has not accepted"
+            )));
         }
         // Where kubelet's directory is mounted at several places, the others have copies, which go with this one.
         let mut ours = mounts.iter();

@@ -23,7 +23,7 @@ use self::progress::Progress;
 pub use self::report::NodeChannel;
 use super::lock;
 use super::notice::Notice;
-use super::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::ops::{Journal, Timeline};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
@@ -114,7 +114,7 @@ impl Admissions {
         volume: &str,
         given: &HashMap<String, String>,
         deadline: Instant,
-    ) -> Result<Permit, Refusal> {
+    ) -> Result<Permit, Error> {
         let (mut link, began) = (self.link.subscribe(), Instant::now());
         let mut waiting: Option<Timeline> = None;
         let outcome = loop {
@@ -136,7 +136,7 @@ impl Admissions {
                 Timeline::start("node.await-admission", volume, Some(&self.journal))
             });
             if timeout_at(end.into(), link.changed()).await.is_err() {
-                break Err(Refusal::new(Kind::Unavailable, refusal));
+                break Err(Error::unavailable(refusal));
             }
         };
         if let Some(mut timeline) = waiting {
@@ -147,12 +147,12 @@ impl Admissions {
     }
 
     /// Waits until neither a release nor another call works on the volume.
-    pub(super) async fn turn(&self, volume: &str, deadline: Instant) -> Result<Turn, Refusal> {
+    pub(super) async fn turn(&self, volume: &str, deadline: Instant) -> Result<Turn, Error> {
         let slot = self.slot(volume);
         let staged = timeout_at(deadline.into(), slot.staged.clone().lock_owned()).await;
         let staged = staged.map_err(|_| {
             let problem = format!("the release of volume {volume} has not ended yet: try again");
-            Refusal::new(Kind::Aborted, problem)
+            Error::aborted(problem)
         })?;
         Ok(Turn {
             staged,

@@ -7,7 +7,8 @@ use tokio::time::timeout;
 use zvolt_proto::channel::Released;
 
 use super::Admissions;
-use crate::node::{self, StagingMount};
+use crate::model::error::Error;
+use crate::node::StagingMount;
 
 /// How long kubelet has to unstage the volume. After a restart it may never do so.
 const KUBELETS_TIME: Duration = Duration::from_secs(10);
@@ -21,7 +22,7 @@ pub(super) async fn run(
     admissions: &Admissions,
     volume: String,
     id: String,
-    let_go: impl Fn(StagingMount, Instant) -> Result<(), node::Error> + Clone + Send + 'static,
+    let_go: impl Fn(StagingMount, Instant) -> Result<(), Error> + Clone + Send + 'static,
 ) -> Option<Released> {
     let (slot, began) = (admissions.slot(&volume), Instant::now());
     let mut logged = String::new();

@@ -6,7 +6,7 @@ use tokio::task::{JoinHandle, yield_now};
 use zvolt_proto::channel::Released;
 
 use super::*;
-use crate::node::{self, ErrorKind};
+use crate::model::error::ErrorKind;
 
 const VOLUME: &str = "pvc-1";
 
@@ -27,7 +27,7 @@ fn admitted(id: &str) -> Option<Notice> {
     })
 }
 
-async fn permit_within(admissions: &Admissions, millis: u64) -> Result<Permit, Refusal> {
+async fn permit_within(admissions: &Admissions, millis: u64) -> Result<Permit, Error> {
     let deadline = Instant::now() + Duration::from_millis(millis);
     admissions.permit(VOLUME, &HashMap::new(), deadline).await
 }
@@ -41,7 +41,7 @@ fn end(
     admissions.update(VOLUME, Some(Notice::Ending(id.into())));
     let (admissions, id, is_mounted) = (admissions.clone(), id.to_owned(), is_mounted.clone());
     let let_go = move |_, _| match is_mounted.load(Ordering::SeqCst) {
-        true => Err(node::Error::new(ErrorKind::FailedPrecondition, "mounted")),
+        true => Err(Error::new(ErrorKind::FailedPrecondition, "mounted")),
         false => Ok(()),
     };
     tokio::spawn(async move { release::run(&admissions, VOLUME.into(), id, let_go).await })
@@ -52,7 +52,7 @@ async fn a_call_waits_for_its_admission_and_says_why_at_its_deadline() {
     let admissions = connected();
     admissions.update(VOLUME, Some(Notice::Waiting("node b has it".into())));
     let refusal = permit_within(&admissions, 20).await.unwrap_err();
-    assert_eq!(refusal.kind, Kind::Unavailable);
+    assert_eq!(refusal.kind, ErrorKind::Unavailable);
     assert!(refusal.message.ends_with("node b has it"), "{refusal}");
 
     let admit = async {

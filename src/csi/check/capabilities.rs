@@ -2,14 +2,14 @@
 
 use zvolt_proto::csi;
 
-use crate::csi::status::Refusal;
 use crate::model::capability::{self, Capability, Form};
+use crate::model::error::Error;
 
-pub fn capability(given: Option<&csi::VolumeCapability>) -> Result<Capability, Refusal> {
+pub fn capability(given: Option<&csi::VolumeCapability>) -> Result<Capability, Error> {
     use csi::volume_capability::AccessType;
     use csi::volume_capability::access_mode::Mode;
 
-    let given = given.ok_or_else(|| Refusal::invalid("volume_capability is missing"))?;
+    let given = given.ok_or_else(|| Error::invalid("volume_capability is missing"))?;
     let number = given.access_mode.as_ref().map_or(0, |mode| mode.mode);
     let mode = Mode::try_from(number)
         .map_or_else(|_| number.to_string(), |mode| mode.as_str_name().to_owned());
@@ -27,21 +27,21 @@ pub fn capability(given: Option<&csi::VolumeCapability>) -> Result<Capability, R
 
 /// Checks that there is at least one capability, and that all agree on mount or block and on the filesystem. A
 /// filesystem that only some of them name is in the result.
-pub fn capabilities(given: &[csi::VolumeCapability]) -> Result<Capability, Refusal> {
+pub fn capabilities(given: &[csi::VolumeCapability]) -> Result<Capability, Error> {
     let mut all = given.iter().map(|one| capability(Some(one)));
     let mut first = all.next().ok_or_else(|| {
-        Refusal::invalid("volume_capabilities is missing: name what the volume is for")
+        Error::invalid("volume_capabilities is missing: name what the volume is for")
     })??;
     for other in all {
         let other = other?;
         if first.volume_mode != other.volume_mode {
-            return Err(Refusal::invalid(
+            return Err(Error::invalid(
                 "volume_capabilities ask for mount and block: a volume can only be one of them",
             ));
         }
         match (first.fs_type, other.fs_type) {
             (Some(one), Some(other)) if one != other => {
-                return Err(Refusal::invalid(
+                return Err(Error::invalid(
                     "volume_capabilities ask for ext4 and xfs: a volume has only one filesystem",
                 ));
             }

@@ -1,6 +1,6 @@
 //! IDs, names and other strings.
 
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{CSI_STRING_MAX, NODE_ID_MAX, is_handle, is_node_id};
 use crate::model::quote;
 
@@ -13,15 +13,15 @@ pub enum VolumeId {
     Foreign(String),
 }
 
-pub fn volume_id(id: &str) -> Result<VolumeId, Refusal> {
+pub fn volume_id(id: &str) -> Result<VolumeId, Error> {
     self::id("volume_id", id)
 }
 
 /// Checks the ID in `field`, which is a volume's or a group snapshot's.
-pub fn id(field: &str, id: &str) -> Result<VolumeId, Refusal> {
+pub fn id(field: &str, id: &str) -> Result<VolumeId, Error> {
     string(field, id)?;
     if id.contains('/') || id == "." || id == ".." {
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "{field} is {}: an ID must not be a path",
             quote(id)
         )));
@@ -34,10 +34,10 @@ pub fn id(field: &str, id: &str) -> Result<VolumeId, Refusal> {
 }
 
 /// The volume ID of a node call that changes something. The orchestrator only sends IDs that CreateVolume has returned.
-pub fn handle(id: &str) -> Result<String, Refusal> {
+pub fn handle(id: &str) -> Result<String, Error> {
     match volume_id(id)? {
         VolumeId::Handle(handle) => Ok(handle),
-        VolumeId::Foreign(id) => Err(Refusal::invalid(format!(
+        VolumeId::Foreign(id) => Err(Error::invalid(format!(
             "volume_id is {}, which CreateVolume of this driver never gives",
             quote(&id)
         ))),
@@ -45,17 +45,17 @@ pub fn handle(id: &str) -> Result<String, Refusal> {
 }
 
 /// The volume ID of a node call that looks a volume up. An ID that this driver never assigns is NotFound.
-pub fn handle_or_not_found(id: &str) -> Result<String, Refusal> {
+pub fn handle_or_not_found(id: &str) -> Result<String, Error> {
     match volume_id(id)? {
         VolumeId::Handle(handle) => Ok(handle),
-        VolumeId::Foreign(id) => Err(Refusal::new(
-            Kind::NotFound,
-            format!("no volume {} is on this node", quote(&id)),
-        )),
+        VolumeId::Foreign(id) => Err(Error::not_found(format!(
+            "no volume {} is on this node",
+            quote(&id)
+        ))),
     }
 }
 
-pub fn node_id(id: &str) -> Result<(), Refusal> {
+pub fn node_id(id: &str) -> Result<(), Error> {
     if is_node_id(id) {
         return Ok(());
     }
@@ -66,7 +66,7 @@ pub fn node_id(id: &str) -> Result<(), Refusal> {
             quote(id)
         ),
     };
-    Err(Refusal::invalid(format!("node_id {problem}")))
+    Err(Error::invalid(format!("node_id {problem}")))
 }
 
 /// Control characters other than white space are forbidden (CSI spec, "Size Limits" and the fields' comments).
@@ -75,7 +75,7 @@ fn is_forbidden(c: char) -> bool {
 }
 
 /// Checks a required string: at most 128 bytes, without forbidden characters.
-pub fn string(field: &str, text: &str) -> Result<(), Refusal> {
+pub fn string(field: &str, text: &str) -> Result<(), Error> {
     let problem = match text {
         "" => "is missing".to_owned(),
         text if text.len() > CSI_STRING_MAX => {
@@ -89,5 +89,5 @@ pub fn string(field: &str, text: &str) -> Result<(), Refusal> {
         }
         _ => return Ok(()),
     };
-    Err(Refusal::invalid(format!("{field} {problem}")))
+    Err(Error::invalid(format!("{field} {problem}")))
 }

@@ -7,11 +7,11 @@ use zvolt_kernel::mount::Access;
 use zvolt_proto::csi;
 
 use super::{any_path, capability, handle, handle_or_not_found, kubelet_path, optional_path};
-use crate::csi::status::{Kind, Refusal};
 use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::capability::Capability;
 use crate::model::capacity::Range;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::publish::{Content, Published, Target};
 use crate::model::volume::{VolumeMode, VolumeType};
 use crate::node::{ExpandRequest, KubeletDir, PublishRequest, StageRequest};
@@ -29,7 +29,7 @@ impl StageCall {
     pub fn new(
         message: &csi::NodeStageVolumeRequest,
         kubelet_dir: &KubeletDir,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         Ok(Self {
             volume: handle(&message.volume_id)?,
             staging_path: kubelet_path(STAGING_PATH, &message.staging_target_path, kubelet_dir)?,
@@ -42,7 +42,7 @@ impl StageCall {
         self,
         context: &HashMap<String, String>,
         secrets: &HashMap<String, String>,
-    ) -> Result<StageRequest<Published>, Refusal> {
+    ) -> Result<StageRequest<Published>, Error> {
         let target = Published::from_context(context)?;
         match &target {
             Published::Device(device) => check_volume_mode(&self.capability, device)?,
@@ -65,7 +65,7 @@ impl StageCall {
                 false => Access::ReadWrite,
             },
             mount_flags,
-            secret: secret.transpose().map_err(Refusal::invalid)?,
+            secret: secret.transpose().map_err(Error::invalid)?,
             target,
         })
     }
@@ -82,15 +82,14 @@ impl PublishCall {
     pub fn new(
         message: &csi::NodePublishVolumeRequest,
         kubelet_dir: &KubeletDir,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         let volume = handle(&message.volume_id)?;
         let target_path = kubelet_path("target_path", &message.target_path, kubelet_dir)?;
         let capability = capability(message.volume_capability.as_ref())?;
         // CSI as such has this field optional; a driver that stages needs it. FailedPrecondition tells this case from a
         // malformed call.
         if message.staging_target_path.is_empty() {
-            return Err(Refusal::new(
-                Kind::FailedPrecondition,
+            return Err(Error::failed_precondition(
                 "staging_target_path is missing: call NodeStageVolume first, and name the path that it was given",
             ));
         }
@@ -111,7 +110,7 @@ impl PublishCall {
         self,
         context: &HashMap<String, String>,
         secrets: &HashMap<String, String>,
-    ) -> Result<PublishRequest<Published>, Refusal> {
+    ) -> Result<PublishRequest<Published>, Error> {
         let mode = self.stage.capability.mode;
         let stage = self.stage.with_context(context, secrets)?;
         Ok(PublishRequest {
@@ -128,7 +127,7 @@ impl PublishCall {
 
 /// Checks that the volume has the requested mode. A call for the other mode is well formed, but not possible for this
 /// volume.
-fn check_volume_mode(capability: &Capability, target: &Target) -> Result<(), Refusal> {
+fn check_volume_mode(capability: &Capability, target: &Target) -> Result<(), Error> {
     capability.check_type(VolumeType::Block)?;
     let problem = match (capability.volume_mode, target.content) {
         (VolumeMode::Filesystem, Content::Filesystem { .. })
@@ -142,10 +141,10 @@ fn check_volume_mode(capability: &Capability, target: &Target) -> Result<(), Ref
              ask for a mount"
         }
     };
-    Err(Refusal::new(Kind::FailedPrecondition, problem))
+    Err(Error::failed_precondition(problem))
 }
 
-pub fn expand(request: &csi::NodeExpandVolumeRequest) -> Result<ExpandRequest, Refusal> {
+pub fn expand(request: &csi::NodeExpandVolumeRequest) -> Result<ExpandRequest, Error> {
     let volume = handle_or_not_found(&request.volume_id)?;
     let path = any_path("volume_path", &request.volume_path)?;
     if request.volume_capability.is_some() {

@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::csi::status::Refusal;
+use crate::model::error::Error;
 use crate::model::quote;
 use crate::node::KubeletDir;
 
@@ -10,20 +10,20 @@ use crate::node::KubeletDir;
 const PATH_MAX: usize = 4096;
 
 /// Checks a path that is only looked up. It may lie anywhere: outside of kubelet's directory nothing is found.
-pub fn any_path(field: &str, text: &str) -> Result<PathBuf, Refusal> {
+pub fn any_path(field: &str, text: &str) -> Result<PathBuf, Error> {
     let problem = match text {
-        "" => return Err(Refusal::invalid(format!("{field} is missing"))),
+        "" => return Err(Error::invalid(format!("{field} is missing"))),
         text if text.len() >= PATH_MAX => "at most 4095 bytes are allowed",
         text if text.chars().any(char::is_control) => "control characters are not allowed",
         text => return Ok(PathBuf::from(text)),
     };
-    Err(Refusal::invalid(format!(
+    Err(Error::invalid(format!(
         "{field} is {}: {problem}",
         quote(text)
     )))
 }
 
-pub fn optional_path(field: &str, text: &str) -> Result<Option<PathBuf>, Refusal> {
+pub fn optional_path(field: &str, text: &str) -> Result<Option<PathBuf>, Error> {
     match text {
         "" => Ok(None),
         text => any_path(field, text).map(Some),
@@ -32,13 +32,8 @@ pub fn optional_path(field: &str, text: &str) -> Result<Option<PathBuf>, Refusal
 
 /// Checks that a path lies below kubelet's directory. Symlinks that lead out of it are refused when the path is
 /// opened.
-pub fn kubelet_path(field: &str, text: &str, kubelet_dir: &KubeletDir) -> Result<PathBuf, Refusal> {
-    let refuse = |why: &str| {
-        Err(Refusal::invalid(format!(
-            "{field} is {}: {why}",
-            quote(text)
-        )))
-    };
+pub fn kubelet_path(field: &str, text: &str, kubelet_dir: &KubeletDir) -> Result<PathBuf, Error> {
+    let refuse = |why: &str| Err(Error::invalid(format!("{field} is {}: {why}", quote(text))));
     let path = any_path(field, text)?;
     let Some(below) = kubelet_dir.below(&path) else {
         return refuse(&format!(

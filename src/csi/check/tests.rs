@@ -6,8 +6,8 @@ use uuid::Uuid;
 use zvolt_proto::csi;
 
 use super::*;
-use crate::csi::status::{Kind, Refusal};
 use crate::model::access::ReadOnly;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::publish::{Content, Published, Target};
 use crate::model::volume::FsType;
 use crate::node::{KubeletDir, PublishRequest, StageRequest};
@@ -15,20 +15,20 @@ use crate::node::{KubeletDir, PublishRequest, StageRequest};
 fn stage(
     message: &csi::NodeStageVolumeRequest,
     kubelet_dir: &KubeletDir,
-) -> Result<StageRequest<Published>, Refusal> {
+) -> Result<StageRequest<Published>, Error> {
     StageCall::new(message, kubelet_dir)?.with_context(&message.publish_context, &message.secrets)
 }
 
 fn publish(
     message: &csi::NodePublishVolumeRequest,
     kubelet_dir: &KubeletDir,
-) -> Result<PublishRequest<Published>, Refusal> {
+) -> Result<PublishRequest<Published>, Error> {
     PublishCall::new(message, kubelet_dir)?.with_context(&message.publish_context, &message.secrets)
 }
 
-fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Refusal>, word: &str) {
+fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Error>, word: &str) {
     let refusal = outcome.expect_err(word);
-    assert_eq!(refusal.kind, Kind::InvalidArgument);
+    assert_eq!(refusal.kind, ErrorKind::InvalidArgument);
     assert!(
         refusal.message.contains(word),
         "{word} is missing in {}",
@@ -179,7 +179,7 @@ fn a_publish_without_a_staging_path_is_a_failed_precondition_unless_it_is_malfor
         ..Default::default()
     };
     let refusal = publish(&request, kubelet_dir).unwrap_err();
-    assert_eq!(refusal.kind, Kind::FailedPrecondition);
+    assert_eq!(refusal.kind, ErrorKind::FailedPrecondition);
     assert!(refusal.message.contains("staging_target_path"), "{refusal}");
     request.volume_capability = None;
     assert_refused(publish(&request, kubelet_dir), "volume_capability");
@@ -243,7 +243,7 @@ fn a_volume_of_the_other_mode_is_a_failed_precondition() {
             .unwrap_err(),
         ];
         for refusal in refusals {
-            assert_eq!(refusal.kind, Kind::FailedPrecondition, "{refusal}");
+            assert_eq!(refusal.kind, ErrorKind::FailedPrecondition, "{refusal}");
             assert!(refusal.message.contains(word), "{refusal}");
         }
     }

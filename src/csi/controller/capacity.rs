@@ -6,9 +6,9 @@ use zvolt_proto::csi;
 
 use super::Controller;
 use super::wanted::agree_on_fs_type;
-use crate::csi::status::Refusal;
 use crate::csi::{check, topology};
 use crate::model::capacity;
+use crate::model::error::Error;
 use crate::model::parameters::{DEFAULT_BLOCK, Parameters};
 use crate::model::placement::{Demand, Reach, supply};
 use crate::model::volume::{FsType, Provisioning, VolumeMode, VolumeType};
@@ -27,7 +27,7 @@ pub(super) struct CapacityQuery {
 
 impl CapacityQuery {
     /// Checks the request; `None` if the driver cannot create such volumes at all.
-    pub(super) fn parse(request: &csi::GetCapacityRequest) -> Result<Option<Self>, Refusal> {
+    pub(super) fn parse(request: &csi::GetCapacityRequest) -> Result<Option<Self>, Error> {
         let parameters = match request.parameters.is_empty() {
             true => None,
             false => Some(Parameters::parse(&request.parameters)?),
@@ -72,7 +72,7 @@ impl<S: Store> Controller<S> {
         &self,
         query: CapacityQuery,
         deadline: Instant,
-    ) -> Result<csi::GetCapacityResponse, Refusal> {
+    ) -> Result<csi::GetCapacityResponse, Error> {
         let Some(reach) = self.config.reach(&query.reach) else {
             return Ok(csi::GetCapacityResponse::default());
         };

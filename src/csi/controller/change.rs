@@ -17,9 +17,10 @@ use super::list::{size_of, to_i64};
 use super::place::pool_in;
 use super::wait::{wait_until, write};
 use super::{Controller, finish};
-use crate::csi::status::{Kind, Refusal};
+use crate::csi::status::kind_of_reason;
 use crate::model::capability::Capability;
 use crate::model::capacity::{self, Range};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::parameters::{Changes, block_bytes};
 use crate::model::volume::{Condition, State, Volume, VolumeSpec, VolumeType};
 use crate::ops::Timeline;
@@ -58,7 +59,7 @@ impl VolumeChange {
     }
 
     /// The volume's spec with this change in it.
-    fn apply_to(&self, volume: &Volume) -> Result<VolumeSpec, Refusal> {
+    fn apply_to(&self, volume: &Volume) -> Result<VolumeSpec, Error> {
         let mut spec = volume.spec.clone();
         // The properties from before are kept as long as the agent has not answered: the change can still be
         // rejected.
@@ -68,13 +69,10 @@ impl VolumeChange {
             Self::Capacity(range) => {
                 let target = target_size(*range, volume)?;
                 if range.limit != 0 && spec.capacity > range.limit {
-                    return Err(Refusal::new(
-                        Kind::OutOfRange,
-                        format!(
-                            "capacity_range: volume {} is being expanded to {} bytes, more than limit_bytes {}",
-                            volume.metadata.name, spec.capacity, range.limit
-                        ),
-                    ));
+                    return Err(Error::out_of_range(format!(
+                        "capacity_range: volume {} is being expanded to {} bytes, more than limit_bytes {}",
+                        volume.metadata.name, spec.capacity, range.limit
+                    )));
                 }
                 spec.capacity = spec.capacity.max(target);
                 spec.tuning_before = before;
@@ -106,29 +104,26 @@ impl VolumeChange {
     }
 
     /// The error kind for a rejection by ZFS.
-    fn rejection_kind(&self, reason: &str) -> Kind {
-        match (self, Kind::of_reason(reason)) {
+    fn rejection_kind(&self, reason: &str) -> ErrorKind {
+        match (self, kind_of_reason(reason)) {
             // CSI requires OUT_OF_RANGE for a size that is not possible: the caller may request less.
-            (Self::Capacity(_), Kind::ResourceExhausted) => Kind::OutOfRange,
+            (Self::Capacity(_), ErrorKind::ResourceExhausted) => ErrorKind::OutOfRange,
             (_, kind) => kind,
         }
     }
 }
 
 /// The size that the volume is to have, in bytes.
-fn target_size(range: Range, volume: &Volume) -> Result<u64, Refusal> {
+fn target_size(range: Range, volume: &Volume) -> Result<u64, Error> {
     let recorded = match volume.spec.volume_type {
         VolumeType::Filesystem => Some(1),
         VolumeType::Block => block_bytes(&volume.spec.vol_block_size),
     };
     let block = recorded.ok_or_else(|| {
-        Refusal::new(
-            Kind::FailedPrecondition,
-            format!(
-                "no volBlockSize is recorded for volume {}: sizes cannot be rounded to it",
-                volume.metadata.name
-            ),
-        )
+        Error::failed_precondition(format!(
+            "no volBlockSize is recorded for volume {}: sizes cannot be rounded to it",
+            volume.metadata.name
+        ))
     })?;
     let current = size_of(volume);
     Ok(capacity::expanded_size(
@@ -143,7 +138,7 @@ fn target_size(range: Range, volume: &Volume) -> Result<u64, Refusal> {
 fn rejection(volume: &Volume) -> Option<&Condition> {
     volume
         .refusal()
-        .filter(|condition| Kind::of_reason(&condition.reason) != Kind::Internal)
+        .filter(|condition| kind_of_reason(&condition.reason) != ErrorKind::Internal)
 }
 
 /// The spec without the rejected change; `None` if there is none.
@@ -162,14 +157,14 @@ fn spec_without_rejected(volume: &Volume) -> Option<VolumeSpec> {
 /// The agent's answer to one generation.
 enum Answer {
     Applied(Volume),
-    Rejected(Volume, Refusal),
+    Rejected(Volume, Error),
 }
 
 fn answer_to(
     volume: &Volume,
     generation: i64,
     change: &VolumeChange,
-) -> Option<Result<Answer, Refusal>> {
+) -> Option<Result<Answer, Error>> {
     if volume.is_deleting() || volume.status.state == State::Error {
         return Some(Err(not_ready(volume)));
     }
@@ -179,7 +174,7 @@ fn answer_to(
         return None;
     }
     if let Some(condition) = rejection(volume) {
-        let refusal = Refusal::new(
+        let refusal = Error::new(
             change.rejection_kind(&condition.reason),
             format!(
                 "volume {} on {}: {}",
@@ -207,7 +202,7 @@ impl<S: Store> Controller<S> {
         range: Range,
         capability: Option<Capability>,
         deadline: Instant,
-    ) -> Result<csi::ControllerExpandVolumeResponse, Refusal> {
+    ) -> Result<csi::ControllerExpandVolumeResponse, Error> {
         let mut timeline = self.timeline("ControllerExpandVolume", handle);
         let outcome = async {
             let volume = self.find_volume(handle, deadline).await?;
@@ -223,13 +218,10 @@ impl<S: Store> Controller<S> {
         let volume = finish(timeline, outcome)?;
         let bytes = size_of(&volume);
         if !range.admits(bytes) {
-            return Err(Refusal::new(
-                Kind::OutOfRange,
-                format!(
-                    "capacity_range: volume {handle} has {bytes} bytes, more than limit_bytes {}: it never shrinks",
-                    range.limit
-                ),
-            ));
+            return Err(Error::out_of_range(format!(
+                "capacity_range: volume {handle} has {bytes} bytes, more than limit_bytes {}: it never shrinks",
+                range.limit
+            )));
         }
         Ok(csi::ControllerExpandVolumeResponse {
             capacity_bytes: to_i64(handle, bytes)?,
@@ -244,7 +236,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         changes: Changes,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let mut timeline = self.timeline("ControllerModifyVolume", handle);
         let change = VolumeChange::Tuning(changes);
         let outcome = async {
@@ -270,7 +262,7 @@ impl<S: Store> Controller<S> {
         volume: &Volume,
         range: Range,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let (name, target) = (&volume.metadata.name, target_size(range, volume)?);
         let nodes = self.storage_nodes(deadline).await?;
         let Some(pool) = pool_in(&nodes, volume) else {
@@ -281,14 +273,11 @@ impl<S: Store> Controller<S> {
         if target <= max.max(size_of(volume)) {
             return Ok(());
         }
-        Err(Refusal::new(
-            Kind::OutOfRange,
-            format!(
-                "capacity_range: {target} bytes are more than pool {} of volume {name} could hold, were it empty: \
-                 {max} at most",
-                pool.name
-            ),
-        ))
+        Err(Error::out_of_range(format!(
+            "capacity_range: {target} bytes are more than pool {} of volume {name} could hold, were it empty: \
+             {max} at most",
+            pool.name
+        )))
     }
 
     async fn run_change(
@@ -297,7 +286,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         change: &VolumeChange,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
         let steps = change.steps();
         let mut watch = self.store.volumes().watch(Some(handle));
         let mut volume = timeline
@@ -335,7 +324,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         change: &VolumeChange,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
         let mut volume = self.find_volume(handle, deadline).await?;
         loop {
             check_ready(&volume)?;
@@ -364,7 +353,7 @@ impl<S: Store> Controller<S> {
         &self,
         mut volume: Volume,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         loop {
             let Some(spec) = spec_without_rejected(&volume) else {
                 return Ok(rejection(&volume).is_none().then_some(volume));
@@ -383,7 +372,7 @@ impl<S: Store> Controller<S> {
         volume: Volume,
         spec: VolumeSpec,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         let volume = Volume { spec, ..volume };
         write(deadline, self.store.volumes().update_spec(volume)).await
     }

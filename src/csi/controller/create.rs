@@ -10,7 +10,7 @@ use super::wait::{
 };
 use super::wanted::{Layout, WantedVolume};
 use super::{Controller, finish};
-use crate::csi::status::Refusal;
+use crate::model::error::Error;
 use crate::model::volume::{State, Volume, reason};
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
@@ -21,9 +21,9 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: WantedVolume,
         deadline: Instant,
-    ) -> Result<csi::CreateVolumeResponse, Refusal> {
+    ) -> Result<csi::CreateVolumeResponse, Error> {
         if self.config.reach(&wanted.reach).is_none() {
-            return Err(Refusal::invalid(
+            return Err(Error::invalid(
                 "accessibility_requirements are not supported where every node reaches every volume: leave them out, or tell \
                  the controller of network domains (--topology; `zvolt standalone`: --network-domain)",
             ));
@@ -40,7 +40,7 @@ impl<S: Store> Controller<S> {
         timeline: &mut Timeline,
         wanted: &WantedVolume,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
         // The watch starts before the write, so that no answer of the agent is missed.
         let watch = &mut self.store.volumes().watch(Some(&wanted.handle));
         let mut existing = within(deadline, self.store.volumes().get(&wanted.handle)).await?;
@@ -114,7 +114,7 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: &WantedVolume,
         deadline: Instant,
-    ) -> Result<(Layout, Reservation), Refusal> {
+    ) -> Result<(Layout, Reservation), Error> {
         let source_info = match &wanted.source {
             Some(source) => Some(self.look_up_source(source, deadline).await?),
             None => None,

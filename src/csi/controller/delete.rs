@@ -5,14 +5,14 @@ use std::time::Instant;
 use super::holders::holders;
 use super::wait::{delete_and_wait, wait_until, within};
 use super::{Controller, finish};
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::volume::Volume;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
     /// Deletes the volume and waits until it is gone. Succeeds if it does not exist.
-    pub(super) async fn delete(&self, handle: &str, deadline: Instant) -> Result<(), Refusal> {
+    pub(super) async fn delete(&self, handle: &str, deadline: Instant) -> Result<(), Error> {
         let mut timeline = self.timeline("DeleteVolume", handle);
         let outcome = self.run_delete(&mut timeline, handle, deadline).await;
         finish(timeline, outcome)
@@ -23,7 +23,7 @@ impl<S: Store> Controller<S> {
         timeline: &mut Timeline,
         handle: &str,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let volumes = self.store.volumes();
         let mut watch = volumes.watch(Some(handle));
         let mut found = within(deadline, volumes.get(handle)).await?;
@@ -56,15 +56,12 @@ impl<S: Store> Controller<S> {
 }
 
 /// Refuses to delete while a node has the volume, or may still have it.
-pub(super) fn check_unpublished(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_unpublished(volume: &Volume) -> Result<(), Error> {
     match holders(volume).first() {
         None => Ok(()),
-        Some(node) => Err(Refusal::new(
-            Kind::FailedPrecondition,
-            format!(
-                "volume {} is published to node {node}: call ControllerUnpublishVolume first",
-                volume.metadata.name
-            ),
-        )),
+        Some(node) => Err(Error::failed_precondition(format!(
+            "volume {} is published to node {node}: call ControllerUnpublishVolume first",
+            volume.metadata.name
+        ))),
     }
 }

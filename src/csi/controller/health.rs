@@ -18,7 +18,7 @@ use super::Controller;
 use super::page::Page;
 use super::place::pool_in;
 use super::wait::within;
-use crate::csi::status::Refusal;
+use crate::model::error::Error;
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::{Condition, Provisioning, State, Volume, reason};
 use crate::model::write_cache;
@@ -29,7 +29,7 @@ impl<S: Store> Controller<S> {
         &self,
         handle: &str,
         deadline: Instant,
-    ) -> Result<csi::ControllerGetVolumeHealthResponse, Refusal> {
+    ) -> Result<csi::ControllerGetVolumeHealthResponse, Error> {
         let volume = self.find_volume(handle, deadline).await?;
         let nodes = self.storage_nodes(deadline).await?;
         Ok(csi::ControllerGetVolumeHealthResponse {
@@ -42,7 +42,7 @@ impl<S: Store> Controller<S> {
         &self,
         page: Page,
         deadline: Instant,
-    ) -> Result<csi::ControllerListVolumeHealthResponse, Refusal> {
+    ) -> Result<csi::ControllerListVolumeHealthResponse, Error> {
         let nodes = self.storage_nodes(deadline).await?;
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
         let unhealthy = volumes

@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 
 use super::list::size_of;
-use crate::csi::status::{Kind, Refusal};
 use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::Capability;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{self, node_of};
 use crate::model::publish::{Content, SharedTarget, Target};
 use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
@@ -58,7 +58,7 @@ impl Consumer {
 }
 
 /// Checks that the node may have the volume in this way at this moment.
-pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Refusal> {
+pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Error> {
     let handle = &volume.metadata.name;
     check_capability(&consumer.capability, volume)?;
     check_ready(volume)?;
@@ -66,18 +66,15 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
     if let Some(same) = mapped.iter().find(|m| m.initiator_id == consumer.host) {
         let (mode, read_only) = access(same);
         if !consumer.has_access_of(same) {
-            return Err(Refusal::new(
-                Kind::AlreadyExists,
-                format!(
-                    "volume {handle} is published to node {} as {}, readonly={}: call ControllerUnpublishVolume first \
-                     to have it as {}, readonly={}",
-                    consumer.node,
-                    mode.as_str(),
-                    read_only.is_set(),
-                    consumer.capability.mode.as_str(),
-                    consumer.read_only.is_set()
-                ),
-            ));
+            return Err(Error::already_exists(format!(
+                "volume {handle} is published to node {} as {}, readonly={}: call ControllerUnpublishVolume first \
+                 to have it as {}, readonly={}",
+                consumer.node,
+                mode.as_str(),
+                read_only.is_set(),
+                consumer.capability.mode.as_str(),
+                consumer.read_only.is_set()
+            )));
         }
     }
     if let Some(refusal) = conflict(volume, consumer) {
@@ -91,13 +88,10 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
         .find(|host| **host != consumer.host && !volume.is_mapped(host));
     match still_fenced {
         None => Ok(()),
-        Some(host) => Err(Refusal::new(
-            Kind::FailedPrecondition,
-            format!(
-                "volume {handle} was published to node {}, which is still being fenced: try again when it is",
-                node_of(host)
-            ),
-        )),
+        Some(host) => Err(Error::failed_precondition(format!(
+            "volume {handle} was published to node {}, which is still being fenced: try again when it is",
+            node_of(host)
+        ))),
     }
 }
 
@@ -109,33 +103,30 @@ pub(super) fn blocker<'a>(volume: &'a Volume, consumer: &Consumer) -> Option<&'a
 }
 
 /// The refusal, if another node's access excludes this one's.
-pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Refusal> {
+pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Error> {
     let other = blocker(volume, consumer)?;
     let (mode, read_only) = access(other);
-    Some(Refusal::new(
-        Kind::FailedPrecondition,
-        format!(
-            "volume {handle} is published to node {holder} as {}, readonly={}, which cannot be shared with {}, \
-             readonly={}: call ControllerUnpublishVolume for {holder} first",
-            mode.as_str(),
-            read_only.is_set(),
-            consumer.capability.mode.as_str(),
-            consumer.read_only.is_set(),
-            handle = volume.metadata.name,
-            holder = other.node_name,
-        ),
-    ))
+    Some(Error::failed_precondition(format!(
+        "volume {handle} is published to node {holder} as {}, readonly={}, which cannot be shared with {}, \
+         readonly={}: call ControllerUnpublishVolume for {holder} first",
+        mode.as_str(),
+        read_only.is_set(),
+        consumer.capability.mode.as_str(),
+        consumer.read_only.is_set(),
+        handle = volume.metadata.name,
+        holder = other.node_name,
+    )))
 }
 
 /// Checks that the volume has the requested mode and filesystem.
-pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Result<(), Error> {
     let (handle, spec) = (&volume.metadata.name, &volume.spec);
     if capability.volume_mode != spec.volume_mode {
         let (asked, has) = match spec.volume_mode {
             VolumeMode::Filesystem => ("a raw device", "a filesystem"),
             VolumeMode::Block => ("a filesystem", "a raw device"),
         };
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "volume_capability asks for {asked}, but volume {handle} was made as {has}"
         )));
     }
@@ -143,7 +134,7 @@ pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Resu
     if let (Some(asked), Some(has)) = (capability.fs_type, volume.filesystem_on_zvol())
         && asked != has
     {
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "volume_capability asks for {}, but the filesystem of volume {handle} is {}",
             asked.as_str(),
             has.as_str()
@@ -153,7 +144,7 @@ pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Resu
 }
 
 /// Refuses a volume that is not ready, and says why it is not.
-pub(super) fn check_ready(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_ready(volume: &Volume) -> Result<(), Error> {
     let is_ready = matches!(volume.status.state, State::Ready | State::ReadyToPublish);
     match is_ready && !volume.is_deleting() {
         true => Ok(()),
@@ -162,46 +153,39 @@ pub(super) fn check_ready(volume: &Volume) -> Result<(), Refusal> {
 }
 
 /// Refuses what would change an imported dataset in a way that its owner has not asked for, or make others depend on it.
-pub(super) fn check_not_imported(
-    volume: &Volume,
-    what: &str,
-    instead: &str,
-) -> Result<(), Refusal> {
+pub(super) fn check_not_imported(volume: &Volume, what: &str, instead: &str) -> Result<(), Error> {
     if !volume.is_imported() {
         return Ok(());
     }
-    Err(Refusal::new(
-        Kind::FailedPrecondition,
-        format!(
-            "volume {} is the imported {}, which {what}: {instead}",
-            volume.metadata.name, volume.spec.backend_path
-        ),
-    ))
+    Err(Error::failed_precondition(format!(
+        "volume {} is the imported {}, which {what}: {instead}",
+        volume.metadata.name, volume.spec.backend_path
+    )))
 }
 
-pub(super) fn not_ready(volume: &Volume) -> Refusal {
+pub(super) fn not_ready(volume: &Volume) -> Error {
     let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
     let (kind, why) = match volume.status.state {
-        _ if volume.is_deleting() => (Kind::FailedPrecondition, "it is being deleted"),
+        _ if volume.is_deleting() => (ErrorKind::FailedPrecondition, "it is being deleted"),
         State::Error => (
-            Kind::FailedPrecondition,
+            ErrorKind::FailedPrecondition,
             volume.why_not_ready().unwrap_or("see its Ready condition"),
         ),
         _ => (
-            Kind::Unavailable,
+            ErrorKind::Unavailable,
             volume
                 .why_not_ready()
                 .unwrap_or("its agent is still making it: try again"),
         ),
     };
-    Refusal::new(
+    Error::new(
         kind,
         format!("volume {handle} on {owner} is not ready: {why}"),
     )
 }
 
-pub(super) fn volume_not_found(handle: &str) -> Refusal {
-    Refusal::new(Kind::NotFound, format!("volume {handle} does not exist"))
+pub(super) fn volume_not_found(handle: &str) -> Error {
+    Error::not_found(format!("volume {handle} does not exist"))
 }
 
 /// The nodes that have the volume, or may still have it; the one that got it first comes first.
@@ -250,7 +234,7 @@ pub(super) fn matches_host(
 pub(super) fn publish_context(
     volume: &Volume,
     consumer: &Consumer,
-) -> Result<HashMap<String, String>, Refusal> {
+) -> Result<HashMap<String, String>, Error> {
     match volume.spec.volume_type {
         VolumeType::Block => Ok(publish_target(volume, consumer)?.to_context()),
         VolumeType::Filesystem => Ok(publish_share(volume, consumer)?.to_context()),
@@ -258,7 +242,7 @@ pub(super) fn publish_context(
 }
 
 /// What the node needs to mount, taken from the volume's status.
-fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, Refusal> {
+fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, Error> {
     let admission = volume.shares().find(|a| a.initiator_id == consumer.host);
     let target = admission.and_then(|admission| {
         Some(SharedTarget {
@@ -272,7 +256,7 @@ fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, R
 }
 
 /// What the node needs to connect, taken from the volume's status.
-fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Refusal> {
+fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error> {
     let status = &volume.status;
     let content = || match volume.spec.volume_mode {
         VolumeMode::Block => Some(Content::Raw),
@@ -327,13 +311,10 @@ fn owner_for(volume: &Volume, consumer: &Consumer) -> String {
     }
 }
 
-fn incomplete_status(volume: &Volume, consumer: &Consumer) -> Refusal {
-    Refusal::new(
-        Kind::Internal,
-        format!(
-            "the status of volume {} lacks the placement for node {} (placements), portal (address:port), \
-             datasetPath or filesystemUUID: look at the agent's log on {}",
-            volume.metadata.name, consumer.node, volume.spec.owner_node
-        ),
-    )
+fn incomplete_status(volume: &Volume, consumer: &Consumer) -> Error {
+    Error::internal(format!(
+        "the status of volume {} lacks the placement for node {} (placements), portal (address:port), \
+         datasetPath or filesystemUUID: look at the agent's log on {}",
+        volume.metadata.name, consumer.node, volume.spec.owner_node
+    ))
 }

@@ -9,8 +9,8 @@ use super::holders::published_nodes;
 use super::page::Page;
 use super::source::Source;
 use super::wait::within;
-use crate::csi::status::{Kind, Refusal};
 use crate::csi::topology::{self, Topology};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::volume::Volume;
 use crate::store::{Objects, Store};
 
@@ -22,17 +22,16 @@ pub(super) fn size_of(volume: &Volume) -> u64 {
         .unwrap_or(volume.spec.capacity)
 }
 
-pub(super) fn to_i64(name: &str, bytes: u64) -> Result<i64, Refusal> {
+pub(super) fn to_i64(name: &str, bytes: u64) -> Result<i64, Error> {
     i64::try_from(bytes).map_err(|_| {
-        Refusal::new(
-            Kind::Internal,
-            format!("{name} has {bytes} bytes, more than CSI can express"),
-        )
+        Error::internal(format!(
+            "{name} has {bytes} bytes, more than CSI can express"
+        ))
     })
 }
 
 impl<S: Store> Controller<S> {
-    pub(super) fn to_csi(&self, volume: &Volume) -> Result<csi::Volume, Refusal> {
+    pub(super) fn to_csi(&self, volume: &Volume) -> Result<csi::Volume, Error> {
         let domain = match self.config.topology {
             Topology::Domains => volume.spec.network_domain.as_deref(),
             Topology::Flat => None,
@@ -50,7 +49,7 @@ impl<S: Store> Controller<S> {
         &self,
         page: Page,
         deadline: Instant,
-    ) -> Result<csi::ListVolumesResponse, Refusal> {
+    ) -> Result<csi::ListVolumesResponse, Error> {
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
         let (volumes, next_token) = page.select(volumes, |volume| volume.metadata.name.clone());
         let entry = |volume: &Volume| {
@@ -62,7 +61,7 @@ impl<S: Store> Controller<S> {
             })
         };
         Ok(csi::ListVolumesResponse {
-            entries: volumes.iter().map(entry).collect::<Result<_, Refusal>>()?,
+            entries: volumes.iter().map(entry).collect::<Result<_, Error>>()?,
             next_token,
         })
     }
@@ -71,7 +70,7 @@ impl<S: Store> Controller<S> {
         &self,
         handle: &str,
         deadline: Instant,
-    ) -> Result<csi::ControllerGetVolumeResponse, Refusal> {
+    ) -> Result<csi::ControllerGetVolumeResponse, Error> {
         let volume = self.find_volume(handle, deadline).await?;
         Ok(csi::ControllerGetVolumeResponse {
             volume: Some(self.to_csi(&volume)?),

@@ -41,8 +41,8 @@ use self::wait::within;
 #[cfg(debug_assertions)]
 pub(super) use self::wanted::WantedVolume;
 use super::attach_limit::AttachLimit;
-use super::status::Refusal;
 use super::topology::Topology;
+use crate::model::error::Error;
 use crate::model::placement::{ANYWHERE, Reach};
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
@@ -110,13 +110,13 @@ impl<S: Store> Controller<S> {
         Timeline::start(call, subject, Some(&self.journal))
     }
 
-    async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Refusal> {
+    async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Error> {
         let nodes = within(deadline, self.store.storage_nodes().list()).await?;
         Ok(nodes.objects)
     }
 
     /// The volume, or NotFound.
-    async fn find_volume(&self, handle: &str, deadline: Instant) -> Result<Volume, Refusal> {
+    async fn find_volume(&self, handle: &str, deadline: Instant) -> Result<Volume, Error> {
         within(deadline, self.store.volumes().get(handle))
             .await?
             .ok_or_else(|| holders::volume_not_found(handle))
@@ -124,7 +124,7 @@ impl<S: Store> Controller<S> {
 }
 
 /// Ends the timeline with the outcome of its call, and returns that.
-fn finish<T>(timeline: Timeline, outcome: Result<T, Refusal>) -> Result<T, Refusal> {
+fn finish<T>(timeline: Timeline, outcome: Result<T, Error>) -> Result<T, Error> {
     timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
     outcome
 }

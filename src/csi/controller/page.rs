@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::is_handle;
 use crate::model::quote;
 use crate::model::snapshot::parse_id;
@@ -33,22 +33,19 @@ impl Page {
         max_entries: i32,
         starting_token: &str,
         entries: Entries,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         let max = usize::try_from(max_entries).map_err(|_| {
-            Refusal::invalid(format!(
+            Error::invalid(format!(
                 "max_entries is {max_entries}: it cannot be negative"
             ))
         })?;
         let after = match starting_token {
             "" => None,
             token => Some(parse_token(token, entries).ok_or_else(|| {
-                Refusal::new(
-                    Kind::Aborted,
-                    format!(
-                        "starting_token is {}, which this list never gives: list again without a token",
-                        quote(token)
-                    ),
-                )
+                Error::aborted(format!(
+                    "starting_token is {}, which this list never gives: list again without a token",
+                    quote(token)
+                ))
             })?),
         };
         Ok(Self {
@@ -99,6 +96,7 @@ fn compare_keys(one: &str, other: &str) -> Ordering {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::error::ErrorKind;
 
     fn names(names: &[&str]) -> Vec<String> {
         names.iter().map(|name| (*name).to_owned()).collect()
@@ -157,15 +155,15 @@ mod tests {
             "after:A",
         ] {
             let refusal = Page::new(0, token, Entries::Volumes).unwrap_err();
-            assert_eq!(refusal.kind, Kind::Aborted, "{token}");
+            assert_eq!(refusal.kind, ErrorKind::Aborted, "{token}");
         }
         for token in ["after:a", "after:a@", "after:a@b@c"] {
             let refusal = Page::new(0, token, Entries::Snapshots).unwrap_err();
-            assert_eq!(refusal.kind, Kind::Aborted, "{token}");
+            assert_eq!(refusal.kind, ErrorKind::Aborted, "{token}");
         }
         for max in [-1, i32::MIN] {
             let refusal = Page::new(max, "", Entries::Volumes).unwrap_err();
-            assert_eq!(refusal.kind, Kind::InvalidArgument);
+            assert_eq!(refusal.kind, ErrorKind::InvalidArgument);
         }
     }
 }

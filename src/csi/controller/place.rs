@@ -10,7 +10,7 @@ use tokio::time::timeout_at;
 use super::Controller;
 use super::wait::within;
 use crate::csi::lock;
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::placement::{self, Allocated, Claim, Demand, Placement, PlacementError};
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
@@ -51,11 +51,10 @@ impl<S: Store> Controller<S> {
         volume: &str,
         demand: &Demand<'_>,
         deadline: Instant,
-    ) -> Result<Reservation, Refusal> {
+    ) -> Result<Reservation, Error> {
         let Ok(_placing) = timeout_at(deadline.into(), self.reservations.placing.lock()).await
         else {
-            return Err(Refusal::new(
-                Kind::DeadlineExceeded,
+            return Err(Error::deadline_exceeded(
                 "other volumes are still being placed: try again",
             ));
         };
@@ -67,15 +66,15 @@ impl<S: Store> Controller<S> {
         let place = match self.unreported_pool(&nodes, demand) {
             Some(place) => place,
             None => choose_pool(&nodes, &agents, &claims, demand).map_err(|error| {
-                let refusal = Refusal::from(error);
+                let refusal = Error::from(error);
                 match demand.node {
-                    Some(_) if refusal.kind == Kind::ResourceExhausted => Refusal::new(
+                    Some(_) if refusal.kind == ErrorKind::ResourceExhausted => Error::new(
                         refusal.kind,
                         format!("a copy stays in its source's pool: {refusal}"),
                     ),
                     // The source exists, so that its pool cannot be found is not the caller's mistake.
-                    Some(_) if refusal.kind == Kind::InvalidArgument => {
-                        Refusal::new(Kind::Unavailable, refusal.message)
+                    Some(_) if refusal.kind == ErrorKind::InvalidArgument => {
+                        Error::unavailable(refusal.message)
                     }
                     _ => refusal,
                 }
@@ -118,7 +117,7 @@ impl<S: Store> Controller<S> {
     pub(super) async fn pools_and_claims(
         &self,
         deadline: Instant,
-    ) -> Result<(Vec<StorageNode>, Vec<Claim>), Refusal> {
+    ) -> Result<(Vec<StorageNode>, Vec<Claim>), Error> {
         // The reservations are read before the list: one that ends in between has its volume in the list.
         let reserved = lock(&self.reservations.claims).clone();
         let nodes = self.storage_nodes(deadline).await?;
@@ -157,9 +156,9 @@ impl<S: Store> Controller<S> {
     }
 
     /// Adds the pools that do exist to the refusal.
-    pub(super) async fn with_known_pools(&self, refusal: Refusal, deadline: Instant) -> Refusal {
+    pub(super) async fn with_known_pools(&self, refusal: Error, deadline: Instant) -> Error {
         match self.storage_nodes(deadline).await {
-            Ok(nodes) => Refusal::new(
+            Ok(nodes) => Error::new(
                 refusal.kind,
                 format!("{refusal}; there is {}", placement::list_pools(&nodes)),
             ),
@@ -200,9 +199,8 @@ pub(super) fn reported_pool<'a>(
     host.status.pools.iter().find(|found| found.name == pool)
 }
 
-fn no_agent() -> Refusal {
-    Refusal::new(
-        Kind::Unavailable,
+fn no_agent() -> Error {
+    Error::unavailable(
         "no agent has reported its pools: start `zvolt agent` on a storage host, in this controller's namespace, \
          and see its log",
     )

@@ -9,7 +9,7 @@ use super::holders::{
 };
 use super::wait::{wait_until, within, write};
 use super::{Controller, finish};
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::event;
 use crate::model::names;
 use crate::model::quote;
@@ -25,7 +25,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         consumer: &Consumer,
         deadline: Instant,
-    ) -> Result<HashMap<String, String>, Refusal> {
+    ) -> Result<HashMap<String, String>, Error> {
         let mut timeline = self.timeline("ControllerPublishVolume", handle);
         let outcome = self
             .run_publish(&mut timeline, handle, consumer, deadline)
@@ -39,18 +39,15 @@ impl<S: Store> Controller<S> {
         handle: &str,
         consumer: &Consumer,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
         let watch = &mut self.store.volumes().watch(Some(handle));
         let (node, host) = (&consumer.node, &consumer.host);
         let mut volume = self.find_volume(handle, deadline).await?;
         if !self.config.has_consumer(node) {
-            return Err(Refusal::new(
-                Kind::NotFound,
-                format!(
-                    "node {} is not among the consumers of this storage: add it by --consumer",
-                    quote(node)
-                ),
-            ));
+            return Err(Error::not_found(format!(
+                "node {} is not among the consumers of this storage: add it by --consumer",
+                quote(node)
+            )));
         }
         self.check_publish(&volume, consumer)?;
         if !volume.is_mapped(host) && volume.is_published(host) {
@@ -88,7 +85,7 @@ impl<S: Store> Controller<S> {
         });
         let outcome = timeline.wait("volume.await-admitted", admitted).await;
         match outcome {
-            Err(refusal) if is_new_mapping && refusal.kind == Kind::FailedPrecondition => {
+            Err(refusal) if is_new_mapping && refusal.kind == ErrorKind::FailedPrecondition => {
                 // The node was not admitted: its mapping must not keep other nodes out.
                 if let Err(error) = self.unmap_unadmitted(handle, host, deadline).await {
                     tracing::warn!(volume = handle, node, %error, "the node that was not admitted could not be unmapped: call ControllerUnpublishVolume");
@@ -106,7 +103,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         node: Option<&str>,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let mut timeline = self.timeline("ControllerUnpublishVolume", handle);
         let outcome = self
             .run_unpublish(&mut timeline, handle, node, deadline)
@@ -120,7 +117,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         node: Option<&str>,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let watch = &mut self.store.volumes().watch(Some(handle));
         let host = node.map(names::host_nqn);
         let host = host.as_deref();
@@ -163,7 +160,7 @@ impl<S: Store> Controller<S> {
     }
 
     /// Checks whether the node may have the volume now. If another node keeps it out, an event of the volume says so.
-    fn check_publish(&self, volume: &Volume, consumer: &Consumer) -> Result<(), Refusal> {
+    fn check_publish(&self, volume: &Volume, consumer: &Consumer) -> Result<(), Error> {
         check_publish(volume, consumer).inspect_err(|refusal| {
             if conflict(volume, consumer).as_ref() == Some(refusal) {
                 let event = event::access_denied(volume, &consumer.node, &refusal.message);
@@ -182,7 +179,7 @@ impl<S: Store> Controller<S> {
         mut volume: Volume,
         consumer: &Consumer,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
         let handle = volume.metadata.name.clone();
         loop {
             self.check_publish(&volume, consumer)?;
@@ -191,13 +188,10 @@ impl<S: Store> Controller<S> {
             }
             if volume.is_published(&consumer.host) {
                 // Another controller has unpublished it meanwhile. The admission that the status has is about to end.
-                return Err(Refusal::new(
-                    Kind::Aborted,
-                    format!(
-                        "volume {handle} was published to node {}, which is still being fenced: try again",
-                        consumer.node
-                    ),
-                ));
+                return Err(Error::aborted(format!(
+                    "volume {handle} was published to node {}, which is still being fenced: try again",
+                    consumer.node
+                )));
             }
             volume.status.mapped_initiators.push(consumer.mapping());
             match self.write_mappings(volume, deadline).await? {
@@ -212,7 +206,7 @@ impl<S: Store> Controller<S> {
         &self,
         volume: Volume,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         let volumes = self.store.volumes();
         let written = volumes.update_status_field(volume, MAPPED_INITIATORS);
         write(deadline, written).await
@@ -225,7 +219,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         host: &str,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         loop {
             let found = within(deadline, self.store.volumes().get(handle)).await?;
             let Some(mut volume) = found.filter(|v| {
@@ -249,7 +243,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         host: Option<&str>,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         loop {
             let Some(mut volume) = within(deadline, self.store.volumes().get(handle)).await? else {
                 return Ok(None);

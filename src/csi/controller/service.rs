@@ -16,8 +16,8 @@ use super::{Controller, validate};
 use crate::csi::calls::{Calls, Work};
 use crate::csi::check::{self, VolumeId};
 use crate::csi::requests::RpcRequest;
-use crate::csi::status::Refusal;
 use crate::model::capacity::Range;
+use crate::model::error::Error;
 use crate::model::parameters::Changes;
 use crate::model::quote;
 use crate::model::snapshot::parse_id;
@@ -59,7 +59,7 @@ impl<S: Store> ControllerService<S> {
     pub(super) async fn serve<M: RpcRequest, T: Send + 'static>(
         &self,
         request: Request<M>,
-        start: impl FnOnce(Arc<Controller<S>>, M) -> Result<Work<T>, Refusal>,
+        start: impl FnOnce(Arc<Controller<S>>, M) -> Result<Work<T>, Error>,
     ) -> Result<Response<T>, Status> {
         let controller = self.controller.clone();
         self.calls
@@ -156,7 +156,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         self.serve(request, |controller, message| {
             let volume = check::volume_id(&message.volume_id)?;
             if message.volume_capabilities.is_empty() {
-                return Err(Refusal::invalid(
+                return Err(Error::invalid(
                     "volume_capabilities is missing: name what is to be validated",
                 ));
             }
@@ -177,10 +177,10 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
             let volume = check::volume_id(&message.volume_id)?;
             let requested = message
                 .capacity_range
-                .ok_or_else(|| Refusal::invalid("capacity_range is missing"))?;
+                .ok_or_else(|| Error::invalid("capacity_range is missing"))?;
             let range = Range::new(requested.required_bytes, requested.limit_bytes)?;
             if range == Range::default() {
-                return Err(Refusal::invalid(
+                return Err(Error::invalid(
                     "capacity_range is empty: say how large the volume is to be",
                 ));
             }
@@ -209,7 +209,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
             let volume = check::volume_id(&message.volume_id)?;
             let changes = Changes::parse(&message.mutable_parameters)?;
             if changes.is_empty() {
-                return Err(Refusal::invalid(
+                return Err(Error::invalid(
                     "mutable_parameters is missing: name what is to be changed",
                 ));
             }
@@ -390,7 +390,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
 }
 
 /// The handle. An ID that this driver never assigns is NotFound.
-fn handle_or_not_found(volume: VolumeId) -> Result<String, Refusal> {
+fn handle_or_not_found(volume: VolumeId) -> Result<String, Error> {
     match volume {
         VolumeId::Handle(handle) => Ok(handle),
         VolumeId::Foreign(id) => Err(volume_not_found(&quote(&id))),
@@ -398,7 +398,7 @@ fn handle_or_not_found(volume: VolumeId) -> Result<String, Refusal> {
 }
 
 /// An optional filter of ListSnapshots.
-fn optional_filter(field: &str, given: String) -> Result<Option<String>, Refusal> {
+fn optional_filter(field: &str, given: String) -> Result<Option<String>, Error> {
     if given.is_empty() {
         return Ok(None);
     }

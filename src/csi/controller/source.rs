@@ -10,7 +10,7 @@ use super::holders::{check_not_imported, check_ready};
 use super::wait::within;
 use super::wanted::WantedVolume;
 use crate::csi::check;
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{self, is_handle};
 use crate::model::object::Object;
 use crate::model::parameters::{DEFAULT_BLOCK, block_bytes, vol_block_size};
@@ -29,7 +29,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) fn parse(given: Option<&csi::VolumeContentSource>) -> Result<Option<Self>, Refusal> {
+    pub(super) fn parse(given: Option<&csi::VolumeContentSource>) -> Result<Option<Self>, Error> {
         let Some(given) = given else {
             return Ok(None);
         };
@@ -43,7 +43,7 @@ impl Source {
                 Self::Volume(volume_id.clone())
             }
             None => {
-                return Err(Refusal::invalid(
+                return Err(Error::invalid(
                     "volume_content_source is empty: name a snapshot or a volume",
                 ));
             }
@@ -75,11 +75,11 @@ impl Source {
         }
     }
 
-    fn not_found(&self) -> Refusal {
-        Refusal::new(
-            Kind::NotFound,
-            format!("volume_content_source: {} does not exist", self.describe()),
-        )
+    fn not_found(&self) -> Error {
+        Error::not_found(format!(
+            "volume_content_source: {} does not exist",
+            self.describe()
+        ))
     }
 }
 
@@ -100,13 +100,9 @@ pub(super) struct SourceInfo {
 
 impl SourceInfo {
     /// Checks that the source can be copied into the wanted volume, and returns the copy's volblocksize in bytes.
-    pub(super) fn check_copy(
-        &self,
-        wanted: &WantedVolume,
-        source: &Source,
-    ) -> Result<u64, Refusal> {
+    pub(super) fn check_copy(&self, wanted: &WantedVolume, source: &Source) -> Result<u64, Error> {
         let source = source.describe();
-        let refuse = |why: String| Err(Refusal::invalid(format!("volume_content_source: {why}")));
+        let refuse = |why: String| Err(Error::invalid(format!("volume_content_source: {why}")));
         if !wanted.pools.contains(&self.pool) {
             return refuse(format!(
                 "{source} is in pool {}, and a copy stays there: parameter pool is {}",
@@ -144,13 +140,10 @@ impl SourceInfo {
         }
         let recorded = Some(self.vol_block_size.as_str()).filter(|text| !text.is_empty());
         let Some(block) = recorded.and_then(block_bytes) else {
-            return Err(Refusal::new(
-                Kind::FailedPrecondition,
-                format!(
-                    "volume_content_source: no volBlockSize is recorded for {source}, and a copy inherits it: record it \
-                     there first"
-                ),
-            ));
+            return Err(Error::failed_precondition(format!(
+                "volume_content_source: no volBlockSize is recorded for {source}, and a copy inherits it: record it \
+                 there first"
+            )));
         };
         match wanted.block.filter(|asked| *asked != block) {
             Some(asked) => refuse(format!(
@@ -169,7 +162,7 @@ impl<S: Store> Controller<S> {
         &self,
         source: &Source,
         deadline: Instant,
-    ) -> Result<SourceInfo, Refusal> {
+    ) -> Result<SourceInfo, Error> {
         match source {
             Source::Snapshot(id) => self.look_up_snapshot(source, id, deadline).await,
             Source::Volume(id) => self.look_up_volume(source, id, deadline).await,
@@ -181,7 +174,7 @@ impl<S: Store> Controller<S> {
         source: &Source,
         id: &str,
         deadline: Instant,
-    ) -> Result<SourceInfo, Refusal> {
+    ) -> Result<SourceInfo, Error> {
         let (volume, object) = snapshot::parse_id(id).ok_or_else(|| source.not_found())?;
         let snapshot = within(deadline, self.store.snapshots().get(object)).await?;
         let snapshot = snapshot
@@ -195,10 +188,10 @@ impl<S: Store> Controller<S> {
                     .why_not_ready()
                     .unwrap_or(("", "its agent is still taking it: try again"));
                 let kind = match state {
-                    SnapshotState::Error => Kind::FailedPrecondition,
-                    _ => Kind::Unavailable,
+                    SnapshotState::Error => ErrorKind::FailedPrecondition,
+                    _ => ErrorKind::Unavailable,
                 };
-                return Err(Refusal::new(
+                return Err(Error::new(
                     kind,
                     format!(
                         "volume_content_source: {} is not ready: {why}",
@@ -227,7 +220,7 @@ impl<S: Store> Controller<S> {
         source: &Source,
         id: &str,
         deadline: Instant,
-    ) -> Result<SourceInfo, Refusal> {
+    ) -> Result<SourceInfo, Error> {
         if !is_handle(id) {
             return Err(source.not_found());
         }

@@ -13,7 +13,7 @@ use super::place::reported_pool;
 use super::wait::{within, write};
 use super::wanted::WantedVolume;
 use crate::csi::lock;
-use crate::csi::status::Refusal;
+use crate::model::error::Error;
 use crate::model::volume::{FINALIZER, State, Volume};
 use crate::store::{self, Objects, Store};
 
@@ -60,7 +60,7 @@ impl<S: Store> Controller<S> {
         volume: Volume,
         wanted: &WantedVolume,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         if !self.has_other_place(&volume, wanted, deadline).await? {
             return Ok(Some(volume));
         }
@@ -95,7 +95,7 @@ impl<S: Store> Controller<S> {
         volume: &Volume,
         wanted: &WantedVolume,
         deadline: Instant,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Error> {
         let Ok((_, other)) = self.place(wanted, deadline).await else {
             return Ok(false);
         };

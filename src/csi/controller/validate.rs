@@ -6,8 +6,8 @@ use zvolt_proto::csi::validate_volume_capabilities_response::Confirmed;
 use super::holders::check_capability;
 use super::wanted::agree_on_fs_type;
 use crate::csi::check;
-use crate::csi::status::Refusal;
 use crate::model::capability::Capability;
+use crate::model::error::Error;
 use crate::model::parameters::{Changes, Parameters, vol_block_size};
 use crate::model::volume::Volume;
 
@@ -35,7 +35,7 @@ pub(super) fn validate(
 fn check_request(
     request: &csi::ValidateVolumeCapabilitiesRequest,
     volume: &Volume,
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let capability = check::capabilities(&request.volume_capabilities)?;
     check_capability(&capability, volume)?;
     let changes = Changes::parse(&request.mutable_parameters)?;
@@ -46,7 +46,7 @@ fn check_request(
         tuning = parameters.explicit.apply(&tuning);
     }
     if changes.apply(&tuning) != volume.spec.tuning {
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "its properties are {:?}",
             volume.spec.tuning
         )));
@@ -59,25 +59,25 @@ fn check_parameters(
     parameters: &Parameters,
     capability: &Capability,
     volume: &Volume,
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let spec = &volume.spec;
     if !parameters.pools.contains(&spec.pool) {
-        return Err(Refusal::invalid(format!("its pool is {}", spec.pool)));
+        return Err(Error::invalid(format!("its pool is {}", spec.pool)));
     }
     if parameters.volume_type != spec.volume_type {
-        return Err(Refusal::invalid(
+        return Err(Error::invalid(
             "it is of the other type (block, filesystem)",
         ));
     }
     let block = parameters.block.map(vol_block_size);
     if block.is_some_and(|block| block != spec.vol_block_size) {
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "its volBlockSize is {}",
             spec.vol_block_size
         )));
     }
     if parameters.deletion_policy != spec.deletion_policy {
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "its reclaimPolicy is {:?}",
             spec.deletion_policy
         )));
@@ -86,7 +86,7 @@ fn check_parameters(
         return Ok(());
     }
     match agree_on_fs_type(capability.fs_type, parameters.fs_type)? {
-        Some(asked) if asked != spec.fs_type => Err(Refusal::invalid(format!(
+        Some(asked) if asked != spec.fs_type => Err(Error::invalid(format!(
             "the volume's filesystem is {}",
             spec.fs_type.as_str()
         ))),

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use tokio::time::timeout_at;
 
-use crate::csi::status::{Kind, Refusal};
+use crate::csi::status::kind_of_reason;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
@@ -60,34 +61,30 @@ impl Reconciled for Snapshot {
 }
 
 /// The error for a call that creates an object while an older one with this name is being deleted.
-pub(super) fn being_deleted<T: Object>(name: &str) -> Refusal {
-    Refusal::new(
-        Kind::Aborted,
-        format!(
-            "{} {name} is being deleted: try again when it is gone",
-            T::KIND
-        ),
-    )
+pub(super) fn being_deleted<T: Object>(name: &str) -> Error {
+    Error::aborted(format!(
+        "{} {name} is being deleted: try again when it is gone",
+        T::KIND
+    ))
 }
 
 /// The error if the agent has failed to create the object.
-pub(super) fn creation_failed<T: Reconciled>(object: &T) -> Refusal {
+pub(super) fn creation_failed<T: Reconciled>(object: &T) -> Error {
     let ready = object.ready_condition();
     let (reason, message) = ready.map_or(("", "no reason was given"), |c| {
         (c.reason.as_str(), c.message.as_str())
     });
     let (name, owner) = (&object.metadata().name, object.owner_node());
-    Refusal::new(
-        Kind::of_reason(reason),
+    Error::new(
+        kind_of_reason(reason),
         format!("{} {name} on {owner}: {message}", T::KIND),
     )
 }
 
 /// Waits for the store's answer, at most until the deadline.
-async fn answer<T>(deadline: Instant, request: impl Future<Output = T>) -> Result<T, Refusal> {
+async fn answer<T>(deadline: Instant, request: impl Future<Output = T>) -> Result<T, Error> {
     timeout_at(deadline.into(), request).await.map_err(|_| {
-        Refusal::new(
-            Kind::DeadlineExceeded,
+        Error::deadline_exceeded(
             "the store has not answered in time: see whether it is reachable, then try again",
         )
     })
@@ -97,7 +94,7 @@ async fn answer<T>(deadline: Instant, request: impl Future<Output = T>) -> Resul
 pub(super) async fn within<T>(
     deadline: Instant,
     request: impl Future<Output = Result<T, store::Error>>,
-) -> Result<T, Refusal> {
+) -> Result<T, Error> {
     Ok(answer(deadline, request).await??)
 }
 
@@ -105,7 +102,7 @@ pub(super) async fn within<T>(
 pub(super) async fn write<T>(
     deadline: Instant,
     request: impl Future<Output = Result<T, store::Error>>,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, Error> {
     match answer(deadline, request).await? {
         Err(store::Error::Conflict(..)) => Ok(None),
         outcome => Ok(Some(outcome?)),
@@ -117,7 +114,7 @@ pub(super) async fn create_or_get<T: Object>(
     objects: &impl Objects<T>,
     object: T,
     deadline: Instant,
-) -> Result<T, Refusal> {
+) -> Result<T, Error> {
     let request = async {
         match objects.create(object).await {
             Err(store::Error::Exists(_, name)) => {
@@ -137,8 +134,8 @@ pub(super) async fn wait_until<T: Reconciled, R>(
     current: Option<T>,
     deadline: Instant,
     what: &str,
-    mut judge: impl FnMut(Option<&T>) -> Option<Result<R, Refusal>>,
-) -> Result<R, Refusal> {
+    mut judge: impl FnMut(Option<&T>) -> Option<Result<R, Error>>,
+) -> Result<R, Error> {
     let mut newest = current.map(Arc::new);
     let waiting = async {
         loop {
@@ -149,10 +146,7 @@ pub(super) async fn wait_until<T: Reconciled, R>(
                 Some(Change::Stored(object)) => newest = Some(object),
                 Some(Change::Removed(_)) => newest = None,
                 None => {
-                    return Err(Refusal::new(
-                        Kind::Unavailable,
-                        "the store's watch has ended: try again",
-                    ));
+                    return Err(Error::unavailable("the store's watch has ended: try again"));
                 }
             }
         }
@@ -167,9 +161,9 @@ pub(super) async fn delete_and_wait<T: Reconciled>(
     objects: &impl Objects<T>,
     watch: &mut Watch<T>,
     object: T,
-    may_delete: impl Fn(&T) -> Result<(), Refusal>,
+    may_delete: impl Fn(&T) -> Result<(), Error>,
     deadline: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let uid = object.metadata().uid.clone();
     let Some(deleting) = request_deletion(objects, object, may_delete, deadline).await? else {
         return Ok(());
@@ -188,13 +182,13 @@ pub(super) async fn delete_failed<T: Reconciled>(
     watch: &mut Watch<T>,
     object: T,
     deadline: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let was_never_ready = |object: &T| match object.was_ready() {
         false => Ok(()),
-        true => Err(Refusal::new(
-            Kind::Aborted,
-            format!("the {} has become ready meanwhile: try again", T::KIND),
-        )),
+        true => Err(Error::aborted(format!(
+            "the {} has become ready meanwhile: try again",
+            T::KIND
+        ))),
     };
     delete_and_wait(objects, watch, object, was_never_ready, deadline).await
 }
@@ -203,9 +197,9 @@ pub(super) async fn delete_failed<T: Reconciled>(
 async fn request_deletion<T: Reconciled>(
     objects: &impl Objects<T>,
     mut object: T,
-    may_delete: impl Fn(&T) -> Result<(), Refusal>,
+    may_delete: impl Fn(&T) -> Result<(), Error>,
     deadline: Instant,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, Error> {
     while !object.is_deleting() {
         may_delete(&object)?;
         match answer(deadline, objects.delete(&object)).await? {
@@ -224,23 +218,20 @@ async fn request_deletion<T: Reconciled>(
     Ok(Some(object))
 }
 
-fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Refusal {
+fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Error {
     let kind = T::KIND;
     let Some(object) = object else {
-        return Refusal::new(
-            Kind::DeadlineExceeded,
-            format!("the {kind} {what} in time: try again"),
-        );
+        return Error::deadline_exceeded(format!("the {kind} {what} in time: try again"));
     };
     let owner = object.owner_node();
     let why = match object.problem() {
         Some(problem) => format!("its agent on {owner} says: {problem}"),
         None => format!("see whether the agent on {owner} is running, then try again"),
     };
-    Refusal::new(
-        Kind::DeadlineExceeded,
-        format!("{kind} {} {what} in time; {why}", object.metadata().name),
-    )
+    Error::deadline_exceeded(format!(
+        "{kind} {} {what} in time; {why}",
+        object.metadata().name
+    ))
 }
 
 #[cfg(test)]
@@ -250,6 +241,7 @@ mod tests {
     use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
+    use crate::model::error::ErrorKind;
 
     fn in_ten_seconds() -> Instant {
         Instant::now() + Duration::from_secs(10)
@@ -267,14 +259,14 @@ mod tests {
             |_| None::<Result<(), _>>,
         )
         .await;
-        assert_eq!(outcome.unwrap_err().kind, Kind::Unavailable);
+        assert_eq!(outcome.unwrap_err().kind, ErrorKind::Unavailable);
     }
 
     #[tokio::test]
     async fn rule_10_a_store_that_does_not_answer_ends_the_call() {
         let deadline = Instant::now() + Duration::from_millis(20);
         let outcome = within(deadline, std::future::pending::<Result<(), store::Error>>()).await;
-        assert_eq!(outcome.unwrap_err().kind, Kind::DeadlineExceeded);
+        assert_eq!(outcome.unwrap_err().kind, ErrorKind::DeadlineExceeded);
     }
 
     #[tokio::test]

@@ -4,10 +4,10 @@ use zvolt_proto::csi;
 
 use super::list::size_of;
 use super::source::{Source, SourceInfo};
-use crate::csi::status::{Kind, Refusal};
 use crate::csi::{check, topology};
 use crate::model::capacity::{self, Range};
 use crate::model::encryption::Encryption;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::parameters::{
     Changes, DEFAULT_BLOCK, Parameters, Sharing, check_mkfs_options, vol_block_size,
 };
@@ -56,7 +56,7 @@ pub(super) struct Layout {
 }
 
 impl WantedVolume {
-    pub(in crate::csi) fn parse(request: &csi::CreateVolumeRequest) -> Result<Self, Refusal> {
+    pub(in crate::csi) fn parse(request: &csi::CreateVolumeRequest) -> Result<Self, Error> {
         check::string("name", &request.name)?;
         let capability = check::capabilities(&request.volume_capabilities)?;
         let parameters = Parameters::parse(&request.parameters)?;
@@ -106,7 +106,7 @@ impl WantedVolume {
         Some((layout.bytes, self.range))
     }
 
-    pub(super) fn layout(&self, source_info: Option<&SourceInfo>) -> Result<Layout, Refusal> {
+    pub(super) fn layout(&self, source_info: Option<&SourceInfo>) -> Result<Layout, Error> {
         let (block, fs_type) = match source_info.zip(self.source.as_ref()) {
             Some((info, source)) => (info.check_copy(self, source)?, info.fs_type),
             None => (
@@ -214,17 +214,14 @@ impl WantedVolume {
     }
 
     /// Checks that the existing volume of this name has what the request asks for.
-    pub(super) fn check_matches(&self, existing: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_matches(&self, existing: &Volume) -> Result<(), Error> {
         let Some(difference) = self.difference(existing) else {
             return Ok(());
         };
-        Err(Refusal::new(
-            Kind::AlreadyExists,
-            format!(
-                "volume {} exists and differs from the request: {difference}; use another name, or the same parameters",
-                existing.metadata.name
-            ),
-        ))
+        Err(Error::already_exists(format!(
+            "volume {} exists and differs from the request: {difference}; use another name, or the same parameters",
+            existing.metadata.name
+        )))
     }
 
     fn difference(&self, existing: &Volume) -> Option<String> {
@@ -359,9 +356,9 @@ impl WantedVolume {
 pub(super) fn agree_on_fs_type(
     capability: Option<FsType>,
     parameter: Option<FsType>,
-) -> Result<Option<FsType>, Refusal> {
+) -> Result<Option<FsType>, Error> {
     match (capability, parameter) {
-        (Some(one), Some(other)) if one != other => Err(Refusal::invalid(format!(
+        (Some(one), Some(other)) if one != other => Err(Error::invalid(format!(
             "volume_capability asks for {}, parameter fsType for {}: they must agree",
             one.as_str(),
             other.as_str()

@@ -6,10 +6,9 @@ use zvolt_kernel::block::DevId;
 use zvolt_kernel::mount::Access;
 use zvolt_kernel::nvme;
 
+use crate::node::Error;
 use crate::node::attach::nfs::plan::check_unpublished;
-use crate::node::error::failed_precondition;
 use crate::node::observe::{Attachment, MountedDevice, PathState, Source, any_live};
-use crate::node::{Error, ErrorKind};
 use crate::ops;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +37,7 @@ pub(crate) fn unpublish(volume: &str, target: &PathState) -> Result<Vec<Unpublis
         PathState::Missing => Ok(Vec::new()),
         PathState::Directory => Ok(vec![RemoveDirectory]),
         PathState::EmptyFile => Ok(vec![RemoveFile]),
-        PathState::OtherFile => Err(failed_precondition(
+        PathState::OtherFile => Err(Error::failed_precondition(
             "the target path is neither a directory nor an empty file: it is left alone",
         )),
         PathState::Mount(mounted) if is_ours_or_gone(mounted, volume) => {
@@ -48,7 +47,7 @@ pub(crate) fn unpublish(volume: &str, target: &PathState) -> Result<Vec<Unpublis
             Ok(vec![Unmount, RemoveFile])
         }
         PathState::Mount(mounted) | PathState::BoundDevice(mounted) => {
-            Err(failed_precondition(format!(
+            Err(Error::failed_precondition(format!(
                 "the target path is a mount of {}, not of volume {volume}: it is left alone",
                 mounted.source
             )))
@@ -130,7 +129,7 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
     let is_mounted = match &observed.staging {
         PathState::Mount(mounted) if is_ours_or_gone(mounted, volume) => true,
         PathState::Mount(mounted) | PathState::BoundDevice(mounted) => {
-            return Err(failed_precondition(format!(
+            return Err(Error::failed_precondition(format!(
                 "the staging path is a mount of {}, not of volume {volume}: it is left alone",
                 mounted.source
             )));
@@ -138,25 +137,19 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
         _ => false,
     };
     if !is_mounted && observed.is_share_busy {
-        return Err(Error::new(
-            ErrorKind::Unavailable,
-            format!(
-                "volume {volume} was detached, but still waits for its NFS server with data to write: bring the storage host \
-                 back and call again"
-            ),
-        ));
+        return Err(Error::unavailable(format!(
+            "volume {volume} was detached, but still waits for its NFS server with data to write: bring the storage host \
+             back and call again"
+        )));
     }
     if !is_mounted && !observed.busy_devices.is_empty() {
-        return Err(Error::new(
-            ErrorKind::Unavailable,
-            format!(
-                "/dev/{} is still in use, though nothing is mounted on the staging path: a filesystem that was \
-                 detached waits for its target, or somebody holds the device (see /sys/block/{}/holders); \
-                 deleting the controller now would lose what is not written yet",
-                observed.busy_devices.join(", /dev/"),
-                observed.busy_devices[0],
-            ),
-        ));
+        return Err(Error::unavailable(format!(
+            "/dev/{} is still in use, though nothing is mounted on the staging path: a filesystem that was \
+             detached waits for its target, or somebody holds the device (see /sys/block/{}/holders); \
+             deleting the controller now would lose what is not written yet",
+            observed.busy_devices.join(", /dev/"),
+            observed.busy_devices[0],
+        )));
     }
     // This comes before the unmount, because the zvol's device may not be found by the handle afterwards.
     if let Some((zvol, Access::ReadOnly)) = observed.zvol {

@@ -13,7 +13,7 @@ use super::plan::{self, UnstageState, UnstageStep};
 use crate::node::attach::nvme::{disconnect, refused};
 use crate::node::observe::{Attachment, Observer, PathState, mount_access, whole_mounts};
 use crate::node::paths::MountPoint;
-use crate::node::{Error, ErrorKind, Node};
+use crate::node::{Error, Node};
 use crate::ops::bounded::bounded;
 use crate::ops::{self, RunError, Step as _};
 
@@ -174,12 +174,9 @@ fn flush_device(node: &Node, id: DevId, deadline: Instant) -> Result<(), Error> 
         // The device went with its last controller, so there is nothing left to write to.
         Some(Err(error)) if matches!(error.errno, Errno::ENXIO | Errno::ENODEV) => Ok(()),
         Some(outcome) => Ok(outcome?),
-        None => Err(Error::new(
-            ErrorKind::DeadlineExceeded,
-            format!(
-                "{} still has data that the target has not accepted: bring the storage host back and call again",
-                path.display()
-            ),
-        )),
+        None => Err(Error::deadline_exceeded(format!(
+            "{} still has data that the target has not accepted: bring the storage host back and call again",
+            path.display()
+        ))),
     }
 }

@@ -11,7 +11,7 @@ use super::attach::block::grow::{grow, mount_gone_error};
 use super::devices::Waiter;
 use super::observe::{AttachedVolume, Attachment};
 use super::paths::MountPoint;
-use super::{Error, ErrorKind, ExpandRequest, Node};
+use super::{Error, ExpandRequest, Node};
 use crate::ops;
 
 use plan::Step;
@@ -77,10 +77,10 @@ impl<'a> ExpandRun<'a> {
         let mut rescanned = false;
         loop {
             let Some(extent) = block::extent(sys, &self.volume.block)? else {
-                return Err(Error::new(
-                    ErrorKind::Unavailable,
-                    format!("/dev/{} is gone: call again", self.volume.block),
-                ));
+                return Err(Error::unavailable(format!(
+                    "/dev/{} is gone: call again",
+                    self.volume.block
+                )));
             };
             if extent.bytes >= self.request.required_bytes {
                 self.capacity = extent.bytes;
@@ -92,17 +92,14 @@ impl<'a> ExpandRun<'a> {
                 node.observer().rescan(self.volume.controllers())?;
             }
             if !self.disk_events.wait(deadline) {
-                return Err(Error::new(
-                    ErrorKind::DeadlineExceeded,
-                    format!(
-                        "/dev/{} has {} bytes, but volume {} must have {}: either ControllerExpandVolume has not run, or the target \
-                         has not announced the new size (revalidate_size of its namespace)",
-                        self.volume.block,
-                        extent.bytes,
-                        self.request.volume,
-                        self.request.required_bytes
-                    ),
-                ));
+                return Err(Error::deadline_exceeded(format!(
+                    "/dev/{} has {} bytes, but volume {} must have {}: either ControllerExpandVolume has not run, or the target \
+                     has not announced the new size (revalidate_size of its namespace)",
+                    self.volume.block,
+                    extent.bytes,
+                    self.request.volume,
+                    self.request.required_bytes
+                )));
             }
         }
     }
@@ -118,30 +115,24 @@ impl<'a> ExpandRun<'a> {
         let kind = format::mounted_kind(root.as_fd(), &mount_point.path)?;
         // Asked for no size, this only reads the one that the filesystem has. The superblock of XFS may still have an older one.
         let size = format::grow(kind, root.as_fd(), &device.path, 0)
-            .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
+            .map_err(|error| Error::internal(error.to_string()))?;
         let Some(at) = probe::find_data(&device.open()?, &device.path, size..self.capacity)? else {
             return Ok(());
         };
-        Err(Error::new(
-            ErrorKind::FailedPrecondition,
-            format!(
-                "the {} of volume {} is not grown: it ends at byte {size}, and there is other data at byte {at}, such as the \
-                 metadata of md or DRBD: see \"Expansion\" in docs/import.md",
-                kind.name(),
-                self.request.volume
-            ),
-        ))
+        Err(Error::failed_precondition(format!(
+            "the {} of volume {} is not grown: it ends at byte {size}, and there is other data at byte {at}, such as the \
+             metadata of md or DRBD: see \"Expansion\" in docs/import.md",
+            kind.name(),
+            self.request.volume
+        )))
     }
 
     fn check_limit(&self) -> Result<(), Error> {
         match self.request.limit_bytes {
-            Some(limit) if self.capacity > limit => Err(Error::new(
-                ErrorKind::OutOfRange,
-                format!(
-                    "volume {} has {} bytes, more than limit_bytes={limit}, and never shrinks",
-                    self.request.volume, self.capacity
-                ),
-            )),
+            Some(limit) if self.capacity > limit => Err(Error::out_of_range(format!(
+                "volume {} has {} bytes, more than limit_bytes={limit}, and never shrinks",
+                self.request.volume, self.capacity
+            ))),
             _ => Ok(()),
         }
     }

@@ -3,9 +3,9 @@
 use zvolt_kernel::mount::Access;
 
 use crate::model::names;
-use crate::node::error::{failed_precondition, not_found_at};
+use crate::node::error::not_found_at;
 use crate::node::observe::{PathState, VolumeAtPath};
-use crate::node::{Error, ErrorKind, ExpandRequest};
+use crate::node::{Error, ExpandRequest};
 use crate::ops;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl ops::Step for Step {
 pub(crate) fn expand(request: &ExpandRequest, observed: &VolumeAtPath) -> Result<Vec<Step>, Error> {
     let Some(found) = &observed.volume else {
         return Err(match observed.path_state.is_gone() {
-            true => failed_precondition(format!(
+            true => Error::failed_precondition(format!(
                 "the device of volume {} is gone: it cannot be expanded before it is staged again",
                 request.volume
             )),
@@ -41,13 +41,10 @@ pub(crate) fn expand(request: &ExpandRequest, observed: &VolumeAtPath) -> Result
         });
     };
     if !found.is_live() {
-        return Err(Error::new(
-            ErrorKind::Unavailable,
-            format!(
-                "no controller of volume {} is live: is its storage host up and reachable? Its growth waits for that",
-                request.volume
-            ),
-        ));
+        return Err(Error::unavailable(format!(
+            "no controller of volume {} is live: is its storage host up and reachable? Its growth waits for that",
+            request.volume
+        )));
     }
     let mut plan = vec![Step::AwaitSize];
     let is_filesystem = matches!(observed.path_state, PathState::Mount(_));
@@ -57,7 +54,7 @@ pub(crate) fn expand(request: &ExpandRequest, observed: &VolumeAtPath) -> Result
         (Access::ReadWrite, true) => plan.extend([Step::CheckRoom, Step::Grow]),
         (Access::ReadOnly, false) => {}
         (Access::ReadOnly, true) => {
-            return Err(failed_precondition(format!(
+            return Err(Error::failed_precondition(format!(
                 "the filesystem of the imported volume {} is mounted read-only, and cannot grow: expand it where it is mounted \
                  for writing",
                 request.volume

@@ -120,7 +120,7 @@ impl Node {
         let Err(error) = ask_server(&mount_point, Instant::now() + ANSWER_TIMEOUT) else {
             return Ok(Some(Vec::new()));
         };
-        let reason = match error.kind() {
+        let reason = match error.kind {
             ErrorKind::FailedPrecondition => "ShareRefused",
             _ => "ServerNotAnswering",
         };

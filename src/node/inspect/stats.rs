@@ -10,7 +10,7 @@ use zvolt_kernel::mount::{self, Usage};
 use crate::node::error::not_found_at;
 use crate::node::observe::PathState;
 use crate::node::paths::MountPoint;
-use crate::node::{Error, ErrorKind, Node};
+use crate::node::{Error, Node};
 use crate::ops::bounded::bounded;
 
 /// How full a volume is.
@@ -84,10 +84,7 @@ impl Node {
 }
 
 fn unavailable(volume: &str, why: &str) -> Error {
-    Error::new(
-        ErrorKind::Unavailable,
-        format!(
-            "volume {volume}: {why}; is its storage host up and reachable? NodeGetVolumeHealth has more"
-        ),
-    )
+    Error::unavailable(format!(
+        "volume {volume}: {why}; is its storage host up and reachable? NodeGetVolumeHealth has more"
+    ))
 }

@@ -13,7 +13,7 @@ use zvolt_kernel::mount;
 use zvolt_kernel::preflight::KUBELET_DIR;
 
 use super::error::not_found_at;
-use super::{Error, ErrorKind, Node};
+use super::{Error, Node};
 
 pub(super) use mount_point::MountPoint;
 
@@ -114,13 +114,10 @@ impl PathResolver {
     /// Resolves `path`, whose parent directory must exist.
     pub(super) fn resolve(&self, path: &Path) -> Result<MountPoint, Error> {
         self.resolve_if_present(path)?.ok_or_else(|| {
-            Error::new(
-                ErrorKind::NotFound,
-                format!(
-                    "the directory above {} does not exist: the caller must create it",
-                    path.display()
-                ),
-            )
+            Error::not_found(format!(
+                "the directory above {} does not exist: the caller must create it",
+                path.display()
+            ))
         })
     }
 
@@ -146,14 +143,11 @@ impl PathResolver {
             Err(e) => match e.errno {
                 Errno::ENOENT => Ok(None),
                 Errno::ELOOP | Errno::EXDEV | Errno::ENOTDIR | Errno::ENAMETOOLONG => {
-                    Err(Error::new(
-                        ErrorKind::InvalidArgument,
-                        format!(
-                            "{} leads out of {}, by a symbolic link or otherwise: {e}",
-                            path.display(),
-                            self.kubelet_dir
-                        ),
-                    ))
+                    Err(Error::invalid(format!(
+                        "{} leads out of {}, by a symbolic link or otherwise: {e}",
+                        path.display(),
+                        self.kubelet_dir
+                    )))
                 }
                 _ => Err(e.into()), // This machine has a problem, such as too many open files.
             },
@@ -171,10 +165,9 @@ impl Node {
 /// Splits a path below `base` into its parent directory, relative to `base`, and its last component.
 fn split_path(base: &KubeletDir, path: &Path) -> Result<(PathBuf, OsString), Error> {
     let refuse = |why: &str| {
-        Err(Error::new(
-            ErrorKind::InvalidArgument,
-            format!("{path:?} {why}: paths must lie below {base}"),
-        ))
+        Err(Error::invalid(format!(
+            "{path:?} {why}: paths must lie below {base}"
+        )))
     };
     let Some(below) = base.below(path) else {
         return refuse("is not below the kubelet directory");
@@ -198,6 +191,7 @@ fn split_path(base: &KubeletDir, path: &Path) -> Result<(PathBuf, OsString), Err
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::error::ErrorKind;
 
     #[test]
     fn rule_12_paths_stay_below_the_kubelet_directory() {
@@ -212,7 +206,7 @@ mod tests {
             "",
         ] {
             let error = split_path(base, Path::new(bad)).expect_err(bad);
-            assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{bad}");
+            assert_eq!(error.kind, ErrorKind::InvalidArgument, "{bad}");
         }
         let (parent, name) =
             split_path(base, Path::new("/nowhere/kubelet/pods/1/mount")).expect("fine");
@@ -239,7 +233,7 @@ mod tests {
         // Below the directory every link is refused, even one that leads back into it.
         std::os::unix::fs::symlink(&own, own.join("pods/back")).unwrap();
         let error = base.resolve(&own.join("pods/back/pods/1/mount"));
-        assert_eq!(error.unwrap_err().kind(), ErrorKind::InvalidArgument);
+        assert_eq!(error.unwrap_err().kind, ErrorKind::InvalidArgument);
         let error = base.resolve(&root.join("data/mount")).unwrap_err();
         for name in [&link, &own] {
             let name = name.to_str().unwrap();

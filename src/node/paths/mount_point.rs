@@ -8,7 +8,7 @@ use std::time::Instant;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Access, Options, Unmounted};
 
-use crate::node::{Error, ErrorKind};
+use crate::node::Error;
 
 /// A path on which a volume is or will be mounted. Its parent directory is held open, so that nobody can replace it in the
 /// meantime. The last component need not exist.
@@ -39,21 +39,15 @@ impl MountPoint {
     pub(crate) fn unmount(&self, deadline: Instant) -> Result<(), Error> {
         match mount::unmount_at(&self.parent, &self.name, deadline) {
             Ok(Unmounted::Clean | Unmounted::NotMounted) => Ok(()),
-            Ok(Unmounted::DetachedStillBusy) => Err(Error::new(
-                ErrorKind::DeadlineExceeded,
-                format!(
-                    "{} was detached, but its filesystem still waits for the target with data to write: bring the \
-                     storage host back and call again",
-                    self.path.display()
-                ),
-            )),
-            Err(error) if error.errno == Errno::EBUSY => Err(Error::new(
-                ErrorKind::FailedPrecondition,
-                format!(
-                    "{error}; something uses it: fuser -vm {}",
-                    self.path.display()
-                ),
-            )),
+            Ok(Unmounted::DetachedStillBusy) => Err(Error::deadline_exceeded(format!(
+                "{} was detached, but its filesystem still waits for the target with data to write: bring the \
+                 storage host back and call again",
+                self.path.display()
+            ))),
+            Err(error) if error.errno == Errno::EBUSY => Err(Error::failed_precondition(format!(
+                "{error}; something uses it: fuser -vm {}",
+                self.path.display()
+            ))),
             Err(error) => Err(error.into()),
         }
     }

@@ -178,7 +178,7 @@ fn expand_state(at: PathState, access: Access) -> VolumeAtPath {
 #[track_caller]
 fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Error>, kind: ErrorKind, word: &str) {
     let error = outcome.expect_err("a refusal");
-    assert_eq!(error.kind(), kind, "{error}");
+    assert_eq!(error.kind, kind, "{error}");
     assert!(
         error.to_string().contains(word),
         "{word:?} is not in {error}"

@@ -12,7 +12,7 @@ use super::super::wait::{
 use super::super::{Controller, finish};
 use super::{group_to_csi, is_ready, members_to_csi};
 use crate::csi::check;
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{self, is_handle};
 use crate::model::object::{Metadata, Object};
 use crate::model::quote;
@@ -36,14 +36,14 @@ pub struct WantedSnapshot {
 }
 
 impl WantedSnapshot {
-    pub fn single(request: &csi::CreateSnapshotRequest) -> Result<Self, Refusal> {
+    pub fn single(request: &csi::CreateSnapshotRequest) -> Result<Self, Error> {
         check::string("name", &request.name)?;
         // A foreign ID is looked up like any other, and not found.
         check::id("source_volume_id", &request.source_volume_id)?;
         check_parameters(&request.parameters)?;
         let asked = request.accessibility_requirements.as_ref();
         if asked.is_some_and(|asked| !asked.requisite.is_empty() || !asked.preferred.is_empty()) {
-            return Err(Refusal::invalid(
+            return Err(Error::invalid(
                 "accessibility_requirements are not supported: a snapshot stays with its volume, leave them out",
             ));
         }
@@ -55,10 +55,10 @@ impl WantedSnapshot {
         })
     }
 
-    pub fn group(request: &csi::CreateVolumeGroupSnapshotRequest) -> Result<Self, Refusal> {
+    pub fn group(request: &csi::CreateVolumeGroupSnapshotRequest) -> Result<Self, Error> {
         check::string("name", &request.name)?;
         if request.source_volume_ids.is_empty() {
-            return Err(Refusal::invalid(
+            return Err(Error::invalid(
                 "source_volume_ids is missing: name the volumes of the group",
             ));
         }
@@ -68,7 +68,7 @@ impl WantedSnapshot {
         }
         volumes.sort();
         if let Some(twice) = volumes.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(Refusal::invalid(format!(
+            return Err(Error::invalid(format!(
                 "source_volume_ids has {} twice: name each volume once",
                 quote(&twice[0])
             )));
@@ -84,7 +84,7 @@ impl WantedSnapshot {
     }
 
     /// Checks that the existing snapshot of this name is of the same kind and of the same volumes.
-    fn check_matches(&self, existing: &Snapshot) -> Result<(), Refusal> {
+    fn check_matches(&self, existing: &Snapshot) -> Result<(), Error> {
         let spec = &existing.spec;
         let members: Vec<_> = spec.members.iter().map(|m| m.volume_id.as_str()).collect();
         let difference = if spec.kind != self.kind || spec.snap_name != self.name {
@@ -102,17 +102,14 @@ impl WantedSnapshot {
         } else {
             return Ok(());
         };
-        Err(Refusal::new(
-            Kind::AlreadyExists,
-            format!(
-                "snapshot {} exists and differs from the request: {difference}; use another name",
-                existing.metadata.name
-            ),
-        ))
+        Err(Error::already_exists(format!(
+            "snapshot {} exists and differs from the request: {difference}; use another name",
+            existing.metadata.name
+        )))
     }
 
     /// The new snapshot, as it is written into the store. All volumes must be ready, on one host and in one pool.
-    fn to_object(&self, volumes: &[Volume]) -> Result<Snapshot, Refusal> {
+    fn to_object(&self, volumes: &[Volume]) -> Result<Snapshot, Error> {
         let members = volumes
             .iter()
             .map(member_source)
@@ -121,14 +118,11 @@ impl WantedSnapshot {
         let pool_guid = first.status.pool_guid.clone();
         let pool_guid = pool_guid.ok_or_else(|| incomplete(&self.object))?;
         if let Some(other) = volumes.iter().find(|v| location(v) != location(first)) {
-            return Err(Refusal::new(
-                Kind::FailedPrecondition,
-                format!(
-                    "the volumes of a group must be in one pool of one host: {}, and {}",
-                    describe_location(first),
-                    describe_location(other)
-                ),
-            ));
+            return Err(Error::failed_precondition(format!(
+                "the volumes of a group must be in one pool of one host: {}, and {}",
+                describe_location(first),
+                describe_location(other)
+            )));
         }
         Ok(Snapshot {
             metadata: Metadata {
@@ -164,7 +158,7 @@ fn describe_location(volume: &Volume) -> String {
 }
 
 /// The part of the volume that a restore needs after the volume is deleted.
-fn member_source(volume: &Volume) -> Result<MemberSpec, Refusal> {
+fn member_source(volume: &Volume) -> Result<MemberSpec, Error> {
     let (spec, status) = (&volume.spec, &volume.status);
     let has_its_filesystem =
         volume.filesystem_on_zvol().is_none() || status.filesystem_uuid.is_some();
@@ -183,13 +177,10 @@ fn member_source(volume: &Volume) -> Result<MemberSpec, Refusal> {
     }
 }
 
-fn incomplete(name: &str) -> Refusal {
-    Refusal::new(
-        Kind::Internal,
-        format!(
-            "the status of {name} lacks datasetPath, poolGUID or filesystemUUID: look at its agent's log"
-        ),
-    )
+fn incomplete(name: &str) -> Error {
+    Error::internal(format!(
+        "the status of {name} lacks datasetPath, poolGUID or filesystemUUID: look at its agent's log"
+    ))
 }
 
 impl<S: Store> Controller<S> {
@@ -198,7 +189,7 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
-    ) -> Result<csi::CreateSnapshotResponse, Refusal> {
+    ) -> Result<csi::CreateSnapshotResponse, Error> {
         let volume = wanted.volumes.first().cloned().unwrap_or_default();
         let snapshot = self
             .take_snapshot("CreateSnapshot", &volume, &wanted, deadline)
@@ -213,7 +204,7 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
-    ) -> Result<csi::CreateVolumeGroupSnapshotResponse, Refusal> {
+    ) -> Result<csi::CreateVolumeGroupSnapshotResponse, Error> {
         let snapshot = self
             .take_snapshot(
                 "CreateVolumeGroupSnapshot",
@@ -233,7 +224,7 @@ impl<S: Store> Controller<S> {
         subject: &str,
         wanted: &WantedSnapshot,
         deadline: Instant,
-    ) -> Result<Snapshot, Refusal> {
+    ) -> Result<Snapshot, Error> {
         let mut timeline = self.timeline(call, subject);
         let outcome = self.run_snapshot(&mut timeline, wanted, deadline).await;
         finish(timeline, outcome)
@@ -244,7 +235,7 @@ impl<S: Store> Controller<S> {
         timeline: &mut Timeline,
         wanted: &WantedSnapshot,
         deadline: Instant,
-    ) -> Result<Snapshot, Refusal> {
+    ) -> Result<Snapshot, Error> {
         let watch = &mut self.store.snapshots().watch(Some(&wanted.object));
         let written = timeline
             .wait("snapshot.create", self.write_snapshot(wanted, deadline))
@@ -283,7 +274,7 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: &WantedSnapshot,
         deadline: Instant,
-    ) -> Result<Snapshot, Refusal> {
+    ) -> Result<Snapshot, Error> {
         let snapshots = self.store.snapshots();
         if let Some(existing) = within(deadline, snapshots.get(&wanted.object)).await? {
             return self
@@ -313,7 +304,7 @@ impl<S: Store> Controller<S> {
         wanted: &WantedSnapshot,
         existing: Snapshot,
         deadline: Instant,
-    ) -> Result<Snapshot, Refusal> {
+    ) -> Result<Snapshot, Error> {
         if existing.is_deleting() {
             return Err(being_deleted::<Snapshot>(&wanted.object));
         }
@@ -322,19 +313,16 @@ impl<S: Store> Controller<S> {
             // A snapshot outlives its volume, and a later volume of the same name is a different one.
             let volume = within(deadline, self.store.volumes().get(&member.volume_id)).await?;
             if volume.is_some_and(|volume| volume.metadata.uid != member.volume_uid) {
-                return Err(Refusal::new(
-                    Kind::AlreadyExists,
-                    format!(
-                        "snapshot {} exists and is of an earlier volume {}: use another name",
-                        wanted.object, member.volume_id
-                    ),
-                ));
+                return Err(Error::already_exists(format!(
+                    "snapshot {} exists and is of an earlier volume {}: use another name",
+                    wanted.object, member.volume_id
+                )));
             }
         }
         Ok(existing)
     }
 
-    async fn source_volume(&self, id: &str, deadline: Instant) -> Result<Volume, Refusal> {
+    async fn source_volume(&self, id: &str, deadline: Instant) -> Result<Volume, Error> {
         let volume = match is_handle(id) {
             true => within(deadline, self.store.volumes().get(id)).await?,
             false => None,

@@ -9,7 +9,7 @@ use zvolt_proto::csi;
 use super::super::wait::{delete_and_wait, within};
 use super::super::{Controller, finish};
 use super::group_to_csi;
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::is_handle;
 use crate::model::quote;
 use crate::model::snapshot::{Snapshot, SnapshotKind};
@@ -22,7 +22,7 @@ impl<S: Store> Controller<S> {
         &self,
         (volume, object): (&str, &str),
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let mut timeline = self.timeline("DeleteSnapshot", volume);
         let is_wanted = |snapshot: &Snapshot| {
             if snapshot.member(volume).is_none() {
@@ -30,7 +30,7 @@ impl<S: Store> Controller<S> {
             }
             match snapshot.spec.kind {
                 SnapshotKind::Single => Ok(true),
-                SnapshotKind::Group => Err(Refusal::invalid(format!(
+                SnapshotKind::Group => Err(Error::invalid(format!(
                     "snapshot {} belongs to a group: call DeleteVolumeGroupSnapshot for {object}",
                     snapshot.member_id(volume)
                 ))),
@@ -48,7 +48,7 @@ impl<S: Store> Controller<S> {
         object: &str,
         snapshot_ids: &[String],
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let mut timeline = self.timeline("DeleteVolumeGroupSnapshot", object);
         let is_wanted = |snapshot: &Snapshot| match snapshot.spec.kind {
             SnapshotKind::Single => Ok(false),
@@ -65,7 +65,7 @@ impl<S: Store> Controller<S> {
         id: &str,
         snapshot_ids: &[String],
         deadline: Instant,
-    ) -> Result<csi::GetVolumeGroupSnapshotResponse, Refusal> {
+    ) -> Result<csi::GetVolumeGroupSnapshotResponse, Error> {
         let found = match is_handle(id) {
             true => within(deadline, self.store.snapshots().get(id)).await?,
             false => None,
@@ -73,10 +73,7 @@ impl<S: Store> Controller<S> {
         let group = found
             .filter(|snapshot| snapshot.spec.kind == SnapshotKind::Group)
             .ok_or_else(|| {
-                Refusal::new(
-                    Kind::NotFound,
-                    format!("group snapshot {} does not exist", quote(id)),
-                )
+                Error::not_found(format!("group snapshot {} does not exist", quote(id)))
             })?;
         check_members(&group, snapshot_ids)?;
         Ok(csi::GetVolumeGroupSnapshotResponse {
@@ -89,9 +86,9 @@ impl<S: Store> Controller<S> {
         &self,
         timeline: &mut Timeline,
         object: &str,
-        is_wanted: impl Fn(&Snapshot) -> Result<bool, Refusal>,
+        is_wanted: impl Fn(&Snapshot) -> Result<bool, Error>,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         let snapshots = self.store.snapshots();
         let mut watch = snapshots.watch(Some(object));
         let Some(snapshot) = within(deadline, snapshots.get(object)).await? else {
@@ -106,7 +103,7 @@ impl<S: Store> Controller<S> {
 }
 
 /// Checks the caller's list of a group's snapshots, which must be complete.
-fn check_members(group: &Snapshot, given: &[String]) -> Result<(), Refusal> {
+fn check_members(group: &Snapshot, given: &[String]) -> Result<(), Error> {
     let has: BTreeSet<String> = group
         .spec
         .members
@@ -118,7 +115,7 @@ fn check_members(group: &Snapshot, given: &[String]) -> Result<(), Refusal> {
         return Ok(());
     }
     let listed = |ids: &BTreeSet<String>| ids.iter().cloned().collect::<Vec<_>>().join(", ");
-    Err(Refusal::invalid(format!(
+    Err(Error::invalid(format!(
         "snapshot_ids is [{}], but group snapshot {} has [{}]",
         quote(&listed(&given)),
         group.metadata.name,

@@ -8,7 +8,7 @@ use super::super::Controller;
 use super::super::page::Page;
 use super::super::wait::within;
 use super::{member_to_csi, members_to_csi, snapshot_not_found};
-use crate::csi::status::Refusal;
+use crate::model::error::Error;
 use crate::model::snapshot::parse_id;
 use crate::store::{Objects, Store};
 
@@ -26,7 +26,7 @@ impl<S: Store> Controller<S> {
         filter: Filter,
         page: Page,
         deadline: Instant,
-    ) -> Result<csi::ListSnapshotsResponse, Refusal> {
+    ) -> Result<csi::ListSnapshotsResponse, Error> {
         let snapshots = match &filter.snapshot {
             None => {
                 within(deadline, self.store.snapshots().list())
@@ -67,7 +67,7 @@ impl<S: Store> Controller<S> {
         &self,
         id: &str,
         deadline: Instant,
-    ) -> Result<csi::GetSnapshotResponse, Refusal> {
+    ) -> Result<csi::GetSnapshotResponse, Error> {
         let (volume, object) = parse_id(id).ok_or_else(|| snapshot_not_found(id))?;
         let found = within(deadline, self.store.snapshots().get(object)).await?;
         let snapshot = found.ok_or_else(|| snapshot_not_found(id))?;

@@ -9,17 +9,14 @@ use zvolt_proto::csi;
 pub(super) use self::create::WantedSnapshot;
 pub(super) use self::list::Filter;
 use super::list::to_i64;
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::object::Object;
 use crate::model::quote;
 use crate::model::snapshot::{MemberSpec, MemberStatus, Snapshot, SnapshotKind, SnapshotState};
 use crate::store::time;
 
-fn snapshot_not_found(id: &str) -> Refusal {
-    Refusal::new(
-        Kind::NotFound,
-        format!("snapshot {} does not exist", quote(id)),
-    )
+fn snapshot_not_found(id: &str) -> Error {
+    Error::not_found(format!("snapshot {} does not exist", quote(id)))
 }
 
 fn is_ready(snapshot: &Snapshot) -> bool {
@@ -31,7 +28,7 @@ fn member_to_csi(
     snapshot: &Snapshot,
     source: &MemberSpec,
     taken: Option<&MemberStatus>,
-) -> Result<csi::Snapshot, Refusal> {
+) -> Result<csi::Snapshot, Error> {
     let metadata = &snapshot.metadata;
     let created = taken
         .map(|taken| taken.created)
@@ -51,7 +48,7 @@ fn member_to_csi(
     })
 }
 
-fn members_to_csi(snapshot: &Snapshot) -> Result<Vec<csi::Snapshot>, Refusal> {
+fn members_to_csi(snapshot: &Snapshot) -> Result<Vec<csi::Snapshot>, Error> {
     let members = snapshot.spec.members.iter();
     members
         .map(|source| {
@@ -61,7 +58,7 @@ fn members_to_csi(snapshot: &Snapshot) -> Result<Vec<csi::Snapshot>, Refusal> {
         .collect()
 }
 
-fn group_to_csi(snapshot: &Snapshot) -> Result<csi::VolumeGroupSnapshot, Refusal> {
+fn group_to_csi(snapshot: &Snapshot) -> Result<csi::VolumeGroupSnapshot, Error> {
     let snapshots = members_to_csi(snapshot)?;
     Ok(csi::VolumeGroupSnapshot {
         group_snapshot_id: snapshot.metadata.name.clone(),

@@ -11,7 +11,7 @@ fn changes(key: &str, value: &str) -> Changes {
 }
 
 impl Cluster {
-    async fn modify(&self, key: &str, value: &str) -> Result<(), Refusal> {
+    async fn modify(&self, key: &str, value: &str) -> Result<(), Error> {
         self.controller
             .modify("pvc-1", changes(key, value), deadline())
             .await
@@ -68,14 +68,18 @@ async fn rule_07_limits_hold_and_nothing_shrinks() {
     for (required, limit) in [(2 * GIB + 1, 2 * GIB + 2), (1, GIB), (0, 5), (u64::MAX, 0)] {
         assert_refused(
             cluster.expand(required, limit).await,
-            Kind::OutOfRange,
+            ErrorKind::OutOfRange,
             "capacity_range",
         );
     }
     cluster
         .report_pools("storage0", vec![pool("tank", 10 * GIB)])
         .await;
-    assert_refused(cluster.expand(11 * GIB, 0).await, Kind::OutOfRange, "tank");
+    assert_refused(
+        cluster.expand(11 * GIB, 0).await,
+        ErrorKind::OutOfRange,
+        "tank",
+    );
     let volume = cluster.volume().await.unwrap();
     assert_eq!(
         (volume.spec.capacity, volume.metadata.generation),
@@ -94,7 +98,7 @@ async fn rule_07_limits_hold_and_nothing_shrinks() {
                 deadline(),
             )
             .await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "pvc-2",
     );
     let raw = check::capability(Some(&block(Mode::SingleNodeWriter))).unwrap();
@@ -107,7 +111,7 @@ async fn rule_07_limits_hold_and_nothing_shrinks() {
             .controller
             .expand("pvc-1", range, Some(raw), deadline())
             .await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "raw device",
     );
 }
@@ -119,7 +123,7 @@ async fn rule_07_an_expand_that_zfs_rejects_is_reverted() {
     cluster.set_agent(Agent::Fails(reason::NO_SPACE));
     assert_refused(
         cluster.expand(5 * GIB, 0).await,
-        Kind::OutOfRange,
+        ErrorKind::OutOfRange,
         "ZFS says no",
     );
     assert_eq!(
@@ -130,7 +134,7 @@ async fn rule_07_an_expand_that_zfs_rejects_is_reverted() {
     // Each call writes its change again, and gets an answer of its own.
     assert_refused(
         cluster.expand(5 * GIB, 0).await,
-        Kind::OutOfRange,
+        ErrorKind::OutOfRange,
         "ZFS says no",
     );
     cluster.set_agent(Agent::Succeeds);
@@ -148,16 +152,16 @@ async fn rule_09_an_expand_is_answered_once_its_size_was_read_back() {
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
     let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "expanded");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
     // The size alone is not enough: the agent must also confirm the generation.
     cluster
         .edit_status(|v| v.status.actual_capacity = Some(2 * GIB))
         .await;
     let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "expanded");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
     cluster.answer_once(Agent::Fails(reason::KERNEL)).await;
     let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "ZFS says no");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "ZFS says no");
     assert_eq!(
         cluster.volume().await.unwrap().spec.capacity,
         2 * GIB,
@@ -173,7 +177,7 @@ async fn a_stale_rejection_is_no_answer_to_the_next_call() {
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
     let late = cluster.expand_by(5 * GIB, 0, short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "expanded");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
     // The agent rejects the change after the call has timed out.
     cluster.answer_once(Agent::Fails(reason::NO_SPACE)).await;
     let generation = cluster.volume().await.unwrap().metadata.generation;
@@ -220,7 +224,7 @@ async fn a_modify_is_idempotent_and_changes_only_the_named_properties() {
             .controller
             .modify("pvc-2", changes("sync", "always"), deadline())
             .await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "pvc-2",
     );
 }
@@ -234,8 +238,8 @@ async fn properties_that_zfs_rejects_are_reverted() {
         .unwrap();
     let before = cluster.tuning().await;
     for (reason, kind) in [
-        (reason::BAD_PROPERTY, Kind::InvalidArgument),
-        (reason::NO_SPACE, Kind::ResourceExhausted),
+        (reason::BAD_PROPERTY, ErrorKind::InvalidArgument),
+        (reason::NO_SPACE, ErrorKind::ResourceExhausted),
     ] {
         cluster.set_agent(Agent::Fails(reason));
         assert_refused(
@@ -263,7 +267,7 @@ async fn a_stale_rejection_of_a_modify_does_not_fail_an_expand() {
     let late = cluster
         .controller
         .modify("pvc-1", changes("compression", "zstd"), short_deadline());
-    assert_refused(late.await, Kind::DeadlineExceeded, "modified");
+    assert_refused(late.await, ErrorKind::DeadlineExceeded, "modified");
     cluster
         .answer_once(Agent::Fails(reason::BAD_PROPERTY))
         .await;
@@ -280,7 +284,7 @@ async fn a_rejected_expand_does_not_revert_an_earlier_modify() {
     cluster.set_agent(Agent::Fails(reason::NO_SPACE));
     assert_refused(
         cluster.expand(5 * GIB, 0).await,
-        Kind::OutOfRange,
+        ErrorKind::OutOfRange,
         "ZFS says no",
     );
     assert_eq!(cluster.tuning().await.sync, "always");
@@ -292,7 +296,7 @@ async fn a_change_that_succeeds_after_its_rejection_is_not_reverted() {
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
     let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "expanded");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
     cluster.answer_once(Agent::Fails(reason::NO_SPACE)).await;
     let refused_then = cluster.volume().await.unwrap();
     cluster.answer_once(Agent::Succeeds).await;

@@ -52,7 +52,7 @@ async fn rule_07_a_retry_that_asks_for_something_else_is_refused() {
         ),
         (request_with(source), "pvc-2"),
     ] {
-        assert_refused(cluster.create(&other).await, Kind::AlreadyExists, word);
+        assert_refused(cluster.create(&other).await, ErrorKind::AlreadyExists, word);
     }
     cluster
         .create(&request_with(|r| r.capacity_range = None))
@@ -78,7 +78,7 @@ async fn a_volume_whose_name_equals_the_handle_of_another_is_refused() {
     let twin = request_with(|r| r.name = id.clone());
     assert_refused(
         cluster.create(&twin).await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "My Volume",
     );
 }
@@ -86,12 +86,12 @@ async fn a_volume_whose_name_equals_the_handle_of_another_is_refused() {
 #[tokio::test]
 async fn a_volume_that_cannot_be_created_leaves_nothing() {
     for (reason, kind) in [
-        (reason::POOL_NOT_FOUND, Kind::InvalidArgument),
-        (reason::NO_SPACE, Kind::ResourceExhausted),
-        (reason::BAD_PROPERTY, Kind::InvalidArgument),
-        (reason::DATASET_FOREIGN, Kind::FailedPrecondition),
-        (reason::SOURCE_MISSING, Kind::NotFound),
-        ("Unheard", Kind::Internal),
+        (reason::POOL_NOT_FOUND, ErrorKind::InvalidArgument),
+        (reason::NO_SPACE, ErrorKind::ResourceExhausted),
+        (reason::BAD_PROPERTY, ErrorKind::InvalidArgument),
+        (reason::DATASET_FOREIGN, ErrorKind::FailedPrecondition),
+        (reason::SOURCE_MISSING, ErrorKind::NotFound),
+        ("Unheard", ErrorKind::Internal),
     ] {
         let cluster = Cluster::new(Agent::Fails(reason));
         assert_refused(cluster.create(&request()).await, kind, "cannot be made");
@@ -115,22 +115,22 @@ async fn rule_02_a_volume_that_was_ready_is_not_deleted_after_an_error() {
     let gone = "the dataset is gone";
     assert_refused(
         cluster.create(&request()).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         gone,
     );
     assert_refused(
         cluster.publish("node0").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         gone,
     );
     assert_refused(
         cluster.expand(2 * GIB, 0).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         gone,
     );
     assert_refused(
         cluster.snapshot("snap", "pvc-1").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         gone,
     );
     let volume = cluster.volume().await.unwrap();
@@ -146,7 +146,7 @@ async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
         .controller
         .create(wanted.clone(), short_deadline())
         .await;
-    assert_refused(late, Kind::DeadlineExceeded, "storage0");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "storage0");
     cluster
         .edit_status(|v| {
             v.status.conditions = vec![ready_is_false(reason::KERNEL, "the disk is slow")]
@@ -154,12 +154,12 @@ async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
         .await;
     assert_refused(
         cluster.controller.create(wanted, short_deadline()).await,
-        Kind::DeadlineExceeded,
+        ErrorKind::DeadlineExceeded,
         "the disk is slow",
     );
     assert_refused(
         cluster.publish("node0").await,
-        Kind::Unavailable,
+        ErrorKind::Unavailable,
         "the disk is slow",
     );
     cluster.edit_status(make_ready).await;
@@ -168,7 +168,7 @@ async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
         .controller
         .publish("pvc-1", &node0, short_deadline())
         .await;
-    assert_refused(late, Kind::DeadlineExceeded, "node0");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "node0");
     cluster
         .edit_status(|v| v.status.published_initiators = vec![names::host_nqn("node0")])
         .await;
@@ -176,23 +176,23 @@ async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
         .controller
         .unpublish("pvc-1", Some("node0"), short_deadline())
         .await;
-    assert_refused(late, Kind::DeadlineExceeded, "node0");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "node0");
     cluster
         .edit_status(|v| v.status.published_initiators.clear())
         .await;
     assert_refused(
         cluster.controller.delete("pvc-1", short_deadline()).await,
-        Kind::DeadlineExceeded,
+        ErrorKind::DeadlineExceeded,
         "pvc-1",
     );
     assert_refused(
         cluster.create(&request()).await,
-        Kind::Aborted,
+        ErrorKind::Aborted,
         "being deleted",
     );
     assert_refused(
         cluster.expand(2 * GIB, 0).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "being deleted",
     );
 }
@@ -259,7 +259,7 @@ fn invalid_create_requests_are_refused() {
     let refuse = |change: fn(&mut csi::CreateVolumeRequest), word: &str| {
         assert_refused(
             WantedVolume::parse(&request_with(change)),
-            Kind::InvalidArgument,
+            ErrorKind::InvalidArgument,
             word,
         );
     };

@@ -38,7 +38,7 @@ async fn a_healthy_volume_reports_no_problem() {
     assert_eq!(cluster.health().await, []);
     assert_refused(
         cluster.controller.health("pvc-2", deadline()).await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "pvc-2",
     );
 }

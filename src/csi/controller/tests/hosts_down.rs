@@ -69,7 +69,7 @@ async fn a_host_that_is_down_gets_only_volumes_that_no_other_can_take() {
     };
     cluster.report_pools("storage1", vec![taken_over]).await;
     let refused = cluster.create(&large("larger")).await;
-    assert_refused(refused, Kind::ResourceExhausted, "storage1");
+    assert_refused(refused, ErrorKind::ResourceExhausted, "storage1");
 }
 
 #[tokio::test]

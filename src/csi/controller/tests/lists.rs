@@ -63,7 +63,7 @@ async fn volumes_are_listed_in_pages_with_their_published_nodes() {
     assert_eq!(one.status.unwrap().published_node_ids, ["node0"]);
     assert_refused(
         cluster.controller.get("pvc-2", deadline()).await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "pvc-2",
     );
 }
@@ -117,7 +117,7 @@ async fn snapshots_are_listed_by_volume_and_by_id() {
     for id in ["none-exist-id", "pvc-2@b", "pvc-1@none"] {
         assert_refused(
             controller.get_snapshot(id, deadline()).await,
-            Kind::NotFound,
+            ErrorKind::NotFound,
             id,
         );
     }
@@ -129,7 +129,7 @@ async fn a_pending_snapshot_can_be_got_but_is_not_listed() {
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
     let late = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "snapshot s");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "snapshot s");
     assert_eq!(cluster.snapshots(None, None).await, [""; 0]);
     let pending = cluster.controller.get_snapshot("pvc-1@s", deadline()).await;
     let pending = pending.unwrap().snapshot.unwrap();

@@ -25,9 +25,9 @@ use super::snapshot::WantedSnapshot;
 use super::wanted::WantedVolume;
 use super::{Controller, ControllerConfig};
 use crate::csi::check;
-use crate::csi::status::{Kind, Refusal};
 use crate::csi::topology::Topology;
 use crate::model::capacity::Range;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names;
 use crate::model::object::{Metadata, Verdict, set_condition};
 use crate::model::publish::Target;
@@ -164,7 +164,7 @@ impl Cluster {
     pub(super) async fn create(
         &self,
         request: &csi::CreateVolumeRequest,
-    ) -> Result<csi::Volume, Refusal> {
+    ) -> Result<csi::Volume, Error> {
         let wanted = WantedVolume::parse(request)?;
         // Boxed, as the server has them: a test with a dozen of these futures would fill its stack.
         let answer = Box::pin(self.controller.create(wanted, deadline())).await?;
@@ -181,7 +181,7 @@ impl Cluster {
         node: &str,
         capability: &csi::VolumeCapability,
         readonly: bool,
-    ) -> Result<Target, Refusal> {
+    ) -> Result<Target, Error> {
         let capability = check::capability(Some(capability))?;
         let consumer = Consumer::new(node, capability, readonly);
         let context = self
@@ -191,19 +191,19 @@ impl Cluster {
         Ok(Target::from_context(&context).unwrap())
     }
 
-    pub(super) async fn publish(&self, node: &str) -> Result<Target, Refusal> {
+    pub(super) async fn publish(&self, node: &str) -> Result<Target, Error> {
         Box::pin(self.publish_as(node, &mount(Mode::SingleNodeWriter), false)).await
     }
 
-    pub(super) async fn unpublish(&self, node: &str) -> Result<(), Refusal> {
+    pub(super) async fn unpublish(&self, node: &str) -> Result<(), Error> {
         Box::pin(self.controller.unpublish("pvc-1", Some(node), deadline())).await
     }
 
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Refusal> {
+    pub(super) async fn delete(&self, name: &str) -> Result<(), Error> {
         Box::pin(self.controller.delete(name, deadline())).await
     }
 
-    pub(super) async fn expand(&self, required: u64, limit: u64) -> Result<u64, Refusal> {
+    pub(super) async fn expand(&self, required: u64, limit: u64) -> Result<u64, Error> {
         self.expand_by(required, limit, deadline()).await
     }
 
@@ -212,7 +212,7 @@ impl Cluster {
         required: u64,
         limit: u64,
         deadline: Instant,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Error> {
         let range = Range { required, limit };
         let answer = self
             .controller
@@ -222,11 +222,7 @@ impl Cluster {
         Ok(answer.capacity_bytes.unsigned_abs())
     }
 
-    pub(super) async fn snapshot(
-        &self,
-        name: &str,
-        volume: &str,
-    ) -> Result<csi::Snapshot, Refusal> {
+    pub(super) async fn snapshot(&self, name: &str, volume: &str) -> Result<csi::Snapshot, Error> {
         self.snapshot_by(name, volume, deadline()).await
     }
 
@@ -235,7 +231,7 @@ impl Cluster {
         name: &str,
         volume: &str,
         deadline: Instant,
-    ) -> Result<csi::Snapshot, Refusal> {
+    ) -> Result<csi::Snapshot, Error> {
         let request = csi::CreateSnapshotRequest {
             source_volume_id: volume.into(),
             name: name.into(),
@@ -251,7 +247,7 @@ impl Cluster {
         self.set_agent(Agent::Silent);
         let wanted = WantedVolume::parse(&request()).unwrap();
         let late = self.controller.create(wanted, short_deadline()).await;
-        assert_refused(late, Kind::DeadlineExceeded, "pvc-1");
+        assert_refused(late, ErrorKind::DeadlineExceeded, "pvc-1");
     }
 
     pub(super) async fn volume(&self) -> Option<Volume> {
@@ -498,8 +494,8 @@ pub(super) fn range(required_bytes: i64, limit_bytes: i64) -> csi::CapacityRange
 
 #[track_caller]
 pub(super) fn assert_refused<T: std::fmt::Debug>(
-    outcome: Result<T, Refusal>,
-    kind: Kind,
+    outcome: Result<T, Error>,
+    kind: ErrorKind,
     word: &str,
 ) {
     let refusal = outcome.expect_err("must be refused");

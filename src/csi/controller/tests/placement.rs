@@ -4,9 +4,7 @@ use super::super::capacity::CapacityQuery;
 use super::*;
 use crate::model::volume::reason;
 
-fn capacity(
-    change: impl Fn(&mut csi::GetCapacityRequest),
-) -> Result<Option<CapacityQuery>, Refusal> {
+fn capacity(change: impl Fn(&mut csi::GetCapacityRequest)) -> Result<Option<CapacityQuery>, Error> {
     let mut request = csi::GetCapacityRequest::default();
     change(&mut request);
     CapacityQuery::parse(&request)
@@ -94,13 +92,13 @@ async fn rule_07_a_volume_that_fits_nowhere_is_refused_and_leaves_nothing() {
         .await;
     assert_refused(
         cluster.create(&sized("v", "tank", 5 * GIB)).await,
-        Kind::ResourceExhausted,
+        ErrorKind::ResourceExhausted,
         "tank on storage0",
     );
     cluster.create(&thick("a", "tank", 3 * GIB)).await.unwrap();
     assert_refused(
         cluster.create(&thick("v", "tank", 2 * GIB)).await,
-        Kind::ResourceExhausted,
+        ErrorKind::ResourceExhausted,
         "tank on storage0",
     );
     let volumes = cluster.controller.store.volumes();
@@ -115,7 +113,7 @@ async fn an_unreported_pool_is_tried_on_the_owner_only() {
         .await;
     assert_refused(
         cluster.create(&sized("v", "missing", GIB)).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "there is tank on storage0",
     );
     cluster.set_agent(Agent::Succeeds);
@@ -131,7 +129,7 @@ async fn an_unreported_pool_is_tried_on_the_owner_only() {
         .await;
     assert_refused(
         elsewhere.create(&sized("v", "missing", GIB)).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "tank on storage1",
     );
 }
@@ -141,7 +139,7 @@ async fn without_an_owner_volumes_are_refused_until_a_host_reports_its_pools() {
     let cluster = Cluster::without_owner(Agent::Succeeds);
     assert_refused(
         cluster.create(&sized("v", "tank", GIB)).await,
-        Kind::Unavailable,
+        ErrorKind::Unavailable,
         "start `zvolt agent` on a storage host",
     );
     assert_eq!(
@@ -165,7 +163,7 @@ async fn without_an_owner_volumes_are_refused_until_a_host_reports_its_pools() {
     );
     assert_refused(
         cluster.create(&sized("w", "missing", GIB)).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "tank on storage1",
     );
 }
@@ -190,7 +188,7 @@ async fn a_copy_is_placed_with_its_source_or_refused() {
     cluster.report_pools("storage0", Vec::new()).await;
     assert_refused(
         cluster.create(&copy("c")).await,
-        Kind::Unavailable,
+        ErrorKind::Unavailable,
         "tank on storage1",
     );
 }
@@ -215,7 +213,7 @@ async fn concurrent_thick_volumes_never_share_space() {
     while let Some(outcome) = tasks.join_next().await {
         match outcome.unwrap() {
             Ok(_) => made += 1,
-            Err(refusal) if refusal.kind == Kind::ResourceExhausted => full += 1,
+            Err(refusal) if refusal.kind == ErrorKind::ResourceExhausted => full += 1,
             Err(other) => panic!("{other}"),
         }
     }
@@ -243,7 +241,7 @@ async fn a_reservation_holds_its_space_until_it_is_dropped() {
         .await
         .unwrap();
     let other = cluster.controller.reserve("b", &demand, deadline()).await;
-    assert_refused(other, Kind::ResourceExhausted, "tank");
+    assert_refused(other, ErrorKind::ResourceExhausted, "tank");
     drop(reservation);
     cluster
         .controller
@@ -316,6 +314,10 @@ fn unsupported_volumes_have_no_capacity() {
     );
     for (key, value) in [("colour", "blue"), ("pool", "a/b"), ("volBlockSize", "8k")] {
         let outcome = capacity(|r| r.parameters = parameters(&[(key, value)]));
-        assert_eq!(outcome.unwrap_err().kind, Kind::InvalidArgument, "{key}");
+        assert_eq!(
+            outcome.unwrap_err().kind,
+            ErrorKind::InvalidArgument,
+            "{key}"
+        );
     }
 }

@@ -16,12 +16,12 @@ async fn rule_04_one_writer_until_it_is_fenced() {
     assert_eq!(cluster.publish("node0").await.unwrap(), target, "a retry");
     assert_refused(
         cluster.publish("node1").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     assert_refused(
         cluster.delete("pvc-1").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     cluster
@@ -30,7 +30,7 @@ async fn rule_04_one_writer_until_it_is_fenced() {
         .expect("node1 does not have it");
     assert_refused(
         cluster.publish("node1").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     cluster.unpublish("node0").await.unwrap();
@@ -60,19 +60,19 @@ async fn rule_04_a_node_that_is_not_fenced_yet_still_holds_the_volume() {
     // The unpublish of node0 has timed out: node0 is not mapped any more, but may still write.
     assert_refused(
         cluster.publish("node1").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     assert_refused(
         cluster
             .publish_as("node1", &mount(Mode::MultiNodeReaderOnly), false)
             .await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "fenced",
     );
     assert_refused(
         cluster.delete("pvc-1").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     let node0 = writer("node0");
@@ -80,7 +80,7 @@ async fn rule_04_a_node_that_is_not_fenced_yet_still_holds_the_volume() {
         .controller
         .publish("pvc-1", &node0, short_deadline())
         .await;
-    assert_refused(back, Kind::DeadlineExceeded, "fenced");
+    assert_refused(back, ErrorKind::DeadlineExceeded, "fenced");
     let volume = cluster.volume().await.unwrap();
     assert!(
         volume.status.mapped_initiators.is_empty(),
@@ -127,7 +127,7 @@ async fn a_failed_publish_is_unmapped_again() {
             .await;
     };
     let (published, ()) = tokio::join!(cluster.publish("node0"), fails);
-    assert_refused(published, Kind::FailedPrecondition, "another pool");
+    assert_refused(published, ErrorKind::FailedPrecondition, "another pool");
     assert!(
         cluster
             .volume()
@@ -150,7 +150,7 @@ async fn rule_05_readers_share_a_volume_and_no_writer_joins_them() {
     }
     assert_refused(
         cluster.publish("node2").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     let mapped = cluster.volume().await.unwrap().status.mapped_initiators;
@@ -158,14 +158,14 @@ async fn rule_05_readers_share_a_volume_and_no_writer_joins_them() {
     cluster.unpublish("node0").await.unwrap();
     assert_refused(
         cluster.publish("node2").await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node1",
     );
     cluster.unpublish("node1").await.unwrap();
     cluster.publish("node2").await.expect("alone again");
     assert_refused(
         cluster.publish_as("node0", &readers, false).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node2",
     );
 }
@@ -179,12 +179,12 @@ async fn rule_05_a_readonly_publish_stays_readonly() {
     assert_eq!(target.read_only, ReadOnly::Yes);
     assert_refused(
         cluster.publish_as("node0", &writer, false).await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "readonly=true",
     );
     assert_refused(
         cluster.publish_as("node1", &writer, true).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
 }
@@ -207,7 +207,11 @@ async fn a_second_access_mode_on_the_same_node_is_refused_unless_it_means_the_sa
         Mode::MultiNodeReaderOnly,
         Mode::SingleNodeReaderOnly,
     ] {
-        assert_refused(as_mode(mode).await, Kind::AlreadyExists, mode.as_str_name());
+        assert_refused(
+            as_mode(mode).await,
+            ErrorKind::AlreadyExists,
+            mode.as_str_name(),
+        );
     }
 }
 
@@ -232,12 +236,12 @@ async fn a_raw_device_can_have_many_writers() {
         cluster
             .publish_as("node3", &block(Mode::SingleNodeWriter), false)
             .await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     assert_refused(
         cluster.publish("node3").await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "raw device",
     );
 }
@@ -245,7 +249,7 @@ async fn a_raw_device_can_have_many_writers() {
 #[tokio::test]
 async fn a_capability_must_fit_the_volume() {
     let cluster = Cluster::new(Agent::Succeeds);
-    assert_refused(cluster.publish("node0").await, Kind::NotFound, "pvc-1");
+    assert_refused(cluster.publish("node0").await, ErrorKind::NotFound, "pvc-1");
     cluster
         .unpublish("node0")
         .await
@@ -255,7 +259,7 @@ async fn a_capability_must_fit_the_volume() {
         cluster
             .publish_as("node0", &block(Mode::SingleNodeWriter), false)
             .await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "filesystem",
     );
     let mut xfs = mount(Mode::SingleNodeWriter);
@@ -265,7 +269,7 @@ async fn a_capability_must_fit_the_volume() {
     }));
     assert_refused(
         cluster.publish_as("node0", &xfs, false).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "ext4",
     );
     let target = cluster.publish("node0").await.unwrap();
@@ -278,7 +282,7 @@ async fn a_capability_must_fit_the_volume() {
 async fn only_configured_consumers_get_volumes() {
     let cluster = Cluster::with_consumers(Agent::Succeeds, &["node0"]);
     cluster.create_default().await;
-    assert_refused(cluster.publish("node1").await, Kind::NotFound, "node1");
+    assert_refused(cluster.publish("node1").await, ErrorKind::NotFound, "node1");
     cluster
         .unpublish("node1")
         .await
@@ -329,8 +333,8 @@ async fn unpublish_and_delete_wait_for_the_release_of_an_ending_admission() {
     let unpublish = controller.unpublish("pvc-1", Some("node0"), short_deadline());
     let (unpublished, deleted) =
         tokio::join!(unpublish, controller.delete("pvc-1", short_deadline()));
-    assert_refused(unpublished, Kind::DeadlineExceeded, "node0");
-    assert_refused(deleted, Kind::DeadlineExceeded, "released");
+    assert_refused(unpublished, ErrorKind::DeadlineExceeded, "node0");
+    assert_refused(deleted, ErrorKind::DeadlineExceeded, "released");
     let release = cluster.edit_status(|volume| volume.status.mapped_initiators.clear());
     let (deleted, ()) = tokio::join!(cluster.delete("pvc-1"), release);
     deleted.unwrap();

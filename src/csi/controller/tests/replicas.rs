@@ -21,7 +21,7 @@ impl Cluster {
     }
 
     /// DeleteVolume from the point where it has read this state of the volume.
-    async fn delete_seen(&self, seen: Volume) -> Result<(), Refusal> {
+    async fn delete_seen(&self, seen: Volume) -> Result<(), Error> {
         let volumes = self.controller.store.volumes();
         let mut watch = volumes.watch(Some("pvc-1"));
         delete_and_wait(
@@ -60,7 +60,7 @@ async fn two_controllers_create_one_volume_for_one_name() {
         (Ok(fine), Err(refusal)) | (Err(refusal), Ok(fine)) => (refusal, fine),
         both => panic!("{both:?}"),
     };
-    assert_eq!(refusal.kind, Kind::AlreadyExists, "{refusal}");
+    assert_eq!(refusal.kind, ErrorKind::AlreadyExists, "{refusal}");
     assert_eq!(
         one.volume().await.unwrap().spec.capacity,
         fine.capacity_bytes.unsigned_abs()
@@ -76,7 +76,7 @@ async fn rule_04_a_volume_that_another_controller_has_just_published_is_not_dele
     publishes.publish("node0").await.unwrap();
     assert_refused(
         deletes.delete_seen(seen).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "node0",
     );
     let volume = deletes.volume().await.unwrap();
@@ -92,13 +92,13 @@ async fn rule_04_a_volume_that_another_controller_has_just_deleted_is_not_publis
     let deletes = publishes.second_controller();
     let seen = publishes.volume().await.unwrap();
     let late = deletes.controller.delete("pvc-1", short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "not gone");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "not gone");
     let node0 = writer("node0");
     let mapped = publishes
         .controller
         .map_host(seen, &node0, deadline())
         .await;
-    assert_refused(mapped, Kind::FailedPrecondition, "being deleted");
+    assert_refused(mapped, ErrorKind::FailedPrecondition, "being deleted");
     while let Some(Change::Stored(volume)) = watch.next().await {
         assert_eq!(volume.status.mapped_initiators, []);
         if volume.is_deleting() {
@@ -119,7 +119,7 @@ async fn rule_04_a_node_is_not_mapped_again_while_another_controller_unpublishes
         .edit_status(|v| v.status.published_initiators = vec![host.clone()])
         .await;
     let mapped = cluster.controller.map_host(seen, &node0, deadline()).await;
-    assert_refused(mapped, Kind::Aborted, "fenced");
+    assert_refused(mapped, ErrorKind::Aborted, "fenced");
     let volume = cluster.volume().await.unwrap();
     assert_eq!(volume.status.mapped_initiators, []);
 }
@@ -156,7 +156,7 @@ async fn rule_02_a_failed_create_keeps_a_volume_that_has_become_ready_meanwhile(
     let volumes = cluster.controller.store.volumes();
     let mut watch = volumes.watch(Some("pvc-1"));
     let kept = delete_failed(volumes, &mut watch, failed, deadline()).await;
-    let refusal = Refusal::new(Kind::ResourceExhausted, "no space").with_cleanup(kept);
+    let refusal = Error::new(ErrorKind::ResourceExhausted, "no space").with_cleanup(kept);
     assert_eq!(
         refusal.message,
         "no space; the cleanup has not ended: the volume has become ready meanwhile: try again"
@@ -226,7 +226,7 @@ async fn rule_07_space_that_two_controllers_promise_is_given_once() {
     .await;
     assert_refused(
         other.create(&thick("b")).await,
-        Kind::ResourceExhausted,
+        ErrorKind::ResourceExhausted,
         "cannot be made",
     );
     let volumes = one.controller.store.volumes();

@@ -4,11 +4,7 @@ use super::*;
 use crate::model::volume::reason;
 
 impl Cluster {
-    async fn group(
-        &self,
-        name: &str,
-        volumes: &[&str],
-    ) -> Result<csi::VolumeGroupSnapshot, Refusal> {
+    async fn group(&self, name: &str, volumes: &[&str]) -> Result<csi::VolumeGroupSnapshot, Error> {
         let request = csi::CreateVolumeGroupSnapshotRequest {
             name: name.into(),
             source_volume_ids: volumes.iter().map(|id| (*id).to_owned()).collect(),
@@ -19,7 +15,7 @@ impl Cluster {
         Ok(answer.group_snapshot.unwrap())
     }
 
-    async fn delete_snapshot(&self, id: &str) -> Result<(), Refusal> {
+    async fn delete_snapshot(&self, id: &str) -> Result<(), Error> {
         let id = id.split_once('@').unwrap();
         self.controller.delete_snapshot(id, deadline()).await
     }
@@ -81,20 +77,20 @@ async fn a_snapshot_name_cannot_be_reused_for_another_volume_or_kind() {
     cluster.snapshot("snap-1", "pvc-1").await.unwrap();
     assert_refused(
         cluster.snapshot("snap-1", "pvc-2").await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "pvc-1",
     );
     cluster.snapshot("My Snap", "pvc-1").await.unwrap();
     let handle = names::handle_of("My Snap");
     assert_refused(
         cluster.snapshot(&handle, "pvc-1").await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "My Snap",
     );
     cluster.group("g", &["pvc-1"]).await.unwrap();
     assert_refused(
         cluster.snapshot("group/g", "pvc-1").await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "Group",
     );
     // A new volume has the old one's name.
@@ -102,7 +98,7 @@ async fn a_snapshot_name_cannot_be_reused_for_another_volume_or_kind() {
     cluster.create_default().await;
     assert_refused(
         cluster.snapshot("snap-1", "pvc-1").await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "earlier",
     );
 }
@@ -111,22 +107,22 @@ async fn a_snapshot_name_cannot_be_reused_for_another_volume_or_kind() {
 async fn snapshots_of_missing_or_pending_volumes_are_refused() {
     let cluster = Cluster::new(Agent::Silent);
     for id in ["pvc-1", "No Handle"] {
-        assert_refused(cluster.snapshot("s", id).await, Kind::NotFound, id);
+        assert_refused(cluster.snapshot("s", id).await, ErrorKind::NotFound, id);
     }
     assert_refused(
         cluster.snapshot("s", "a/b").await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "source_volume_id",
     );
     assert_refused(
         cluster.snapshot("", "pvc-1").await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "name",
     );
     cluster.write_unanswered().await;
     assert_refused(
         cluster.snapshot("s", "pvc-1").await,
-        Kind::Unavailable,
+        ErrorKind::Unavailable,
         "pvc-1",
     );
     assert_eq!(cluster.objects().await, []);
@@ -137,9 +133,9 @@ async fn a_snapshot_that_fails_leaves_nothing() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
     for (reason, kind) in [
-        (reason::NO_SPACE, Kind::ResourceExhausted),
-        (reason::DATASET_MISSING, Kind::FailedPrecondition),
-        (reason::KERNEL, Kind::Internal),
+        (reason::NO_SPACE, ErrorKind::ResourceExhausted),
+        (reason::DATASET_MISSING, ErrorKind::FailedPrecondition),
+        (reason::KERNEL, ErrorKind::Internal),
     ] {
         cluster.set_agent(Agent::Fails(reason));
         assert_refused(
@@ -157,7 +153,7 @@ async fn rule_10_a_slow_snapshot_times_out_and_a_retry_finds_it() {
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
     let late = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
-    assert_refused(late, Kind::DeadlineExceeded, "snapshot s");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "snapshot s");
     let mut object = cluster.objects().await.remove(0);
     make_taken(&mut object);
     let snapshots = cluster.controller.store.snapshots();
@@ -166,10 +162,10 @@ async fn rule_10_a_slow_snapshot_times_out_and_a_retry_finds_it() {
     let late = cluster
         .controller
         .delete_snapshot(("pvc-1", "s"), short_deadline());
-    assert_refused(late.await, Kind::DeadlineExceeded, "snapshot s");
+    assert_refused(late.await, ErrorKind::DeadlineExceeded, "snapshot s");
     assert_refused(
         cluster.snapshot("s", "pvc-1").await,
-        Kind::Aborted,
+        ErrorKind::Aborted,
         "deleted",
     );
 }
@@ -196,29 +192,33 @@ async fn a_group_is_taken_at_one_moment_in_one_pool() {
     );
     assert_refused(
         cluster.group("g", &["pvc-1"]).await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "pvc-2",
     );
     let across = cluster.group("h", &["pvc-1", "pvc-3"]).await;
     assert_refused(
         across.clone(),
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "pvc-1 is in pool tank",
     );
-    assert_refused(across, Kind::FailedPrecondition, "pvc-3 is in pool fast");
+    assert_refused(
+        across,
+        ErrorKind::FailedPrecondition,
+        "pvc-3 is in pool fast",
+    );
     assert_refused(
         cluster.group("h", &["pvc-1", "pvc-1"]).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "twice",
     );
     assert_refused(
         cluster.group("h", &[]).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "source_volume_ids",
     );
     assert_refused(
         cluster.group("h", &["pvc-1", "pvc-9"]).await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "pvc-9",
     );
     assert_eq!(cluster.objects().await.len(), 1, "nothing was left behind");
@@ -237,18 +237,18 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
         .collect();
     assert_refused(
         cluster.delete_snapshot(&members[0]).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         id,
     );
     for wrong in [&[][..], &members[..1], &["pvc-1@x".to_owned()]] {
         assert_refused(
             cluster.controller.delete_group(id, wrong, deadline()).await,
-            Kind::InvalidArgument,
+            ErrorKind::InvalidArgument,
             "snapshot_ids",
         );
         assert_refused(
             cluster.controller.get_group(id, wrong, deadline()).await,
-            Kind::InvalidArgument,
+            ErrorKind::InvalidArgument,
             "snapshot_ids",
         );
     }
@@ -266,7 +266,7 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
         .unwrap();
     assert_refused(
         cluster.controller.get_group(id, &members, deadline()).await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         id,
     );
     // A single snapshot is not found as a group.
@@ -278,7 +278,7 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
         .unwrap();
     assert_refused(
         cluster.controller.get_group("s", &[], deadline()).await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "s",
     );
     assert_eq!(cluster.objects().await.len(), 1);

@@ -70,9 +70,17 @@ async fn a_copy_inherits_block_size_and_filesystem() {
         );
         assert_eq!(cluster.create(&request).await.unwrap(), made, "a retry");
         let other = copy(from_volume("pvc-3"));
-        assert_refused(cluster.create(&other).await, Kind::AlreadyExists, "pvc-3");
+        assert_refused(
+            cluster.create(&other).await,
+            ErrorKind::AlreadyExists,
+            "pvc-3",
+        );
         let none = request_with(|r| r.name = "pvc-2".into());
-        assert_refused(cluster.create(&none).await, Kind::AlreadyExists, "nothing");
+        assert_refused(
+            cluster.create(&none).await,
+            ErrorKind::AlreadyExists,
+            "nothing",
+        );
         cluster.delete("pvc-2").await.unwrap();
     }
 }
@@ -99,7 +107,7 @@ async fn rule_07_a_copy_is_never_smaller_than_its_source() {
     for (required, limit) in [(1 << 30, 0), (0, 1 << 30), (1, 2)] {
         assert_refused(
             cluster.create(&sized(required, limit)).await,
-            Kind::OutOfRange,
+            ErrorKind::OutOfRange,
             "source",
         );
     }
@@ -123,17 +131,21 @@ async fn missing_sources_are_not_found() {
         (from_volume("No Handle"), "No Handle"),
         (from_volume("pvc-2"), "pvc-2"),
     ] {
-        assert_refused(cluster.create(&copy(origin)).await, Kind::NotFound, word);
+        assert_refused(
+            cluster.create(&copy(origin)).await,
+            ErrorKind::NotFound,
+            word,
+        );
     }
     cluster.set_agent(Agent::Silent);
     let late = cluster
         .controller
         .delete_snapshot(("pvc-1", "snap-1"), short_deadline())
         .await;
-    assert_refused(late, Kind::DeadlineExceeded, "snap-1");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "snap-1");
     assert_refused(
         cluster.create(&copy(from_snapshot("pvc-1@snap-1"))).await,
-        Kind::NotFound,
+        ErrorKind::NotFound,
         "snap-1",
     );
 }
@@ -144,17 +156,17 @@ async fn sources_that_are_not_ready_are_unavailable() {
     cluster.write_unanswered().await;
     assert_refused(
         cluster.create(&copy(from_volume("pvc-1"))).await,
-        Kind::Unavailable,
+        ErrorKind::Unavailable,
         "pvc-1",
     );
     cluster.edit_status(make_ready).await;
     let late = cluster
         .snapshot_by("snap-1", "pvc-1", short_deadline())
         .await;
-    assert_refused(late, Kind::DeadlineExceeded, "storage0");
+    assert_refused(late, ErrorKind::DeadlineExceeded, "storage0");
     assert_refused(
         cluster.create(&copy(from_snapshot("pvc-1@snap-1"))).await,
-        Kind::Unavailable,
+        ErrorKind::Unavailable,
         "snap-1",
     );
 }
@@ -173,7 +185,11 @@ async fn a_copy_with_another_pool_block_size_or_filesystem_is_refused() {
         (with("volBlockSize", "8k"), "16k"),
         (with("fsType", "xfs"), "ext4"),
     ] {
-        assert_refused(cluster.create(&request).await, Kind::InvalidArgument, word);
+        assert_refused(
+            cluster.create(&request).await,
+            ErrorKind::InvalidArgument,
+            word,
+        );
     }
     cluster
         .create(&with("pool", "other,tank"))
@@ -192,7 +208,7 @@ async fn a_copy_with_another_pool_block_size_or_filesystem_is_refused() {
     third.name = "pvc-3".into();
     assert_refused(
         cluster.create(&third).await,
-        Kind::FailedPrecondition,
+        ErrorKind::FailedPrecondition,
         "volBlockSize",
     );
 }
@@ -209,7 +225,7 @@ async fn rule_01_a_copy_of_a_raw_device_must_be_raw() {
     for origin in [from_volume("pvc-1"), from_snapshot("pvc-1@snap-1")] {
         assert_refused(
             cluster.create(&copy(origin.clone())).await,
-            Kind::InvalidArgument,
+            ErrorKind::InvalidArgument,
             "not formatted",
         );
         let mut request = copy(origin);

@@ -75,14 +75,14 @@ async fn rule_07_a_domain_without_space_is_refused_and_leaves_nothing() {
     let cluster = racks().await;
     assert_refused(
         cluster.create(&wanted("v", &["c"], &["c"])).await,
-        Kind::ResourceExhausted,
+        ErrorKind::ResourceExhausted,
         "network domain c: there is tank on storage0 in network domain a",
     );
     let mut request = wanted("v", &["a"], &["a"]);
     request.capacity_range = Some(range(5 << 30, 0));
     assert_refused(
         cluster.create(&request).await,
-        Kind::ResourceExhausted,
+        ErrorKind::ResourceExhausted,
         "tank on storage0",
     );
     let volumes = cluster.controller.store.volumes();
@@ -103,7 +103,7 @@ async fn a_retry_gets_the_same_topology_or_is_refused() {
     }
     assert_refused(
         cluster.create(&wanted("v", &["b"], &["b"])).await,
-        Kind::AlreadyExists,
+        ErrorKind::AlreadyExists,
         "it is in network domain a",
     );
     // The host moves to another domain. A PersistentVolume's topology never changes, so the answer stays the same.
@@ -132,7 +132,7 @@ async fn a_copy_stays_in_the_domain_of_its_source_or_is_refused() {
         };
         assert_refused(
             cluster.create(&copy("copy", &["b"], &["b"])).await,
-            Kind::ResourceExhausted,
+            ErrorKind::ResourceExhausted,
             "a copy stays in its source's pool: no pool can be reached from network domain b",
         );
         for (requisite, preferred) in [(&["b", "a"][..], &["b"][..]), (&[], &["b"]), (&[], &[])] {
@@ -199,7 +199,7 @@ async fn in_a_flat_network_domains_are_ignored_and_requests_for_them_refused() {
         .await;
     assert_refused(
         cluster.create(&wanted("v", &["a"], &[])).await,
-        Kind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "--topology",
     );
     let made = cluster.create(&wanted("v", &[], &[])).await.unwrap();

@@ -6,7 +6,7 @@ use crate::model::names;
 use crate::model::publish::Target;
 use crate::model::subsystem::Subsystem;
 use crate::node::observe::{Attachment, DeviceKind, MountedDevice, Source};
-use crate::node::{Error, ErrorKind, StageRequest};
+use crate::node::{Error, StageRequest};
 
 /// What the device of a block volume must be.
 #[derive(Debug, Clone, Copy)]
@@ -29,12 +29,9 @@ impl<'a> ExpectedDevice<'a> {
     pub(super) fn check_context(&self) -> Result<(), Error> {
         let Self { volume, target, .. } = *self;
         let refuse = |key: &str, value: &str, what: &str| {
-            Err(Error::new(
-                ErrorKind::InvalidArgument,
-                format!(
-                    "publish_context {key:?} is {value}, which is not the {what} of volume {volume}"
-                ),
-            ))
+            Err(Error::invalid(format!(
+                "publish_context {key:?} is {value}, which is not the {what} of volume {volume}"
+            )))
         };
         // The NQN of a pooled subsystem names no volume, so there the tag in the NGUID is compared.
         let subsystem = Subsystem::parse(&target.nqn);

@@ -6,7 +6,7 @@ use zvolt_kernel::{block, format, mount};
 
 use super::how_it_is_repaired;
 use crate::node::paths::MountPoint;
-use crate::node::{Error, ErrorKind, Node};
+use crate::node::{Error, Node};
 
 /// How many bytes at the end of its device a filesystem may leave unused, because its last group would be too small. The
 /// groups of ext4 have 128 MiB with blocks of 4 KiB. XFS leaves less.
@@ -37,38 +37,29 @@ pub(crate) fn grow(
     let grown = format::grow(kind, root.as_fd(), &device.path, extent.bytes);
     let size = grown.map_err(|error| match mount::ext4_errors(&roots.sys, &name) {
         // The kernel answers EPERM, which alone would look like a missing capability (`ext4_resize_begin`).
-        Ok(Some(errors)) if errors > 0 => Error::new(
-            ErrorKind::FailedPrecondition,
-            format!(
-                "{error}; the ext4 on {} has met {errors} errors and cannot grow before it is repaired: stop the pods that \
-                 use the volume, and {}",
-                mount_point.path.display(),
-                how_it_is_repaired(volume)
-            ),
-        ),
-        _ => Error::new(ErrorKind::Internal, error.to_string()),
+        Ok(Some(errors)) if errors > 0 => Error::failed_precondition(format!(
+            "{error}; the ext4 on {} has met {errors} errors and cannot grow before it is repaired: stop the pods that \
+             use the volume, and {}",
+            mount_point.path.display(),
+            how_it_is_repaired(volume)
+        )),
+        _ => Error::internal(error.to_string()),
     })?;
     if size.saturating_add(MAX_UNUSED_BYTES) > extent.bytes {
         return Ok(());
     }
-    Err(Error::new(
-        ErrorKind::Internal,
-        format!(
-            "the {} on {} has {size} bytes after it was grown, and {} has {}: call again; dmesg may have the reason",
-            kind.name(),
-            mount_point.path.display(),
-            device.path.display(),
-            extent.bytes
-        ),
-    ))
+    Err(Error::internal(format!(
+        "the {} on {} has {size} bytes after it was grown, and {} has {}: call again; dmesg may have the reason",
+        kind.name(),
+        mount_point.path.display(),
+        device.path.display(),
+        extent.bytes
+    )))
 }
 
 pub(crate) fn mount_gone_error(mount_point: &MountPoint) -> Error {
-    Error::new(
-        ErrorKind::Unavailable,
-        format!(
-            "what was mounted on {} is gone: call again",
-            mount_point.path.display()
-        ),
-    )
+    Error::unavailable(format!(
+        "what was mounted on {} is gone: call again",
+        mount_point.path.display()
+    ))
 }

@@ -9,9 +9,9 @@ use super::ExpectedDevice;
 use super::publish_plan::{PublishState, Step, is_staging_unusable, must_restage, plan};
 use crate::model::access::AccessMode;
 use crate::model::publish::{Content, Published};
+use crate::node::Error;
 use crate::node::attach::Publish;
 use crate::node::observe::{DeviceKind, PathState, mount_access};
-use crate::node::{Error, ErrorKind};
 use crate::ops::{self, Timeline};
 
 /// The step of a publish that stages the volume again.
@@ -60,10 +60,7 @@ pub(crate) fn publish(
                 name,
                 access,
             )?),
-            None => Err(Error::new(
-                ErrorKind::Internal,
-                "the device was not verified",
-            )),
+            None => Err(Error::internal("the device was not verified")),
         },
     })?;
     Ok(observed.device)

@@ -8,9 +8,9 @@ use zvolt_kernel::mount::Access;
 use super::{ExpectedDevice, how_it_is_repaired, list_paths};
 use crate::model::access::AccessMode;
 use crate::model::publish::Content;
-use crate::node::error::{failed_precondition, not_a_directory_error};
+use crate::node::error::not_a_directory_error;
 use crate::node::observe::{DeviceKind, MountedDevice, PathState};
-use crate::node::{Error, ErrorKind, PublishRequest};
+use crate::node::{Error, PublishRequest};
 use crate::ops;
 
 /// What the publish of a block volume observes.
@@ -118,7 +118,7 @@ fn publish_mount(
     }
     check_single_writer(request, observed)?;
     if observed.errors > 0 {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "the ext4 of volume {} has met {} errors, so it is not published to another pod: stop the pods that use it, and \
              {} (dmesg | grep EXT4-fs)",
             request.stage.volume,
@@ -136,14 +136,14 @@ fn check_staged_mount<'a>(
     expected: ExpectedDevice<'_>,
 ) -> Result<&'a MountedDevice, Error> {
     let PathState::Mount(staged) = &observed.staging else {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "volume {} is not mounted on {}: NodeStageVolume comes first",
             request.stage.volume,
             request.stage.staging_path.display()
         )));
     };
     if !expected.matches(staged) {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "{} is a mount of {}, not of volume {} as publish_context describes it: unstage it, then stage it again",
             request.stage.staging_path.display(),
             staged.source,
@@ -151,7 +151,7 @@ fn check_staged_mount<'a>(
         )));
     }
     if observed.staging_access == Access::ReadOnly && request.access == Access::ReadWrite {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "the filesystem of volume {} on {} allows no writes, which this call asks for: it was staged read-only, or \
              the kernel has made it so after an error (dmesg); unpublish and unstage it, then stage it again",
             request.stage.volume,
@@ -169,14 +169,14 @@ fn publish_device(
     expected: ExpectedDevice<'_>,
 ) -> Result<Vec<Step>, Error> {
     if let Some(mounted) = observed.staging.device() {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "{} is a mount of {}: a raw device is staged without one",
             request.stage.staging_path.display(),
             mounted.source
         )));
     }
     let Some(device) = observed.device else {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "volume {} is not attached to this node: NodeStageVolume comes first",
             request.stage.volume
         )));
@@ -193,13 +193,10 @@ fn publish_device(
             return Err(target_in_use_error(request, mounted));
         }
         PathState::Directory | PathState::OtherFile => {
-            return Err(Error::new(
-                ErrorKind::InvalidArgument,
-                format!(
-                    "target path {} exists and is not an empty file: a device node can only be bind-mounted on one",
-                    request.target_path.display()
-                ),
-            ));
+            return Err(Error::invalid(format!(
+                "target path {} exists and is not an empty file: a device node can only be bind-mounted on one",
+                request.target_path.display()
+            )));
         }
         PathState::Missing => plan.push(Step::MakeFile),
         PathState::EmptyFile => {}
@@ -216,14 +213,11 @@ fn plan_repeated_publish(
     if observed.target_access == request.access {
         return Ok(Vec::new());
     }
-    Err(Error::new(
-        ErrorKind::AlreadyExists,
-        format!(
-            "{} is published with readonly={} already: unpublish it first",
-            request.target_path.display(),
-            observed.target_access == Access::ReadOnly
-        ),
-    ))
+    Err(Error::already_exists(format!(
+        "{} is published with readonly={} already: unpublish it first",
+        request.target_path.display(),
+        observed.target_access == Access::ReadOnly
+    )))
 }
 
 /// SINGLE_NODE_SINGLE_WRITER allows one publish on one node.
@@ -231,7 +225,7 @@ fn check_single_writer(request: &PublishRequest, observed: &PublishState) -> Res
     if request.mode != AccessMode::SingleNodeSingleWriter || observed.used_at.is_empty() {
         return Ok(());
     }
-    Err(failed_precondition(format!(
+    Err(Error::failed_precondition(format!(
         "volume {} is published on {} already, and its access mode {} allows one place: unpublish that first",
         request.stage.volume,
         list_paths(&observed.used_at),
@@ -240,7 +234,7 @@ fn check_single_writer(request: &PublishRequest, observed: &PublishState) -> Res
 }
 
 fn target_in_use_error(request: &PublishRequest, mounted: &MountedDevice) -> Error {
-    failed_precondition(format!(
+    Error::failed_precondition(format!(
         "{} is a mount of {} already: unmount it first",
         request.target_path.display(),
         mounted.source

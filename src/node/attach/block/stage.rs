@@ -56,7 +56,7 @@ impl<'a> StagedDevice<'a> {
 
     pub(crate) fn found(&self) -> Result<DevId, Error> {
         self.id
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the device was not waited for"))
+            .ok_or_else(|| Error::internal("the device was not waited for"))
     }
 
     pub(crate) fn verify(&mut self) -> Result<(), Error> {
@@ -72,7 +72,7 @@ impl<'a> StagedDevice<'a> {
     pub(crate) fn verified(&self) -> Result<&VerifiedDevice, Error> {
         self.verified
             .as_ref()
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the device was not verified"))
+            .ok_or_else(|| Error::internal("the device was not verified"))
     }
 
     pub(crate) fn mount(&mut self) -> Result<(), Error> {

@@ -8,9 +8,9 @@ use zvolt_kernel::nvme;
 use super::{ExpectedDevice, list_paths};
 use crate::model::names;
 use crate::model::publish::Content;
-use crate::node::error::{failed_precondition, not_a_directory_error};
+use crate::node::error::not_a_directory_error;
 use crate::node::observe::{AttachedVolume, DeviceKind, MountedDevice, PathState};
-use crate::node::{Error, ErrorKind, StageRequest};
+use crate::node::{Error, StageRequest};
 use crate::ops;
 
 /// What the stage of a block volume observes.
@@ -119,14 +119,11 @@ fn plan_repeated_stage<D>(
             }
             Access::ReadOnly => "it allows writes",
         };
-        return Err(Error::new(
-            ErrorKind::AlreadyExists,
-            format!(
-                "volume {} is mounted on {} already, but {why}: unstage it first",
-                request.volume,
-                request.staging_path.display()
-            ),
-        ));
+        return Err(Error::already_exists(format!(
+            "volume {} is mounted on {} already, but {why}: unstage it first",
+            request.volume,
+            request.staging_path.display()
+        )));
     }
     // With a device that does not answer, growing the filesystem would only block this call.
     let found = observed.staging.mounted_volume();
@@ -140,7 +137,7 @@ fn check_stale_mount_is_unused(request: &StageRequest, observed: &StageState) ->
     if observed.used_at.is_empty() {
         return Ok(());
     }
-    Err(failed_precondition(format!(
+    Err(Error::failed_precondition(format!(
         "the device that volume {} had on this node is gone, and its dead filesystem is still published on {}: stop the pods that use it, so that NodeUnpublishVolume is called, then stage it again",
         request.volume,
         list_paths(&observed.used_at)
@@ -148,7 +145,7 @@ fn check_stale_mount_is_unused(request: &StageRequest, observed: &StageState) ->
 }
 
 fn foreign_mount_error(request: &StageRequest, mounted: &MountedDevice) -> Error {
-    failed_precondition(format!(
+    Error::failed_precondition(format!(
         "{} is a mount of {}, not of volume {} as publish_context describes it: unstage that first",
         request.staging_path.display(),
         mounted.source,

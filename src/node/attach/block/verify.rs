@@ -12,7 +12,7 @@ use super::ExpectedDevice;
 use crate::model::publish;
 use crate::model::volume::FsType;
 use crate::node::observe::{DeviceKind, any_live};
-use crate::node::{Error, ErrorKind, Node};
+use crate::node::{Error, Node};
 
 /// Why a read-only filesystem is refused: without the replay of its journal it may lack acknowledged writes, or be torn
 /// (rule 5).
@@ -67,10 +67,10 @@ impl ExpectedDevice<'_> {
         let namespace = nvme::namespace(sys, &block)?;
         let subsystem = nvme::subsystem_of(sys, &block)?;
         let (Some(namespace), Some(subsystem)) = (namespace, subsystem) else {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("{} is gone again: call again", path.display()),
-            ));
+            return Err(Error::unavailable(format!(
+                "{} is gone again: call again",
+                path.display()
+            )));
         };
         if subsystem.nqn != target.nqn {
             return Err(self.refuse(path, &format!("it belongs to subsystem {}", subsystem.nqn)));
@@ -90,14 +90,11 @@ impl ExpectedDevice<'_> {
         if any_live(&controllers) {
             return Ok(());
         }
-        Err(Error::new(
-            ErrorKind::Unavailable,
-            format!(
-                "{}: no controller of {} is live",
-                path.display(),
-                target.nqn
-            ),
-        ))
+        Err(Error::unavailable(format!(
+            "{}: no controller of {} is live",
+            path.display(),
+            target.nqn
+        )))
     }
 
     fn check_zvol(&self, path: &Path, file: &File) -> Result<(), Error> {
@@ -198,42 +195,29 @@ impl ExpectedDevice<'_> {
     pub(crate) fn expected_filesystem(&self) -> Result<(FsType, uuid::Uuid), Error> {
         match self.target.content {
             publish::Content::Filesystem { fs_type, uuid } => Ok((fs_type, uuid)),
-            publish::Content::Raw => Err(Error::new(
-                ErrorKind::InvalidArgument,
-                "a raw device has no filesystem to mount",
-            )),
+            publish::Content::Raw => Err(Error::invalid("a raw device has no filesystem to mount")),
         }
     }
 
     pub(crate) fn refuse(&self, path: &Path, why: &str) -> Error {
-        Error::new(
-            ErrorKind::FailedPrecondition,
-            format!(
-                "{} is not used as volume {}: {why}",
-                path.display(),
-                self.volume
-            ),
-        )
+        Error::failed_precondition(format!(
+            "{} is not used as volume {}: {why}",
+            path.display(),
+            self.volume
+        ))
     }
 }
 
 /// Converts a failed read. It is the only sign that a device has lost the connection to its target.
 fn not_answering(error: SysError) -> Error {
-    Error::new(
-        ErrorKind::Unavailable,
-        format!("{error}: the device does not answer; call again"),
-    )
+    Error::unavailable(format!("{error}: the device does not answer; call again"))
 }
 
 fn extent(node: &Node, id: DevId) -> Result<SizeAndAccess, Error> {
     let sys = &node.config.roots.sys;
     let name = block::kernel_name(sys, id)?;
-    block::extent(sys, &name)?.ok_or_else(|| {
-        Error::new(
-            ErrorKind::Unavailable,
-            format!("/dev/{name} is gone again: call again"),
-        )
-    })
+    block::extent(sys, &name)?
+        .ok_or_else(|| Error::unavailable(format!("/dev/{name} is gone again: call again")))
 }
 
 fn kind_of(fs_type: FsType) -> FsKind {

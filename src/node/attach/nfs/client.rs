@@ -96,26 +96,22 @@ pub(crate) fn ask_server(staging: &MountPoint, deadline: Instant) -> Result<(), 
     })?;
     match answer {
         Some(Ok(())) => Ok(()),
-        Some(Err(error)) if error.errno == Errno::ESTALE => Err(Error::new(
-            ErrorKind::FailedPrecondition,
-            format!(
+        Some(Err(error)) if error.errno == Errno::ESTALE => {
+            Err(Error::failed_precondition(format!(
                 "{error}; this node was fenced from the volume since it was mounted: stop the pods that use it, and stage \
-                 it again"
-            ),
-        )),
+             it again"
+            )))
+        }
         Some(Err(error)) => Err(error.into()),
         None => Err(no_answer(&staging.path)),
     }
 }
 
 fn no_answer(path: &Path) -> Error {
-    Error::new(
-        ErrorKind::DeadlineExceeded,
-        format!(
-            "the NFS server of {} does not answer: is the storage host up and reachable?",
-            path.display()
-        ),
-    )
+    Error::deadline_exceeded(format!(
+        "the NFS server of {} does not answer: is the storage host up and reachable?",
+        path.display()
+    ))
 }
 
 fn source_of(server: SocketAddr, path: &str) -> String {

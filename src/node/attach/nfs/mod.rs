@@ -35,7 +35,7 @@ impl Attach for Nfs {
         };
         match timeline.step("nfs.ask", || ask_server(staging, stage.deadline)) {
             Ok(()) => Ok(Staging::Working(access_of(stage.node, staging)?)),
-            Err(error) if error.kind() == ErrorKind::FailedPrecondition => Ok(Staging::Fenced {
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(Staging::Fenced {
                 used_at: observer.published_at(mounted.dev, staging)?,
             }),
             Err(error) => Err(error),

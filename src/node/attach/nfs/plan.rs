@@ -6,9 +6,9 @@ use zvolt_kernel::mount::Access;
 
 use crate::model::access::AccessMode;
 use crate::model::publish::SharedTarget;
-use crate::node::error::{failed_precondition, not_a_directory_error};
+use crate::node::error::not_a_directory_error;
 use crate::node::observe::{MountedDevice, PathState};
-use crate::node::{Error, ErrorKind, PublishRequest, StageRequest};
+use crate::node::{Error, PublishRequest, StageRequest};
 use crate::ops;
 
 /// Options that a mount gets by its publish context, or that would lead it elsewhere.
@@ -93,13 +93,10 @@ impl ops::Step for PublishStep {
 /// Refuses the publish context of another volume, and mount options that would lead to another server (rule 12).
 pub(crate) fn check_request(request: &StageRequest<SharedTarget>) -> Result<(), Error> {
     if request.target.share.handle != request.volume {
-        return Err(Error::new(
-            ErrorKind::InvalidArgument,
-            format!(
-                "publish_context \"nfsPath\" is of volume {}, not of {}",
-                request.target.share.handle, request.volume
-            ),
-        ));
+        return Err(Error::invalid(format!(
+            "publish_context \"nfsPath\" is of volume {}, not of {}",
+            request.target.share.handle, request.volume
+        )));
     }
     let key = |flag: &str| flag.split('=').next().unwrap_or_default().to_owned();
     match request
@@ -108,10 +105,9 @@ pub(crate) fn check_request(request: &StageRequest<SharedTarget>) -> Result<(), 
         .find(|flag| OWN_OPTIONS.contains(&key(flag).as_str()))
     {
         None => Ok(()),
-        Some(flag) => Err(Error::new(
-            ErrorKind::InvalidArgument,
-            format!("mount_flags has {flag:?}, which the driver sets itself: remove it"),
-        )),
+        Some(flag) => Err(Error::invalid(format!(
+            "mount_flags has {flag:?}, which the driver sets itself: remove it"
+        ))),
     }
 }
 
@@ -139,7 +135,7 @@ pub(crate) fn publish(
 ) -> Result<Vec<PublishStep>, Error> {
     let (stage, path) = (&request.stage, &request.target_path);
     if mount_of(&stage.volume, &observed.staging).is_none() {
-        return Err(failed_precondition(format!(
+        return Err(Error::failed_precondition(format!(
             "volume {} is not mounted on {}: NodeStageVolume comes first",
             stage.volume,
             stage.staging_path.display()
@@ -176,7 +172,7 @@ pub(super) fn mount_of<'a>(volume: &str, state: &'a PathState) -> Option<&'a Mou
 pub(crate) fn check_unpublished(used_at: &[PathBuf]) -> Result<(), Error> {
     match used_at.first() {
         None => Ok(()),
-        Some(first) => Err(failed_precondition(format!(
+        Some(first) => Err(Error::failed_precondition(format!(
             "the volume is still in use on {}: unpublish it there first",
             first.display()
         ))),
@@ -188,10 +184,12 @@ fn check_free(what: &str, path: &Path, state: &PathState) -> Result<(), Error> {
     match state {
         PathState::Directory | PathState::Missing => Ok(()),
         PathState::OtherFile | PathState::EmptyFile => Err(not_a_directory_error(what, path)),
-        PathState::Mount(_) | PathState::BoundDevice(_) => Err(failed_precondition(format!(
-            "something else is mounted on {what} {}: unmount it first",
-            path.display()
-        ))),
+        PathState::Mount(_) | PathState::BoundDevice(_) => {
+            Err(Error::failed_precondition(format!(
+                "something else is mounted on {what} {}: unmount it first",
+                path.display()
+            )))
+        }
     }
 }
 
@@ -199,11 +197,8 @@ fn check_access(path: &Path, found: Access, wanted: Access) -> Result<(), Error>
     if found == wanted {
         return Ok(());
     }
-    Err(Error::new(
-        ErrorKind::AlreadyExists,
-        format!(
-            "the volume is mounted on {} already, with the other access: unmount it first",
-            path.display()
-        ),
-    ))
+    Err(Error::already_exists(format!(
+        "the volume is mounted on {} already, with the other access: unmount it first",
+        path.display()
+    )))
 }

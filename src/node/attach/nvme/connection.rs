@@ -10,14 +10,14 @@ use crate::model::authentication::Keys;
 use crate::model::names;
 use crate::node::devices::Waiter;
 use crate::node::devices::request_size::{limit_new_paths, limit_waiting_requests};
-use crate::node::{Error, ErrorKind, Node, StageRequest};
+use crate::node::{Error, Node, StageRequest};
 
 /// The identity with which this node connects to a volume.
 pub(super) fn identity_for(node: &Node, request: &StageRequest) -> Result<HostIdentity, Error> {
     let Some(authentication) = &request.target.authentication else {
         return Ok(node.host.clone());
     };
-    let refuse = |why| Error::new(ErrorKind::FailedPrecondition, why);
+    let refuse = |why| Error::failed_precondition(why);
     let secret = request.secret.as_ref().ok_or_else(|| {
         refuse(format!(
             "the volume asks this node to authenticate, and the call has no node secret {}: name the Secret in the class \

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use zvolt_kernel::{block, keyring, nvme};
 
 use crate::model::names::is_authenticated;
-use crate::node::{Error, ErrorKind, Node};
+use crate::node::{Error, Node};
 
 /// Refuses to go on while another mount still uses the device, because deleting its controller would lose data that is not
 /// written yet.
@@ -13,15 +13,12 @@ pub(crate) fn check_unused(node: &Node, volume: &str) -> Result<(), Error> {
     for block in node.devices.blocks(volume) {
         let path = node.config.roots.dev.join(&block);
         if block::is_held(&path)? {
-            return Err(Error::new(
-                ErrorKind::FailedPrecondition,
-                format!(
-                    "{} is still in use, by another mount (NodeUnpublishVolume comes first) or another mount \
-                     namespace: grep -l ' {} ' /proc/*/mountinfo",
-                    path.display(),
-                    path.display()
-                ),
-            ));
+            return Err(Error::failed_precondition(format!(
+                "{} is still in use, by another mount (NodeUnpublishVolume comes first) or another mount \
+                 namespace: grep -l ' {} ' /proc/*/mountinfo",
+                path.display(),
+                path.display()
+            )));
         }
     }
     Ok(())
@@ -49,13 +46,10 @@ pub(super) fn disconnect(node: &Node, controllers: &[String]) -> Result<(), Erro
         let deleted = nvme::controller(sys, name)?.filter(|c| is_authenticated(&c.host_nqn));
         nvme::delete(sys, name)?;
         if let Some(left) = nvme::controller(sys, name)? {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!(
-                    "{name} was deleted but is still there, in state {}: call again",
-                    left.state
-                ),
-            ));
+            return Err(Error::unavailable(format!(
+                "{name} was deleted but is still there, in state {}: call again",
+                left.state
+            )));
         }
         // Only a connection with a host NQN of its own may have had a key in the keyring.
         if let Some(deleted) = deleted

@@ -100,7 +100,7 @@ impl<'a> StageRun<'a> {
         match timeline.step("fabrics.disconnect", delete) {
             Ok(()) => cause,
             Err(undo) => Error::new(
-                cause.kind(),
+                cause.kind,
                 format!(
                     "{cause}; and {controller}, made by this call, could not be deleted: {undo}"
                 ),
@@ -124,14 +124,11 @@ impl<'a> StageRun<'a> {
                     .iter()
                     .map(|c| format!("{} is {}", c.name, c.state))
                     .collect();
-                return Err(Error::new(
-                    ErrorKind::DeadlineExceeded,
-                    format!(
-                        "{} and did not come back: is the storage host at {} up and reachable?",
-                        states.join(", "),
-                        self.stage.request.target.portal
-                    ),
-                ));
+                return Err(Error::deadline_exceeded(format!(
+                    "{} and did not come back: is the storage host at {} up and reachable?",
+                    states.join(", "),
+                    self.stage.request.target.portal
+                )));
             }
         }
     }
@@ -159,7 +156,7 @@ impl<'a> StageRun<'a> {
         for portal in &target.other_portals {
             match &connected {
                 Err(error)
-                    if error.kind() == ErrorKind::Unavailable
+                    if error.kind == ErrorKind::Unavailable
                         && !self.must_retry_connect
                         && Instant::now() < deadline =>
                 {
@@ -195,8 +192,7 @@ impl<'a> StageRun<'a> {
                     self.nr_io_queues = Some(fewer);
                     self.must_retry_connect = true;
                 }
-                Err(Error::new(
-                    ErrorKind::Unavailable,
+                Err(Error::unavailable(
                     self.explain_connect_error(&error, portal),
                 ))
             }
@@ -283,14 +279,11 @@ impl<'a> StageRun<'a> {
             let what = format!("the namespace of {}", target.nqn);
             return self.device.expected.refuse(Path::new(&what), &problem);
         }
-        Error::new(
-            ErrorKind::DeadlineExceeded,
-            format!(
-                "connected to {}, but no namespace with UUID {} appeared: on the storage host, read \
-                 /sys/kernel/config/nvmet/subsystems/{}/namespaces/*/enable",
-                target.nqn, target.namespace_uuid, target.nqn
-            ),
-        )
+        Error::deadline_exceeded(format!(
+            "connected to {}, but no namespace with UUID {} appeared: on the storage host, read \
+             /sys/kernel/config/nvmet/subsystems/{}/namespaces/*/enable",
+            target.nqn, target.namespace_uuid, target.nqn
+        ))
     }
 
     /// When a pooled volume has left this node and comes back at once, its old device may still exist for a moment, though it
@@ -300,7 +293,7 @@ impl<'a> StageRun<'a> {
         loop {
             match self.device.verify() {
                 Err(error)
-                    if error.kind() == ErrorKind::Unavailable
+                    if error.kind == ErrorKind::Unavailable
                         && self.namespace_events.wait(patience) =>
                 {
                     self.await_namespace(node, deadline)?;
@@ -316,9 +309,7 @@ impl<'a> StageRun<'a> {
         let limits = node.devices.request_limits();
         let limited = limits.limit(&block, &self.namespace_events, deadline);
         limited.map_err(|error| match error.errno {
-            Errno::ETIMEDOUT | Errno::EAGAIN => {
-                Error::new(ErrorKind::DeadlineExceeded, error.to_string())
-            }
+            Errno::ETIMEDOUT | Errno::EAGAIN => Error::deadline_exceeded(error.to_string()),
             _ => error.into(),
         })
     }

@@ -10,7 +10,7 @@ use super::nvme::disconnect;
 use super::{Attach, Publish, Stage};
 use crate::model::publish::Target;
 use crate::node::observe::DeviceKind;
-use crate::node::{Error, ErrorKind, StageRequest};
+use crate::node::{Error, StageRequest};
 use crate::ops::{self, Timeline};
 use crate::zvols::Opened;
 
@@ -62,13 +62,10 @@ impl Attach for Zvol {
 fn await_zvol(stage: &Stage<'_>) -> Result<Opened, Error> {
     let (zvols, dataset) = (stage.node.devices.zvols(), &stage.request.target.dataset);
     zvols.wait_for(dataset, stage.deadline)?.ok_or_else(|| {
-        Error::new(
-            ErrorKind::DeadlineExceeded,
-            format!(
-                "no device of zvol {dataset} has appeared on this host: is its pool imported (zpool list), and \
-                 is volmode dev (zfs get volmode {dataset})?"
-            ),
-        )
+        Error::deadline_exceeded(format!(
+            "no device of zvol {dataset} has appeared on this host: is its pool imported (zpool list), and \
+             is volmode dev (zfs get volmode {dataset})?"
+        ))
     })
 }
 
