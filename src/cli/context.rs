@@ -18,7 +18,7 @@ use crate::agent::adopt;
 use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::{Content, Published, Target};
-use crate::model::volume::{Volume, VolumeMode, VolumeType};
+use crate::model::volume::{Volume, VolumeType};
 use crate::node::KUBELET_DIR;
 
 /// Where to read the publish context.
@@ -162,13 +162,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         has_write_cache: false,
         namespace_uuid: status.device_uuid?,
         size_bytes: spec.capacity,
-        content: match spec.volume_mode {
-            VolumeMode::Block => Content::Raw,
-            VolumeMode::Filesystem => Content::Filesystem {
-                fs_type: spec.fs_type,
-                uuid: status.filesystem_uuid?,
-            },
-        },
+        content: Content::of(volume)?,
         read_only: ReadOnly::No,
         owner_node: spec.owner_node.clone(),
         dataset,

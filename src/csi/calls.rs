@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status};
 use tracing::{Instrument, Span};
 
 use super::requests::RpcRequest;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::names::CSI_STRING_MAX;
 use crate::ops::locks::Locks;
 use crate::telemetry;

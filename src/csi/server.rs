@@ -89,7 +89,6 @@ pub async fn serve<S: Store>(
     // The Controller and the Node service do not share their locks: a node may unstage a volume while the controller
     // publishes it elsewhere.
     let calls = || Calls::new(services.deadline, running.clone());
-
     let topology = match (&services.controller, &services.node) {
         (Some(side), _) => side.topology,
         (None, Some(side)) => Topology::of(side.network_domain.as_deref()),

@@ -50,6 +50,8 @@ pub fn truncate(text: &str, max: usize) -> String {
     if text.len() <= max {
         return text.to_owned();
     }
-    let end = text.floor_char_boundary(max.saturating_sub(MORE.len_utf8()));
-    format!("{}{MORE}", &text[..end])
+    let end = (0..=max.saturating_sub(MORE.len_utf8()))
+        .rev()
+        .find(|end| text.is_char_boundary(*end));
+    format!("{}{MORE}", &text[..end.unwrap_or(0)])
 }

@@ -11,7 +11,7 @@ use super::names::is_node_id;
 use super::quote;
 use super::share::Share;
 use super::values::parse_variant;
-use super::volume::{FsType, VolumeMode};
+use super::volume::{FsType, Volume, VolumeMode};
 
 /// Where a node finds a volume, and what it must find there. None of it is secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,6 +133,19 @@ pub enum Content {
     },
     /// Data of the workload, which gets the raw device.
     Raw,
+}
+
+impl Content {
+    /// What the zvol of a volume contains; `None` if its status lacks the UUID of its filesystem.
+    pub fn of(volume: &Volume) -> Option<Self> {
+        Some(match volume.spec.volume_mode {
+            VolumeMode::Block => Self::Raw,
+            VolumeMode::Filesystem => Self::Filesystem {
+                fs_type: volume.spec.fs_type,
+                uuid: volume.status.filesystem_uuid?,
+            },
+        })
+    }
 }
 
 /// An entry of the publish context that is missing or invalid.

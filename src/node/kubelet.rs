@@ -130,7 +130,6 @@ pub(super) fn remove_volume_data(path: &Path) -> Result<(), SysError> {
 pub(super) fn csi_paths(kubelet_dir: &Path) -> Vec<PathBuf> {
     let canonical = kubelet_dir.canonicalize();
     let kubelet_dir = canonical.as_deref().unwrap_or(kubelet_dir);
-
     let csi = kubelet_dir.join("plugins/kubernetes.io/csi");
     let targets = entries(kubelet_dir.join("pods"))
         .flat_map(|pod| entries(pod.join("volumes/kubernetes.io~csi")))

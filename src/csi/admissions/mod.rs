@@ -23,7 +23,7 @@ use self::progress::Progress;
 pub use self::report::NodeChannel;
 use super::lock;
 use super::notice::Notice;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::ops::{Journal, Timeline};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.

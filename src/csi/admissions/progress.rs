@@ -141,7 +141,7 @@ mod tests {
         assert!(meanwhile.contains(&progress.held_until("v").unwrap()));
 
         progress.take_note("v", None, Waits::default());
-        assert!(progress.lock().is_empty());
+        assert!(lock(&progress.0).is_empty());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! IDs, names and other strings.
 
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::names::{CSI_STRING_MAX, NODE_ID_MAX, is_handle, is_node_id};
 use crate::model::quote;
 

@@ -11,7 +11,7 @@ use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::capability::Capability;
 use crate::model::capacity::Range;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::publish::{Content, Published, Target};
 use crate::model::volume::{VolumeMode, VolumeType};
 use crate::node::{ExpandRequest, KubeletDir, PublishRequest, StageRequest};

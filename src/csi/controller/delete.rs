@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::holders::holders;
 use super::wait::{delete_and_wait, wait_until, within};
 use super::{Controller, finish};
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::volume::Volume;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};

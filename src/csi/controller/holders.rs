@@ -258,13 +258,6 @@ fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, E
 /// What the node needs to connect, taken from the volume's status.
 fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error> {
     let status = &volume.status;
-    let content = || match volume.spec.volume_mode {
-        VolumeMode::Block => Some(Content::Raw),
-        VolumeMode::Filesystem => Some(Content::Filesystem {
-            fs_type: volume.spec.fs_type,
-            uuid: status.filesystem_uuid?,
-        }),
-    };
     let target = || {
         let admissions = volume.namespaces();
         let admission = match admissions
@@ -286,7 +279,7 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
                 .collect(),
             namespace_uuid: admission.device_uuid?,
             size_bytes: size_of(volume),
-            content: content()?,
+            content: Content::of(volume)?,
             read_only: consumer.read_only,
             has_write_cache: volume.spec.volume_mode == VolumeMode::Block
                 && volume.has_write_cache(),

@@ -10,7 +10,7 @@ use super::page::Page;
 use super::source::Source;
 use super::wait::within;
 use crate::csi::topology::{self, Topology};
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::volume::Volume;
 use crate::store::{Objects, Store};
 

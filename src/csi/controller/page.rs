@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::names::is_handle;
 use crate::model::quote;
 use crate::model::snapshot::parse_id;

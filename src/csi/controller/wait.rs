@@ -7,7 +7,7 @@ use std::time::Instant;
 use tokio::time::timeout_at;
 
 use crate::csi::status::kind_of_reason;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;

@@ -7,7 +7,7 @@ use super::source::{Source, SourceInfo};
 use crate::csi::{check, topology};
 use crate::model::capacity::{self, Range};
 use crate::model::encryption::Encryption;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::parameters::{
     Changes, DEFAULT_BLOCK, Parameters, Sharing, check_mkfs_options, vol_block_size,
 };

@@ -12,7 +12,7 @@ use super::super::wait::{
 use super::super::{Controller, finish};
 use super::{group_to_csi, is_ready, members_to_csi};
 use crate::csi::check;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::names::{self, is_handle};
 use crate::model::object::{Metadata, Object};
 use crate::model::quote;
@@ -26,17 +26,19 @@ use crate::store::{Objects, Store};
 
 /// A checked CreateSnapshot or CreateVolumeGroupSnapshot request.
 #[derive(Debug, Clone)]
-pub struct WantedSnapshot {
+pub(in crate::csi::controller) struct WantedSnapshot {
     name: String,
     /// The name of the object in the store.
-    pub object: String,
+    pub(in crate::csi::controller) object: String,
     kind: SnapshotKind,
     /// Volume IDs, sorted and without duplicates.
     volumes: Vec<String>,
 }
 
 impl WantedSnapshot {
-    pub fn single(request: &csi::CreateSnapshotRequest) -> Result<Self, Error> {
+    pub(in crate::csi::controller) fn single(
+        request: &csi::CreateSnapshotRequest,
+    ) -> Result<Self, Error> {
         check::string("name", &request.name)?;
         // A foreign ID is looked up like any other, and not found.
         check::id("source_volume_id", &request.source_volume_id)?;
@@ -55,7 +57,9 @@ impl WantedSnapshot {
         })
     }
 
-    pub fn group(request: &csi::CreateVolumeGroupSnapshotRequest) -> Result<Self, Error> {
+    pub(in crate::csi::controller) fn group(
+        request: &csi::CreateVolumeGroupSnapshotRequest,
+    ) -> Result<Self, Error> {
         check::string("name", &request.name)?;
         if request.source_volume_ids.is_empty() {
             return Err(Error::invalid(
@@ -185,7 +189,7 @@ fn incomplete(name: &str) -> Error {
 
 impl<S: Store> Controller<S> {
     /// Takes a snapshot, or finds it taken.
-    pub async fn create_snapshot(
+    pub(in crate::csi::controller) async fn create_snapshot(
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
@@ -200,7 +204,7 @@ impl<S: Store> Controller<S> {
     }
 
     /// Takes snapshots of several volumes at one moment, or finds them taken.
-    pub async fn create_group(
+    pub(in crate::csi::controller) async fn create_group(
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,

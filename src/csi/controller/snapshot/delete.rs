@@ -9,7 +9,7 @@ use zvolt_proto::csi;
 use super::super::wait::{delete_and_wait, within};
 use super::super::{Controller, finish};
 use super::group_to_csi;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::names::is_handle;
 use crate::model::quote;
 use crate::model::snapshot::{Snapshot, SnapshotKind};
@@ -18,7 +18,7 @@ use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
     /// Deletes the snapshot of `volume` in `object` and waits until it is gone. Succeeds if it does not exist.
-    pub async fn delete_snapshot(
+    pub(in crate::csi::controller) async fn delete_snapshot(
         &self,
         (volume, object): (&str, &str),
         deadline: Instant,
@@ -43,7 +43,7 @@ impl<S: Store> Controller<S> {
     }
 
     /// Deletes the group and waits until it is gone. Succeeds if it does not exist.
-    pub async fn delete_group(
+    pub(in crate::csi::controller) async fn delete_group(
         &self,
         object: &str,
         snapshot_ids: &[String],
@@ -60,7 +60,7 @@ impl<S: Store> Controller<S> {
         finish(timeline, outcome)
     }
 
-    pub async fn get_group(
+    pub(in crate::csi::controller) async fn get_group(
         &self,
         id: &str,
         snapshot_ids: &[String],

@@ -14,14 +14,14 @@ use crate::store::{Objects, Store};
 
 /// Restricts a list to one volume, one snapshot, or both.
 #[derive(Debug, Clone, Default)]
-pub struct Filter {
-    pub volume: Option<String>,
-    pub snapshot: Option<String>,
+pub(in crate::csi::controller) struct Filter {
+    pub(in crate::csi::controller) volume: Option<String>,
+    pub(in crate::csi::controller) snapshot: Option<String>,
 }
 
 impl<S: Store> Controller<S> {
     /// Lists the snapshots that are taken. Pending ones are left out (CSI, ListSnapshots).
-    pub async fn list_snapshots(
+    pub(in crate::csi::controller) async fn list_snapshots(
         &self,
         filter: Filter,
         page: Page,
@@ -63,7 +63,7 @@ impl<S: Store> Controller<S> {
     }
 
     /// Returns one snapshot, also while it is pending.
-    pub async fn get_snapshot(
+    pub(in crate::csi::controller) async fn get_snapshot(
         &self,
         id: &str,
         deadline: Instant,

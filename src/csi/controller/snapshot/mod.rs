@@ -9,7 +9,7 @@ use zvolt_proto::csi;
 pub(super) use self::create::WantedSnapshot;
 pub(super) use self::list::Filter;
 use super::list::to_i64;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::object::Object;
 use crate::model::quote;
 use crate::model::snapshot::{MemberSpec, MemberStatus, Snapshot, SnapshotKind, SnapshotState};

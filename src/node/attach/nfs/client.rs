@@ -99,7 +99,7 @@ pub(crate) fn ask_server(staging: &MountPoint, deadline: Instant) -> Result<(), 
         Some(Err(error)) if error.errno == Errno::ESTALE => {
             Err(Error::failed_precondition(format!(
                 "{error}; this node was fenced from the volume since it was mounted: stop the pods that use it, and stage \
-             it again"
+                 it again"
             )))
         }
         Some(Err(error)) => Err(error.into()),
