@@ -6,7 +6,7 @@ use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use serde_json::Value;
 use zeroize::Zeroizing;
@@ -18,7 +18,7 @@ use crate::agent::adopt;
 use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::{Content, Published, Target};
-use crate::model::volume::{Volume, VolumeMode};
+use crate::model::volume::{Volume, VolumeType};
 use crate::node::KUBELET_DIR;
 
 /// Where to read the publish context.
@@ -40,15 +40,11 @@ pub(super) struct SecretSource {
 
 impl SecretSource {
     /// The secret that the volume asks for, if there is a folder.
-    pub(super) fn secret_for(&self, target: &Target) -> Result<Option<NodeSecret>> {
-        let (Some(folder), Some(authentication)) = (&self.node_secrets, &target.authentication)
-        else {
+    pub(super) fn secret_for(&self, target: &Published) -> Result<Option<NodeSecret>> {
+        let (Some(folder), Some(name)) = (&self.node_secrets, target.secret_name()) else {
             return Ok(None);
         };
-        let (name, path) = (
-            authentication.secret(),
-            folder.join(authentication.secret()),
-        );
+        let path = folder.join(name);
         let content = std::fs::read(&path).with_context(|| path.display().to_string())?;
         let secret = NodeSecret::new(name, &Zeroizing::new(content));
         secret.map(Some).map_err(anyhow::Error::msg)
@@ -143,14 +139,15 @@ fn target_from_zvol(volume: &str, node_id: &str) -> Result<Target> {
     let known = found
         .volume
         .map_err(|why| anyhow!("{}: {why}", found.dataset))?;
-    ensure!(
-        known.is_zvol(),
-        "volume {volume} is a filesystem of this host, which is mounted without zvolt: \
-         mount -i -t zfs {} PATH",
-        found.dataset
-    );
-    local_target(&known, found.dataset)
-        .ok_or_else(|| anyhow!("the zvol of volume {volume} has no recorded identifiers"))
+    match known.spec.volume_type {
+        VolumeType::Block => local_target(&known, found.dataset)
+            .ok_or_else(|| anyhow!("the zvol of volume {volume} has no recorded identifiers")),
+        VolumeType::Filesystem => bail!(
+            "volume {volume} is a filesystem of this host, which is mounted without zvolt: \
+             mount -i -t zfs {} PATH",
+            found.dataset
+        ),
+    }
 }
 
 fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
@@ -165,13 +162,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         has_write_cache: false,
         namespace_uuid: status.device_uuid?,
         size_bytes: spec.capacity,
-        content: match spec.volume_mode {
-            VolumeMode::Block => Content::Raw,
-            VolumeMode::Filesystem => Content::Filesystem {
-                fs_type: spec.fs_type,
-                uuid: status.filesystem_uuid?,
-            },
-        },
+        content: Content::of(volume)?,
         read_only: ReadOnly::No,
         owner_node: spec.owner_node.clone(),
         dataset,

@@ -6,9 +6,10 @@
 //! volumes.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use super::status::{Kind, Refusal};
+use super::lock;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names;
 use crate::model::volume::Volume;
 use crate::store::{Change, Objects, Store};
@@ -49,7 +50,7 @@ impl AttachLimit {
             match change {
                 Change::Stored(volume) => self.update(&volume),
                 Change::Removed(handle) => {
-                    self.handles().remove(&handle);
+                    lock(&self.handles).remove(&handle);
                 }
             }
         }
@@ -58,8 +59,8 @@ impl AttachLimit {
     fn update(&self, volume: &Volume) {
         let handle = &volume.metadata.name;
         match self.is_attached(volume) {
-            true => self.handles().insert(handle.clone()),
-            false => self.handles().remove(handle),
+            true => lock(&self.handles).insert(handle.clone()),
+            false => lock(&self.handles).remove(handle),
         };
     }
 
@@ -69,25 +70,21 @@ impl AttachLimit {
     }
 
     /// Refuses a volume that would be one too many on this node.
-    pub(super) fn check(&self, volume: &Volume, host: &str) -> Result<(), Refusal> {
+    pub(super) fn check(&self, volume: &Volume, host: &str) -> Result<(), Error> {
         if host != self.host_nqn || self.is_attached(volume) {
             return Ok(());
         }
-        let count = self.handles().len();
+        let count = lock(&self.handles).len();
         if count < self.max_volumes {
             return Ok(());
         }
-        Err(Refusal::new(
-            Kind::ResourceExhausted,
+        Err(Error::new(
+            ErrorKind::ResourceExhausted,
             format!(
                 "node {} has {count} volumes, and may have {}: detach one first, or raise --max-volumes there",
                 self.node, self.max_volumes
             ),
         ))
-    }
-
-    fn handles(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -118,7 +115,7 @@ mod tests {
         }
         limit.update(&attached_to("node1", "c"));
         let refusal = limit.check(&volume("d"), &host).unwrap_err();
-        assert_eq!(refusal.kind, Kind::ResourceExhausted);
+        assert_eq!(refusal.kind, ErrorKind::ResourceExhausted);
         assert!(refusal.message.contains("node0 has 2"), "{refusal}");
         limit.check(&volume("d"), &other).unwrap();
         limit.check(&attached_to("node0", "a"), &host).unwrap();
@@ -146,7 +143,7 @@ mod tests {
         tokio::spawn(limit.clone().follow(store.clone()));
         let wait_for_count = async |count: usize| {
             let counted = async {
-                while limit.handles().len() != count {
+                while lock(&limit.handles).len() != count {
                     tokio::task::yield_now().await;
                 }
             };

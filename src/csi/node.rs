@@ -1,7 +1,6 @@
 //! The Node service. The kernel interfaces block, so each call runs on a blocking thread.
 
 use std::collections::HashMap;
-use std::mem::take;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,14 +18,13 @@ use zvolt_proto::csi::volume_usage::Unit;
 
 use super::admissions::{Admissions, Permit};
 use super::calls::{self, Calls, Work};
-use super::check::{self, Either};
+use super::check;
 use super::pod_waits::{PodCall, PodWaits};
-use super::status::{Kind, Refusal};
 use super::topology;
+use crate::model::error::{Error, ErrorKind};
+use crate::model::publish::Published;
 use crate::node::health::{HealthProblem, Severity};
-use crate::node::{
-    self, KubeletDir, Node, PublishRequest, PublishShare, StageRequest, StageShare, Stats,
-};
+use crate::node::{KubeletDir, Node, StageRequest, Stats};
 
 const CAPABILITIES: [Rpc; 6] = [
     Rpc::StageUnstageVolume,
@@ -53,7 +51,7 @@ impl NodeService {
     fn on_volume<T: Send + 'static>(
         &self,
         volume: String,
-        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let node = self.node.clone();
         let Some(admissions) = self.admissions.clone() else {
@@ -74,7 +72,7 @@ impl NodeService {
         admissions: &Arc<Admissions>,
         (volume, path, context): (String, PathBuf, HashMap<String, String>),
         caller: oneshot::Receiver<()>,
-        act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Refusal> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let (node, admissions) = (self.node.clone(), admissions.clone());
         Work::on_volume(volume.clone(), move |deadline| async move {
@@ -88,7 +86,7 @@ impl NodeService {
             let permit = tokio::select! {
                 biased;
                 permit = admissions.permit(&volume, &context, deadline) => permit?,
-                _ = caller => return Err(Refusal::new(Kind::Aborted, "the caller has gone")),
+                _ = caller => return Err(Error::aborted("the caller has gone")),
             };
             run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await
         })
@@ -117,7 +115,7 @@ impl NodeService {
     /// Runs `act` on a blocking thread, without a lock.
     fn read_only<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
+        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let node = self.node.clone();
         Work::read_only(|deadline| run_blocking(node, deadline, act))
@@ -134,8 +132,8 @@ async fn run_in_turn<T: Send + 'static>(
     admissions: Arc<Admissions>,
     volume: String,
     deadline: Instant,
-    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, node::Error> + Send + 'static,
-) -> Result<T, Refusal> {
+    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     let turn = admissions.turn(&volume, deadline).await?;
     let outcome = run_blocking(node, deadline, move |node, deadline| {
         let _turn = turn;
@@ -146,60 +144,24 @@ async fn run_in_turn<T: Send + 'static>(
     outcome
 }
 
-async fn run_blocking<T: Send + 'static, E: Into<Refusal> + Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     node: Arc<Node>,
     deadline: Instant,
-    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, E> + Send + 'static,
-) -> Result<T, Refusal> {
+    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     let span = Span::current();
     let done = tokio::task::spawn_blocking(move || span.in_scope(|| act(&node, deadline)));
-    let outcome = done.await.map_err(|error| calls::task_failed(&error))?;
-    outcome.map_err(Into::into)
+    done.await.map_err(|error| calls::task_failed(&error))?
 }
 
 fn stage(
     node: &Arc<Node>,
-    request: Either<StageRequest, StageShare>,
+    request: &StageRequest<Published>,
     deadline: Instant,
-) -> Result<(), node::Error> {
-    match request {
-        Either::Device(stage) => {
-            node.stage(&stage, deadline)?;
-            if !stage.target.other_portals.is_empty() {
-                node.clone().add_paths(stage);
-            }
-            Ok(())
-        }
-        Either::Share(stage) => node.stage_share(&stage, deadline),
-    }
-}
-
-fn publish(
-    node: &Node,
-    request: &Either<PublishRequest, PublishShare>,
-    deadline: Instant,
-) -> Result<(), node::Error> {
-    match request {
-        Either::Device(publish) => node.publish(publish, deadline),
-        Either::Share(publish) => node.publish_share(publish, deadline),
-    }
-}
-
-/// Stages the volume of a publish, which kubelet takes for staged.
-fn stage_again(
-    node: &Arc<Node>,
-    request: &Either<PublishRequest, PublishShare>,
-    deadline: Instant,
-) -> Result<(), node::Error> {
-    let request = match request {
-        Either::Device(publish) => Either::Device(publish.stage.clone()),
-        Either::Share(publish) => Either::Share(publish.stage.clone()),
-    };
-    match stage(node, request, deadline) {
-        // It is staged with the other access. The publish knows what to do about that.
-        Err(error) if error.kind() == node::ErrorKind::AlreadyExists => Ok(()),
-        outcome => outcome,
-    }
+) -> Result<(), Error> {
+    node.stage(request, deadline)?;
+    node.clone().add_paths(request);
+    Ok(())
 }
 
 fn to_i64(number: u64) -> i64 {
@@ -262,26 +224,23 @@ impl csi::node_server::Node for NodeService {
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
         let (_waiting, caller) = oneshot::channel();
         self.calls
-            .serve(request, |mut message| {
-                let (volume, path, _) = check::stage_without_context(&message, self.kubelet_dir())?;
+            .serve(request, |message| {
+                let call = check::StageCall::new(&message, self.kubelet_dir())?;
+                let volume = call.volume.clone();
                 let Some(admissions) = &self.admissions else {
-                    let request = check::stage(&message, self.kubelet_dir())?;
+                    let request = call.with_context(&message.publish_context, &message.secrets)?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
-                        stage(node, request, deadline).map(|()| csi::NodeStageVolumeResponse {})
+                        stage(node, &request, deadline).map(|()| csi::NodeStageVolumeResponse {})
                     }));
                 };
-                let asked = (volume, path, take(&mut message.publish_context));
-                Ok(self.when_admitted(
-                    admissions,
-                    asked,
-                    caller,
-                    move |node, mut permit, deadline| {
-                        message.publish_context = take(&mut permit.context);
-                        stage(node, check::stage(&message, node.kubelet_dir())?, deadline)?;
-                        permit.set_staged();
-                        Ok(csi::NodeStageVolumeResponse {})
-                    },
-                ))
+                let asked = (volume, call.staging_path.clone(), message.publish_context);
+                let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
+                    let request = call.with_context(&permit.context, &message.secrets)?;
+                    stage(node, &request, deadline)?;
+                    permit.set_staged();
+                    Ok(csi::NodeStageVolumeResponse {})
+                };
+                Ok(self.when_admitted(admissions, asked, caller, act))
             })
             .await
     }
@@ -314,32 +273,31 @@ impl csi::node_server::Node for NodeService {
         let pod_call = PodCall::of(request.get_ref());
         let answer = self
             .calls
-            .serve(request, |mut message| {
-                let (volume, [_, path], _) =
-                    check::publish_without_context(&message, self.kubelet_dir())?;
+            .serve(request, |message| {
+                let call = check::PublishCall::new(&message, self.kubelet_dir())?;
+                let volume = call.stage.volume.clone();
                 let Some(admissions) = &self.admissions else {
-                    let request = check::publish(&message, self.kubelet_dir())?;
+                    let request = call.with_context(&message.publish_context, &message.secrets)?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
-                        publish(node, &request, deadline)
-                            .map(|()| csi::NodePublishVolumeResponse {})
+                        node.publish(&request, deadline)?;
+                        Ok(csi::NodePublishVolumeResponse {})
                     }));
                 };
-                let asked = (volume, path, take(&mut message.publish_context));
-                Ok(self.when_admitted(
-                    admissions,
-                    asked,
-                    caller,
-                    move |node, mut permit, deadline| {
-                        message.publish_context = take(&mut permit.context);
-                        let request = check::publish(&message, node.kubelet_dir())?;
-                        if !permit.is_staged() {
-                            stage_again(node, &request, deadline)?;
-                            permit.set_staged();
+                let asked = (volume, call.target_path.clone(), message.publish_context);
+                let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
+                    let request = call.with_context(&permit.context, &message.secrets)?;
+                    if !permit.is_staged() {
+                        match stage(node, &request.stage, deadline) {
+                            // It is staged with the other access. The publish knows what to do about that.
+                            Err(error) if error.kind == ErrorKind::AlreadyExists => {}
+                            outcome => outcome?,
                         }
-                        publish(node, &request, deadline)?;
-                        Ok(csi::NodePublishVolumeResponse {})
-                    },
-                ))
+                        permit.set_staged();
+                    }
+                    node.publish(&request, deadline)?;
+                    Ok(csi::NodePublishVolumeResponse {})
+                };
+                Ok(self.when_admitted(admissions, asked, caller, act))
             })
             .await?;
         if let Some(call) = pod_call {

@@ -10,7 +10,8 @@ use super::authentication::Authentication;
 use super::names::is_node_id;
 use super::quote;
 use super::share::Share;
-use super::volume::FsType;
+use super::values::parse_variant;
+use super::volume::{FsType, Volume, VolumeMode};
 
 /// Where a node finds a volume, and what it must find there. None of it is secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +65,22 @@ pub enum Published {
 }
 
 impl Published {
+    /// The name of the secret with which the node authenticates, if it needs one.
+    pub fn secret_name(&self) -> Option<&str> {
+        match self {
+            Self::Device(target) => target.authentication.as_ref().map(Authentication::secret),
+            Self::Share(_) => None,
+        }
+    }
+
+    /// Whether the node may only read.
+    pub fn read_only(&self) -> ReadOnly {
+        match self {
+            Self::Device(target) => target.read_only,
+            Self::Share(target) => target.read_only,
+        }
+    }
+
     /// Parses a publish context. No value in it is trusted.
     pub fn from_context(context: &HashMap<String, String>) -> Result<Self, BadContext> {
         if !context.contains_key(NFS_PATH) {
@@ -116,6 +133,19 @@ pub enum Content {
     },
     /// Data of the workload, which gets the raw device.
     Raw,
+}
+
+impl Content {
+    /// What the zvol of a volume contains; `None` if its status lacks the UUID of its filesystem.
+    pub fn of(volume: &Volume) -> Option<Self> {
+        Some(match volume.spec.volume_mode {
+            VolumeMode::Block => Self::Raw,
+            VolumeMode::Filesystem => Self::Filesystem {
+                fs_type: volume.spec.fs_type,
+                uuid: volume.status.filesystem_uuid?,
+            },
+        })
+    }
 }
 
 /// An entry of the publish context that is missing or invalid.
@@ -187,23 +217,13 @@ impl Target {
 
     /// Parses a publish context. No value in it is trusted.
     pub fn from_context(context: &HashMap<String, String>) -> Result<Self, BadContext> {
-        let is_block = parse_entry(
-            context,
-            VOLUME_MODE,
-            "Filesystem or Block",
-            |mode| match mode {
-                "Filesystem" => Some(false),
-                "Block" => Some(true),
-                _ => None,
-            },
-        )?;
-        let content = if is_block {
-            Content::Raw
-        } else {
-            Content::Filesystem {
+        let content = match parse_entry(context, VOLUME_MODE, "Filesystem or Block", parse_variant)?
+        {
+            VolumeMode::Block => Content::Raw,
+            VolumeMode::Filesystem => Content::Filesystem {
                 fs_type: parse_entry(context, FS_TYPE, "ext4 or xfs", FsType::parse)?,
                 uuid: parse_entry(context, FILESYSTEM_UUID, "a UUID", |v| v.parse().ok())?,
-            }
+            },
         };
         Ok(Self {
             nqn: parse_entry(context, NQN, "an NQN of at most 223 bytes", |v| {

@@ -4,13 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use zvolt_kernel::block::{self, DevId};
+use zvolt_kernel::block::DevId;
 use zvolt_kernel::mount::Shown;
 
 use super::attach::nvme::refused;
 use super::kubelet::{self, Role};
-use super::observe::{PathState, Source};
-use super::{Error, ErrorKind, Node};
+use super::{Error, Node};
 use crate::ops::locks::Held;
 
 /// What a release does with a staging mount that no pod uses.
@@ -37,13 +36,14 @@ impl Node {
             .first()
             .filter(|_| staging_mount == StagingMount::Keep);
         if let Some(path) = in_the_way.next().or(kept) {
-            return Err(Error::new(
-                ErrorKind::FailedPrecondition,
-                format!("volume {volume} is still mounted on {}", path.display()),
-            ));
+            return Err(Error::failed_precondition(format!(
+                "volume {volume} is still mounted on {}",
+                path.display()
+            )));
         }
         // Else each attempt would leave another thread behind while the storage host is away.
         if self
+            .observer()
             .devices_of(volume)?
             .into_iter()
             .any(|device| self.flush_lock(device).is_none())
@@ -53,10 +53,9 @@ impl Node {
             if observed.is_cut_off() {
                 refused::delete_controllers(self, observed.all_controllers())?;
             }
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                format!("volume {volume} still has data that the storage host has not accepted"),
-            ));
+            return Err(Error::unavailable(format!(
+                "volume {volume} still has data that the storage host has not accepted"
+            )));
         }
         // Where kubelet's directory is mounted at several places, the others have copies, which go with this one.
         let mut ours = mounts.iter();
@@ -79,12 +78,10 @@ impl Node {
         let Some(mount_point) = self.paths.resolve_if_present(path)? else {
             return Ok(false);
         };
-        Ok(match self.observer().path_state(&mount_point)? {
-            PathState::Mount(mounted) | PathState::BoundDevice(mounted) => {
-                matches!(mounted.source, Source::Volume(found) if found.owner.is_volume(volume))
-            }
-            _ => false,
-        })
+        let state = self.observer().path_state(&mount_point)?;
+        Ok(state
+            .device()
+            .is_some_and(|m| m.of_volume(volume).is_some()))
     }
 
     /// The lock that a flush of the device holds; `None` while another one runs.
@@ -93,20 +90,10 @@ impl Node {
             .take(&format!("{}:{}", device.major, device.minor))
     }
 
-    /// The block devices of the volume.
-    fn devices_of(&self, volume: &str) -> Result<Vec<DevId>, Error> {
-        let mut devices = Vec::new();
-        for name in self.devices.blocks(volume) {
-            devices.extend(block::number(&self.config.roots.sys, &name)?);
-        }
-        let zvol = self.devices.zvols().find_by_handle(volume)?;
-        devices.extend(zvol.map(|zvol| zvol.id));
-        Ok(devices)
-    }
-
     /// Where the volume's filesystem is mounted, or its device node is bound.
     fn mounts_of(&self, volume: &str) -> Result<Vec<PathBuf>, Error> {
-        let (observer, devices) = (self.observer(), self.devices_of(volume)?);
+        let observer = self.observer();
+        let devices = observer.devices_of(volume)?;
         let mut mounts = Vec::new();
         for device in &devices {
             mounts.extend(observer.binds_of(*device)?);

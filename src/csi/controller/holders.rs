@@ -6,13 +6,12 @@
 use std::collections::HashMap;
 
 use super::list::size_of;
-use crate::csi::status::{Kind, Refusal};
 use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::Capability;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{self, node_of};
 use crate::model::publish::{Content, SharedTarget, Target};
-use crate::model::volume::VolumeType;
-use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode};
+use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
 use crate::store::time;
 
 /// A node, and how it wants to use a volume.
@@ -59,7 +58,7 @@ impl Consumer {
 }
 
 /// Checks that the node may have the volume in this way at this moment.
-pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Refusal> {
+pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Error> {
     let handle = &volume.metadata.name;
     check_capability(&consumer.capability, volume)?;
     check_ready(volume)?;
@@ -67,18 +66,15 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
     if let Some(same) = mapped.iter().find(|m| m.initiator_id == consumer.host) {
         let (mode, read_only) = access(same);
         if !consumer.has_access_of(same) {
-            return Err(Refusal::new(
-                Kind::AlreadyExists,
-                format!(
-                    "volume {handle} is published to node {} as {}, readonly={}: call ControllerUnpublishVolume first \
-                     to have it as {}, readonly={}",
-                    consumer.node,
-                    mode.as_str(),
-                    read_only.is_set(),
-                    consumer.capability.mode.as_str(),
-                    consumer.read_only.is_set()
-                ),
-            ));
+            return Err(Error::already_exists(format!(
+                "volume {handle} is published to node {} as {}, readonly={}: call ControllerUnpublishVolume first \
+                 to have it as {}, readonly={}",
+                consumer.node,
+                mode.as_str(),
+                read_only.is_set(),
+                consumer.capability.mode.as_str(),
+                consumer.read_only.is_set()
+            )));
         }
     }
     if let Some(refusal) = conflict(volume, consumer) {
@@ -92,13 +88,10 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
         .find(|host| **host != consumer.host && !volume.is_mapped(host));
     match still_fenced {
         None => Ok(()),
-        Some(host) => Err(Refusal::new(
-            Kind::FailedPrecondition,
-            format!(
-                "volume {handle} was published to node {}, which is still being fenced: try again when it is",
-                node_of(host)
-            ),
-        )),
+        Some(host) => Err(Error::failed_precondition(format!(
+            "volume {handle} was published to node {}, which is still being fenced: try again when it is",
+            node_of(host)
+        ))),
     }
 }
 
@@ -110,50 +103,48 @@ pub(super) fn blocker<'a>(volume: &'a Volume, consumer: &Consumer) -> Option<&'a
 }
 
 /// The refusal, if another node's access excludes this one's.
-pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Refusal> {
+pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Error> {
     let other = blocker(volume, consumer)?;
     let (mode, read_only) = access(other);
-    Some(Refusal::new(
-        Kind::FailedPrecondition,
-        format!(
-            "volume {handle} is published to node {holder} as {}, readonly={}, which cannot be shared with {}, \
-             readonly={}: call ControllerUnpublishVolume for {holder} first",
-            mode.as_str(),
-            read_only.is_set(),
-            consumer.capability.mode.as_str(),
-            consumer.read_only.is_set(),
-            handle = volume.metadata.name,
-            holder = other.node_name,
-        ),
-    ))
+    Some(Error::failed_precondition(format!(
+        "volume {handle} is published to node {holder} as {}, readonly={}, which cannot be shared with {}, \
+         readonly={}: call ControllerUnpublishVolume for {holder} first",
+        mode.as_str(),
+        read_only.is_set(),
+        consumer.capability.mode.as_str(),
+        consumer.read_only.is_set(),
+        handle = volume.metadata.name,
+        holder = other.node_name,
+    )))
 }
 
 /// Checks that the volume has the requested mode and filesystem.
-pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Result<(), Error> {
     let (handle, spec) = (&volume.metadata.name, &volume.spec);
     if capability.volume_mode != spec.volume_mode {
         let (asked, has) = match spec.volume_mode {
             VolumeMode::Filesystem => ("a raw device", "a filesystem"),
             VolumeMode::Block => ("a filesystem", "a raw device"),
         };
-        return Err(Refusal::invalid(format!(
+        return Err(Error::invalid(format!(
             "volume_capability asks for {asked}, but volume {handle} was made as {has}"
         )));
     }
     capability.check_type(spec.volume_type)?;
-    let fs_type = capability.fs_type.filter(|_| volume.is_zvol());
-    if let Some(asked) = fs_type.filter(|asked| *asked != spec.fs_type) {
-        return Err(Refusal::invalid(format!(
+    if let (Some(asked), Some(has)) = (capability.fs_type, volume.filesystem_on_zvol())
+        && asked != has
+    {
+        return Err(Error::invalid(format!(
             "volume_capability asks for {}, but the filesystem of volume {handle} is {}",
             asked.as_str(),
-            spec.fs_type.as_str()
+            has.as_str()
         )));
     }
     Ok(())
 }
 
 /// Refuses a volume that is not ready, and says why it is not.
-pub(super) fn check_ready(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_ready(volume: &Volume) -> Result<(), Error> {
     let is_ready = matches!(volume.status.state, State::Ready | State::ReadyToPublish);
     match is_ready && !volume.is_deleting() {
         true => Ok(()),
@@ -162,46 +153,39 @@ pub(super) fn check_ready(volume: &Volume) -> Result<(), Refusal> {
 }
 
 /// Refuses what would change an imported dataset in a way that its owner has not asked for, or make others depend on it.
-pub(super) fn check_not_imported(
-    volume: &Volume,
-    what: &str,
-    instead: &str,
-) -> Result<(), Refusal> {
+pub(super) fn check_not_imported(volume: &Volume, what: &str, instead: &str) -> Result<(), Error> {
     if !volume.is_imported() {
         return Ok(());
     }
-    Err(Refusal::new(
-        Kind::FailedPrecondition,
-        format!(
-            "volume {} is the imported {}, which {what}: {instead}",
-            volume.metadata.name, volume.spec.backend_path
-        ),
-    ))
+    Err(Error::failed_precondition(format!(
+        "volume {} is the imported {}, which {what}: {instead}",
+        volume.metadata.name, volume.spec.backend_path
+    )))
 }
 
-pub(super) fn not_ready(volume: &Volume) -> Refusal {
+pub(super) fn not_ready(volume: &Volume) -> Error {
     let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
     let (kind, why) = match volume.status.state {
-        _ if volume.is_deleting() => (Kind::FailedPrecondition, "it is being deleted"),
+        _ if volume.is_deleting() => (ErrorKind::FailedPrecondition, "it is being deleted"),
         State::Error => (
-            Kind::FailedPrecondition,
+            ErrorKind::FailedPrecondition,
             volume.why_not_ready().unwrap_or("see its Ready condition"),
         ),
         _ => (
-            Kind::Unavailable,
+            ErrorKind::Unavailable,
             volume
                 .why_not_ready()
                 .unwrap_or("its agent is still making it: try again"),
         ),
     };
-    Refusal::new(
+    Error::new(
         kind,
         format!("volume {handle} on {owner} is not ready: {why}"),
     )
 }
 
-pub(super) fn volume_not_found(handle: &str) -> Refusal {
-    Refusal::new(Kind::NotFound, format!("volume {handle} does not exist"))
+pub(super) fn volume_not_found(handle: &str) -> Error {
+    Error::not_found(format!("volume {handle} does not exist"))
 }
 
 /// The nodes that have the volume, or may still have it; the one that got it first comes first.
@@ -234,31 +218,23 @@ fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
     )
 }
 
-/// Whether `is_in` holds for the host, or for any host if none is given.
+/// Whether `is_in` holds for a host that has the volume or may still have it: for this one, or for any if none is given.
 pub(super) fn matches_host(
     volume: &Volume,
     host: Option<&str>,
     is_in: impl Fn(&Volume, &str) -> bool,
 ) -> bool {
-    match host {
-        Some(host) => is_in(volume, host),
-        None => {
-            let status = &volume.status;
-            let mapped = status
-                .mapped_initiators
-                .iter()
-                .map(|initiator| initiator.initiator_id.as_str());
-            let published = status.published_initiators.iter().map(String::as_str);
-            mapped.chain(published).any(|host| is_in(volume, host))
-        }
-    }
+    let status = &volume.status;
+    let mapped = status.mapped_initiators.iter().map(|m| &m.initiator_id);
+    let mut all = mapped.chain(&status.published_initiators);
+    all.any(|found| host.is_none_or(|host| host == found) && is_in(volume, found))
 }
 
 /// The publish context for the node, from the volume's status.
 pub(super) fn publish_context(
     volume: &Volume,
     consumer: &Consumer,
-) -> Result<HashMap<String, String>, Refusal> {
+) -> Result<HashMap<String, String>, Error> {
     match volume.spec.volume_type {
         VolumeType::Block => Ok(publish_target(volume, consumer)?.to_context()),
         VolumeType::Filesystem => Ok(publish_share(volume, consumer)?.to_context()),
@@ -266,7 +242,7 @@ pub(super) fn publish_context(
 }
 
 /// What the node needs to mount, taken from the volume's status.
-fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, Refusal> {
+fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, Error> {
     let admission = volume.shares().find(|a| a.initiator_id == consumer.host);
     let target = admission.and_then(|admission| {
         Some(SharedTarget {
@@ -280,15 +256,8 @@ fn publish_share(volume: &Volume, consumer: &Consumer) -> Result<SharedTarget, R
 }
 
 /// What the node needs to connect, taken from the volume's status.
-fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Refusal> {
+fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error> {
     let status = &volume.status;
-    let content = || match volume.spec.volume_mode {
-        VolumeMode::Block => Some(Content::Raw),
-        VolumeMode::Filesystem => Some(Content::Filesystem {
-            fs_type: volume.spec.fs_type,
-            uuid: status.filesystem_uuid?,
-        }),
-    };
     let target = || {
         let admissions = volume.namespaces();
         let admission = match admissions
@@ -310,7 +279,7 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Refusa
                 .collect(),
             namespace_uuid: admission.device_uuid?,
             size_bytes: size_of(volume),
-            content: content()?,
+            content: Content::of(volume)?,
             read_only: consumer.read_only,
             has_write_cache: volume.spec.volume_mode == VolumeMode::Block
                 && volume.has_write_cache(),
@@ -335,13 +304,10 @@ fn owner_for(volume: &Volume, consumer: &Consumer) -> String {
     }
 }
 
-fn incomplete_status(volume: &Volume, consumer: &Consumer) -> Refusal {
-    Refusal::new(
-        Kind::Internal,
-        format!(
-            "the status of volume {} lacks the placement for node {} (placements), portal (address:port), \
-             datasetPath or filesystemUUID: look at the agent's log on {}",
-            volume.metadata.name, consumer.node, volume.spec.owner_node
-        ),
-    )
+fn incomplete_status(volume: &Volume, consumer: &Consumer) -> Error {
+    Error::internal(format!(
+        "the status of volume {} lacks the placement for node {} (placements), portal (address:port), \
+         datasetPath or filesystemUUID: look at the agent's log on {}",
+        volume.metadata.name, consumer.node, volume.spec.owner_node
+    ))
 }

@@ -27,21 +27,22 @@ mod stranded;
 mod tests;
 mod validate;
 mod wait;
+mod wanted;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 pub use self::agent_metrics::AgentMetrics;
-#[cfg(debug_assertions)]
-pub(super) use self::create::WantedVolume;
 pub use self::direct::{Failover, serve_direct_attach};
 pub use self::owners::follow_owners;
 pub(super) use self::service::ControllerService;
 use self::wait::within;
+#[cfg(debug_assertions)]
+pub(super) use self::wanted::WantedVolume;
 use super::attach_limit::AttachLimit;
-use super::status::Refusal;
 use super::topology::Topology;
+use crate::model::error::Error;
 use crate::model::placement::{ANYWHERE, Reach};
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
@@ -54,6 +55,7 @@ pub(super) struct Controller<S> {
     config: ControllerConfig,
     reservations: place::Reservations,
     unanswered: stranded::Unanswered,
+    /// The volume limit of the node that this process serves.
     attach_limit: Option<Arc<AttachLimit>>,
     journal: Journal,
 }
@@ -88,46 +90,41 @@ impl ControllerConfig {
 }
 
 impl<S: Store> Controller<S> {
-    pub(super) fn new(store: Arc<S>, config: ControllerConfig, journal: Journal) -> Self {
+    pub(super) fn new(
+        store: Arc<S>,
+        config: ControllerConfig,
+        attach_limit: Option<Arc<AttachLimit>>,
+        journal: Journal,
+    ) -> Self {
         Self {
             store,
             config,
             reservations: place::Reservations::default(),
             unanswered: stranded::Unanswered::default(),
-            attach_limit: None,
+            attach_limit,
             journal,
         }
     }
 
-    /// Adds the volume limit of the node that this process serves.
-    pub(super) fn with_attach_limit(self, attach_limit: Option<Arc<AttachLimit>>) -> Self {
-        Self {
-            attach_limit,
-            ..self
-        }
+    fn timeline(&self, call: &'static str, subject: &str) -> Timeline {
+        Timeline::start(call, subject, Some(&self.journal))
     }
 
-    fn check_attach_limit(&self, volume: &Volume, host: &str) -> Result<(), Refusal> {
-        match &self.attach_limit {
-            Some(limit) => limit.check(volume, host),
-            None => Ok(()),
-        }
-    }
-
-    async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Refusal> {
+    async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Error> {
         let nodes = within(deadline, self.store.storage_nodes().list()).await?;
         Ok(nodes.objects)
     }
 
     /// The volume, or NotFound.
-    async fn find_volume(&self, handle: &str, deadline: Instant) -> Result<Volume, Refusal> {
+    async fn find_volume(&self, handle: &str, deadline: Instant) -> Result<Volume, Error> {
         within(deadline, self.store.volumes().get(handle))
             .await?
             .ok_or_else(|| holders::volume_not_found(handle))
     }
 }
 
-/// Ends the timeline with the outcome of its call.
-fn finish<T>(timeline: Timeline, outcome: &Result<T, Refusal>) {
+/// Ends the timeline with the outcome of its call, and returns that.
+fn finish<T>(timeline: Timeline, outcome: Result<T, Error>) -> Result<T, Error> {
     timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
+    outcome
 }

@@ -2,14 +2,15 @@
 //! it never promises the same space twice. If two controllers do, the agent refuses one of the volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tokio::time::timeout_at;
 
 use super::Controller;
 use super::wait::within;
-use crate::csi::status::{Kind, Refusal};
+use crate::csi::lock;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::placement::{self, Allocated, Claim, Demand, Placement, PlacementError};
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
@@ -39,8 +40,7 @@ pub(super) struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        claims.remove(&self.volume);
+        lock(&self.claims).remove(&self.volume);
     }
 }
 
@@ -51,11 +51,10 @@ impl<S: Store> Controller<S> {
         volume: &str,
         demand: &Demand<'_>,
         deadline: Instant,
-    ) -> Result<Reservation, Refusal> {
+    ) -> Result<Reservation, Error> {
         let Ok(_placing) = timeout_at(deadline.into(), self.reservations.placing.lock()).await
         else {
-            return Err(Refusal::new(
-                Kind::DeadlineExceeded,
+            return Err(Error::deadline_exceeded(
                 "other volumes are still being placed: try again",
             ));
         };
@@ -67,15 +66,15 @@ impl<S: Store> Controller<S> {
         let place = match self.unreported_pool(&nodes, demand) {
             Some(place) => place,
             None => choose_pool(&nodes, &agents, &claims, demand).map_err(|error| {
-                let refusal = Refusal::from(error);
+                let refusal = Error::from(error);
                 match demand.node {
-                    Some(_) if refusal.kind == Kind::ResourceExhausted => Refusal::new(
+                    Some(_) if refusal.kind == ErrorKind::ResourceExhausted => Error::new(
                         refusal.kind,
                         format!("a copy stays in its source's pool: {refusal}"),
                     ),
                     // The source exists, so that its pool cannot be found is not the caller's mistake.
-                    Some(_) if refusal.kind == Kind::InvalidArgument => {
-                        Refusal::new(Kind::Unavailable, refusal.message)
+                    Some(_) if refusal.kind == ErrorKind::InvalidArgument => {
+                        Error::unavailable(refusal.message)
                     }
                     _ => refusal,
                 }
@@ -99,10 +98,7 @@ impl<S: Store> Controller<S> {
             allocated: Allocated::Nothing,
         };
         let claims = self.reservations.claims.clone();
-        claims
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(volume.to_owned(), claim);
+        lock(&claims).insert(volume.to_owned(), claim);
         let pool = reported_pool(&nodes, &place.node, &place.pool);
         Ok(Reservation {
             pool_guid: pool.map(|pool| pool.guid.clone()),
@@ -121,15 +117,9 @@ impl<S: Store> Controller<S> {
     pub(super) async fn pools_and_claims(
         &self,
         deadline: Instant,
-    ) -> Result<(Vec<StorageNode>, Vec<Claim>), Refusal> {
+    ) -> Result<(Vec<StorageNode>, Vec<Claim>), Error> {
         // The reservations are read before the list: one that ends in between has its volume in the list.
-        let reserved = {
-            let claims = &self.reservations.claims;
-            claims
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone()
-        };
+        let reserved = lock(&self.reservations.claims).clone();
         let nodes = self.storage_nodes(deadline).await?;
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
         let mut claims: Vec<_> = volumes.iter().map(Claim::of).collect();
@@ -166,9 +156,9 @@ impl<S: Store> Controller<S> {
     }
 
     /// Adds the pools that do exist to the refusal.
-    pub(super) async fn with_known_pools(&self, refusal: Refusal, deadline: Instant) -> Refusal {
+    pub(super) async fn with_known_pools(&self, refusal: Error, deadline: Instant) -> Error {
         match self.storage_nodes(deadline).await {
-            Ok(nodes) => Refusal::new(
+            Ok(nodes) => Error::new(
                 refusal.kind,
                 format!("{refusal}; there is {}", placement::list_pools(&nodes)),
             ),
@@ -209,9 +199,8 @@ pub(super) fn reported_pool<'a>(
     host.status.pools.iter().find(|found| found.name == pool)
 }
 
-fn no_agent() -> Refusal {
-    Refusal::new(
-        Kind::Unavailable,
+fn no_agent() -> Error {
+    Error::unavailable(
         "no agent has reported its pools: start `zvolt agent` on a storage host, in this controller's namespace, \
          and see its log",
     )

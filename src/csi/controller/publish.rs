@@ -9,13 +9,13 @@ use super::holders::{
 };
 use super::wait::{wait_until, within, write};
 use super::{Controller, finish};
-use crate::csi::status::{Kind, Refusal};
+use crate::model::error::{Error, ErrorKind};
 use crate::model::event;
 use crate::model::names;
 use crate::model::quote;
 use crate::model::volume::{DirectAdmission, MAPPED_INITIATORS, MappedInitiator, State, Volume};
 use crate::ops::Timeline;
-use crate::store::{Objects, Store, Watch};
+use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
     /// Admits the node, and returns the publish context. For a read-only node, the agent makes the target refuse
@@ -25,50 +25,41 @@ impl<S: Store> Controller<S> {
         handle: &str,
         consumer: &Consumer,
         deadline: Instant,
-    ) -> Result<HashMap<String, String>, Refusal> {
-        let mut timeline = Timeline::start("ControllerPublishVolume", handle, Some(&self.journal));
-        let mut watch = self.store.volumes().watch(Some(handle));
+    ) -> Result<HashMap<String, String>, Error> {
+        let mut timeline = self.timeline("ControllerPublishVolume", handle);
         let outcome = self
-            .run_publish(&mut timeline, &mut watch, handle, consumer, deadline)
+            .run_publish(&mut timeline, handle, consumer, deadline)
             .await;
-        finish(timeline, &outcome);
-        publish_context(&outcome?, consumer)
+        publish_context(&finish(timeline, outcome)?, consumer)
     }
 
     async fn run_publish(
         &self,
         timeline: &mut Timeline,
-        watch: &mut Watch<Volume>,
         handle: &str,
         consumer: &Consumer,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
+        let watch = &mut self.store.volumes().watch(Some(handle));
         let (node, host) = (&consumer.node, &consumer.host);
         let mut volume = self.find_volume(handle, deadline).await?;
         if !self.config.has_consumer(node) {
-            return Err(Refusal::new(
-                Kind::NotFound,
-                format!(
-                    "node {} is not among the consumers of this storage: add it by --consumer",
-                    quote(node)
-                ),
-            ));
+            return Err(Error::not_found(format!(
+                "node {} is not among the consumers of this storage: add it by --consumer",
+                quote(node)
+            )));
         }
         self.check_publish(&volume, consumer)?;
         if !volume.is_mapped(host) && volume.is_published(host) {
             // An earlier unpublish of this node has timed out: its fence must be complete before the node is admitted
             // again.
             let what = format!("has not been taken from node {node}, which is still being fenced,");
-            let fenced = wait_until(
-                watch,
-                Some(volume),
-                deadline,
-                &what,
-                |volume| match volume {
-                    Some(volume) => (!volume.is_published(host)).then(|| Ok(volume.clone())),
-                    None => Some(Err(volume_not_found(handle))),
-                },
-            );
+            let fenced = wait_until(watch, Some(volume), deadline, &what, |volume| {
+                let Some(volume) = volume else {
+                    return Some(Err(volume_not_found(handle)));
+                };
+                (!volume.is_published(host)).then(|| Ok(volume.clone()))
+            });
             volume = timeline.wait("volume.await-fenced", fenced).await?;
         }
         let is_new_mapping = !volume.is_mapped(host);
@@ -94,7 +85,7 @@ impl<S: Store> Controller<S> {
         });
         let outcome = timeline.wait("volume.await-admitted", admitted).await;
         match outcome {
-            Err(refusal) if is_new_mapping && refusal.kind == Kind::FailedPrecondition => {
+            Err(refusal) if is_new_mapping && refusal.kind == ErrorKind::FailedPrecondition => {
                 // The node was not admitted: its mapping must not keep other nodes out.
                 if let Err(error) = self.unmap_unadmitted(handle, host, deadline).await {
                     tracing::warn!(volume = handle, node, %error, "the node that was not admitted could not be unmapped: call ControllerUnpublishVolume");
@@ -112,25 +103,22 @@ impl<S: Store> Controller<S> {
         handle: &str,
         node: Option<&str>,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
-        let mut timeline =
-            Timeline::start("ControllerUnpublishVolume", handle, Some(&self.journal));
-        let mut watch = self.store.volumes().watch(Some(handle));
+    ) -> Result<(), Error> {
+        let mut timeline = self.timeline("ControllerUnpublishVolume", handle);
         let outcome = self
-            .run_unpublish(&mut timeline, &mut watch, handle, node, deadline)
+            .run_unpublish(&mut timeline, handle, node, deadline)
             .await;
-        finish(timeline, &outcome);
-        outcome
+        finish(timeline, outcome)
     }
 
     async fn run_unpublish(
         &self,
         timeline: &mut Timeline,
-        watch: &mut Watch<Volume>,
         handle: &str,
         node: Option<&str>,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
+        let watch = &mut self.store.volumes().watch(Some(handle));
         let host = node.map(names::host_nqn);
         let host = host.as_deref();
         let Some(mut volume) = within(deadline, self.store.volumes().get(handle)).await? else {
@@ -152,8 +140,7 @@ impl<S: Store> Controller<S> {
             // An ending admission is waited for. If direct attach is turned off before its fence, the retry makes that.
             let must_end = |volume: &Volume, host: &str| {
                 let direct = self.direct_admission(volume, host);
-                (volume.is_mapped(host) || volume.is_published(host))
-                    && direct.is_none_or(|direct| direct.ending)
+                direct.is_none_or(|direct| direct.ending)
             };
             let is_left = volume.is_some_and(|v| matches_host(v, host, must_end));
             (!is_left).then_some(Ok(()))
@@ -173,14 +160,17 @@ impl<S: Store> Controller<S> {
     }
 
     /// Checks whether the node may have the volume now. If another node keeps it out, an event of the volume says so.
-    fn check_publish(&self, volume: &Volume, consumer: &Consumer) -> Result<(), Refusal> {
+    fn check_publish(&self, volume: &Volume, consumer: &Consumer) -> Result<(), Error> {
         check_publish(volume, consumer).inspect_err(|refusal| {
             if conflict(volume, consumer).as_ref() == Some(refusal) {
                 let event = event::access_denied(volume, &consumer.node, &refusal.message);
                 self.store.publish_event(event);
             }
         })?;
-        self.check_attach_limit(volume, &consumer.host)
+        match &self.attach_limit {
+            Some(limit) => limit.check(volume, &consumer.host),
+            None => Ok(()),
+        }
     }
 
     /// Adds the node to `mappedInitiators`. The check is repeated for every state on which the write is based.
@@ -189,7 +179,7 @@ impl<S: Store> Controller<S> {
         mut volume: Volume,
         consumer: &Consumer,
         deadline: Instant,
-    ) -> Result<Volume, Refusal> {
+    ) -> Result<Volume, Error> {
         let handle = volume.metadata.name.clone();
         loop {
             self.check_publish(&volume, consumer)?;
@@ -198,13 +188,10 @@ impl<S: Store> Controller<S> {
             }
             if volume.is_published(&consumer.host) {
                 // Another controller has unpublished it meanwhile. The admission that the status has is about to end.
-                return Err(Refusal::new(
-                    Kind::Aborted,
-                    format!(
-                        "volume {handle} was published to node {}, which is still being fenced: try again",
-                        consumer.node
-                    ),
-                ));
+                return Err(Error::aborted(format!(
+                    "volume {handle} was published to node {}, which is still being fenced: try again",
+                    consumer.node
+                )));
             }
             volume.status.mapped_initiators.push(consumer.mapping());
             match self.write_mappings(volume, deadline).await? {
@@ -219,7 +206,7 @@ impl<S: Store> Controller<S> {
         &self,
         volume: Volume,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         let volumes = self.store.volumes();
         let written = volumes.update_status_field(volume, MAPPED_INITIATORS);
         write(deadline, written).await
@@ -232,7 +219,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         host: &str,
         deadline: Instant,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Error> {
         loop {
             let found = within(deadline, self.store.volumes().get(handle)).await?;
             let Some(mut volume) = found.filter(|v| {
@@ -256,7 +243,7 @@ impl<S: Store> Controller<S> {
         handle: &str,
         host: Option<&str>,
         deadline: Instant,
-    ) -> Result<Option<Volume>, Refusal> {
+    ) -> Result<Option<Volume>, Error> {
         loop {
             let Some(mut volume) = within(deadline, self.store.volumes().get(handle)).await? else {
                 return Ok(None);

@@ -15,7 +15,7 @@ use crate::model::names;
 use crate::model::publish::SharedTarget;
 use crate::node::attach::Stage;
 use crate::node::paths::MountPoint;
-use crate::node::{Error, ErrorKind, Node, StageShare};
+use crate::node::{Error, ErrorKind, Node};
 use crate::ops::bounded::bounded;
 use crate::ops::turns::Turn;
 
@@ -25,7 +25,7 @@ const CLIENT_TURN: Duration = Duration::from_secs(1);
 const CONNECTIONS: &str = "nconnect=4";
 
 /// Mounts the volume on the staging path. The wait for the server ends at the deadline.
-pub(super) fn mount(stage: &Stage<'_, StageShare>) -> Result<(), Error> {
+pub(super) fn mount(stage: &Stage<'_, SharedTarget>) -> Result<(), Error> {
     let (request, staging, deadline) = (stage.request, &stage.staging, stage.deadline);
     let SharedTarget { server, share, .. } = &request.target;
     let source = source_of(*server, &share.path());
@@ -96,26 +96,22 @@ pub(crate) fn ask_server(staging: &MountPoint, deadline: Instant) -> Result<(), 
     })?;
     match answer {
         Some(Ok(())) => Ok(()),
-        Some(Err(error)) if error.errno == Errno::ESTALE => Err(Error::new(
-            ErrorKind::FailedPrecondition,
-            format!(
+        Some(Err(error)) if error.errno == Errno::ESTALE => {
+            Err(Error::failed_precondition(format!(
                 "{error}; this node was fenced from the volume since it was mounted: stop the pods that use it, and stage \
                  it again"
-            ),
-        )),
+            )))
+        }
         Some(Err(error)) => Err(error.into()),
         None => Err(no_answer(&staging.path)),
     }
 }
 
 fn no_answer(path: &Path) -> Error {
-    Error::new(
-        ErrorKind::DeadlineExceeded,
-        format!(
-            "the NFS server of {} does not answer: is the storage host up and reachable?",
-            path.display()
-        ),
-    )
+    Error::deadline_exceeded(format!(
+        "the NFS server of {} does not answer: is the storage host up and reachable?",
+        path.display()
+    ))
 }
 
 fn source_of(server: SocketAddr, path: &str) -> String {

@@ -15,7 +15,7 @@ use crate::node::attach::Stage;
 use crate::node::attach::block::stage::StagedDevice;
 use crate::node::attach::block::stage_plan::Step;
 use crate::node::devices::Waiter;
-use crate::node::observe::DeviceKind;
+use crate::node::observe::{DeviceKind, any_live};
 use crate::node::{Error, ErrorKind, Node};
 use crate::ops::{self, RunError, Step as _, Timeline};
 
@@ -100,7 +100,7 @@ impl<'a> StageRun<'a> {
         match timeline.step("fabrics.disconnect", delete) {
             Ok(()) => cause,
             Err(undo) => Error::new(
-                cause.kind(),
+                cause.kind,
                 format!(
                     "{cause}; and {controller}, made by this call, could not be deleted: {undo}"
                 ),
@@ -116,7 +116,7 @@ impl<'a> StageRun<'a> {
             if controllers.is_empty() {
                 return self.connect(node, deadline);
             }
-            if controllers.iter().any(|c| c.state == "live") {
+            if any_live(&controllers) {
                 return Ok(());
             }
             if !self.controller_events.wait(deadline) {
@@ -124,14 +124,11 @@ impl<'a> StageRun<'a> {
                     .iter()
                     .map(|c| format!("{} is {}", c.name, c.state))
                     .collect();
-                return Err(Error::new(
-                    ErrorKind::DeadlineExceeded,
-                    format!(
-                        "{} and did not come back: is the storage host at {} up and reachable?",
-                        states.join(", "),
-                        self.stage.request.target.portal
-                    ),
-                ));
+                return Err(Error::deadline_exceeded(format!(
+                    "{} and did not come back: is the storage host at {} up and reachable?",
+                    states.join(", "),
+                    self.stage.request.target.portal
+                )));
             }
         }
     }
@@ -159,7 +156,7 @@ impl<'a> StageRun<'a> {
         for portal in &target.other_portals {
             match &connected {
                 Err(error)
-                    if error.kind() == ErrorKind::Unavailable
+                    if error.kind == ErrorKind::Unavailable
                         && !self.must_retry_connect
                         && Instant::now() < deadline =>
                 {
@@ -195,8 +192,7 @@ impl<'a> StageRun<'a> {
                     self.nr_io_queues = Some(fewer);
                     self.must_retry_connect = true;
                 }
-                Err(Error::new(
-                    ErrorKind::Unavailable,
+                Err(Error::unavailable(
                     self.explain_connect_error(&error, portal),
                 ))
             }
@@ -253,11 +249,8 @@ impl<'a> StageRun<'a> {
             if !rescanned {
                 // A live controller may have missed the target's event about a new or changed namespace.
                 rescanned = true;
-                for controller in node.devices.controllers(&self.stage.request.target.nqn)? {
-                    if controller.state == "live" {
-                        nvme::rescan(&node.config.roots.sys, &controller.name)?;
-                    }
-                }
+                let controllers = node.devices.controllers(&self.stage.request.target.nqn)?;
+                node.observer().rescan(&controllers)?;
             }
             if !self.namespace_events.wait(deadline) {
                 return Err(self.missing_namespace_error(problem));
@@ -286,14 +279,11 @@ impl<'a> StageRun<'a> {
             let what = format!("the namespace of {}", target.nqn);
             return self.device.expected.refuse(Path::new(&what), &problem);
         }
-        Error::new(
-            ErrorKind::DeadlineExceeded,
-            format!(
-                "connected to {}, but no namespace with UUID {} appeared: on the storage host, read \
-                 /sys/kernel/config/nvmet/subsystems/{}/namespaces/*/enable",
-                target.nqn, target.namespace_uuid, target.nqn
-            ),
-        )
+        Error::deadline_exceeded(format!(
+            "connected to {}, but no namespace with UUID {} appeared: on the storage host, read \
+             /sys/kernel/config/nvmet/subsystems/{}/namespaces/*/enable",
+            target.nqn, target.namespace_uuid, target.nqn
+        ))
     }
 
     /// When a pooled volume has left this node and comes back at once, its old device may still exist for a moment, though it
@@ -303,7 +293,7 @@ impl<'a> StageRun<'a> {
         loop {
             match self.device.verify() {
                 Err(error)
-                    if error.kind() == ErrorKind::Unavailable
+                    if error.kind == ErrorKind::Unavailable
                         && self.namespace_events.wait(patience) =>
                 {
                     self.await_namespace(node, deadline)?;
@@ -319,9 +309,7 @@ impl<'a> StageRun<'a> {
         let limits = node.devices.request_limits();
         let limited = limits.limit(&block, &self.namespace_events, deadline);
         limited.map_err(|error| match error.errno {
-            Errno::ETIMEDOUT | Errno::EAGAIN => {
-                Error::new(ErrorKind::DeadlineExceeded, error.to_string())
-            }
+            Errno::ETIMEDOUT | Errno::EAGAIN => Error::deadline_exceeded(error.to_string()),
             _ => error.into(),
         })
     }

@@ -8,8 +8,9 @@ use super::block::stage::{StagedDevice, observe};
 use super::block::stage_plan::{self, StageState, Step};
 use super::nvme::disconnect;
 use super::{Attach, Publish, Stage};
+use crate::model::publish::Target;
 use crate::node::observe::DeviceKind;
-use crate::node::{Error, ErrorKind, StageRequest};
+use crate::node::{Error, StageRequest};
 use crate::ops::{self, Timeline};
 use crate::zvols::Opened;
 
@@ -18,7 +19,7 @@ use plan::ZvolStep;
 pub(crate) struct Zvol;
 
 impl Attach for Zvol {
-    type Request = StageRequest;
+    type Target = Target;
     type Observed = StageState;
     type Step = Step<ZvolStep>;
 
@@ -61,13 +62,10 @@ impl Attach for Zvol {
 fn await_zvol(stage: &Stage<'_>) -> Result<Opened, Error> {
     let (zvols, dataset) = (stage.node.devices.zvols(), &stage.request.target.dataset);
     zvols.wait_for(dataset, stage.deadline)?.ok_or_else(|| {
-        Error::new(
-            ErrorKind::DeadlineExceeded,
-            format!(
-                "no device of zvol {dataset} has appeared on this host: is its pool imported (zpool list), and \
-                 is volmode dev (zfs get volmode {dataset})?"
-            ),
-        )
+        Error::deadline_exceeded(format!(
+            "no device of zvol {dataset} has appeared on this host: is its pool imported (zpool list), and \
+             is volmode dev (zfs get volmode {dataset})?"
+        ))
     })
 }
 
