@@ -8,10 +8,10 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use super::lock;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::names;
 use crate::model::volume::Volume;
+use crate::ops::Locked as _;
 use crate::store::{Change, Objects, Store};
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl AttachLimit {
             match change {
                 Change::Stored(volume) => self.update(&volume),
                 Change::Removed(handle) => {
-                    lock(&self.handles).remove(&handle);
+                    self.handles.locked().remove(&handle);
                 }
             }
         }
@@ -59,8 +59,8 @@ impl AttachLimit {
     fn update(&self, volume: &Volume) {
         let handle = &volume.metadata.name;
         match self.is_attached(volume) {
-            true => lock(&self.handles).insert(handle.clone()),
-            false => lock(&self.handles).remove(handle),
+            true => self.handles.locked().insert(handle.clone()),
+            false => self.handles.locked().remove(handle),
         };
     }
 
@@ -74,7 +74,7 @@ impl AttachLimit {
         if host != self.host_nqn || self.is_attached(volume) {
             return Ok(());
         }
-        let count = lock(&self.handles).len();
+        let count = self.handles.locked().len();
         if count < self.max_volumes {
             return Ok(());
         }
@@ -143,7 +143,7 @@ mod tests {
         tokio::spawn(limit.clone().follow(store.clone()));
         let wait_for_count = async |count: usize| {
             let counted = async {
-                while lock(&limit.handles).len() != count {
+                while limit.handles.locked().len() != count {
                     tokio::task::yield_now().await;
                 }
             };

@@ -45,8 +45,8 @@ pub(super) enum Work<T> {
     /// There is nothing left to do, and this is the answer.
     Done(T),
     Start {
-        /// What to lock, as messages name it: `volume pvc-1`. `None` for work that only reads.
-        lock: Option<String>,
+        /// What to lock, as messages name it: `volume pvc-1`. Empty for work that only reads.
+        locks: Vec<String>,
         start: StartWork<T>,
     },
 }
@@ -79,7 +79,15 @@ impl<T> Work<T> {
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        Self::start(Some(format!("path {}", path.display())), start)
+        Self::start(None, start).and_on_path(path)
+    }
+
+    /// Also excludes other work on this path.
+    pub(super) fn and_on_path(mut self, path: &Path) -> Self {
+        if let Self::Start { locks, .. } = &mut self {
+            locks.push(format!("path {}", path.display()));
+        }
+        self
     }
 
     /// Only reads, and locks nothing.
@@ -95,7 +103,7 @@ impl<T> Work<T> {
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         Self::Start {
-            lock,
+            locks: Vec::from_iter(lock),
             start: Box::new(|deadline| Box::pin(start(deadline))),
         }
     }
@@ -156,13 +164,13 @@ impl Calls {
         async {
             let (outcome, effect) = match start(message) {
                 Ok(Work::Done(answer)) => (Ok(answer), Effect::ReadOnly),
-                Ok(Work::Start { lock, start }) => {
+                Ok(Work::Start { locks, start }) => {
                     let deadlines = Deadlines::new(received, timeout);
-                    let effect = match lock {
+                    let effect = match locks.first() {
                         Some(_) => Effect::Change,
                         None => Effect::ReadOnly,
                     };
-                    (self.run(method, lock, deadlines, start).await, effect)
+                    (self.run(method, &locks, deadlines, start).await, effect)
                 }
                 Err(refusal) => (Err(refusal), Effect::Change),
             };
@@ -183,35 +191,33 @@ impl Calls {
         });
     }
 
-    /// Runs the work in a task of its own. The task keeps the lock until the work has ended, also after the client has
+    /// Runs the work in a task of its own. The task keeps the locks until the work has ended, also after the client has
     /// disconnected or was told that the deadline has passed.
     async fn run<T: Send + 'static>(
         &self,
         method: &str,
-        lock: Option<String>,
+        locks: &[String],
         deadlines: Deadlines,
         start: StartWork<T>,
     ) -> Result<T, Error> {
-        let guard = match &lock {
-            Some(lock) => Some(self.locks.take(lock).ok_or_else(|| {
-                Error::aborted(format!(
-                    "another call for {lock} is running: try again when it has ended"
-                ))
-            })?),
-            None => None,
+        let take = |lock: &String| {
+            let busy =
+                || format!("another call for {lock} is running: try again when it has ended");
+            self.locks.take(lock).ok_or_else(|| Error::aborted(busy()))
         };
+        let held = locks.iter().map(take).collect::<Result<Vec<_>, _>>()?;
         let work = start(deadlines.work);
         let running = self.running.clone();
         let task = tokio::spawn(
             async move {
-                let _guards = (guard, running);
+                let _guards = (held, running);
                 work.await
             }
             .instrument(Span::current()),
         );
         match timeout_at(deadlines.answer.into(), task).await {
             Ok(ended) => ended.unwrap_or_else(|error| Err(task_failed(&error))),
-            Err(_) => Err(Error::deadline_exceeded(match lock {
+            Err(_) => Err(Error::deadline_exceeded(match locks.first() {
                 Some(lock) => format!(
                     "{method} for {lock} has not ended in time and goes on: a retry gets ABORTED until it has, \
                      then finds out what is left to do"
@@ -408,6 +414,22 @@ mod tests {
         call(&calls, "1S", Work::read_only(|_| async { Ok(()) }))
             .await
             .expect("reads take no lock");
+    }
+
+    #[tokio::test]
+    async fn work_on_a_path_excludes_only_other_work_on_that_path() {
+        let (calls, _ended) = calls();
+        let (_free, stuck) = tokio::sync::oneshot::channel::<()>();
+        let unpublish = Work::on_path(Path::new("/a"), |_| async move {
+            let _ = stuck.await;
+            Ok(())
+        });
+        call(&calls, "50m", unpublish).await.unwrap_err();
+        let publish =
+            |path| Work::on_volume("v".into(), |_| async { Ok(()) }).and_on_path(Path::new(path));
+        let refused = call(&calls, "1S", publish("/a")).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Aborted);
+        call(&calls, "1S", publish("/b")).await.unwrap();
     }
 
     #[tokio::test]

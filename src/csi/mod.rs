@@ -23,12 +23,5 @@ mod tests;
 pub mod topology;
 pub mod trace;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use admissions::NodeChannel;
 pub use controller::{AgentMetrics, Failover, follow_owners, serve_direct_attach};
-
-/// Takes a lock, also one whose last holder has panicked.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -75,7 +75,8 @@ impl NodeService {
         act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
         let (node, admissions) = (self.node.clone(), admissions.clone());
-        Work::on_volume(volume.clone(), move |deadline| async move {
+        let locked_path = path.clone();
+        let work = Work::on_volume(volume.clone(), move |deadline| async move {
             if !admissions.is_connected() {
                 let volume = volume.clone();
                 let is_done = move |node: &Arc<Node>, _| node.has_volume_at(&volume, &path);
@@ -89,7 +90,9 @@ impl NodeService {
                 _ = caller => return Err(Error::aborted("the caller has gone")),
             };
             run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await
-        })
+        });
+        // An unpublish whose caller has gone may still be about to unmount this path.
+        work.and_on_path(&locked_path)
     }
 
     /// With direct attach, the pod's data is written first. That can take long, so only the pod's path is locked meanwhile: kubelet
@@ -105,6 +108,7 @@ impl NodeService {
         };
         let node = self.node.clone();
         Work::on_path(&path.clone(), move |deadline| async move {
+            let _unpublishing = admissions.begin_unpublish(&volume);
             let id = volume.clone();
             let write = move |node: &Arc<Node>, deadline| node.write_back(&id, &path, deadline);
             run_blocking(node.clone(), deadline, write).await?;

@@ -20,8 +20,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::Stream;
 
-use super::lock;
 use super::socket::{Endpoint, Error, ListeningSocket};
+use crate::ops::Locked as _;
 
 /// Pause after a failed accept(2). It fails at once while the process has no free file descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
@@ -115,7 +115,7 @@ impl RecreatedSocket {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0.state)
+        self.0.state.locked()
     }
 }
 

@@ -157,7 +157,7 @@ impl<'a> Subsystem<'a> {
             Self::Pool { pool, .. } | Self::Volume { pool, .. } | Self::Readers { pool, .. } => {
                 Some(*pool)
             }
-            _ => None,
+            Self::Format1Volume { .. } | Self::Format1Pooled { .. } => None,
         }
     }
 }

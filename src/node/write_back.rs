@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,9 @@ use zvolt_kernel::{SysError, nfsd, nvme};
 
 use super::observe::{Attachment, PathState};
 use super::paths::MountPoint;
-use super::{Error, ErrorKind, Node};
+use super::{Error, Node};
 use crate::model::subsystem::Subsystem;
+use crate::ops::Locked as _;
 use crate::ops::bounded::Background;
 
 /// How long one call waits for the data.
@@ -31,21 +32,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The writes that outlasted a call, by the pod's path. The next call waits for the same write. A new one would include what other pods
 /// of the volume have written since, and might never end in time.
-#[derive(Debug, Default)]
-pub(super) struct WriteBacks(Mutex<HashMap<PathBuf, Background<()>>>);
-
-impl WriteBacks {
-    fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, Background<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(super) type WriteBacks = Mutex<HashMap<PathBuf, Background<()>>>;
 
 impl Node {
     /// Writes what the page cache has of the volume at a pod's path. `Unavailable` while that goes on. Succeeds without it while the
     /// storage host is unreachable, so that pods can be deleted during an outage.
     pub fn write_back(&self, volume: &str, path: &Path, deadline: Instant) -> Result<(), Error> {
         self.run_operation("node.write-back", volume, deadline, |timeline| {
-            let unfinished = self.write_backs.lock().remove(path);
+            let unfinished = self.write_backs.locked().remove(path);
             let Some(target) = self.paths.resolve_if_present(path)? else {
                 return Ok(());
             };
@@ -62,13 +56,16 @@ impl Node {
             {
                 return Ok(());
             }
-            // No write is started without a connection: its thread could not be ended, and would keep the driver from restarting.
-            if !found.is_live() && !self.reconnects(found.controllers(), deadline)? {
+            if !found.is_live() && self.stays_down(found.controllers(), deadline)? {
                 warn_of_outage(volume);
                 return Ok(());
             }
             let write = match unfinished {
                 Some(write) => write,
+                // Without a connection, its thread could not be ended, and would keep the driver from restarting.
+                None if !found.is_live() && !self.is_live_now(found.controllers())? => {
+                    return Err(call_again(volume));
+                }
                 None => self.start_write(volume, &target, &state)?,
             };
             let end = deadline.min(Instant::now() + TIMEOUT);
@@ -81,43 +78,48 @@ impl Node {
                 warn_of_outage(volume);
                 return Ok(());
             }
-            self.write_backs.lock().insert(path.to_owned(), write);
-            Err(Error::new(
-                ErrorKind::Unavailable,
-                format!(
-                    "volume {volume} has not written its data to the storage host yet: call again"
-                ),
-            ))
+            self.write_backs.locked().insert(path.to_owned(), write);
+            Err(call_again(volume))
         })
     }
 
-    /// Whether an NVMe connection that is down comes back within [`OUTAGE`]. One call watches it for the whole time, because two calls
-    /// that each find it down may have hit two short drops.
-    fn reconnects(
+    /// Whether an NVMe connection that is down stays so for [`OUTAGE`]. One call watches it for the whole time, because two calls that
+    /// each find it down may have hit two short drops.
+    fn stays_down(
         &self,
         controllers: &[nvme::Controller],
         deadline: Instant,
     ) -> Result<bool, Error> {
-        let Some(nqn) = controllers.first().map(|first| &first.subsystem_nqn) else {
-            return Ok(false);
+        let Some(first) = controllers.first() else {
+            return Ok(true);
         };
         let first_attempt = Duration::from_secs(self.config.reconnect_delay.into());
         let end = Instant::now() + first_attempt + OUTAGE;
         // A call that has no time left for this must not take that for an outage.
         if deadline < end {
-            return Ok(true);
+            return Ok(false);
         }
-        let events = self.devices.watch_controllers(nqn);
-        let is_live = || {
-            let now = self.devices.controllers(nqn);
-            now.map(|now| now.iter().any(|c| c.state == "live"))
-        };
         // The kernel sends a uevent when a controller has connected, and none when it fails to.
-        Ok(is_live()? || events.wait(end) || is_live()?)
+        let events = self.devices.watch_controllers(&first.subsystem_nqn);
+        Ok(!self.is_live_now(controllers)?
+            && !events.wait(end)
+            && !self.is_live_now(controllers)?)
+    }
+
+    fn is_live_now(&self, controllers: &[nvme::Controller]) -> Result<bool, Error> {
+        let Some(first) = controllers.first() else {
+            return Ok(false);
+        };
+        let now = self.devices.controllers(&first.subsystem_nqn)?;
+        Ok(now.iter().any(|controller| controller.state == "live"))
     }
 
     /// Whether the NFS server accepts a new connection within [`OUTAGE`]. A request on the mount's own connection would wait behind the
     /// data that is being written.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "nothing notifies a client when an unreachable server is back"
+    )]
     fn is_server_reachable(&self, filesystem: DevId, deadline: Instant) -> Result<bool, Error> {
         let Some(server) = self.observer().server_of(filesystem)? else {
             return Ok(false);
@@ -166,6 +168,12 @@ impl Node {
             }
         })
     }
+}
+
+fn call_again(volume: &str) -> Error {
+    Error::unavailable(format!(
+        "volume {volume} has not written its data to the storage host yet: call again"
+    ))
 }
 
 fn warn_of_outage(volume: &str) {

@@ -1,7 +1,9 @@
 //! Allows one operation at a time for each volume. A second call is refused (CSI: ABORTED) and never queued.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use crate::ops::Locked as _;
 
 /// The volumes with a running operation.
 #[derive(Debug, Clone, Default)]
@@ -18,7 +20,7 @@ pub struct Held {
 impl Locks {
     /// Locks the volume; `None` if it is locked already.
     pub fn take(&self, volume: &str) -> Option<Held> {
-        let mut busy = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy = self.0.locked();
         busy.insert(volume.to_owned()).then(|| Held {
             locks: self.clone(),
             volume: volume.to_owned(),
@@ -28,7 +30,7 @@ impl Locks {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        let mut busy = self.locks.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy = self.locks.0.locked();
         busy.remove(&self.volume);
     }
 }

@@ -7,12 +7,14 @@
 pub mod bounded;
 pub mod fault;
 pub mod locks;
+mod mutex;
 pub mod timeline;
 mod totals;
 pub mod turns;
 
 use std::time::Instant;
 
+pub(crate) use mutex::Locked;
 pub use timeline::{Journal, Operation, Timeline};
 pub use totals::Totals;
 

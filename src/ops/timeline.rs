@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::fault::{self, Side};
 use super::totals::Totals;
+use crate::ops::Locked as _;
 
 /// An operation that has ended. Times are in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,7 +195,7 @@ impl Journal {
     /// Adds an operation, and drops the oldest one if the ring buffer is full.
     pub fn push(&self, operation: Operation) {
         self.totals.add(&operation);
-        let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.ring.locked();
         if ring.len() == self.capacity {
             ring.pop_front();
         }
@@ -205,7 +206,7 @@ impl Journal {
 
     /// The operations that ended after the first `after` ones and are still kept, oldest first, and how many have ended in all.
     pub fn since(&self, after: u64) -> (Vec<Operation>, u64) {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.locked();
         let ended = *self.ended.borrow();
         let new = usize::try_from(ended.saturating_sub(after)).unwrap_or(usize::MAX);
         let known = ring.len().saturating_sub(new);
@@ -214,7 +215,7 @@ impl Journal {
 
     /// The moment until which operations that have ended may have been dropped, in nanoseconds since the Unix epoch; 0 if none was.
     pub fn forgotten_until(&self) -> u64 {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.locked();
         let oldest = ring.front().filter(|_| ring.len() == self.capacity);
         oldest.map_or(0, |oldest| oldest.started + oldest.total)
     }
@@ -228,7 +229,7 @@ impl Journal {
 
     /// The operations that are kept, oldest first; only those of `volume` if it is given.
     pub fn operations(&self, volume: Option<&str>) -> Vec<Operation> {
-        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.ring.locked();
         ring.iter()
             .filter(|o| volume.is_none_or(|v| o.volume == v))
             .cloned()

@@ -3,6 +3,8 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
+use crate::ops::Locked as _;
+
 /// Something that one thread should do at a time.
 #[derive(Debug, Default)]
 pub struct Turns {
@@ -17,7 +19,7 @@ pub struct Turn<'a>(&'a Turns);
 impl Turns {
     /// Waits for the turn of others to end, but only until `limit`.
     pub fn take(&self, limit: Instant) -> Turn<'_> {
-        let is_taken = self.is_taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_taken = self.is_taken.locked();
         let left = limit.saturating_duration_since(Instant::now());
         let waited = self
             .ended
@@ -31,10 +33,7 @@ impl Turns {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let turns = self.0;
-        *turns
-            .is_taken
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = false;
+        *turns.is_taken.locked() = false;
         turns.ended.notify_one();
     }
 }

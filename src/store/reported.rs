@@ -2,8 +2,10 @@
 //! should be reported once, and again if it is still unreadable after some time.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use crate::ops::Locked as _;
 
 /// An Event is reported again after this time, because the API server deletes it after an hour.
 const AGAIN: Duration = Duration::from_secs(60 * 60);
@@ -15,7 +17,7 @@ pub(super) struct Reported(Mutex<HashMap<String, (String, Instant)>>);
 impl Reported {
     /// Whether the caller should report this problem of an object now. If so, it counts as reported.
     pub(super) fn is_due(&self, name: &str, problem: &str, now: Instant) -> bool {
-        let mut reported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.0.locked();
         reported.retain(|_, (_, when)| now.duration_since(*when) < AGAIN);
         if reported
             .get(name)

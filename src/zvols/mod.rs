@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex};
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::block::{self, DevId};
@@ -17,6 +17,7 @@ use zvolt_kernel::error::Errno;
 use zvolt_kernel::zfs;
 
 use crate::model::names;
+use crate::ops::Locked as _;
 
 /// The kernel names of all zvols begin with this.
 const PREFIX: &str = "zd";
@@ -119,7 +120,7 @@ impl Zvols {
     fn list(&self) -> Result<Vec<String>, SysError> {
         refuse_suspended(Path::new(PROC), |_| true)?;
         let mut names = block::list(&self.sys, PREFIX)?;
-        let known: HashSet<String> = self.state().devices.values().cloned().collect();
+        let known: HashSet<String> = self.state.locked().devices.values().cloned().collect();
         names.sort_by_key(|name| known.contains(name));
         Ok(names)
     }
@@ -200,7 +201,7 @@ impl Zvols {
     }
 
     fn last_device(&self, dataset_or_handle: &str) -> Option<String> {
-        self.state().devices.get(dataset_or_handle).cloned()
+        self.state.locked().devices.get(dataset_or_handle).cloned()
     }
 
     /// Opens one device after the other until it finds the wanted one.
@@ -230,7 +231,7 @@ impl Zvols {
     }
 
     fn record(&self, name: &str, dataset: &str) {
-        let mut state = self.state();
+        let mut state = self.state.locked();
         let keys = [Some(dataset.to_owned()), names::handle_of_any_zvol(dataset)];
         for key in keys.into_iter().flatten() {
             state.devices.insert(key, name.to_owned());
@@ -238,10 +239,6 @@ impl Zvols {
         if state.awaited.remove(dataset) {
             self.appeared.notify_all();
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -13,6 +13,7 @@ use zvolt_kernel::SysError;
 use zvolt_kernel::uevent::Uevent;
 
 use super::{Opened, PREFIX, State, Zvols, refuse_suspended_pool_of};
+use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 use crate::ops::locks::Locks;
 
@@ -50,7 +51,7 @@ impl Zvols {
             event.subsystem == "block" && event.devtype == "disk" && name.starts_with(PREFIX);
         match event.action.as_str() {
             _ if !is_zvol => {}
-            "remove" => self.state().devices.retain(|_, known| known != name),
+            "remove" => self.state.locked().devices.retain(|_, known| known != name),
             _ => self.queue(name.clone()),
         }
     }
@@ -99,19 +100,19 @@ impl Zvols {
 
     /// Whether a new device may be one that somebody waits for or misses.
     fn is_any_wanted(&self) -> bool {
-        let state = self.state();
+        let state = self.state.locked();
         !(state.awaited.is_empty() && state.missing.is_empty())
     }
 
     fn identify_new(&self, name: &str, notify: impl Fn(String)) {
         let found = self.identify(name);
         let appeared: Vec<String> = match &found {
-            Ok(Some(zvol)) => Vec::from_iter(self.state().missing.take(&zvol.dataset)),
+            Ok(Some(zvol)) => Vec::from_iter(self.state.locked().missing.take(&zvol.dataset)),
             Ok(None) => Vec::new(),
             Err(error) => {
                 tracing::debug!(%error, "a new zvol could not be identified");
                 // It may be any of the missing ones.
-                self.state().missing.drain().collect()
+                self.state.locked().missing.drain().collect()
             }
         };
         appeared.into_iter().for_each(notify);
@@ -120,18 +121,18 @@ impl Zvols {
     /// Announces a wait for the device of `dataset`. To be called before the zvol is created, so that its uevent is not
     /// missed.
     pub fn expect_device(&self, dataset: &str) {
-        self.state().awaited.insert(dataset.to_owned());
+        self.state.locked().awaited.insert(dataset.to_owned());
     }
 
     /// Takes [`Self::expect_device`] back.
     pub fn stop_expecting(&self, dataset: &str) {
-        self.state().awaited.remove(dataset);
+        self.state.locked().awaited.remove(dataset);
     }
 
     /// Waits for the device of `dataset`. Returns `None` if the deadline passes first. Fails while its pool is suspended.
     pub fn wait_for(&self, dataset: &str, deadline: Instant) -> Result<Option<Opened>, SysError> {
         refuse_suspended_pool_of(dataset).inspect_err(|_| self.stop_expecting(dataset))?;
-        let is_expected = !self.state().awaited.insert(dataset.to_owned());
+        let is_expected = !self.state.locked().awaited.insert(dataset.to_owned());
         if let Ok(Some(zvol)) = self.find_known(dataset) {
             return Ok(Some(zvol));
         }
@@ -142,7 +143,7 @@ impl Zvols {
         };
         let left = deadline.saturating_duration_since(Instant::now());
         let is_awaited = |state: &mut State| state.awaited.contains(dataset);
-        let state = self.state();
+        let state = self.state.locked();
         drop(self.appeared.wait_timeout_while(state, left, is_awaited));
         self.stop_expecting(dataset);
         match self.find_known(dataset) {
@@ -154,12 +155,12 @@ impl Zvols {
     /// Asks for a notification when the device of `dataset` appears. To be called before its pool is looked up, so that
     /// an import in between is not missed.
     pub fn notify_when_imported(&self, dataset: &str) {
-        self.state().missing.insert(dataset.to_owned());
+        self.state.locked().missing.insert(dataset.to_owned());
     }
 
     /// Takes [`Self::notify_when_imported`] back: the pool is there.
     pub fn stop_notifying(&self, dataset: &str) {
-        self.state().missing.remove(dataset);
+        self.state.locked().missing.remove(dataset);
     }
 }
 
@@ -188,11 +189,11 @@ mod tests {
         zvols.record("zd0", "tank/csi/block/pvc-2");
         zvols.record("zd0", "tank/other");
         zvols.handle_uevent(&uevent("remove", "zd0"));
-        let left = zvols.state().devices.clone();
+        let left = zvols.state.locked().devices.clone();
         assert_eq!(left.len(), 2, "{left:?}");
         assert_eq!((&*left["pvc-1"], &*left[DATASET]), ("zd16", "zd16"));
         zvols.handle_uevent(&uevent("remove", "zd16"));
-        assert!(zvols.state().devices.is_empty());
+        assert!(zvols.state.locked().devices.is_empty());
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Zfs {
         let error = error::create_failed("lzc_clone", &spec.dataset, &names, code);
         Err(match code {
             libc::ENOENT => self.not_found_or(&spec.origin, error),
-            // If the clean-up fails too, the next call finds out whether a clone is left over.
+            // If the clean-up gives no answer, the next call finds out whether a clone is left over.
             _ if error::may_leave_a_clone(code) => match self.destroy_leftover(spec)? {
                 Ok(()) => error,
                 Err(code) => error::with_leftover_clone(error, code),

@@ -337,11 +337,15 @@ impl Zfs {
     /// Sets a native or user property by its text value (`zfs_prop_set`). `volsize` can only grow.
     pub fn set_property(&self, dataset: &str, property: &str, value: &str) -> Result<(), Error> {
         let name = name::dataset(dataset)?;
-        self.set(name, name::property(dataset, property, value)?)
+        self.set_checked(name, name::property(dataset, property, value)?)
     }
 
-    /// Sets a property of a dataset or snapshot.
-    pub(super) fn set(&self, name: CString, (key, text): (CString, CString)) -> Result<(), Error> {
+    /// Sets a property whose name and value have been checked, on a dataset or snapshot. Refuses to shrink a zvol.
+    pub(super) fn set_checked(
+        &self,
+        name: CString,
+        (key, text): (CString, CString),
+    ) -> Result<(), Error> {
         let call = "zfs_prop_set";
         self.with_dataset(call, name, move |open| {
             let (name, property, value) =

@@ -263,6 +263,7 @@ impl Zfs {
         self.run(call, subject, move |_| Ok(job(libraries)))
     }
 
+    /// Only `job` may return [`Error::NotFound`]: callers take that as proof that a dataset does not exist.
     fn run<T: Send + 'static>(
         &self,
         call: &'static str,

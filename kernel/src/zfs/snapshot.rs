@@ -111,7 +111,7 @@ impl Zfs {
         value: &str,
     ) -> Result<(), Error> {
         let name = name::snapshot(snapshot)?;
-        self.set(name, name::user_property(snapshot, property, value)?)
+        self.set_checked(name, name::user_property(snapshot, property, value)?)
     }
 
     /// The user properties that came with a snapshot from another pool.

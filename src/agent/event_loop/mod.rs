@@ -31,7 +31,6 @@ use self::port_hold::{PortHold, PortHolds};
 use self::queue::Queue;
 use self::report_schedule::ReportSchedule;
 use crate::agent::host::Host;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEvent;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::reconcile::error::{Error, ReconcileError};
@@ -42,6 +41,7 @@ use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
 use crate::model::volume_import::{ImportState, VolumeImport};
 use crate::model::{event, names};
+use crate::ops::Locked as _;
 use crate::store::{Change, Store, Watch};
 
 /// How long a shutdown waits for running reconciles.

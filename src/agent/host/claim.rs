@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use super::failure::Failure;
-use super::locks::Locked as _;
 use crate::model::volume::reason;
+use crate::ops::Locked as _;
 use crate::store::time;
 
 /// What a pool says of its owner.

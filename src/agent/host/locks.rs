@@ -4,22 +4,12 @@
 //! ever, and a search through a whole pool could miss a snapshot that is moved meanwhile.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 use super::failure::Failure;
 use crate::model::volume::reason;
-
-/// Locks a mutex also after a thread has panicked with it.
-pub(crate) trait Locked<T> {
-    fn locked(&self) -> MutexGuard<'_, T>;
-}
-
-impl<T> Locked<T> for Mutex<T> {
-    fn locked(&self) -> MutexGuard<'_, T> {
-        self.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+use crate::ops::Locked as _;
 
 /// The locks of all pools.
 #[derive(Debug, Clone, Default)]

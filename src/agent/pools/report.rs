@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::port_group::PortKind;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::ReconcileError;
 use crate::model::event;
 use crate::model::storage_node::{LOST, PoolStatus, StorageNode, StorageNodeStatus};
+use crate::ops::Locked as _;
 use crate::store::{self, Objects, Store, time};
 
 /// How many times a report is written before a conflict is returned as an error.

@@ -1,10 +1,11 @@
 //! Which pools may be worked on. A pool that is about to leave this host, or is not here, has a closed gate: its volumes are left
 //! alone, and no failure is reported for them.
 
-use crate::agent::host::locks::Locked as _;
 use std::collections::HashMap;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
+
+use crate::ops::Locked as _;
 
 /// The gates of all pools. A pool without one is open.
 #[derive(Debug, Default)]

@@ -8,8 +8,8 @@ use zvolt_kernel::zfs;
 use super::pass::Pass;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::model::names;
+use crate::ops::Locked as _;
 use crate::store::Store;
 
 /// How many moves are remembered. A snapshot that was moved earlier is found by a search through the pool.

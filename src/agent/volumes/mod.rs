@@ -11,7 +11,6 @@ pub(crate) mod status;
 use self::plan::{Plan, ended};
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::object::{Planned, Reconciled};
 use crate::agent::reconcile::operation;
@@ -19,6 +18,7 @@ use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeAct, Work};
 use crate::model::event::{self, Event};
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus};
+use crate::ops::Locked as _;
 use crate::store::{Objects, Store};
 
 /// How many plans are made in a row: three may each ask for another observation, the next says what to do, and one is

@@ -8,7 +8,6 @@ use super::plan::source::Source;
 use super::startup_pools::StartupPools;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::host::properties::ENDED_MAX_ENTRIES;
 use crate::agent::host::snapshots::{Dependents, is_clone_source_for};
@@ -18,6 +17,7 @@ use crate::agent::reconcile::pass::Pass;
 use crate::model::snapshot::{self, Snapshot};
 use crate::model::volume::{Volume, VolumeType};
 use crate::model::{names, write_cache};
+use crate::ops::Locked as _;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store, time};
 

@@ -10,7 +10,6 @@ use super::startup_pools::StartupPools;
 use crate::agent::export::nvme::namespaces::plan_startup_cleanup;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::nvme::NvmeAct;
 use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::{Error, ReconcileError};
@@ -19,6 +18,7 @@ use crate::agent::reconcile::running_operation::RunningOperation;
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::{DEADLINE, Reconciler, operation};
 use crate::model::volume::{Volume, reason};
+use crate::ops::Locked as _;
 use crate::ops::{self, Step as _};
 use crate::store::Store;
 

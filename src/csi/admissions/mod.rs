@@ -21,9 +21,9 @@ use tokio::time::timeout_at;
 pub(super) use self::client::follow;
 use self::progress::Progress;
 pub use self::report::NodeChannel;
-use super::lock;
 use super::notice::Notice;
 use crate::model::error::Error;
+use crate::ops::Locked as _;
 use crate::ops::{Journal, Timeline};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
@@ -60,6 +60,8 @@ struct Slot {
     unmounted: Notify,
     /// When a call has last done so.
     unmounted_at: Mutex<Option<Instant>>,
+    /// Each running NodeUnpublishVolume holds a clone, also while it writes the pod's data and has no turn.
+    unpublishes: Arc<()>,
 }
 
 /// The turn of one call. It belongs to the thread that does the work.
@@ -151,7 +153,9 @@ impl Admissions {
         let slot = self.slot(volume);
         let staged = timeout_at(deadline.into(), slot.staged.clone().lock_owned()).await;
         let staged = staged.map_err(|_| {
-            let problem = format!("the release of volume {volume} has not ended yet: try again");
+            let problem = format!(
+                "a release or another call for volume {volume} has not ended yet: try again"
+            );
             Error::aborted(problem)
         })?;
         Ok(Turn {
@@ -160,10 +164,15 @@ impl Admissions {
         })
     }
 
+    /// A driver that is told to stop keeps running while the result is held, because a release may follow.
+    pub(super) fn begin_unpublish(&self, volume: &str) -> Arc<()> {
+        self.slot(volume).unpublishes.clone()
+    }
+
     /// Has a release that waits look at the kernel again.
     pub(super) fn look_again(&self, volume: &str) {
         let slot = self.slot(volume);
-        *lock(&slot.unmounted_at) = Some(Instant::now());
+        *slot.unmounted_at.locked() = Some(Instant::now());
         slot.unmounted.notify_one();
     }
 
@@ -180,7 +189,8 @@ impl Admissions {
     async fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.link.send_modify(|_| {});
-        lock(&self.slots)
+        self.slots
+            .locked()
             .values()
             .for_each(|slot| slot.unmounted.notify_one());
         let mut link = self.link.subscribe();
@@ -192,21 +202,23 @@ impl Admissions {
     /// When to look again whether a release may still come; `None` if none is expected.
     fn linger_until(&self) -> Option<Instant> {
         let (link, now) = (self.link.borrow(), Instant::now());
-        let slots = lock(&self.slots);
+        let slots = self.slots.locked();
         let held = slots.iter().filter(|(volume, _)| match &*link {
             Link::Up(notices) => notices.contains_key(*volume),
             Link::Down(..) | Link::Closed => true,
         });
         let ends = held.filter_map(|(_, slot)| match slot.staged.try_lock() {
-            Ok(_) => lock(&slot.unmounted_at).map(|at| at + LINGER),
+            Ok(_) if Arc::strong_count(&slot.unpublishes) == 1 => {
+                slot.unmounted_at.locked().map(|at| at + LINGER)
+            }
             // A call or a release is working on it.
-            Err(_) => Some(now + LINGER / 50),
+            _ => Some(now + LINGER / 50),
         });
         ends.filter(|end| *end > now).min()
     }
 
     fn slot(&self, volume: &str) -> Arc<Slot> {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.locked();
         slots.entry(volume.to_owned()).or_default().clone()
     }
 
@@ -219,7 +231,7 @@ impl Admissions {
                 return;
             }
             notices.remove(volume);
-            let mut slots = lock(&self.slots);
+            let mut slots = self.slots.locked();
             slots
                 .retain(|volume, slot| notices.contains_key(volume) || Arc::strong_count(slot) > 1);
         });

@@ -9,8 +9,8 @@ use zvolt_proto::channel::Waits;
 use zvolt_proto::trace::Admission;
 use zvolt_proto::trace::admission::State;
 
-use crate::csi::lock;
 use crate::csi::notice::Notice;
+use crate::ops::Locked as _;
 use crate::ops::timeline::nanos;
 
 /// It has the volumes of the present connection.
@@ -32,7 +32,7 @@ struct OfVolume {
 impl Progress {
     /// Takes note of a notice that has just arrived, or of its end.
     pub(super) fn take_note(&self, volume: &str, notice: Option<&Notice>, waits: Waits) {
-        let mut volumes = lock(&self.0);
+        let mut volumes = self.0.locked();
         let before = volumes.remove(volume);
         let Some(notice) = notice else { return };
         let (now, kind) = (SystemTime::now(), discriminant(notice));
@@ -52,28 +52,28 @@ impl Progress {
     }
 
     pub(super) fn take_note_of_release(&self, volume: &str, outcome: &Result<(), String>) {
-        if let Some(progress) = lock(&self.0).get_mut(volume) {
+        if let Some(progress) = self.0.locked().get_mut(volume) {
             progress.release = Some(outcome.clone());
         }
     }
 
     pub(super) fn clear(&self) {
-        lock(&self.0).clear();
+        self.0.locked().clear();
     }
 
     /// When the controller saw the binding of the pod with this uid.
     pub(in crate::csi) fn bound(&self, volume: &str, uid: &str) -> Option<SystemTime> {
-        lock(&self.0).get(volume)?.bindings.get(uid).copied()
+        self.0.locked().get(volume)?.bindings.get(uid).copied()
     }
 
     /// Until when another node last kept this one from the volume.
     pub(in crate::csi) fn held_until(&self, volume: &str) -> Option<SystemTime> {
-        lock(&self.0).get(volume)?.held_until
+        self.0.locked().get(volume)?.held_until
     }
 
     /// How the node stands with a volume whose newest notice is this.
     pub(super) fn describe(&self, volume: &str, notice: &Notice) -> Admission {
-        let volumes = lock(&self.0);
+        let volumes = self.0.locked();
         let progress = volumes.get(volume);
         let release = progress.and_then(|p| p.release.as_ref());
         let (state, why) = match (notice, release) {
@@ -141,7 +141,7 @@ mod tests {
         assert!(meanwhile.contains(&progress.held_until("v").unwrap()));
 
         progress.take_note("v", None, Waits::default());
-        assert!(lock(&progress.0).is_empty());
+        assert!(progress.0.locked().is_empty());
     }
 
     #[test]

@@ -129,6 +129,9 @@ async fn a_driver_that_stops_waits_only_for_the_release_of_what_was_just_unmount
     admissions.update(VOLUME, admitted("1"));
     drop(permit_within(&admissions, 20).await.unwrap());
     assert!(stops_soon(&admissions).await, "a pod runs");
+    let unpublishing = admissions.begin_unpublish(VOLUME);
+    assert!(!stops_soon(&admissions).await, "its data is being written");
+    drop(unpublishing);
     admissions.look_again(VOLUME);
     assert!(!stops_soon(&admissions).await, "its pod has just ended");
     admissions.update(VOLUME, None);

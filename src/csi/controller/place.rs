@@ -9,11 +9,11 @@ use tokio::time::timeout_at;
 
 use super::Controller;
 use super::wait::within;
-use crate::csi::lock;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::placement::{self, Allocated, Claim, Demand, Placement, PlacementError};
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
+use crate::ops::Locked as _;
 use crate::store::agents::Agents;
 use crate::store::{Objects, Store};
 
@@ -40,7 +40,7 @@ pub(super) struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        lock(&self.claims).remove(&self.volume);
+        self.claims.locked().remove(&self.volume);
     }
 }
 
@@ -98,7 +98,7 @@ impl<S: Store> Controller<S> {
             allocated: Allocated::Nothing,
         };
         let claims = self.reservations.claims.clone();
-        lock(&claims).insert(volume.to_owned(), claim);
+        claims.locked().insert(volume.to_owned(), claim);
         let pool = reported_pool(&nodes, &place.node, &place.pool);
         Ok(Reservation {
             pool_guid: pool.map(|pool| pool.guid.clone()),
@@ -119,7 +119,7 @@ impl<S: Store> Controller<S> {
         deadline: Instant,
     ) -> Result<(Vec<StorageNode>, Vec<Claim>), Error> {
         // The reservations are read before the list: one that ends in between has its volume in the list.
-        let reserved = lock(&self.reservations.claims).clone();
+        let reserved = self.reservations.claims.locked().clone();
         let nodes = self.storage_nodes(deadline).await?;
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
         let mut claims: Vec<_> = volumes.iter().map(Claim::of).collect();

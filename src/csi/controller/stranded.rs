@@ -12,9 +12,9 @@ use super::Controller;
 use super::place::reported_pool;
 use super::wait::{within, write};
 use super::wanted::WantedVolume;
-use crate::csi::lock;
 use crate::model::error::Error;
 use crate::model::volume::{FINALIZER, State, Volume};
+use crate::ops::Locked as _;
 use crate::store::{self, Objects, Store};
 
 /// The volumes that this controller has created, and for which no agent has answered yet: their uids by handle.
@@ -24,15 +24,17 @@ pub(super) struct Unanswered(Mutex<HashMap<String, String>>);
 impl Unanswered {
     pub(super) fn add(&self, volume: &Volume) {
         let metadata = &volume.metadata;
-        lock(&self.0).insert(metadata.name.clone(), metadata.uid.clone());
+        self.0
+            .locked()
+            .insert(metadata.name.clone(), metadata.uid.clone());
     }
 
     pub(super) fn remove(&self, handle: &str) {
-        lock(&self.0).remove(handle);
+        self.0.locked().remove(handle);
     }
 
     fn has(&self, volume: &Volume) -> bool {
-        lock(&self.0).get(&volume.metadata.name) == Some(&volume.metadata.uid)
+        self.0.locked().get(&volume.metadata.name) == Some(&volume.metadata.uid)
     }
 }
 

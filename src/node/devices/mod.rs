@@ -12,7 +12,7 @@ mod waiters;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use uuid::Uuid;
 use zvolt_kernel::uevent::{Received, Uevent, UeventSocket};
@@ -20,6 +20,7 @@ use zvolt_kernel::{SysError, nvme};
 
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
+use crate::ops::Locked as _;
 use crate::zvols::Zvols;
 
 pub(super) use owner::Owner;
@@ -69,7 +70,7 @@ impl Devices {
 
     /// The namespace with this UUID, read from sysfs.
     pub(super) fn namespace(&self, uuid: Uuid) -> Result<Option<nvme::Namespace>, SysError> {
-        let Some(block) = self.lock().block_by_uuid.get(&uuid).cloned() else {
+        let Some(block) = self.index.locked().block_by_uuid.get(&uuid).cloned() else {
             return Ok(None);
         };
         Ok(nvme::namespace(&self.sys, &block)?.filter(|n| n.uuid == Some(uuid)))
@@ -77,7 +78,7 @@ impl Devices {
 
     /// The block devices of a volume's namespaces.
     pub(super) fn blocks(&self, volume: &str) -> BTreeSet<String> {
-        let index = self.lock();
+        let index = self.index.locked();
         let owners = Owner::candidates(volume);
         let blocks = owners
             .iter()
@@ -88,7 +89,7 @@ impl Devices {
     /// The block devices of its namespaces that are in a pooled subsystem.
     pub(super) fn pooled_blocks(&self, volume: &str) -> BTreeSet<String> {
         let owner = Owner::Tag(names::tag(volume));
-        let index = self.lock();
+        let index = self.index.locked();
         index
             .blocks_by_owner
             .get(&owner)
@@ -102,7 +103,7 @@ impl Devices {
         volume: &str,
     ) -> Result<Vec<nvme::Controller>, SysError> {
         let subsystems = {
-            let index = self.lock();
+            let index = self.index.locked();
             let own = index.per_volume_subsystems.get(volume);
             own.cloned().unwrap_or_default()
         };
@@ -116,7 +117,8 @@ impl Devices {
     /// Our controllers of a subsystem, read from sysfs.
     pub(super) fn controllers(&self, nqn: &str) -> Result<Vec<nvme::Controller>, SysError> {
         let names = self
-            .lock()
+            .index
+            .locked()
             .controllers_by_nqn
             .get(nqn)
             .cloned()
@@ -147,7 +149,7 @@ impl Devices {
 
     /// The subsystems of this driver that have a controller.
     pub(super) fn connected_subsystems(&self) -> Vec<String> {
-        let index = self.lock();
+        let index = self.index.locked();
         let nqns = index.controllers_by_nqn.keys();
         nqns.filter(|nqn| Subsystem::parse(nqn).is_some())
             .cloned()
@@ -221,7 +223,7 @@ impl Devices {
         for (nqn, namespace) in namespaces {
             index.add_namespace(&namespace, &nqn);
         }
-        *self.lock() = index;
+        *self.index.locked() = index;
         self.namespace_waiters.notify_all();
         self.controller_waiters.notify_all();
         self.disk_waiters.notify_all();
@@ -236,7 +238,7 @@ impl Devices {
         match (event.subsystem.as_str(), event.devtype.as_str()) {
             ("block", "disk") if name.starts_with("nvme") => {
                 let uuids = if is_removed {
-                    self.lock().remove_block(name).into_iter().collect()
+                    self.index.locked().remove_block(name).into_iter().collect()
                 } else {
                     self.read_namespace(name)?
                 };
@@ -251,7 +253,11 @@ impl Devices {
             ("block", "disk") => self.disk_waiters.notify(&event.devname),
             ("nvme", _) if !name.is_empty() => {
                 let nqns = if is_removed {
-                    self.lock().remove_controller(name).into_iter().collect()
+                    self.index
+                        .locked()
+                        .remove_controller(name)
+                        .into_iter()
+                        .collect()
                 } else {
                     self.read_controller(name)?
                 };
@@ -270,7 +276,7 @@ impl Devices {
         };
         let subsystem = nvme::subsystem_of(&self.sys, &namespace.block)?;
         let nqn = subsystem.map(|subsystem| subsystem.nqn).unwrap_or_default();
-        let before = self.lock().add_namespace(&namespace, &nqn);
+        let before = self.index.locked().add_namespace(&namespace, &nqn);
         Ok(before.into_iter().chain(namespace.uuid).collect())
     }
 
@@ -282,15 +288,11 @@ impl Devices {
         if controller.subsystem_nqn.is_empty() {
             return Ok(Vec::new()); // It is not identified yet. Another event comes once it is.
         }
-        let before = self.lock().add_controller(&controller);
+        let before = self.index.locked().add_controller(&controller);
         Ok(before
             .into_iter()
             .chain([controller.subsystem_nqn])
             .collect())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -334,7 +336,7 @@ mod tests {
         };
         devices.follow(&Received::Event(removed), &mut must_scan);
         assert!(!must_scan);
-        let found = devices.lock().controllers_by_nqn["n"].clone();
+        let found = devices.index.locked().controllers_by_nqn["n"].clone();
         assert_eq!(found, BTreeSet::from(["nvme0".to_owned()]));
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use zvolt_kernel::{SysError, nvme};
 
 use super::waiters::{Waiter, Waiters};
 use crate::model::names::is_host_nqn_of;
+use crate::ops::Locked as _;
 
 /// Largest request in KiB. This is a quarter of nvmet-tcp's maximum, so that the target's scatter list is a small
 /// allocation.
@@ -98,7 +99,9 @@ impl RequestLimits {
     ) -> Result<Turn<'a>, SysError> {
         let left = deadline.saturating_duration_since(Instant::now());
         let is_busy = |busy: &mut HashSet<String>| busy.contains(block);
-        let waited = self.ended.wait_timeout_while(self.lock(), left, is_busy);
+        let waited = self
+            .ended
+            .wait_timeout_while(self.busy.locked(), left, is_busy);
         let (mut busy, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             return Err(SysError::new("freeze", block, Errno::ETIMEDOUT)
@@ -110,15 +113,11 @@ impl RequestLimits {
             block,
         })
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.limits.lock().remove(self.block);
+        self.limits.busy.locked().remove(self.block);
         self.limits.ended.notify_all();
     }
 }

@@ -4,8 +4,10 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
+
+use crate::ops::Locked as _;
 
 /// Everyone who waits for an event, by the key that the event is about.
 #[derive(Debug)]
@@ -41,17 +43,11 @@ impl<K> Clone for Waiters<K> {
     }
 }
 
-impl<K> Waiters<K> {
-    fn lock(&self) -> MutexGuard<'_, Listeners<K>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl<K: Eq + Hash + Clone> Waiters<K> {
     /// Registers a waiter for events of `key`.
     pub(crate) fn register(&self, key: K) -> Waiter<K> {
         let (sender, events) = channel();
-        let mut listeners = self.lock();
+        let mut listeners = self.0.locked();
         let number = listeners.next_number;
         listeners.next_number += 1;
         listeners
@@ -69,7 +65,7 @@ impl<K: Eq + Hash + Clone> Waiters<K> {
 
     /// Wakes everyone who waits for `key`.
     pub(crate) fn notify(&self, key: &K) {
-        for (_, listener) in self.lock().by_key.get(key).into_iter().flatten() {
+        for (_, listener) in self.0.locked().by_key.get(key).into_iter().flatten() {
             // This fails only while the waiter is being dropped.
             let _ = listener.send(());
         }
@@ -77,7 +73,7 @@ impl<K: Eq + Hash + Clone> Waiters<K> {
 
     /// Wakes everyone.
     pub(crate) fn notify_all(&self) {
-        for (_, listener) in self.lock().by_key.values().flatten() {
+        for (_, listener) in self.0.locked().by_key.values().flatten() {
             let _ = listener.send(());
         }
     }
@@ -93,7 +89,7 @@ impl<K: Eq + Hash> Waiter<K> {
 
 impl<K: Eq + Hash> Drop for Waiter<K> {
     fn drop(&mut self) {
-        let mut listeners = self.waiters.lock();
+        let mut listeners = self.waiters.0.locked();
         if let Some(of_key) = listeners.by_key.get_mut(&self.key) {
             of_key.retain(|(number, _)| *number != self.number);
             if of_key.is_empty() {
@@ -128,10 +124,10 @@ mod tests {
         let storm: Vec<_> = (0..300).map(|n| waiters.register(n)).collect();
         let again = waiters.register(7);
         drop(storm);
-        assert_eq!(waiters.lock().by_key.len(), 1);
+        assert_eq!(waiters.0.locked().by_key.len(), 1);
         waiters.notify(&7);
         assert!(again.wait(Instant::now() + Duration::from_secs(5)));
         drop(again);
-        assert!(waiters.lock().by_key.is_empty());
+        assert!(waiters.0.locked().by_key.is_empty());
     }
 }

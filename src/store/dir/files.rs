@@ -16,7 +16,7 @@ use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::{Mutex, mpsc};
 use std::time::Instant;
 
 use rustix::fs::{FlockOperation, flock};
@@ -27,6 +27,7 @@ use super::super::Error;
 use super::super::reported::Reported;
 use crate::model::names;
 use crate::model::object::Object;
+use crate::ops::Locked as _;
 
 /// Number of lock files. Several objects share one, but an fsync of one object should rarely delay another.
 const LOCKS: u8 = 64;
@@ -62,7 +63,7 @@ pub(super) struct LockGuard(#[expect(dead_code, reason = "closing it is what unl
 impl<T> Files<T> {
     /// Tells the syncing thread to end when its queue is empty.
     pub(super) fn close(&self) {
-        *self.to_sync.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.to_sync.locked() = None;
     }
 }
 
@@ -191,7 +192,7 @@ impl<T: Object> Files<T> {
     /// Queues an object for the syncing thread. If the store is being closed there is none, and the kernel writes the
     /// file back later.
     fn sync_soon(&self, name: &str) {
-        let to_sync = self.to_sync.lock().unwrap_or_else(PoisonError::into_inner);
+        let to_sync = self.to_sync.locked();
         if let Some(to_sync) = &*to_sync {
             let _ = to_sync.send(name.to_owned());
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use super::super::{Change, Error, Watch};
 use super::files::{Files, io_error, object_name};
 use crate::model::object::Object;
+use crate::ops::Locked as _;
 
 /// Size of the read buffer, enough for about 60 events.
 const BUFFER: usize = 16 << 10;
@@ -232,7 +233,7 @@ fn report_difference<T: Object>(
 
 impl<T> Subscribers<T> {
     fn add(&self, subscriber: Subscriber<T>) {
-        let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.0.locked();
         if let Some(subscribers) = subscribers.as_mut() {
             subscribers.retain(|s| !s.sender.is_closed());
             subscribers.push(subscriber);
@@ -243,7 +244,7 @@ impl<T> Subscribers<T> {
     where
         Change<T>: Clone,
     {
-        let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.0.locked();
         if let Some(subscribers) = subscribers.as_mut() {
             subscribers.retain(|s| {
                 s.name.as_deref().is_some_and(|wanted| wanted != name)
@@ -253,7 +254,7 @@ impl<T> Subscribers<T> {
     }
 
     fn close(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.locked() = None;
     }
 }
 

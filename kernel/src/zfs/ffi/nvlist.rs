@@ -185,7 +185,7 @@ impl<'a> NvRef<'a> {
             .map(|(_, value)| value)
     }
 
-    /// The same, if it is a string.
+    /// The value with this name, if it is a string.
     pub(in crate::zfs) fn text(self, name: &str) -> Option<String> {
         match self.get(name)? {
             Value::Text(text) => Some(text),
@@ -193,7 +193,7 @@ impl<'a> NvRef<'a> {
         }
     }
 
-    /// The same, if it is an unsigned number.
+    /// The value with this name, if it is an unsigned number.
     pub(in crate::zfs) fn number(self, name: &str) -> Option<u64> {
         match self.get(name)? {
             Value::U64(number) => Some(number),
@@ -201,7 +201,7 @@ impl<'a> NvRef<'a> {
         }
     }
 
-    /// The same, if it is a list.
+    /// The value with this name, if it is a list.
     pub(in crate::zfs) fn list(self, name: &str) -> Option<Self> {
         match self.get(name)? {
             Value::List(list) => Some(list),

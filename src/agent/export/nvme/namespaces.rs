@@ -11,12 +11,12 @@ use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
 
 use super::plan::{is_for_readers, remote_hosts};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::nvme::{NvmeAct, NvmeTarget};
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::model::names::{self, Tag};
 use crate::model::subsystem::{FIRST_ENCRYPTED, Subsystem};
 use crate::model::volume::{AttachMode, MappedInitiator, NamespaceAdmission, Volume};
+use crate::ops::Locked as _;
 
 /// How many namespaces one subsystem can have (`NVMET_MAX_NAMESPACES`).
 pub const MAX_NAMESPACES: u32 = 1024;

@@ -123,7 +123,7 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         .filter(|_| is_retained)
         .map(VolumeAct::from);
     if preconditions::check_supported(volume).is_err() || (is_retained && !may_leave_snapshot) {
-        let release = kind::of(volume).give_back().filter(|_| is_retained);
+        let release = kind::of(volume).release_retained().filter(|_| is_retained);
         return Ok(Plan::Finish(keep_key.into_iter().chain(release).collect()));
     }
     let Some(storage) = &seen.storage else {

@@ -98,28 +98,41 @@ impl Record {
 
     /// The reverse of [`Self::of`], for a spec that has what ZFS itself tells. Returns a note for everything that is lost.
     pub(crate) fn restore(self, spec: &mut VolumeSpec) -> Vec<String> {
-        spec.deletion_policy = self.deletion_policy;
-        spec.tuning = self.tuning;
-        spec.mkfs_options = self.mkfs_options;
-        spec.transport = self.transport;
-        spec.source_snapshot_id = self.source_snapshot;
-        spec.source_volume_id = self.source_volume;
+        // Every field is named, so that a new one does not compile until it is restored.
+        let Self {
+            deletion_policy,
+            fs_type,
+            vol_block_size,
+            tuning,
+            mkfs_options,
+            transport,
+            network_domain,
+            source_snapshot,
+            source_volume,
+            unknown,
+        } = self;
+        spec.deletion_policy = deletion_policy;
+        spec.tuning = tuning;
+        spec.mkfs_options = mkfs_options;
+        spec.transport = transport;
+        spec.source_snapshot_id = source_snapshot;
+        spec.source_volume_id = source_volume;
         // Where a zvol itself tells these two, that counts.
         if spec.volume_mode == VolumeMode::Block {
-            spec.fs_type = self.fs_type;
+            spec.fs_type = fs_type;
         }
         if spec.volume_type == VolumeType::Filesystem {
-            spec.vol_block_size = self.vol_block_size;
+            spec.vol_block_size = vol_block_size;
         }
         let mut notes = Vec::new();
         // The domain is that of the host, which may be another one now.
-        if let (Some(domain), None) = (&self.network_domain, &spec.network_domain) {
+        if let (Some(domain), None) = (&network_domain, &spec.network_domain) {
             notes.push(format!(
                 "it was in network domain {}, and is in none now: pass --network-domain if its agent has one",
                 quote(domain)
             ));
         }
-        for field in self.unknown.keys() {
+        for field in unknown.keys() {
             notes.push(format!(
                 "its record has {}, which this version does not know and leaves out",
                 quote(field)

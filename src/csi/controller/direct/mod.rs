@@ -28,10 +28,10 @@ use self::plan::{Facts, NodeFacts};
 use self::service::Connection;
 use self::view::View;
 use crate::channel::{self, ServerKey};
-use crate::csi::lock;
 use crate::model::volume::Volume;
 use crate::model::workload::ClusterUpdate;
 use crate::ops::Journal;
+use crate::ops::Locked as _;
 use crate::store::Store as _;
 use crate::store::agents::Agents;
 use crate::store::kube::KubeStore;
@@ -164,7 +164,7 @@ impl State {
 
 impl DirectAttach {
     fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.locked()
     }
 
     fn take_note(self: &Arc<Self>, update: ClusterUpdate) {

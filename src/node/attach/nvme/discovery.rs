@@ -1,10 +1,9 @@
 //! Connects this node early to the subsystems that serve many volumes of a pool, so that no pod waits for that. It does so when
 //! the driver starts, and when a storage host makes another such subsystem for this node.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
@@ -17,6 +16,7 @@ use super::connection;
 use crate::model::publish::Published;
 use crate::model::subsystem::Subsystem;
 use crate::node::{Node, StageRequest};
+use crate::ops::Locked as _;
 
 /// How long a portal may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ impl Node {
     /// connection ends with the unstage, and would stay if the volume was never staged. Where all portals are used, a subsystem that
     /// is connected by another one gets this path too.
     fn connect_to_listed(&self, portal: SocketAddr, subsystems: &[String]) {
-        let is_path = self.lock_path_portals().contains(&portal);
+        let is_path = self.path_portals.locked().contains(&portal);
         for nqn in subsystems {
             let connect = || match self.devices.controllers(nqn)?.is_empty() {
                 true if matches!(Subsystem::parse(nqn), Some(Subsystem::Pool { .. })) => {
@@ -101,7 +101,7 @@ impl Node {
             .chain(target.other_portals.clone());
         let portals: Vec<SocketAddr> = portals.collect();
         let mut new = portals.clone();
-        new.retain(|portal| self.lock_path_portals().insert(*portal));
+        new.retain(|portal| self.path_portals.locked().insert(*portal));
         tokio::spawn(async move {
             let node = Arc::clone(&self);
             let add = move || {
@@ -168,11 +168,6 @@ impl Node {
             &events,
             deadline.into_std(),
         )
-    }
-
-    fn lock_path_portals(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
-        let portals = self.path_portals.lock();
-        portals.unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,13 +9,14 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::block::{self, DevId};
 
 use crate::node::Roots;
+use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 
 /// The devices that are held, by the pod's path.
@@ -26,7 +27,7 @@ impl Pins {
     /// Holds the device that is published on `path`.
     pub(crate) fn hold(&self, roots: &Roots, device: DevId, path: &Path) -> Result<(), SysError> {
         let opened = block::node(&roots.sys, &roots.dev, device)?.open()?;
-        let earlier = self.lock().insert(path.to_owned(), opened);
+        let earlier = self.0.locked().insert(path.to_owned(), opened);
         drop(earlier);
         Ok(())
     }
@@ -34,13 +35,9 @@ impl Pins {
     /// Lets go of the device that was published on `path`. The last close writes its dirty pages. If that is not done by the
     /// deadline, it goes on, and the unstage waits for it.
     pub(crate) fn release(&self, path: &Path, deadline: Instant) -> Result<(), SysError> {
-        let Some(held) = self.lock().remove(path) else {
+        let Some(held) = self.0.locked().remove(path) else {
             return Ok(());
         };
         bounded("device-close", deadline, move || drop(held)).map(drop)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<PathBuf, File>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,12 +10,13 @@ use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::{KeyRecord, reference_in};
 use crate::agent::host::keys::{KEY_WORK_LIMIT, KeyHost, SourceKind, lock_key, notes_dataset};
-use crate::agent::host::locks::{Locked as _, PoolLock, PoolLocks};
+use crate::agent::host::locks::{PoolLock, PoolLocks};
 use crate::agent::host::properties::{KEY, KEY_ROTATION, property_name};
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::zfs::Datasets as _;
 use crate::model::names;
+use crate::ops::Locked as _;
 
 impl KeyHost for KernelHost {
     fn key_locks(&self) -> &PoolLocks {

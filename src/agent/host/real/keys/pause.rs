@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use super::job::{Outcomes, Problem, ProblemKind};
 use crate::agent::host::config::Login;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::{Locked as _, PoolLocks};
+use crate::agent::host::locks::PoolLocks;
 use crate::model::volume::reason;
+use crate::ops::Locked as _;
 
 /// For how long a server that did not answer, or has refused the login, is not asked again.
 const PAUSE: Duration = Duration::from_secs(3);

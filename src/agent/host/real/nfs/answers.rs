@@ -13,9 +13,9 @@ use zvolt_kernel::{SysError, mount};
 use super::server::KernelServer;
 use super::shares::{Answer, DOMAIN, Reply};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEvent;
 use crate::model::share::Share;
+use crate::ops::Locked as _;
 
 /// How long the kernel keeps an answer: longer than any agent is away. The agent takes back what does not hold any more.
 pub(super) const KEPT: Duration = Duration::from_secs(365 * 24 * 3600);

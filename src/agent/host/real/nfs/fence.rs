@@ -11,9 +11,9 @@ use super::answers::{KEPT, REFUSED};
 use super::server::KernelServer;
 use super::shares::{client_in, is_handle_of};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::model::share::Share;
 use crate::model::volume::reason;
+use crate::ops::Locked as _;
 
 /// How long the server may take for a request that it has accepted. The next try waits for it again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

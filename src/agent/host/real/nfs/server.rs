@@ -23,11 +23,11 @@ use super::upkeep::threads_for;
 use super::{CONTROL, LEASE_SECONDS, SHARES};
 use crate::agent::host::config::AgentConfig;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEventSender;
 use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume};
 use crate::model::share::Share;
 use crate::model::volume::{Volume, reason};
+use crate::ops::Locked as _;
 
 /// The first version of Linux with TLS for NFS on both sides.
 const TLS_SINCE: (u32, u32) = (6, 5);

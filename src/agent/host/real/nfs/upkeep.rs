@@ -15,8 +15,8 @@ use zvolt_kernel::{SysError, mount};
 use super::answers::Attached;
 use super::server::KernelServer;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEvent;
+use crate::ops::Locked as _;
 
 const PERIOD: Duration = Duration::from_secs(5);
 

@@ -13,8 +13,8 @@ use zvolt_kernel::error::Errno;
 
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::model::volume::reason;
+use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 
 /// How long a device may take to finish its requests. A healthy one needs some milliseconds. A disk that has to spin up takes

@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex};
 use zvolt_kernel::zfs::{Counter, Zfs};
 
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::volume::reason;
+use crate::ops::Locked as _;
 
 /// How many IDs are reserved at a time. That is enough for a million starts of an agent.
 const BLOCK: u32 = 4096;

@@ -10,10 +10,10 @@ use zvolt_kernel::net::{self, AddressEvent, AddressEvents};
 use zvolt_kernel::nvmet::{self, CONTROLLER_IDS, Outcome, PortSpec, SubsystemSpec, Target};
 
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::model::subsystem;
+use crate::ops::Locked as _;
 
 /// The target's TCP ports, one for each portal.
 #[derive(Debug)]

@@ -13,12 +13,12 @@ use super::node_secrets::NodeSecrets;
 use super::ports::Ports;
 use crate::agent::host::config::{AgentConfig, Roots};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::HostEventSender;
 use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
 use crate::model::authentication::Keys;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
+use crate::ops::Locked as _;
 use crate::zvols::Zvols;
 
 /// The NVMe target of this host.

@@ -9,8 +9,8 @@ use zvolt_kernel::zfs::{Label, Zfs};
 use zvolt_kernel::{SysError, block, nvme};
 
 use crate::agent::host::claim::read_claim;
-use crate::agent::host::locks::Locked as _;
 use crate::model::subsystem::Subsystem;
+use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 
 /// How long the disks may take to answer.

@@ -9,12 +9,12 @@ use super::zvols::DEVICE_TIMEOUT;
 use super::{format, mount_dataset, write_user_properties};
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::keys::job::NewDataset;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::names;
 use crate::model::volume::{Provisioning, reason};
+use crate::ops::Locked as _;
 
 /// Keeps tools that take snapshots of whole pools away from volumes: a volume with a foreign snapshot cannot be
 /// deleted. An administrator who wants such snapshots can set another value.

@@ -11,8 +11,8 @@ use std::{fmt, thread};
 use zvolt_kernel::zfs::{self, Properties, Zfs};
 
 use crate::agent::host::dataset::pool_of;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::properties::{ENDED, ENDED_MAX_BYTES, property_name};
+use crate::ops::Locked as _;
 
 /// How many entries are kept in memory, whether they are written or not.
 const RECENT: usize = 2048;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use zvolt_kernel::zfs::{self, Pool};
 
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::real::KernelHost;
 use crate::model::names;
 use crate::model::storage_node::PoolStatus;
+use crate::ops::Locked as _;
 
 pub(crate) fn status_without_space(pool: &Pool) -> PoolStatus {
     PoolStatus {

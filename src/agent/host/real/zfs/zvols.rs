@@ -8,10 +8,10 @@ use zvolt_kernel::SysError;
 use zvolt_kernel::uevent::{Received, UeventSocket};
 
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::Locked as _;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::zfs::ZvolDevices;
+use crate::ops::Locked as _;
 use crate::zvols::{Opened, Zvols};
 
 /// How long to wait for a zvol's device. A busy pool may take longer to make it; the next try waits again.

@@ -93,7 +93,7 @@ impl Kind for Filesystem<'_> {
         (status.zvol_path, status.other_portals) = (None, Vec::new());
     }
 
-    fn give_back(&self) -> Option<VolumeAct> {
+    fn release_retained(&self) -> Option<VolumeAct> {
         Some(NfsAct::Release.into())
     }
 }

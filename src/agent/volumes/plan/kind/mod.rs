@@ -42,7 +42,8 @@ pub trait Kind {
     fn check_flushes_work(&self, dataset: Option<&Dataset>, site: &Site) -> Result<(), Failure>;
     /// The status, the reason and the message of the condition `Durable` while the volume is write-back.
     fn describe_write_back(&self, site: &Site) -> (&'static str, &'static str, String);
-    /// Replaces the admissions that must not be exported again; `None` if nothing is to do.
+    /// Replaces the admissions that must not be exported again. For a zvol, it then brings the record of the write cache up to date
+    /// (rule 14). `None` if nothing is to do.
     fn replace_admissions(
         &self,
         dataset: &Dataset,
@@ -52,7 +53,7 @@ pub trait Kind {
     /// Writes the volume's device and its further portals into a status.
     fn set_paths(&self, status: &mut VolumeStatus, site: &Site);
     /// What the host has to do so that somebody else can use the dataset of a retained volume.
-    fn give_back(&self) -> Option<VolumeAct>;
+    fn release_retained(&self) -> Option<VolumeAct>;
 }
 
 /// The volume as its kind.

@@ -141,7 +141,6 @@ impl Kind for Zvol<'_> {
         ("False", reason::FLUSH_IGNORED, message)
     }
 
-    /// Once none is left to replace, this brings the record of the write cache up to date.
     fn replace_admissions(
         &self,
         dataset: &Dataset,
@@ -189,7 +188,7 @@ impl Kind for Zvol<'_> {
         status.other_portals = site.other_portals(self.0);
     }
 
-    fn give_back(&self) -> Option<VolumeAct> {
+    fn release_retained(&self) -> Option<VolumeAct> {
         None
     }
 }
