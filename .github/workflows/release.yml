@@ -56,7 +56,7 @@ jobs:
           DEBFULLNAME: ${{ vars.DEBFULLNAME }}
           DEBEMAIL: ${{ vars.DEBEMAIL }}
         run: |
-          .github/scripts/in-debian-12 cargo lab release --folder dist
+          .github/scripts/in-debian-12 cargo run --locked --package zvolt-release -- --folder dist
           sudo chown --recursive "$(id -u):$(id -g)" dist
       - name: Package the chart
         run: helm package deploy/chart --destination dist

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
+use zvolt_support::progress;
+use zvolt_support::threads::lock;
 
 use crate::image::Image;
-use crate::progress;
-use crate::threads::lock;
 
 /// The variable that chooses one: `kvm`, `tcg` or `icount`.
 const VARIABLE: &str = "ZVOLT_LAB_ACCEL";

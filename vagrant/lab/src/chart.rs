@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_support::command::run;
+use zvolt_support::folders::workspace;
 
-use crate::command::run;
-use crate::folders::workspace;
 use crate::programs::{Folder, Programs};
 
 /// The variable with the folder of Helm, for tests.

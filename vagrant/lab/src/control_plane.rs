@@ -13,8 +13,8 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 
 use anyhow::{Context, Result};
+use zvolt_support::threads::lock;
 
-use crate::threads::lock;
 use servers::Servers;
 
 /// The file name of etcd.

@@ -11,12 +11,13 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde::Serialize;
 use tonic::Status;
 use zvolt_proto::trace::Operation;
+use zvolt_support::progress;
+use zvolt_support::threads::in_parallel;
 
 use crate::fleet::{Member, STORAGE, assert_clean, scrub, staging_path, target_path};
 use crate::install::{DRIVER, install_everywhere};
 use crate::orchestrator::{Csi, Wanted};
-use crate::threads::in_parallel;
-use crate::{Lab, cargo, forecast, image, machines, progress, vagrant};
+use crate::{Lab, forecast, image, machines, test_programs, vagrant};
 
 const NODES: [&str; 2] = ["node0", "node1"];
 const VOLUME: &str = "pvc-demo";
@@ -73,7 +74,7 @@ pub fn run() -> Result<Report> {
 fn build(lab_runs: bool) -> Result<PathBuf> {
     thread::scope(|scope| {
         let image = (!lab_runs).then(|| scope.spawn(image::ensure));
-        let driver = cargo::driver();
+        let driver = test_programs::driver();
         if let Some(image) = image {
             let image = image.join();
             image.map_err(|_| anyhow!("the build of the image panicked"))??;

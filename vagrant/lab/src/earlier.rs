@@ -5,11 +5,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_support::command::run;
+use zvolt_support::folders::{TemporaryFolder, workspace};
+use zvolt_support::{cache, cargo, progress};
 
-use crate::command::run;
-use crate::folders::{TemporaryFolder, workspace};
+use crate::Lab;
 use crate::install::{DRIVER, install_everywhere};
-use crate::{Lab, cache, cargo, progress};
 
 /// The earlier driver's place on every machine.
 const EARLIER: &str = "/usr/local/bin/zvolt-earlier";

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-
-use crate::command::killed_with_parent;
-use crate::debian::mmdebstrap;
+use zvolt_support::command::killed_with_parent;
+use zvolt_support::debian::mmdebstrap;
 
 const QEMU: &str = "qemu-system-x86_64";
 const QEMU_IMG: &str = "qemu-img";

@@ -4,10 +4,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use zvolt_support::threads::in_parallel;
 
 use crate::install::DRIVER;
 use crate::orchestrator::Csi;
-use crate::threads::in_parallel;
 use crate::{Lab, Vm};
 
 /// The driver's socket on every machine.

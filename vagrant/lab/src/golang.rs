@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
+use zvolt_support::cache::{self, key_of};
+use zvolt_support::debian::{NO_RECOMMENDS, SUITE, mmdebstrap};
+use zvolt_support::{host, progress};
 
-use crate::cache::{self, key_of};
-use crate::debian::{NO_RECOMMENDS, SUITE, mmdebstrap};
-use crate::{host, progress};
+use crate::image;
 
 /// Debian 13's own Go is too old for the newest csi-test.
 const BACKPORTS: &str = "trixie-backports";
@@ -33,7 +34,7 @@ impl Toolchain {
             return Ok(Self::Installed(go));
         }
         let tree = cache.folder("go-", &key_of(&[FORMAT, BACKPORTS]), |dir| {
-            host::require(host::IMAGE)?;
+            host::require(image::TOOLS)?;
             progress::part("fetching Go (once; half a minute)", || fetch(dir))
         })?;
         let go = tree.join("root/usr/lib/go/bin/go");

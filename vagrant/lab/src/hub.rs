@@ -11,8 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-
-use crate::threads::lock;
+use zvolt_support::threads::lock;
 
 /// The size of the largest frame: a card's offloads make frames of up to 64 KiB.
 const MAX_FRAME: usize = 68 * 1024;

@@ -13,20 +13,32 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_support::cache::{self, key_of};
+use zvolt_support::command::{
+    check_root, is_root, isolated_root_command, root_command, run, run_logged,
+};
+use zvolt_support::debian::{NO_RECOMMENDS, listed_packages, mmdebstrap_of};
+use zvolt_support::folders::workspace;
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::threads::in_parallel;
+use zvolt_support::{host, progress};
 
-use crate::cache::{self, key_of};
-use crate::command::{check_root, is_root, isolated_root_command, root_command, run, run_logged};
-use crate::debian::{NO_RECOMMENDS, listed_packages, mmdebstrap_of};
 use crate::emulator::{self, Emulator};
-use crate::folders::workspace;
-use crate::threads::in_parallel;
-use crate::{host, progress};
 pub(crate) use system::System;
 
 /// Raise this when the same inputs give another image.
 const FORMAT: &str = "1";
 /// The script that only Vagrant runs.
 const VAGRANT_ONLY: &str = "packages.sh";
+
+/// For building the machine image.
+pub(crate) const TOOLS: &[Tool] = &[
+    tool("mmdebstrap", "mmdebstrap"),
+    tool("mke2fs", "e2fsprogs"),
+    tool("tar", "tar"),
+    tool("unshare", "util-linux"),
+    tool("ssh-keygen", "openssh-client"),
+];
 
 /// An image in the cache.
 #[derive(Debug, Clone)]
@@ -137,7 +149,7 @@ pub(crate) fn ensure() -> Result<Image> {
         &recipe.image_key,
         |cache, dir| {
             check_root()?;
-            host::require(host::IMAGE)?;
+            host::require(TOOLS)?;
             let tree = cache.folder(&system.cache_prefix("tree"), &recipe.tree_key, |dir| {
                 progress::part(
                     &format!(

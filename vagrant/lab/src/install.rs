@@ -6,10 +6,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use zvolt_support::command::run;
+use zvolt_support::folders::unique_id;
+use zvolt_support::threads::in_parallel;
 
-use crate::command::run;
-use crate::folders::unique_id;
-use crate::threads::in_parallel;
 use crate::{Lab, Vm};
 
 /// The driver's place on every machine.

@@ -16,9 +16,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::signal::{SigSet, Signal};
 use serde::{Deserialize, Serialize};
+use zvolt_support::command::run as run_command;
 
 use crate::accelerator::Accelerator;
-use crate::command::run as run_command;
 use crate::control::{self, Reply, Request, State};
 use crate::hub::Hub;
 use crate::image::Image;

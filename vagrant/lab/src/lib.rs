@@ -11,16 +11,11 @@
 
 mod accelerator;
 pub mod bench;
-pub mod cache;
-mod cargo;
 pub mod certificate;
 pub mod chart;
-pub mod cleanup;
-mod command;
 pub mod container;
 pub mod control;
 pub mod control_plane;
-mod debian;
 pub mod demo;
 pub mod durability;
 pub mod earlier;
@@ -29,7 +24,6 @@ pub mod fleet;
 pub mod folders;
 pub mod forecast;
 mod golang;
-mod host;
 mod hub;
 mod image;
 mod install;
@@ -40,13 +34,11 @@ mod machine;
 pub mod openbao;
 pub mod orchestrator;
 mod programs;
-pub mod progress;
-pub mod release;
 mod shell;
 pub mod snapshots;
 mod ssh;
 mod started;
-mod threads;
+mod test_programs;
 pub mod tiers;
 pub mod vagrant;
 mod vm;
@@ -56,11 +48,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+pub use zvolt_support::command::quote;
 
 use crate::control::{Request, State};
 pub use crate::machine::machines;
 pub use crate::started::{Started, remove_stale};
-pub use crate::vm::{Output, Running, Vm, quote};
+pub use crate::vm::{Output, Running, Vm};
 
 /// How long a machine may take to boot. An emulated one needs long on a busy host.
 pub const BOOT: Duration = Duration::from_secs(600);

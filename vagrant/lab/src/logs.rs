@@ -4,9 +4,11 @@ use std::env;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::command::last_lines;
-use crate::folders::workspace;
-use crate::{Lab, progress};
+use zvolt_support::command::last_lines;
+use zvolt_support::folders::workspace;
+use zvolt_support::progress;
+
+use crate::Lab;
 
 /// Copies the logs of all machines to the target folder, and shows the end of each kernel log.
 pub(crate) fn collect(lab: &Lab) {

@@ -21,9 +21,10 @@ use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
 use zvolt_lab::tiers::{self, Scope, Tier};
 use zvolt_lab::{
-    Lab, Started, bench, cache, chart, cleanup, container, demo, forecast, keeper, machines,
-    progress, release, remove_stale, vagrant,
+    Lab, Started, bench, chart, demo, forecast, keeper, machines, remove_stale, vagrant,
 };
+use zvolt_release::container;
+use zvolt_support::{cache, cleanup, progress};
 
 #[derive(Parser)]
 #[command(
@@ -317,7 +318,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
             })?;
         }
         Verb::Release { folder, output } => {
-            let files = release::build(&folder)?;
+            let files = zvolt_release::build(&folder)?;
             print(&files, output.output, || lines_of_paths(&files))?;
         }
         Verb::Box { folder, kubernetes } => {

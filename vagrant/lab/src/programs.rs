@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
+use zvolt_support::cache::{self, key_of};
+use zvolt_support::command::{run, run_logged};
+use zvolt_support::folders::{remove_folder, workspace};
+use zvolt_support::progress;
 
-use crate::cache::{self, key_of};
-use crate::command::{run, run_logged};
-use crate::folders::{remove_folder, workspace};
 use crate::golang::Toolchain;
-use crate::progress;
 
 /// Raise this when the same inputs give other programs.
 const FORMAT: &str = "2";

@@ -8,8 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use zvolt_support::folders::unique_id;
 
-use crate::folders::unique_id;
 use crate::vm::Output;
 
 /// A shell that waits for a command.

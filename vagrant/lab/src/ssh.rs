@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::command::killed_with_parent;
+use zvolt_support::command::killed_with_parent;
+
 use crate::image::Image;
 
 /// The destination in ssh's arguments. The socket decides where it really leads.

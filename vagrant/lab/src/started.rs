@@ -11,19 +11,25 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use zvolt_support::cache::{DISKS, remove_old_disks};
+use zvolt_support::folders::cache_dir;
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::threads::lock;
+use zvolt_support::{cleanup, host, progress};
 
 use crate::accelerator::Accelerator;
-use crate::cache::{DISKS, remove_old_disks};
 use crate::control::{self, Request};
-use crate::folders::{cache_dir, private_run_dir};
+use crate::folders::private_run_dir;
 use crate::keeper::{Plan, plan_file};
 use crate::machine::{self, Spec};
-use crate::threads::lock;
-use crate::{BOOT, Lab, Vm, cleanup, host, image, progress};
+use crate::{BOOT, Lab, Vm, image};
 
 /// The longest path of a run folder. A Unix socket's path has at most 107 bytes; the rest is for the socket's name, and 17
 /// bytes that ssh adds for a while.
 const RUN_DIR_MAX: usize = 60;
+
+/// For running the machines.
+const TOOLS: &[Tool] = &[tool("setpriv", "util-linux"), tool("ssh", "openssh-client")];
 
 /// A lab that this program has started. The lab ends, with every trace of it, when this is dropped or the program ends.
 #[derive(Debug)]
@@ -53,7 +59,7 @@ impl Started {
             "a lab already runs at {}; end it by `cargo lab down`, or set ZVOLT_LAB_RUN to another folder for a second one",
             run_dir.display()
         );
-        host::require(host::MACHINES)?;
+        host::require(TOOLS)?;
         let image = image::ensure()?;
         let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
         let cache = cache_dir()?;

@@ -10,14 +10,15 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use serde_json::json;
+use zvolt_release::program;
+use zvolt_support::cache::key_of;
+use zvolt_support::command::{check_root, isolated_root_command, run, run_logged};
+use zvolt_support::folders::{TemporaryFolder, cache_dir, unique_id, workspace};
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::{host, progress};
 
 use crate::accelerator::Accelerator;
-use crate::cache::key_of;
-use crate::command::{check_root, isolated_root_command, run, run_logged};
-use crate::folders::{TemporaryFolder, cache_dir, unique_id, workspace};
-use crate::host::{Tool, tool};
 use crate::image::{self, Image};
-use crate::{cargo, host, progress};
 
 pub use kubernetes::make_cluster_archive;
 pub(crate) use machines::{folder, have_started, with_lab};
@@ -63,7 +64,7 @@ pub fn make_box(folder: &Path) -> Result<PathBuf> {
     let mut strip = Command::new("strip");
     run(strip
         .arg("-o")
-        .args([&folder.join("zvolt"), &cargo::release("zvolt")?]))?;
+        .args([&folder.join("zvolt"), &program::release("zvolt")?]))?;
     Ok(file)
 }
 

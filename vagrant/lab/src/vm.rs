@@ -11,14 +11,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use zvolt_support::command::{last_lines, quote};
+use zvolt_support::folders::unique_id;
+use zvolt_support::threads::lock;
 
-use crate::command::last_lines;
 use crate::control::{self, MachineState, Request};
-use crate::folders::unique_id;
 use crate::keeper::{console_log, qemu_log};
 use crate::shell::Shell;
 use crate::ssh;
-use crate::threads::lock;
 
 /// How many seconds a command may take. No test has one that needs so long.
 const COMMAND_TIMEOUT: u64 = 900;
@@ -454,26 +454,5 @@ impl Running<'_> {
             self.pid_file
         ))?;
         self.wait()
-    }
-}
-
-/// Quotes text so that a shell takes it as one word.
-pub fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_quoted_word_is_one_word_to_a_shell() {
-        for word in ["plain", "with space", "it's", "$(reboot)", "a\nb", ""] {
-            let output = Command::new("sh")
-                .args(["-c", &format!("printf %s {}", quote(word))])
-                .output()
-                .unwrap();
-            assert_eq!(output.stdout, word.as_bytes());
-        }
     }
 }

@@ -18,14 +18,15 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_release::program::release;
+use zvolt_support::command::run as run_command;
+use zvolt_support::progress;
 
-use crate::cargo::release;
-use crate::command::run as run_command;
+use crate::Lab;
 use crate::fleet::STORAGE;
 use crate::install::{DRIVER, install_everywhere};
 use crate::machine::large_machines;
 use crate::vagrant::with_lab;
-use crate::{Lab, progress};
 
 pub use figures::Figure;
 pub use report::Report;

@@ -8,13 +8,14 @@ use anyhow::{Context, Result, anyhow};
 use zvolt_bench::job::Work;
 use zvolt_bench::sample::{Sample, Side};
 use zvolt_proto::trace::Operation;
+use zvolt_support::progress;
+use zvolt_support::threads::in_parallel;
 
 use super::measure::{Bench, NODE};
+use crate::Vm;
 use crate::fleet::{Member, REMOVE_EXPORTS, staging_path};
 use crate::orchestrator::{Csi, Wanted};
 use crate::snapshots::ContentSource;
-use crate::threads::in_parallel;
-use crate::{Vm, progress};
 
 /// How many volumes are staged in each case.
 const STAGED: [(usize, &str); 3] = [

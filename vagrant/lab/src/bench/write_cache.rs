@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 use serde_json::Value;
 use zvolt_bench::job::RAW;
+use zvolt_support::progress;
 
 use super::measure::NODE;
 use crate::fleet::{Member, scrub, staging_path, target_path};
@@ -13,7 +14,7 @@ use crate::install::{DRIVER, install_everywhere};
 use crate::machine::large_machines;
 use crate::orchestrator::Wanted;
 use crate::vagrant::with_lab;
-use crate::{Lab, cargo, progress};
+use crate::{Lab, test_programs};
 
 /// What is measured, with the options of fio.
 const JOBS: [(&str, &str); 4] = [
@@ -43,7 +44,7 @@ pub struct Cost {
 /// Runs all jobs.
 pub fn measure() -> Result<Vec<Cost>> {
     // No request passes through the driver, so it need not be optimised.
-    let driver = cargo::driver()?;
+    let driver = test_programs::driver()?;
     with_lab(&large_machines(1, 1), |lab| {
         install_everywhere(lab, &driver, DRIVER)?;
         let members = [Member::node(lab, NODE), Member::storage(lab)];

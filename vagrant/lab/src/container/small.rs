@@ -6,11 +6,10 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-
-use super::debian::{self, Package};
-use super::{REGISTRY, VERSION, layout};
-use crate::host;
-use crate::release::Architecture;
+use zvolt_release::container::debian::{self, Package};
+use zvolt_release::container::{self, REGISTRY, layout};
+use zvolt_release::{Architecture, VERSION};
+use zvolt_support::host;
 
 const BUSYBOX: &str = "busybox-static";
 const RUNC: &str = "runc";
@@ -91,7 +90,7 @@ fn reference_of(name: &str) -> String {
 
 /// Makes the files in a folder. The image for Kubernetes' own tests is only made if its `agnhost` is given.
 pub(crate) fn small(folder: &Path, agnhost: Option<&Path>) -> Result<Small> {
-    host::require(host::CONTAINERS)?;
+    host::require(container::TOOLS)?;
     let debs = debian::cached_as(
         "small-debs-",
         &[BUSYBOX, RUNC, SECCOMP].join(","),

@@ -9,12 +9,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use zvolt_support::command::{killed_with_parent, last_lines};
+use zvolt_support::host::free_port;
 
 use super::{
     API_SERVER, Action, ETCD, Request, certificate_file, kubeconfig, kubeconfig_file, nodes_socket,
 };
-use crate::command::{killed_with_parent, last_lines};
-use crate::host::free_port;
 
 /// How long each server may take until it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);

@@ -5,9 +5,8 @@ use std::fmt;
 use std::sync::Mutex;
 
 use anyhow::{Result, bail};
-
-use crate::debian::SUITE;
-use crate::threads::lock;
+use zvolt_support::debian::{SUITE, backports};
+use zvolt_support::threads::lock;
 
 /// The variable that chooses one by its name.
 const VARIABLE: &str = "ZVOLT_LAB_SYSTEM";
@@ -103,23 +102,12 @@ impl System {
         listed
     }
 
-    /// Options of mmdebstrap that add the sources of packages. Only Linux and ZFS come from backports, as on hosts where somebody
-    /// has chosen newer ones.
+    /// Options of mmdebstrap that add the sources of packages.
     pub(crate) fn sources(self) -> Vec<String> {
-        if self != Self::Debian13Backports {
-            return Vec::new();
+        match self {
+            Self::Debian13Backports => backports(),
+            Self::Debian13 | Self::Debian12 => Vec::new(),
         }
-        let sources = format!(
-            "sed 's/ {SUITE} / {SUITE}-backports /;t;d' \"$1\"/etc/apt/sources.list | grep . \
-             > \"$1\"/etc/apt/sources.list.d/backports.list"
-        );
-        let preferences = format!(
-            "printf '%s\\n' 'Package: src:linux src:linux-signed-amd64 src:linux-base src:zfs-linux' \
-             'Pin: release n={SUITE}-backports' 'Pin-Priority: 990' > \"$1\"/etc/apt/preferences.d/backports"
-        );
-        [sources, preferences]
-            .map(|script| format!("--setup-hook={script}"))
-            .to_vec()
     }
 }
 

@@ -11,10 +11,10 @@ use anyhow::{Context, Result, ensure};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use zvolt_support::host::free_port;
 
 use super::{Plan, console_log, qemu_log};
 use crate::control::MachineState;
-use crate::host::free_port;
 use crate::hub::Hub;
 use crate::image::Image;
 use crate::machine::Spec;

@@ -9,9 +9,8 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-
-use crate::command::run;
-use crate::folders::TemporaryFolder;
+use zvolt_support::command::run;
+use zvolt_support::folders::TemporaryFolder;
 
 /// A program, and the name of the image that runs it.
 #[derive(Debug, Clone)]

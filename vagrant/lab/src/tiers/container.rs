@@ -7,13 +7,22 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use zvolt_release::container::{self, Built, Input, PROGRAM, RECIPES, USER};
+use zvolt_release::program;
+use zvolt_release::{ALL, Architecture, VERSION};
+use zvolt_support::command::{root_command, run as run_command};
+use zvolt_support::folders::TemporaryFolder;
+use zvolt_support::host;
+use zvolt_support::host::{Tool, tool};
 
 use super::{Check, Counts, run_checks};
-use crate::command::{root_command, run as run_command};
-use crate::container::{self, Built, Input, PROGRAM, RECIPES, USER, VERSION};
-use crate::folders::TemporaryFolder;
-use crate::release::{ALL, Architecture};
-use crate::{cargo, host};
+
+/// The programs with which the checks read the images.
+const TOOLS: &[Tool] = &[
+    tool("skopeo", "skopeo"),
+    tool("chroot", "coreutils"),
+    tool("qemu-aarch64-static", "qemu-user-static"),
+];
 
 const CHECKS: [Check<Images>; 7] = [
     (
@@ -58,7 +67,7 @@ pub(super) fn names() -> Vec<String> {
 /// Runs the checks whose names have `filter` in them.
 pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     run_checks(&CHECKS, filter, counts, || {
-        host::require(host::CONTAINER_TESTS)?;
+        host::require(TOOLS)?;
         let dir = TemporaryFolder::new("image")?;
         let (inputs, built) = build(&dir.path().join("first"))?;
         Ok(Images { dir, inputs, built })
@@ -74,7 +83,7 @@ fn build(folder: &Path) -> Result<(Vec<Input>, Vec<Built>)> {
         Ok(Input {
             architecture,
             debs,
-            program: cargo::release_for("zvolt", architecture)?,
+            program: program::release_for("zvolt", architecture)?,
         })
     });
     let inputs: Vec<Input> = inputs.collect::<Result<_>>()?;
@@ -268,7 +277,7 @@ fn packages_are_documented(images: &Images) -> Result<()> {
         let host = Architecture::of_host()?;
         let input = images.inputs.iter().find(|one| one.architecture == host);
         let input = input.context("no image is for this host")?;
-        for package in container::packages(recipe.list, &input.debs)? {
+        for package in container::debian::packages(recipe.list, &input.debs)? {
             let name = &package.name;
             let is_listed = listed
                 .iter()

@@ -6,8 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, ensure};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use walkdir::WalkDir;
-
-use crate::folders::workspace;
+use zvolt_support::folders::workspace;
 
 /// The floors of some modules, from the top. Modules on one floor do not import each other, nor does any import from their parent.
 const FLOORS: [(&[&str], &[&[&str]]); 2] = [

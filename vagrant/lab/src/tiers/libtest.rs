@@ -6,9 +6,9 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_support::{cleanup, progress};
 
 use super::{Counts, Selection};
-use crate::{cleanup, progress};
 
 /// The arguments with which a test program runs one test at a time.
 pub(super) const ONE_BY_ONE: [&str; 2] = ["--test-threads=1", "--color=never"];

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_support::folders::{cache_dir, workspace};
+use zvolt_support::{cargo, command, host, progress};
 
 use super::{Counts, floors, is_wanted};
-use crate::folders::{cache_dir, workspace};
-use crate::{cargo, command, host, progress};
+use crate::test_programs;
 
 type Check = fn() -> Result<()>;
 
@@ -28,10 +29,10 @@ const CHECKS: [(&str, Check); 9] = [
     ("cargo clippy -D warnings", || clippy(&["--all-targets"])),
     (
         "cargo clippy -D warnings (fault-points, conformance)",
-        || clippy(&["--all-targets", cargo::FEATURES]),
+        || clippy(&["--all-targets", test_programs::FEATURES]),
     ),
     ("cargo clippy -D warnings (tests of the lab)", || {
-        clippy(&[[cargo::FEATURES].as_slice(), &TESTS_OF_THE_LAB].concat())
+        clippy(&[[test_programs::FEATURES].as_slice(), &TESTS_OF_THE_LAB].concat())
     }),
     ("cargo doc -D warnings", || {
         let mut command = cargo::command();

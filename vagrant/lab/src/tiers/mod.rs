@@ -24,12 +24,21 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
+use zvolt_support::command::root_command;
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::{cargo, cleanup, host, progress};
 
 use crate::bench::{self, Effort, Figure};
-use crate::command::root_command;
-use crate::{cargo, cleanup, host, image, progress};
+use crate::{image, test_programs};
 pub use k8s::DRIVER_HERE;
 use resume::Passed;
+
+/// For tier `host`, whose tests compare with these programs.
+const HOST_TOOLS: &[Tool] = &[
+    tool("mke2fs", "e2fsprogs"),
+    tool("mkfs.xfs", "xfsprogs"),
+    tool("unshare", "util-linux"),
+];
 
 /// A tier of tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -333,15 +342,15 @@ fn names_of(tier: Tier) -> Result<Vec<String>> {
         Tier::Lint => lint::names(),
         Tier::Unit => {
             let mut command = cargo::command();
-            command.args(["test", "--workspace", cargo::FEATURES]);
+            command.args(["test", "--workspace", test_programs::FEATURES]);
             command.args(["--locked", "--quiet", "--"]);
             libtest::names_by(command)?
         }
-        Tier::Host => libtest::names(&cargo::test_program("host")?)?,
+        Tier::Host => libtest::names(&test_programs::build("host")?)?,
         Tier::Vm => {
             let mut names = Vec::new();
             for name in vm::PROGRAMS {
-                names.extend(libtest::names(&cargo::test_program(name)?)?);
+                names.extend(libtest::names(&test_programs::build(name)?)?);
             }
             names
         }
@@ -357,15 +366,15 @@ fn names_of(tier: Tier) -> Result<Vec<String>> {
 
 fn unit(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     let mut command = cargo::command();
-    command.args(["test", "--workspace", cargo::FEATURES]);
+    command.args(["test", "--workspace", test_programs::FEATURES]);
     command.args(["--locked", "--no-fail-fast"]);
     command.args(["--color=never", "--"]).args(filter);
     libtest::run(command, counts)
 }
 
 fn on_host(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
-    let program = cargo::test_program("host")?;
-    host::require(host::HOST_TESTS)?;
+    let program = test_programs::build("host")?;
+    host::require(HOST_TOOLS)?;
     // In a separate mount namespace, tests leave no mounts on this host.
     let mut command = root_command("unshare");
     command.args(["--mount", "--propagation", "private"]);

@@ -5,15 +5,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_release::program;
+use zvolt_release::{Architecture, VERSION};
+use zvolt_support::cache::{self, key_of};
+use zvolt_support::command::{isolated_root_command, root_command, run as run_command, run_logged};
+use zvolt_support::debian::NO_RECOMMENDS;
+use zvolt_support::folders::{TemporaryFolder, unique_id, workspace};
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::{host, progress};
 
 use super::{Check, Counts, run_checks};
-use crate::cache::{self, key_of};
-use crate::command::{isolated_root_command, root_command, run as run_command, run_logged};
-use crate::container::VERSION;
-use crate::debian::NO_RECOMMENDS;
-use crate::folders::{TemporaryFolder, unique_id, workspace};
-use crate::release::{self, Architecture};
-use crate::{cargo, host, progress};
+
+/// The programs with which the checks install and examine the packages.
+const TOOLS: &[Tool] = &[
+    tool("mmdebstrap", "mmdebstrap"),
+    tool("unshare", "util-linux"),
+    tool("lintian", "lintian"),
+    tool("chroot", "coreutils"),
+];
 
 const CHECKS: [Check<Release>; 6] = [
     (
@@ -59,9 +68,9 @@ pub(super) fn names() -> Vec<String> {
 /// Runs the checks whose names have `filter` in them.
 pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     run_checks(&CHECKS, filter, counts, || {
-        host::require(host::PACKAGE_TESTS)?;
+        host::require(TOOLS)?;
         let dir = TemporaryFolder::new("release")?;
-        let files = release::build(&dir.path().join("first"))?;
+        let files = zvolt_release::build(&dir.path().join("first"))?;
         Ok(Release { dir, files })
     })
 }
@@ -100,7 +109,7 @@ fn files_are_complete(release: &Release) -> Result<()> {
         listed + 1 == present,
         "{listed} of {present} files have checksums"
     );
-    for architecture in release::ALL {
+    for architecture in zvolt_release::ALL {
         let name = architecture.name();
         let package = release.file("zvolt_", &format!("_{name}.deb"))?;
         let field = Command::new("dpkg-deb")
@@ -117,8 +126,8 @@ fn files_are_complete(release: &Release) -> Result<()> {
 fn same_files(release: &Release) -> Result<()> {
     let source = release.dir.path().join("source");
     copy_source(&source)?;
-    let first = cargo::release("zvolt")?;
-    let second = cargo::release_from(&source)?;
+    let first = program::release("zvolt")?;
+    let second = program::release_from(&source)?;
     ensure!(
         fs::read(&first)? == fs::read(&second)?,
         "{} and {} differ (diffoscope shows where)",
@@ -127,7 +136,7 @@ fn same_files(release: &Release) -> Result<()> {
     );
     let folder = release.dir.path().join("second");
     fs::create_dir(&folder)?;
-    for package in release::packages(release.file("licences", ".txt")?, VERSION, &folder)? {
+    for package in zvolt_release::packages(release.file("licences", ".txt")?, VERSION, &folder)? {
         let name = package.file_name().unwrap_or_default().to_string_lossy();
         let same = fs::read(&package)? == fs::read(release.file(&name, "")?)?;
         ensure!(same, "two builds of {name} differ (diffoscope shows where)");
@@ -179,7 +188,7 @@ fn upgrades(release: &Release) -> Result<()> {
     let folder = release.dir.path().join("older");
     fs::create_dir(&folder)?;
     let licences = release.file("licences", ".txt")?;
-    let older = release::packages(licences, OLDER, &folder)?;
+    let older = zvolt_release::packages(licences, OLDER, &folder)?;
     let name = format!("zvolt_{OLDER}_{}.deb", Architecture::of_host()?.name());
     let older = older.iter().find(|file| file.ends_with(&name));
     let root = Root::new(SUITES[0], release)?;

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-
-use crate::cache::key_of;
-use crate::command::run;
-use crate::folders::workspace;
+use zvolt_support::cache::key_of;
+use zvolt_support::command::run;
+use zvolt_support::folders::workspace;
 
 /// A file with the key of the sources in its first line, and a tier or a test that has passed in each further one.
 #[derive(Debug)]

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use zvolt_support::folders::workspace;
+
 use super::gate;
-use crate::folders::workspace;
 
 /// The rules in the table of docs/architecture.md.
 const RULES: std::ops::RangeInclusive<u32> = 1..=15;

@@ -5,14 +5,15 @@ use std::process::Command;
 use std::slice;
 
 use anyhow::{Context, Result};
+use zvolt_support::command::killed_with_parent;
+use zvolt_support::folders::workspace;
+use zvolt_support::progress;
 
 use super::{Counts, Selection, beside, libtest};
-use crate::command::killed_with_parent;
-use crate::folders::workspace;
 use crate::image::System;
 use crate::install::{DRIVER, install, install_everywhere};
 use crate::started::running_lab;
-use crate::{Lab, cargo, machines, progress, quote};
+use crate::{Lab, machines, quote, test_programs};
 
 /// The tests of the kernel crate, on storage0.
 const KERNEL_TESTS: &str = "/usr/local/bin/zvolt-kernel-tests";
@@ -68,9 +69,9 @@ pub(super) fn run_selected(
             None
         }
     };
-    let [lab, kernel, tests] = PROGRAMS.map(|name| built(cargo::test_program(name)));
+    let [lab, kernel, tests] = PROGRAMS.map(|name| built(test_programs::build(name)));
     let driver = match &tests {
-        Some(_) => built(cargo::driver()),
+        Some(_) => built(test_programs::driver()),
         None => None,
     };
     let tests = tests.filter(|_| driver.is_some());

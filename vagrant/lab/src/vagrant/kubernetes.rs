@@ -6,22 +6,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_release::program;
+use zvolt_support::command::run;
+use zvolt_support::folders::{TemporaryFolder, unique_id, workspace};
+use zvolt_support::progress;
 
 use crate::chart::{self, Helm};
-use crate::command::run;
+use crate::container;
 use crate::control_plane::SNAPSHOT_MANIFESTS;
-use crate::folders::{TemporaryFolder, unique_id, workspace};
 use crate::kubernetes::programs::{
     ADMINISTRATION, CONTROLLERS, KUBEADM, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS,
 };
 use crate::kubernetes::{ProgramImage, images_in, write_images};
-use crate::{cargo, container, progress};
 
 /// Makes the archive in a folder, and gives its file.
 pub fn make_cluster_archive(folder: &Path) -> Result<PathBuf> {
     let helm = Helm::ensure()?;
     let (kubernetes, runtimes) = (ADMINISTRATION.ensure()?, RUNTIMES.ensure()?);
-    let driver = cargo::release("zvolt")?;
+    let driver = program::release("zvolt")?;
     let file = folder.join("kubernetes.tar");
     let partial = TemporaryFolder::at(folder.join(format!("partial-{}", unique_id())))?;
     let root = partial.path().join("root");
@@ -72,7 +74,7 @@ pub fn make_cluster_archive(folder: &Path) -> Result<PathBuf> {
         let small = container::small(&scratch, None)?;
         copy(&small.runc, &programs)?;
         copy(&small.seccomp, &libraries)?;
-        for image in container::build_with(&driver, &scratch)?
+        for image in zvolt_release::container::build_with(&driver, &scratch)?
             .iter()
             .chain(&small.images)
         {

@@ -11,13 +11,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use zvolt_support::command::{killed_with_parent, run};
+use zvolt_support::folders::{TemporaryFolder, workspace};
+use zvolt_support::progress;
 
 use crate::accelerator::Accelerator;
-use crate::command::{killed_with_parent, run};
 use crate::control::{MachineState, State};
-use crate::folders::{TemporaryFolder, private_run_dir, workspace};
+use crate::folders::private_run_dir;
 use crate::machine::Spec;
-use crate::{Lab, Vm, progress, ssh, started};
+use crate::{Lab, Vm, ssh, started};
 
 /// How long a connection may take on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,9 +13,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
+use zvolt_support::folders::TemporaryFolder;
 
 use super::versions;
-use crate::folders::TemporaryFolder;
 use crate::logs;
 use crate::tiers::k8s::{self, BENCH};
 

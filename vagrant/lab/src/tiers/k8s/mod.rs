@@ -10,22 +10,25 @@ use std::process::Command;
 use std::{env, fs, iter};
 
 use anyhow::{Context, Result};
+use zvolt_release::program;
+use zvolt_support::command::killed_with_parent;
+use zvolt_support::folders::{TemporaryFolder, workspace};
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::{host, progress};
 
 use super::{Counts, Selection, libtest};
 use crate::chart::{HELM_IN, Helm};
-use crate::command::killed_with_parent;
 use crate::control_plane::{
     CONTROLLERS_IN, DATA, IMAGES, KUBELET_IN, PROGRAMS_IN, RUNC, RUNTIME_IN, SIDECARS_IN,
     SNAPSHOT_MANIFESTS_IN, SUITE_IN,
 };
-use crate::folders::{TemporaryFolder, workspace};
 use crate::install::{DRIVER, install_everywhere};
 use crate::kubernetes::programs::{
     AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS, SUITES,
 };
 use crate::machine::{large_machines, machines_for_kubelets};
 use crate::started::with_lab;
-use crate::{Lab, cargo, container, host, logs, machines, progress};
+use crate::{Lab, container, logs, machines, test_programs};
 
 /// The variable with the file of the driver, for tests that run it on this host.
 pub const DRIVER_HERE: &str = "ZVOLT_K8S_DRIVER";
@@ -37,6 +40,9 @@ pub(crate) const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
 const DENSITY: &str = "density::";
 /// Marks the tests that measure for `cargo lab bench pods`.
 pub(crate) const BENCH: &str = "bench::";
+
+/// For the control plane's servers.
+const TOOLS: &[Tool] = &[tool("setpriv", "util-linux")];
 
 /// Whether a test is a measurement. Those run only by name, or with all tests.
 pub(super) fn measures(test: &str) -> bool {
@@ -86,7 +92,7 @@ impl Needs {
 
 /// Builds the test program and gives its file.
 pub(super) fn test_program() -> Result<PathBuf> {
-    cargo::test_program("k8s")
+    test_programs::build("k8s")
 }
 
 /// Runs some of the tests.
@@ -108,7 +114,7 @@ pub(crate) fn for_each_group(
     mut run: impl FnMut(Command, Option<&Lab>) -> Result<()>,
 ) -> Result<()> {
     let tests = test_program()?;
-    host::require(host::CONTROL_PLANE)?;
+    host::require(TOOLS)?;
     let mut groups: BTreeMap<Needs, Vec<String>> = BTreeMap::new();
     for name in libtest::names(&tests)? {
         if is_wanted(&name) {
@@ -182,8 +188,8 @@ fn driver(needs: Needs) -> Result<PathBuf> {
         return fs::canonicalize(&given).with_context(|| format!("{GIVEN_DRIVER} is {given:?}"));
     }
     match needs.release {
-        true => cargo::release("zvolt"),
-        false => cargo::driver(),
+        true => program::release("zvolt"),
+        false => test_programs::driver(),
     }
 }
 
@@ -206,7 +212,7 @@ fn prepare_kubelets(
     fs::create_dir(&folder)?;
     progress::part("making the container images", || {
         let of_driver = match driver {
-            Some(driver) => container::build_with(driver, &folder)?,
+            Some(driver) => zvolt_release::container::build_with(driver, &folder)?,
             None => Vec::new(),
         };
         let small = container::small(&folder, agnhost.as_deref())?;

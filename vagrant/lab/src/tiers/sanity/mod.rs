@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_support::command::run as run_command;
+use zvolt_support::progress;
 
 use super::{Counts, beside, is_wanted, libtest};
-use crate::command::run as run_command;
 use crate::fleet::{self, Member, STORAGE};
 use crate::install::{DRIVER, install};
 use crate::programs::{Code, Programs};
-use crate::{Lab, Vm, cargo, machines, progress, quote};
+use crate::{Lab, Vm, machines, quote, test_programs};
 use reader::Reader;
 
 /// The program with the checks, on storage0.
@@ -56,7 +57,7 @@ pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     if names.is_empty() {
         return Ok(());
     }
-    let driver = cargo::driver()?;
+    let driver = test_programs::driver()?;
     let jobs = VARIANTS.into_iter().filter_map(|(name, runs)| {
         let prefix = format!("{name} ");
         let checks = names.iter().filter(|n| n.starts_with(&prefix)).count();

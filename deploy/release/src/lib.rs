@@ -1,10 +1,20 @@
-//! `cargo lab release`: the files of a release: packages, the driver as one file, container images, and what belongs to them.
-//! The same source gives the same files.
+//! Builds the files of a release: packages, the driver as one file, container images and bills of materials. The same source
+//! gives the same files.
+//!
+//! `cargo lab release` and `cargo lab image` call this crate. It does not depend on the lab, so no test code has a part in what is
+//! shipped.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it runs the host's tools; the driver's rules are not its own"
+)]
 
 mod architecture;
+pub mod container;
 mod libc;
 mod licences;
 mod package;
+pub mod program;
 mod source;
 
 use std::fs;
@@ -13,18 +23,26 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_support::command::run;
+use zvolt_support::folders::TemporaryFolder;
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::{host, progress};
 
-pub(crate) use architecture::{ALL, Architecture};
-pub(crate) use package::Contents;
-pub(crate) use source::Source;
+pub use crate::architecture::{ALL, Architecture};
+use crate::package::Contents;
+use crate::source::Source;
 
-use crate::command::run;
-use crate::container::{self, VERSION};
-use crate::folders::TemporaryFolder;
-use crate::{cargo, host, progress};
-
+/// The version of the release.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The file with the checksums of all others.
 const CHECKSUMS: &str = "SHA256SUMS";
+
+/// For building Debian packages.
+const PACKAGE_TOOLS: &[Tool] = &[
+    tool("dpkg-buildpackage", "dpkg-dev"),
+    tool("dh", "debhelper"),
+    tool("readelf", "binutils"),
+];
 
 /// Builds all files of a release into a folder, and gives them.
 pub fn build(folder: &Path) -> Result<Vec<PathBuf>> {
@@ -44,15 +62,15 @@ pub fn build(folder: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Builds the packages for all architectures into a folder, and gives their files.
-pub(crate) fn packages(licences: &Path, version: &str, folder: &Path) -> Result<Vec<PathBuf>> {
-    host::require(host::PACKAGES)?;
+pub fn packages(licences: &Path, version: &str, folder: &Path) -> Result<Vec<PathBuf>> {
+    host::require(PACKAGE_TOOLS)?;
     let source = Source::find()?;
     let scratch = TemporaryFolder::new("packages")?;
     let manuals = scratch.path().join("manuals");
-    package::write_manuals(&cargo::release("zvolt")?, &manuals)?;
+    package::write_manuals(&program::release("zvolt")?, &manuals)?;
     let mut files = Vec::new();
     for architecture in ALL {
-        let program = cargo::release_for("zvolt", architecture)?;
+        let program = program::release_for("zvolt", architecture)?;
         let contents = Contents {
             libraries: &libc::packages(&program)?,
             program: &program,
@@ -77,7 +95,7 @@ fn static_driver(folder: &Path) -> Result<PathBuf> {
     let file = folder.join(format!("zvolt-{VERSION}-static-{architecture}"));
     let mut strip = Command::new("strip");
     strip.args(["--strip-debug", "-o"]).arg(&file);
-    run(strip.arg(cargo::static_driver()?))?;
+    run(strip.arg(program::static_driver()?))?;
     fs::set_permissions(&file, PermissionsExt::from_mode(0o755))?;
     Ok(file)
 }

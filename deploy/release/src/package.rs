@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_support::command::run;
+use zvolt_support::folders::workspace;
 
 use super::architecture::Architecture;
 use super::source::Source;
-use crate::command::run;
-use crate::folders::workspace;
 
 /// The services, by the names of their modes.
 const MODES: [&str; 3] = ["standalone", "agent", "node"];

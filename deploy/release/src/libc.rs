@@ -5,8 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-
-use crate::command::run;
+use zvolt_support::command::run;
 
 /// The C library of the oldest promised system, Ubuntu 22.04. That of Debian 12 is 2.36.
 const PROMISED: Version = (2, 35);

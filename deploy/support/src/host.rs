@@ -1,4 +1,4 @@
-//! What the lab needs of this host: programs, which apt installs on Debian and Ubuntu if they are missing, and free ports.
+//! What is needed of this host: programs, which apt installs on Debian and Ubuntu if they are missing, and free ports.
 
 use std::env;
 use std::net::TcpListener;
@@ -14,77 +14,20 @@ use crate::threads::lock;
 
 /// A program and the package that has it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Tool {
+pub struct Tool {
     program: &'static str,
     package: &'static str,
 }
 
-pub(crate) const fn tool(program: &'static str, package: &'static str) -> Tool {
+/// A [`Tool`].
+pub const fn tool(program: &'static str, package: &'static str) -> Tool {
     Tool { program, package }
 }
-
-/// For building the machine image.
-pub(crate) const IMAGE: &[Tool] = &[
-    tool("mmdebstrap", "mmdebstrap"),
-    tool("mke2fs", "e2fsprogs"),
-    tool("tar", "tar"),
-    tool("unshare", "util-linux"),
-    tool("ssh-keygen", "openssh-client"),
-];
-
-/// For running the machines.
-pub(crate) const MACHINES: &[Tool] =
-    &[tool("setpriv", "util-linux"), tool("ssh", "openssh-client")];
-
-/// For tier `host`, whose tests compare with these programs.
-pub(crate) const HOST_TESTS: &[Tool] = &[
-    tool("mke2fs", "e2fsprogs"),
-    tool("mkfs.xfs", "xfsprogs"),
-    tool("unshare", "util-linux"),
-];
-
-/// For building the container images.
-pub(crate) const CONTAINERS: &[Tool] = &[
-    tool("mmdebstrap", "mmdebstrap"),
-    tool("unshare", "util-linux"),
-    tool("dpkg-deb", "dpkg"),
-    tool("tar", "tar"),
-    tool("gzip", "gzip"),
-    tool("strip", "binutils"),
-];
-
-/// For building the driver as one file.
-pub(crate) const STATIC: &[Tool] = &[tool("musl-gcc", "musl-tools")];
-
-/// For building Debian packages.
-pub(crate) const PACKAGES: &[Tool] = &[
-    tool("dpkg-buildpackage", "dpkg-dev"),
-    tool("dh", "debhelper"),
-    tool("readelf", "binutils"),
-];
-
-/// For tier `image`, which reads the container images with these programs.
-pub(crate) const CONTAINER_TESTS: &[Tool] = &[
-    tool("skopeo", "skopeo"),
-    tool("chroot", "coreutils"),
-    tool("qemu-aarch64-static", "qemu-user-static"),
-];
-
-/// For tier `packages`.
-pub(crate) const PACKAGE_TESTS: &[Tool] = &[
-    tool("mmdebstrap", "mmdebstrap"),
-    tool("unshare", "util-linux"),
-    tool("lintian", "lintian"),
-    tool("chroot", "coreutils"),
-];
-
-/// For the servers of tier `k8s`.
-pub(crate) const CONTROL_PLANE: &[Tool] = &[tool("setpriv", "util-linux")];
 
 const DEBIAN_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Installs the packages of those tools that are missing.
-pub(crate) fn require(tools: &[Tool]) -> Result<()> {
+pub fn require(tools: &[Tool]) -> Result<()> {
     /// Two apt-get cannot run at the same time.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _turn = lock(&ONE_AT_A_TIME);
@@ -119,7 +62,7 @@ pub(crate) fn require(tools: &[Tool]) -> Result<()> {
 }
 
 /// Unpacks a package of this host's distribution into a new folder, without installing it.
-pub(crate) fn unpack_package(package: &str, folder: &Path) -> Result<()> {
+pub fn unpack_package(package: &str, folder: &Path) -> Result<()> {
     let work = folder.with_extension("download");
     let _ = std::fs::remove_dir_all(&work);
     std::fs::create_dir_all(&work)?;
@@ -148,7 +91,7 @@ fn apt_get(arguments: &[&str]) -> Result<()> {
 }
 
 /// The file of a program, also where the PATH of a plain user does not lead.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
+pub fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
         .chain(["/usr/sbin", "/sbin", "/usr/bin"].map(PathBuf::from))
@@ -157,7 +100,7 @@ pub(crate) fn find(program: &str) -> Option<PathBuf> {
 }
 
 /// A port on loopback that is free at this moment.
-pub(crate) fn free_port() -> Result<u16> {
+pub fn free_port() -> Result<u16> {
     let listener = TcpListener::bind("127.0.0.1:0").context("find a free port")?;
     Ok(listener.local_addr()?.port())
 }

@@ -2,9 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use zvolt_support::{cargo, command};
 
-use super::{Package, VERSION};
-use crate::{cargo, command};
+use super::Package;
+use crate::VERSION;
 
 /// A crate in the driver.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

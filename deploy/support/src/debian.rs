@@ -9,13 +9,13 @@ use anyhow::{Context, Result};
 
 use crate::command::{check_root, isolated_root_command, run_logged};
 
-/// Debian 13, whose packages the lab uses wherever no other release is asked for.
-pub(crate) const SUITE: &str = "trixie";
+/// Debian 13, whose packages are used wherever no other release is asked for.
+pub const SUITE: &str = "trixie";
 /// An option of mmdebstrap: it fetches dependencies, but no recommended packages.
-pub(crate) const NO_RECOMMENDS: &str = "--aptopt=APT::Install-Recommends \"false\"";
+pub const NO_RECOMMENDS: &str = "--aptopt=APT::Install-Recommends \"false\"";
 
 /// Runs mmdebstrap as root. `packages` is separated by commas; `target` is what mmdebstrap calls so.
-pub(crate) fn mmdebstrap(
+pub fn mmdebstrap(
     options: &[&str],
     packages: &str,
     target: impl AsRef<OsStr>,
@@ -25,7 +25,7 @@ pub(crate) fn mmdebstrap(
 }
 
 /// The same with the packages of another release of Debian.
-pub(crate) fn mmdebstrap_of(
+pub fn mmdebstrap_of(
     suite: &str,
     options: &[&str],
     packages: &str,
@@ -41,8 +41,23 @@ pub(crate) fn mmdebstrap_of(
         .context("fetch Debian packages (ZVOLT_LAB_MIRROR can name another mirror)")
 }
 
+/// Options of mmdebstrap that take Linux and ZFS from the backports, as on hosts where somebody has chosen newer ones.
+pub fn backports() -> Vec<String> {
+    let sources = format!(
+        "sed 's/ {SUITE} / {SUITE}-backports /;t;d' \"$1\"/etc/apt/sources.list | grep . \
+         > \"$1\"/etc/apt/sources.list.d/backports.list"
+    );
+    let preferences = format!(
+        "printf '%s\\n' 'Package: src:linux src:linux-signed-amd64 src:linux-base src:zfs-linux' \
+         'Pin: release n={SUITE}-backports' 'Pin-Priority: 990' > \"$1\"/etc/apt/preferences.d/backports"
+    );
+    [sources, preferences]
+        .map(|script| format!("--setup-hook={script}"))
+        .to_vec()
+}
+
 /// The packages that a file lists, one a line, with comments.
-pub(crate) fn listed_packages(file: &Path) -> Result<Vec<String>> {
+pub fn listed_packages(file: &Path) -> Result<Vec<String>> {
     let text = fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
     let lines = text.lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));

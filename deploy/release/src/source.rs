@@ -4,9 +4,8 @@ use std::env;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-
-use crate::command::run;
-use crate::folders::workspace;
+use zvolt_support::command::run;
+use zvolt_support::folders::workspace;
 
 /// The source of a release.
 #[derive(Debug, Clone)]

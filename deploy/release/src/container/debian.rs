@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_support::cache::{self, key_of};
+use zvolt_support::command::{quote, run};
+use zvolt_support::debian::{NO_RECOMMENDS, SUITE, listed_packages, mmdebstrap};
+use zvolt_support::folders::{remove_folder, workspace};
+use zvolt_support::progress;
 
 use super::{RECIPES, newer_zfs, write};
-use crate::cache::{self, key_of};
-use crate::command::run;
-use crate::debian::{NO_RECOMMENDS, SUITE, listed_packages, mmdebstrap};
-use crate::folders::{remove_folder, workspace};
-use crate::image::System;
-use crate::release::Architecture;
-use crate::{progress, quote};
+use crate::Architecture;
 
 /// Raise this when the same inputs give another folder.
 const FORMAT: &str = "2";
@@ -23,9 +22,11 @@ pub(super) const STATUS: &str = "var/lib/dpkg/status.d";
 
 /// A package that was fetched.
 #[derive(Debug)]
-pub(crate) struct Package {
-    pub(crate) name: String,
-    pub(crate) version: String,
+pub struct Package {
+    /// Its name.
+    pub name: String,
+    /// Its version, as Debian writes it.
+    pub version: String,
     pub(crate) architecture: String,
     /// All fields of its control file.
     fields: String,
@@ -49,7 +50,7 @@ fn all_names() -> Result<Vec<String>> {
 }
 
 /// The folder with all images' packages for an architecture, from the cache.
-pub(super) fn cached(architecture: Architecture) -> Result<PathBuf> {
+pub fn cached(architecture: Architecture) -> Result<PathBuf> {
     let prefix = format!("{}-debs-", architecture.name());
     cached_by(&prefix, &all_names()?.join(","), |folder| {
         fetch(folder, architecture)
@@ -58,9 +59,9 @@ pub(super) fn cached(architecture: Architecture) -> Result<PathBuf> {
 
 /// A folder in the cache with packages and all that they depend on. `names` is separated by commas; the folder's name begins
 /// with `prefix`.
-pub(super) fn cached_as(prefix: &str, names: &str, architecture: Architecture) -> Result<PathBuf> {
+pub fn cached_as(prefix: &str, names: &str, architecture: Architecture) -> Result<PathBuf> {
     cached_by(prefix, names, |folder| {
-        fetch_packages(folder, names, System::Debian13, architecture)
+        fetch_packages(folder, names, &[], architecture)
     })
 }
 
@@ -79,15 +80,15 @@ fn cached_by(
 /// Fetches all images' packages into an empty folder.
 pub(super) fn fetch(folder: &Path, architecture: Architecture) -> Result<()> {
     let names = all_names()?.join(",");
-    fetch_packages(folder, &names, System::Debian13, architecture)?;
+    fetch_packages(folder, &names, &[], architecture)?;
     newer_zfs::fetch(folder, architecture)
 }
 
-/// Fetches packages as a system has them, and all that they depend on, into a folder.
+/// Fetches packages and all that they depend on into a folder. `sources` are options of mmdebstrap that add sources.
 pub(super) fn fetch_packages(
     folder: &Path,
     names: &str,
-    system: System,
+    sources: &[String],
     architecture: Architecture,
 ) -> Result<()> {
     let keep = format!(
@@ -96,7 +97,6 @@ pub(super) fn fetch_packages(
     );
     // Packages are only unpacked, so that they may be for another architecture.
     let architecture = format!("--architectures={}", architecture.name());
-    let sources = system.sources();
     let mut options = vec![
         "--variant=extract",
         &architecture,
@@ -110,7 +110,7 @@ pub(super) fn fetch_packages(
 }
 
 /// The packages that an image's list names, from a folder with their files.
-pub(crate) fn packages(list: &str, debs: &Path) -> Result<Vec<Package>> {
+pub fn packages(list: &str, debs: &Path) -> Result<Vec<Package>> {
     let names = names(list)?;
     names.iter().map(|name| Package::find(name, debs)).collect()
 }
@@ -135,7 +135,7 @@ impl PartialEq for Package {
 
 impl Package {
     /// Finds a package in a folder.
-    pub(super) fn find(name: &str, debs: &Path) -> Result<Self> {
+    pub fn find(name: &str, debs: &Path) -> Result<Self> {
         let file =
             file_of(name, debs)?.with_context(|| format!("{SUITE} has no package {name}"))?;
         let fields = run(Command::new("dpkg-deb").arg("--field").arg(&file))?;
@@ -155,7 +155,7 @@ impl Package {
     }
 
     /// Unpacks its files, without documentation. The licence stays.
-    pub(super) fn unpack(&self, root: &Path) -> Result<()> {
+    pub fn unpack(&self, root: &Path) -> Result<()> {
         let mut extract = Command::new("dpkg-deb");
         run(extract.arg("--extract").args([&self.file, root]))?;
         for documentation in ["info", "lintian", "locale", "man"] {

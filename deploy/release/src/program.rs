@@ -1,64 +1,30 @@
-//! Builds the workspace's programs by Cargo.
+//! Builds programs as they are released: the same source gives the same program in every folder.
 
 use std::env;
-use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use anyhow::{Context, Result};
+use zvolt_support::cargo::{command, executable};
+use zvolt_support::command::run;
+use zvolt_support::folders::workspace;
+use zvolt_support::host::{self, Tool, tool};
+use zvolt_support::progress;
 
-use crate::command::run;
-use crate::folders::workspace;
-use crate::release::Architecture;
-use crate::{container, host, progress};
+use crate::{Architecture, container};
 
-/// Cargo, in the workspace.
-pub(crate) fn command() -> Command {
-    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.current_dir(workspace()).stdin(Stdio::null());
-    // Cargo has set these variables for this program, not for other crates.
-    for (key, _) in env::vars_os() {
-        let name = key.to_string_lossy();
-        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
-            command.env_remove(&key);
-        }
-    }
-    command
-}
-
-/// The driver's features that only tests use. All debug builds have them, so that the driver's library is compiled once.
-pub(crate) const FEATURES: &str = "--features=zvolt/fault-points,zvolt/conformance";
-
-/// Builds a test program and gives its file.
-///
-/// The whole workspace is selected in every debug build, so that the dependencies have the same features in all of them, and
-/// are built once.
-pub(crate) fn test_program(name: &str) -> Result<PathBuf> {
-    progress::part(&format!("building the tests `{name}`"), || {
-        let arguments = ["test", "--workspace", FEATURES, "--test", name, "--no-run"];
-        executable(command(), &arguments, name)
-    })
-}
-
-/// Builds the driver for the machines, with the points at which tests can kill it, and gives its file. It is not optimised, so
-/// that it shares its dependencies with the tests' own build.
-pub(crate) fn driver() -> Result<PathBuf> {
-    progress::part("building the driver", || {
-        let arguments = ["build", "--workspace", FEATURES, "--bin", "zvolt"];
-        executable(command(), &arguments, "zvolt")
-    })
-}
+/// For building the driver as one file.
+const STATIC_TOOLS: &[Tool] = &[tool("musl-gcc", "musl-tools")];
 
 /// Builds one of the workspace's programs as it is released, with its line tables, and gives its file.
-pub(crate) fn release(name: &str) -> Result<PathBuf> {
+pub fn release(name: &str) -> Result<PathBuf> {
     progress::part(&format!("building {name} as it is released"), || {
         build_release(command(), &workspace(), name)
     })
 }
 
 /// The same for another architecture.
-pub(crate) fn release_for(name: &str, architecture: Architecture) -> Result<PathBuf> {
+pub fn release_for(name: &str, architecture: Architecture) -> Result<PathBuf> {
     if architecture == Architecture::of_host()? {
         return release(name);
     }
@@ -85,7 +51,7 @@ pub(crate) fn release_for(name: &str, architecture: Architecture) -> Result<Path
 
 /// Builds the driver as one file that needs no library, for this host's architecture.
 pub(crate) fn static_driver() -> Result<PathBuf> {
-    host::require(host::STATIC)?;
+    host::require(STATIC_TOOLS)?;
     let processor = Architecture::of_host()?.processor();
     let target = format!("{processor}-unknown-linux-musl");
     add_target(&target)?;
@@ -97,7 +63,7 @@ pub(crate) fn static_driver() -> Result<PathBuf> {
 }
 
 /// Builds the driver as it is released from a copy of the source, and gives its file, which is below that folder, too.
-pub(crate) fn release_from(source: &Path) -> Result<PathBuf> {
+pub fn release_from(source: &Path) -> Result<PathBuf> {
     progress::part(&format!("building zvolt in {}", source.display()), || {
         let mut cargo = command();
         cargo.current_dir(source);
@@ -146,58 +112,4 @@ fn add_target(target: &str) -> Result<()> {
         .current_dir(workspace())
         .args(["target", "add", target]);
     run(&mut rustup).map(drop)
-}
-
-fn executable(mut command: Command, arguments: &[&str], target: &str) -> Result<PathBuf> {
-    let (verb, rest) = arguments.split_first().context("cargo needs a command")?;
-    command.args([verb, "--locked", "--message-format=json-render-diagnostics"]);
-    if !io::stderr().is_terminal() {
-        // In a log, the names of all crates would hide the rest.
-        command.arg("--quiet");
-    }
-    command.args(rest);
-    let output = command
-        .stderr(Stdio::inherit())
-        .output()
-        .context("run cargo")?;
-    ensure!(
-        output.status.success(),
-        "cargo {} failed",
-        arguments.join(" ")
-    );
-    find_executable(&String::from_utf8_lossy(&output.stdout), target)
-        .with_context(|| format!("cargo {} built no program {target}", arguments.join(" ")))
-}
-
-fn find_executable(messages: &str, target: &str) -> Option<PathBuf> {
-    messages
-        .lines()
-        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-        .filter(|message| {
-            message["reason"] == "compiler-artifact" && message["target"]["name"] == target
-        })
-        .find_map(|message| message["executable"].as_str().map(PathBuf::from))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_program_is_found_among_cargos_messages() {
-        let messages = concat!(
-            r#"{"reason":"compiler-artifact","target":{"name":"host"},"executable":null}"#,
-            "\n",
-            r#"{"reason":"compiler-artifact","target":{"name":"other"},"executable":"/t/other"}"#,
-            "\n",
-            r#"{"reason":"compiler-artifact","target":{"name":"host"},"executable":"/t/host"}"#,
-            "\n",
-            r#"{"reason":"build-finished","success":true}"#
-        );
-        assert_eq!(
-            find_executable(messages, "host"),
-            Some(PathBuf::from("/t/host"))
-        );
-        assert_eq!(find_executable(messages, "absent"), None);
-    }
 }

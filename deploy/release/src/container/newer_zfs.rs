@@ -6,15 +6,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::Result;
+use zvolt_support::debian::backports;
+use zvolt_support::folders::remove_folder;
+use zvolt_support::progress;
 
 use super::debian::{self, Package, STATUS};
-use crate::folders::remove_folder;
-use crate::image::System;
-use crate::progress;
-use crate::release::Architecture;
+use crate::Architecture;
 
 /// Where the driver looks for them on a host with that ZFS.
-pub(crate) const FOLDER: &str = "usr/lib/zvolt/zfs-2.4";
+pub const FOLDER: &str = "usr/lib/zvolt/zfs-2.4";
 /// All but the first have the same names, and files of the same names, as those of ZFS 2.3.
 const PACKAGES: [&str; 3] = ["libzfs7linux", "libnvpair3linux", "libuutil3linux"];
 /// Their folder in that of the other packages.
@@ -27,7 +27,7 @@ pub(super) fn fetch(debs: &Path, architecture: Architecture) -> Result<()> {
     // The backports keep only their newest ZFS. Unlike a name, a pattern is no error once the package is gone, so this source can
     // still be built then.
     let pattern = format!("?exact-name(libc6)|?exact-name({})", PACKAGES[0]);
-    debian::fetch_packages(&folder, &pattern, System::Debian13Backports, architecture)
+    debian::fetch_packages(&folder, &pattern, &backports(), architecture)
 }
 
 /// Unpacks them into an image, and gives their packages.

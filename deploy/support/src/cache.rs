@@ -12,13 +12,13 @@ use crate::progress;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The beginning of the names of folders with the disks of a lab.
-pub(crate) const DISKS: &str = "disks-";
+pub const DISKS: &str = "disks-";
 /// The beginning of the names of folders that are not complete.
 const PARTIAL: &str = "partial-";
 
 /// Gives the folder named `prefix` and `key`. If it does not exist, `build` fills it, and old folders with that prefix are
 /// removed.
-pub(crate) fn folder(
+pub fn folder(
     prefix: &str,
     key: &str,
     build: impl FnOnce(&Locked, &Path) -> Result<()>,
@@ -32,7 +32,7 @@ pub(crate) fn folder(
 }
 
 /// Where the folder named `prefix` and `key` is, once it is built.
-pub(crate) fn path(prefix: &str, key: &str) -> Result<PathBuf> {
+pub fn path(prefix: &str, key: &str) -> Result<PathBuf> {
     Ok(cache_dir()?.join(format!("{prefix}{key}")))
 }
 
@@ -47,7 +47,7 @@ pub fn clean() -> Result<PathBuf> {
 
 /// Removes the disks of labs that ended with this host, as by a power cut. Their run folders, which name the disks, are mostly
 /// gone after a boot.
-pub(crate) fn remove_old_disks(cache: &Path) -> Result<()> {
+pub fn remove_old_disks(cache: &Path) -> Result<()> {
     for folder in folders(cache, DISKS)? {
         if is_old(&folder) && !is_locked(&folder) {
             remove_folder(&folder)?;
@@ -85,7 +85,7 @@ fn folders(cache: &Path, prefix: &str) -> Result<Vec<PathBuf>> {
 
 /// The cache while no other process builds in it.
 #[derive(Debug)]
-pub(crate) struct Locked {
+pub struct Locked {
     cache: PathBuf,
     _lock: File,
 }
@@ -107,7 +107,7 @@ impl Locked {
     }
 
     /// The same as [`folder`], for what is built on the way to another folder.
-    pub(crate) fn folder(
+    pub fn folder(
         &self,
         prefix: &str,
         key: &str,
@@ -154,7 +154,7 @@ fn build_folder(folder: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Resul
 }
 
 /// A short name for the inputs of a build.
-pub(crate) fn key_of(inputs: &[impl AsRef<str>]) -> String {
+pub fn key_of(inputs: &[impl AsRef<str>]) -> String {
     let mut hash = Sha256::new();
     for input in inputs {
         let input = input.as_ref();

@@ -8,10 +8,9 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use zvolt_support::command::run;
 
-use super::VERSION;
-use crate::command::run;
-use crate::release::Architecture;
+use crate::{Architecture, VERSION};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -34,30 +33,31 @@ impl Blob {
 
 /// An image's name and configuration.
 #[derive(Debug)]
-pub(super) struct Config<'a> {
+pub struct Config<'a> {
     /// The name by which a pod asks for it.
-    pub(super) reference: &'a str,
+    pub reference: &'a str,
     /// Its title, for people.
-    pub(super) title: &'a str,
+    pub title: &'a str,
     /// The user and group of its process, if the pod sets no other.
-    pub(super) user: u32,
+    pub user: u32,
     /// The program, and its first arguments.
-    pub(super) entrypoint: &'a [&'a str],
+    pub entrypoint: &'a [&'a str],
     /// The process's `PATH`.
-    pub(super) path: &'a str,
+    pub path: &'a str,
 }
 
 /// The files of an image for one architecture.
 #[derive(Debug)]
-pub(super) struct Platform {
-    pub(super) architecture: Architecture,
+pub struct Platform {
+    /// The architecture.
+    pub architecture: Architecture,
     /// They are below this folder.
-    pub(super) root: PathBuf,
+    pub root: PathBuf,
 }
 
 /// Writes an image, and gives the digest of its manifest, or of the list of its manifests if it is for several architectures.
 /// `scratch` is for intermediate files.
-pub(super) fn write(
+pub fn write(
     scratch: &Path,
     platforms: &[Platform],
     config: &Config<'_>,
@@ -173,7 +173,6 @@ fn gzip(file: &Path, packed: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::release;
 
     const IMAGE: Config<'_> = Config {
         reference: "localhost/x:1",
@@ -236,7 +235,7 @@ mod tests {
     #[test]
     fn an_image_for_several_architectures_has_a_manifest_for_each() {
         let dir = tempfile::tempdir().unwrap();
-        let platforms = release::ALL.map(|architecture| {
+        let platforms = crate::ALL.map(|architecture| {
             let root = dir.path().join(architecture.name());
             fs::create_dir(&root).unwrap();
             fs::write(root.join("file"), architecture.name()).unwrap();

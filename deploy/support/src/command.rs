@@ -19,12 +19,12 @@ const LINES_SHOWN: usize = 30;
 const HEARTBEAT: Duration = Duration::from_secs(30);
 
 /// Whether this process is root.
-pub(crate) fn is_root() -> bool {
+pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
 /// A command that runs as root: as it is, or by `sudo -n`, which never asks for a password.
-pub(crate) fn root_command(program: &str) -> Command {
+pub fn root_command(program: &str) -> Command {
     if is_root() {
         return Command::new(program);
     }
@@ -34,21 +34,21 @@ pub(crate) fn root_command(program: &str) -> Command {
 }
 
 /// Fails with what to do if this program cannot run commands as root.
-pub(crate) fn check_root() -> Result<()> {
+pub fn check_root() -> Result<()> {
     run(&mut root_command("true"))
         .map(drop)
         .context("run this as root, or let sudo work without a password")
 }
 
 /// A command that the kernel kills when the thread that started it ends.
-pub(crate) fn killed_with_parent(program: impl AsRef<OsStr>) -> Command {
+pub fn killed_with_parent(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("setpriv");
     command.args(KILLED_WITH_PARENT).arg(program);
     command
 }
 
 /// A root command in new mount and PID namespaces, so that its mounts and processes end with it.
-pub(crate) fn isolated_root_command(program: &str) -> Command {
+pub fn isolated_root_command(program: &str) -> Command {
     let mut command = root_command("setpriv");
     command.args(KILLED_WITH_PARENT);
     // Tests may run beside it, and some have a deadline.
@@ -59,7 +59,7 @@ pub(crate) fn isolated_root_command(program: &str) -> Command {
 }
 
 /// Runs a command and gives its standard output. If it fails, the error has all that it printed.
-pub(crate) fn run(command: &mut Command) -> Result<String> {
+pub fn run(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
         .output()
@@ -85,7 +85,7 @@ fn text_of(command: &Command) -> String {
 
 /// Runs a long command with all of its output in a log file. Its milestones (`I: …`) are shown, and every half minute
 /// its present line.
-pub(crate) fn run_logged(mut command: Command, log: &Path, name: &str) -> Result<()> {
+pub fn run_logged(mut command: Command, log: &Path, name: &str) -> Result<()> {
     let mut file = File::create(log).with_context(|| format!("create {}", log.display()))?;
     let (reader, writer) = std::io::pipe()?;
     command
@@ -141,8 +141,13 @@ fn kill_at_end(pid: u32) -> cleanup::Guard {
     })
 }
 
+/// Quotes text so that a shell takes it as one word.
+pub fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 /// The last lines of a text.
-pub(crate) fn last_lines(text: &str, count: usize) -> String {
+pub fn last_lines(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
@@ -163,6 +168,17 @@ mod tests {
         }
         let absent = run(&mut Command::new("/no/such/program")).unwrap_err();
         assert!(absent.to_string().contains("/no/such/program"));
+    }
+
+    #[test]
+    fn a_quoted_word_is_one_word_to_a_shell() {
+        for word in ["plain", "with space", "it's", "$(reboot)", "a\nb", ""] {
+            let output = Command::new("sh")
+                .args(["-c", &format!("printf %s {}", quote(word))])
+                .output()
+                .unwrap();
+            assert_eq!(output.stdout, word.as_bytes());
+        }
     }
 
     #[test]

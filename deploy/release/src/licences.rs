@@ -6,11 +6,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use zvolt_support::cargo;
+use zvolt_support::command::{quote, run};
+use zvolt_support::folders::workspace;
 
-use crate::command::run;
 use crate::container::crates;
-use crate::folders::workspace;
-use crate::{cargo, quote};
 
 const HEAD: &str = "\
 zvolt is made of the crates below, besides its own code, which is licensed under Apache-2.0, and Rust's standard library, which is

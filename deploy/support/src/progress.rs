@@ -1,4 +1,4 @@
-//! Tells on standard error what the lab does and how long each part takes.
+//! Tells on standard error what the program does and how long each part takes.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicUsize, Ordering};

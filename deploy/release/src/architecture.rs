@@ -3,22 +3,23 @@
 use std::env::consts::ARCH;
 
 use anyhow::{Context, Result};
-
-use crate::host::{Tool, tool};
+use zvolt_support::host::{Tool, tool};
 
 /// A processor architecture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Architecture {
+pub enum Architecture {
+    /// 64-bit x86.
     Amd64,
+    /// 64-bit Arm.
     Arm64,
 }
 
 /// All of them, in the order of lists.
-pub(crate) const ALL: [Architecture; 2] = [Architecture::Amd64, Architecture::Arm64];
+pub const ALL: [Architecture; 2] = [Architecture::Amd64, Architecture::Arm64];
 
 impl Architecture {
     /// That of this host.
-    pub(crate) fn of_host() -> Result<Self> {
+    pub fn of_host() -> Result<Self> {
         let host = ALL.into_iter().find(|one| one.processor() == ARCH);
         host.with_context(|| {
             format!("releases are built on amd64 and arm64, and this host is {ARCH}")
@@ -26,7 +27,7 @@ impl Architecture {
     }
 
     /// The name that Debian and OCI have for it.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
             Self::Arm64 => "arm64",
@@ -34,7 +35,7 @@ impl Architecture {
     }
 
     /// The name that Linux has for it.
-    pub(crate) fn processor(self) -> &'static str {
+    pub fn processor(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64",
             Self::Arm64 => "aarch64",
@@ -42,12 +43,12 @@ impl Architecture {
     }
 
     /// The first part of the names of its compiler and its tools, which is also the name of Debian's folder for its libraries.
-    pub(crate) fn toolchain(self) -> String {
+    pub fn toolchain(self) -> String {
         format!("{}-linux-gnu", self.processor())
     }
 
     /// The dynamic linker, which its ABI names.
-    pub(crate) fn loader(self) -> &'static str {
+    pub fn loader(self) -> &'static str {
         match self {
             Self::Amd64 => "/lib64/ld-linux-x86-64.so.2",
             Self::Arm64 => "/lib/ld-linux-aarch64.so.1",
