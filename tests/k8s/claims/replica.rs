@@ -6,8 +6,8 @@ use std::process::Command;
 
 use serde_json::Value;
 use zvolt_lab::control_plane::SIDECARS_IN;
+use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::orchestrator::Csi;
-use zvolt_lab::tiers::DRIVER_HERE;
 
 use super::fixture::token_of;
 use super::objects::Objects;

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use tonic::Status;
 use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::fleet::{Member, assert_clean, scrub, staging_path, target_path};
+use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::orchestrator::{Csi, Wanted};
-use zvolt_lab::tiers::DRIVER_HERE;
 use zvolt_lab::{Lab, Vm};
 
 use crate::claims::processes::{Process, connect, path_from_env, unprivileged};

@@ -11,11 +11,11 @@ use crate::orchestrator::Csi;
 use crate::{Lab, Vm};
 
 /// The driver's socket on every machine.
-pub(crate) const SOCKET: &str = "/run/zvolt/csi.sock";
+pub const SOCKET: &str = "/run/zvolt/csi.sock";
 /// The kubelet directory on every machine.
 pub const KUBELET: &str = "/var/lib/kubelet";
 /// The name of the storage host.
-pub(crate) const STORAGE: &str = "storage0";
+pub const STORAGE: &str = "storage0";
 /// The folder of the embedded store on the storage host.
 pub const STORE: &str = "/var/lib/zvolt";
 /// The folder with a folder for each share.
@@ -252,7 +252,7 @@ impl<'a> Member<'a> {
     }
 
     /// The shell command that starts the driver, and ends when it is ready.
-    pub(crate) fn launch(&self, environment: &[(&str, &str)]) -> String {
+    pub fn launch(&self, environment: &[(&str, &str)]) -> String {
         let environment: String = environment
             .iter()
             .map(|(k, v)| format!("--setenv={k}={v} "))

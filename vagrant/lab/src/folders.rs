@@ -15,7 +15,7 @@ pub fn run_dir() -> PathBuf {
 }
 
 /// A run folder for a lab of this program alone. `suffix` tells several of them apart.
-pub(crate) fn private_run_dir(suffix: &str) -> PathBuf {
+pub fn private_run_dir(suffix: &str) -> PathBuf {
     let shared = run_dir();
     let name = shared.file_name().unwrap_or_default().to_string_lossy();
     let id = std::process::id();

@@ -24,7 +24,7 @@ use zvolt_support::threads::in_parallel;
 use zvolt_support::{host, progress};
 
 use crate::emulator::{self, Emulator};
-pub(crate) use system::System;
+pub use system::System;
 
 /// Raise this when the same inputs give another image.
 const FORMAT: &str = "1";
@@ -42,7 +42,7 @@ pub(crate) const TOOLS: &[Tool] = &[
 
 /// An image in the cache.
 #[derive(Debug, Clone)]
-pub(crate) struct Image {
+pub struct Image {
     dir: PathBuf,
 }
 
@@ -131,13 +131,13 @@ pub(crate) fn is_built() -> Result<bool> {
 }
 
 /// Where the image of the requested system for the present scripts is, once it is built.
-pub(crate) fn folder() -> Result<PathBuf> {
+pub fn folder() -> Result<PathBuf> {
     let recipe = Recipe::read(System::requested()?)?;
     cache::path(&recipe.system.cache_prefix("image"), &recipe.image_key)
 }
 
 /// Gives the image of the requested system for the present scripts, and builds it if it is not in the cache.
-pub(crate) fn ensure() -> Result<Image> {
+pub fn ensure() -> Result<Image> {
     ensure!(
         cfg!(target_arch = "x86_64"),
         "the lab needs an x86_64 host: its machines are x86_64, and too slow on any other"

@@ -13,16 +13,16 @@ use zvolt_support::threads::in_parallel;
 use crate::{Lab, Vm};
 
 /// The driver's place on every machine.
-pub(crate) const DRIVER: &str = "/usr/local/bin/zvolt";
+pub const DRIVER: &str = "/usr/local/bin/zvolt";
 
 /// Copies a program to all machines of a lab.
-pub(crate) fn install_everywhere(lab: &Lab, program: &Path, remote: &str) -> Result<()> {
+pub fn install_everywhere(lab: &Lab, program: &Path, remote: &str) -> Result<()> {
     install(&lab.vms().iter().collect::<Vec<_>>(), program, remote)
 }
 
 /// Copies a program to those machines that do not have it yet, all at once, and checks that it starts there. On emulated
 /// machines a copy takes half a minute.
-pub(crate) fn install(vms: &[&Vm], program: &Path, remote: &str) -> Result<()> {
+pub fn install(vms: &[&Vm], program: &Path, remote: &str) -> Result<()> {
     let mark = Mark::new(program, remote)?;
     let has_it = in_parallel(vms, |vm| Ok(vm.run(&mark.check())?.status == 0))?;
     let vms: Vec<&Vm> = vms

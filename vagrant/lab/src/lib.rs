@@ -10,7 +10,6 @@
 )]
 
 mod accelerator;
-pub mod bench;
 pub mod certificate;
 pub mod chart;
 pub mod container;
@@ -25,21 +24,20 @@ pub mod folders;
 pub mod forecast;
 mod golang;
 mod hub;
-mod image;
-mod install;
+pub mod image;
+pub mod install;
 pub mod keeper;
 pub mod kubernetes;
-mod logs;
-mod machine;
+pub mod logs;
+pub mod machine;
 pub mod openbao;
 pub mod orchestrator;
-mod programs;
+pub mod programs;
 mod shell;
 pub mod snapshots;
 mod ssh;
-mod started;
-mod test_programs;
-pub mod tiers;
+pub mod started;
+pub mod test_programs;
 pub mod vagrant;
 mod vm;
 

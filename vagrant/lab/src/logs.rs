@@ -11,7 +11,7 @@ use zvolt_support::progress;
 use crate::Lab;
 
 /// Copies the logs of all machines to the target folder, and shows the end of each kernel log.
-pub(crate) fn collect(lab: &Lab) {
+pub fn collect(lab: &Lab) {
     // The run folder's name tells labs apart that run beside each other.
     let dir = logs_dir().join(lab.run_dir().file_name().unwrap_or_default());
     if let Err(error) = fs::create_dir_all(&dir) {

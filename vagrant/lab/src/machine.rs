@@ -53,7 +53,7 @@ pub fn machines(storage: u8, nodes: u8) -> Vec<Spec> {
 }
 
 /// The same machines, with two CPUs and 2 GiB of memory each.
-pub(crate) fn large_machines(storage: u8, nodes: u8) -> Vec<Spec> {
+pub fn large_machines(storage: u8, nodes: u8) -> Vec<Spec> {
     let mut machines = machines(storage, nodes);
     for machine in &mut machines {
         machine.cpus = 2;

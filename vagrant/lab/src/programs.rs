@@ -17,33 +17,33 @@ const FORMAT: &str = "2";
 
 /// The programs of one module.
 #[derive(Debug)]
-pub(crate) struct Programs {
+pub struct Programs {
     /// The module's folder in the workspace.
-    pub(crate) module: &'static str,
+    pub module: &'static str,
     /// The beginning of the name of their folder in the cache.
-    pub(crate) prefix: &'static str,
+    pub prefix: &'static str,
     /// The name of their build, with the time that it takes.
-    pub(crate) message: &'static str,
+    pub message: &'static str,
     /// Their names and packages.
-    pub(crate) programs: &'static [(&'static str, &'static str)],
+    pub programs: &'static [(&'static str, &'static str)],
     /// The release that the programs shall name as theirs.
-    pub(crate) release: Option<Release>,
+    pub release: Option<Release>,
     /// Folders of other modules that are copied beside the programs.
-    pub(crate) folders: &'static [Folder],
+    pub folders: &'static [Folder],
     /// Whether the module has code of this project.
-    pub(crate) code: Code,
+    pub code: Code,
 }
 
 /// A program's variable that gets the version of a module: without it, programs of Kubernetes have no version.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Release {
+pub struct Release {
     pub(crate) variable: &'static str,
     pub(crate) module: &'static str,
 }
 
 /// A folder of a module.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub struct Folder {
     /// The name of the copy.
     pub(crate) name: &'static str,
     pub(crate) module: &'static str,
@@ -52,7 +52,7 @@ pub(crate) struct Folder {
 
 /// Whose code a module has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub enum Code {
     /// This project's, which `go vet` checks first.
     Own,
     /// Only that of other modules.
@@ -61,7 +61,7 @@ pub(crate) enum Code {
 
 impl Programs {
     /// No programs yet, and nothing but programs.
-    pub(crate) const NONE: Self = Self {
+    pub const NONE: Self = Self {
         module: "",
         prefix: "",
         message: "",
@@ -72,7 +72,7 @@ impl Programs {
     };
 
     /// Gives the folder with the programs, and builds them if they are not in the cache.
-    pub(crate) fn ensure(&self) -> Result<PathBuf> {
+    pub fn ensure(&self) -> Result<PathBuf> {
         cache::folder(self.prefix, &self.key()?, |cache, dir| {
             let module = workspace().join(self.module);
             let go = Toolchain::find(cache, &module)?;

@@ -193,7 +193,7 @@ pub(crate) fn with_lab<T>(machines: &[Spec], work: impl FnOnce(&Lab) -> Result<T
 }
 
 /// The running lab, if there is one. Tells that it is used.
-pub(crate) fn running_lab() -> Option<Lab> {
+pub fn running_lab() -> Option<Lab> {
     let lab = Lab::attach().ok()?;
     let place = lab.run_dir().display();
     progress::note(format!("using the lab that runs at {place}"));

@@ -1,18 +1,22 @@
-//! Builds the test programs, and the driver as they need it.
+//! Builds the test programs and the driver for them, and lists their tests.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use zvolt_support::{cargo, progress};
 
 /// The driver's features that only tests use. All debug builds have them, so that the driver's library is compiled once.
-pub(crate) const FEATURES: &str = "--features=zvolt/fault-points,zvolt/conformance";
+pub const FEATURES: &str = "--features=zvolt/fault-points,zvolt/conformance";
+
+/// The arguments with which a test program runs one test at a time.
+pub const ONE_BY_ONE: [&str; 2] = ["--test-threads=1", "--color=never"];
 
 /// Builds a test program and gives its file.
 ///
 /// The whole workspace is selected in every debug build, so that the dependencies have the same features in all of them, and
 /// are built once.
-pub(crate) fn build(name: &str) -> Result<PathBuf> {
+pub fn build(name: &str) -> Result<PathBuf> {
     progress::part(&format!("building the tests `{name}`"), || {
         let arguments = ["test", "--workspace", FEATURES, "--test", name, "--no-run"];
         cargo::executable(cargo::command(), &arguments, name)
@@ -21,9 +25,29 @@ pub(crate) fn build(name: &str) -> Result<PathBuf> {
 
 /// Builds the driver for the machines, with the points at which tests can kill it, and gives its file. It is not optimised, so
 /// that it shares its dependencies with the tests' own build.
-pub(crate) fn driver() -> Result<PathBuf> {
+pub fn driver() -> Result<PathBuf> {
     progress::part("building the driver", || {
         let arguments = ["build", "--workspace", FEATURES, "--bin", "zvolt"];
         cargo::executable(cargo::command(), &arguments, "zvolt")
     })
+}
+
+/// The names of a program's tests.
+pub fn names(program: &Path) -> Result<Vec<String>> {
+    names_by(Command::new(program))
+}
+
+/// The names of all tests that a command runs.
+pub fn names_by(mut command: Command) -> Result<Vec<String>> {
+    command.args(["--list", "--format", "terse"]);
+    let output = command.stderr(Stdio::inherit()).output()?;
+    ensure!(
+        output.status.success(),
+        "listing the tests failed ({})",
+        output.status
+    );
+    Ok(String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .filter_map(|line| line.strip_suffix(": test").map(str::to_owned))
+        .collect())
 }

@@ -21,7 +21,8 @@ use crate::accelerator::Accelerator;
 use crate::image::{self, Image};
 
 pub use kubernetes::make_cluster_archive;
-pub(crate) use machines::{folder, have_started, with_lab};
+pub(crate) use machines::have_started;
+pub use machines::{folder, with_lab};
 
 /// For making the box.
 const TOOLS: &[Tool] = &[

@@ -13,7 +13,7 @@ use std::{env, thread};
 
 use rand::seq::SliceRandom;
 use serde_json::{Value, json};
-use zvolt_lab::bench::pods::{FEW_PODS, PARTS, PODS, Part};
+use zvolt_bench_runner::pods::{FEW_PODS, PARTS, PODS, Part};
 
 use super::fixture::{CONSUMERS, Cluster, Mode};
 use super::heartbeat::Heartbeat;

@@ -1,6 +1,6 @@
 //! The wait of one pod, divided into steps, and how values reach the benchmark.
 
-use zvolt_lab::bench::pods::Series;
+use zvolt_bench_runner::pods::Series;
 
 use super::journal::Start;
 

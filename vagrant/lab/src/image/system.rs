@@ -15,7 +15,7 @@ static CHOSEN: Mutex<Option<System>> = Mutex::new(None);
 
 /// A system for the machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum System {
+pub enum System {
     /// Debian 13: the one that is tested in full.
     Debian13,
     /// Debian 12, with the oldest Linux and ZFS of a Debian that is still maintained.
@@ -29,7 +29,7 @@ impl System {
     pub(crate) const ALL: [Self; 3] = [Self::Debian13, Self::Debian12, Self::Debian13Backports];
 
     /// The one for new labs: of [`System::during`], else the one that the environment asks for.
-    pub(crate) fn requested() -> Result<Self> {
+    pub fn requested() -> Result<Self> {
         match *lock(&CHOSEN) {
             Some(chosen) => Ok(chosen),
             None => Self::named(&env::var(VARIABLE).unwrap_or_default()),
@@ -37,7 +37,7 @@ impl System {
     }
 
     /// Does work for which all new labs have this system.
-    pub(crate) fn during<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn during<T>(self, work: impl FnOnce() -> T) -> T {
         *lock(&CHOSEN) = Some(self);
         let outcome = work();
         *lock(&CHOSEN) = None;

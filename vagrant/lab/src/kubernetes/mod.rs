@@ -1,6 +1,7 @@
-//! The programs of a Kubernetes cluster, and the container images that run them.
+//! The programs of a Kubernetes cluster, the container images that run them, and what its tests need.
 
 mod images;
 pub(crate) mod programs;
+pub mod test_groups;
 
 pub use images::{ProgramImage, images_in, write_images};

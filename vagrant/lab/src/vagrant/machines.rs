@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Works with the lab that runs, or else with the machines that Vagrant has started, or else with a new lab that ends when the
 /// work is done.
-pub(crate) fn with_lab<T>(machines: &[Spec], work: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
+pub fn with_lab<T>(machines: &[Spec], work: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
     if Lab::attach().is_err() && have_started(machines) {
         match Connected::new(machines) {
             Ok(connected) => {
@@ -48,7 +48,7 @@ pub(crate) fn have_started(machines: &[Spec]) -> bool {
 }
 
 /// The folder with the Vagrantfile.
-pub(crate) fn folder() -> PathBuf {
+pub fn folder() -> PathBuf {
     workspace().join("vagrant")
 }
 

@@ -2,6 +2,14 @@
 //! child processes. All three run in turn on the same machines.
 //!
 //! Only ratios within one run count, because emulation makes instructions many times slower, and forks even more.
+//!
+//! This crate runs on the host: it prepares the lab's machines, gives jobs to the program `zvolt-bench` in them, and writes the
+//! reports. It is apart from `zvolt-bench` because the driver links that crate, and must not link the lab.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it runs the host's tools and waits for machines; the driver's rules are not its own"
+)]
 
 mod ahead;
 mod authenticated;
@@ -18,15 +26,14 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use zvolt_lab::Lab;
+use zvolt_lab::fleet::STORAGE;
+use zvolt_lab::install::{DRIVER, install_everywhere};
+use zvolt_lab::machine::large_machines;
+use zvolt_lab::vagrant::with_lab;
 use zvolt_release::program::release;
 use zvolt_support::command::run as run_command;
 use zvolt_support::progress;
-
-use crate::Lab;
-use crate::fleet::STORAGE;
-use crate::install::{DRIVER, install_everywhere};
-use crate::machine::large_machines;
-use crate::vagrant::with_lab;
 
 pub use figures::Figure;
 pub use report::Report;

@@ -7,15 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use zvolt_bench::job::Work;
 use zvolt_bench::sample::{Sample, Side};
+use zvolt_lab::Vm;
+use zvolt_lab::fleet::{Member, REMOVE_EXPORTS, staging_path};
+use zvolt_lab::orchestrator::{Csi, Wanted};
+use zvolt_lab::snapshots::ContentSource;
 use zvolt_proto::trace::Operation;
 use zvolt_support::progress;
 use zvolt_support::threads::in_parallel;
 
 use super::measure::{Bench, NODE};
-use crate::Vm;
-use crate::fleet::{Member, REMOVE_EXPORTS, staging_path};
-use crate::orchestrator::{Csi, Wanted};
-use crate::snapshots::ContentSource;
 
 /// How many volumes are staged in each case.
 const STAGED: [(usize, &str); 3] = [

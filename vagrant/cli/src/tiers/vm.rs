@@ -5,15 +5,15 @@ use std::process::Command;
 use std::slice;
 
 use anyhow::{Context, Result};
+use zvolt_lab::image::System;
+use zvolt_lab::install::{DRIVER, install, install_everywhere};
+use zvolt_lab::started::running_lab;
+use zvolt_lab::{Lab, machines, quote, test_programs};
 use zvolt_support::command::killed_with_parent;
 use zvolt_support::folders::workspace;
 use zvolt_support::progress;
 
 use super::{Counts, Selection, beside, libtest};
-use crate::image::System;
-use crate::install::{DRIVER, install, install_everywhere};
-use crate::started::running_lab;
-use crate::{Lab, machines, quote, test_programs};
 
 /// The tests of the kernel crate, on storage0.
 const KERNEL_TESTS: &str = "/usr/local/bin/zvolt-kernel-tests";
@@ -109,7 +109,7 @@ pub(super) fn run_selected(
 
 /// The names of the tests of one of the tier's programs that are selected.
 fn selected(program: &Path, selection: &Selection<'_>) -> Result<Vec<String>> {
-    let mut names = libtest::names(program)?;
+    let mut names = test_programs::names(program)?;
     names.retain(|name| (selection.has)(name));
     Ok(names)
 }
@@ -151,7 +151,10 @@ impl Job {
 /// Runs tests of a program on this host, which uses the lab's machines.
 fn on_this_host(lab: &Lab, program: &Path, names: &[String]) -> Command {
     let mut command = killed_with_parent(program);
-    command.args(libtest::ONE_BY_ONE).arg("--exact").args(names);
+    command
+        .args(test_programs::ONE_BY_ONE)
+        .arg("--exact")
+        .args(names);
     command.env("ZVOLT_LAB_RUN", lab.run_dir());
     command.current_dir(workspace());
     command
@@ -159,7 +162,7 @@ fn on_this_host(lab: &Lab, program: &Path, names: &[String]) -> Command {
 
 fn on_storage0(lab: &Lab, names: &[String]) -> Command {
     let mut words = vec![KERNEL_TESTS.to_owned()];
-    words.extend(libtest::ONE_BY_ONE.map(str::to_owned));
+    words.extend(test_programs::ONE_BY_ONE.map(str::to_owned));
     words.push("--exact".to_owned());
     words.extend(names.iter().map(|name| quote(name)));
     lab.vm("storage0").interactive(&words)

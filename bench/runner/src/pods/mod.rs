@@ -13,11 +13,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
+use zvolt_lab::kubernetes::test_groups::{self, BENCH};
+use zvolt_lab::logs;
 use zvolt_support::folders::TemporaryFolder;
 
 use super::versions;
-use crate::logs;
-use crate::tiers::k8s::{self, BENCH};
 
 pub use report::Report;
 pub use series::{FIGURES, Series};
@@ -82,7 +82,7 @@ pub fn run(parts: &[Part], pods: u16) -> Result<Report> {
     fs::write(&file, "").with_context(|| format!("create {}", file.display()))?;
     let (mut machines, mut failed) = (String::new(), Vec::new());
     let is_wanted = |test: &str| parts.iter().any(|part| part.is_measured_by(test));
-    let outcome = k8s::for_each_group(&is_wanted, |mut tests, lab| {
+    let outcome = test_groups::for_each_group(&is_wanted, |mut tests, lab| {
         let lab = lab.context("a measurement needs machines")?;
         machines = format!("{}; {}", versions(lab)?, lab.state().accelerator);
         tests

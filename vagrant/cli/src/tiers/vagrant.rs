@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
+use zvolt_lab::vagrant;
 use zvolt_support::command::{
     is_root, killed_with_parent, last_lines, run as run_command, run_logged,
 };
@@ -18,7 +19,6 @@ use zvolt_support::host::{Tool, tool};
 use zvolt_support::{cleanup, host, progress};
 
 use super::{Check, Counts, is_wanted, run_checks};
-use crate::vagrant;
 
 /// Two of them are no programs: the file's path is relative to the folder of programs.
 const TOOLS: &[Tool] = &[

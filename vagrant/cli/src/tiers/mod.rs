@@ -5,7 +5,7 @@ mod beside;
 mod container;
 mod floors;
 mod gate;
-pub(crate) mod k8s;
+mod k8s;
 mod libtest;
 mod lint;
 mod packages;
@@ -24,13 +24,13 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
+use zvolt_bench_runner::{self as bench, Effort, Figure};
+use zvolt_lab::kubernetes::test_groups;
+use zvolt_lab::{image, test_programs};
 use zvolt_support::command::root_command;
 use zvolt_support::host::{Tool, tool};
 use zvolt_support::{cargo, cleanup, host, progress};
 
-use crate::bench::{self, Effort, Figure};
-use crate::{image, test_programs};
-pub use k8s::DRIVER_HERE;
 use resume::Passed;
 
 /// For tier `host`, whose tests compare with these programs.
@@ -192,7 +192,7 @@ impl<'a> Scope<'a> {
             Self::Tier(Tier::K8s, None) if name.contains("::slow_") => false,
             Self::Tier(_, Some(parts)) => parts.split(',').any(|part| name.contains(part)),
             Self::Tier(Tier::Vm, None) => !name.contains("::slow_"),
-            Self::Tier(Tier::K8s, None) => !k8s::measures(name),
+            Self::Tier(Tier::K8s, None) => !test_groups::measures(name),
             Self::Tier(_, None) | Self::All => true,
         }
     }
@@ -320,7 +320,7 @@ fn check_gate(tier: Tier, scope: Scope<'_>) -> Result<()> {
     for beginning in beginnings {
         ensure!(
             names.iter().any(|name| name.starts_with(beginning)),
-            "no test begins with {beginning:?}: correct vagrant/lab/src/tiers/gate.rs"
+            "no test begins with {beginning:?}: correct vagrant/cli/src/tiers/gate.rs"
         );
     }
     Ok(())
@@ -344,18 +344,18 @@ fn names_of(tier: Tier) -> Result<Vec<String>> {
             let mut command = cargo::command();
             command.args(["test", "--workspace", test_programs::FEATURES]);
             command.args(["--locked", "--quiet", "--"]);
-            libtest::names_by(command)?
+            test_programs::names_by(command)?
         }
-        Tier::Host => libtest::names(&test_programs::build("host")?)?,
+        Tier::Host => test_programs::names(&test_programs::build("host")?)?,
         Tier::Vm => {
             let mut names = Vec::new();
             for name in vm::PROGRAMS {
-                names.extend(libtest::names(&test_programs::build(name)?)?);
+                names.extend(test_programs::names(&test_programs::build(name)?)?);
             }
             names
         }
         Tier::Sanity => sanity::names()?,
-        Tier::K8s => libtest::names(&k8s::test_program()?)?,
+        Tier::K8s => test_programs::names(&test_programs::build("k8s")?)?,
         Tier::Image => container::names(),
         Tier::Packages => packages::names(),
         Tier::Systems => systems::names(),
@@ -378,7 +378,10 @@ fn on_host(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     // In a separate mount namespace, tests leave no mounts on this host.
     let mut command = root_command("unshare");
     command.args(["--mount", "--propagation", "private"]);
-    command.arg(program).args(libtest::ONE_BY_ONE).args(filter);
+    command
+        .arg(program)
+        .args(test_programs::ONE_BY_ONE)
+        .args(filter);
     libtest::run_one_by_one(command, counts)
 }
 

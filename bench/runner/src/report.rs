@@ -6,13 +6,13 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde::Serialize;
 use zvolt_bench::sample::Side;
+use zvolt_lab::Lab;
+use zvolt_lab::fleet::STORAGE;
 use zvolt_support::command::run;
 
 use super::figures::{self, Distribution, Figure};
 use super::measure::Measured;
 use super::{Effort, versions};
-use crate::Lab;
-use crate::fleet::STORAGE;
 
 /// The report of a run.
 #[derive(Debug, Serialize)]

@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use anyhow::{Context, Result, ensure};
 use zvolt_bench::job::{Job, RAW, Volume, Work};
 use zvolt_bench::sample::Sample;
+use zvolt_lab::fleet::{KUBELET, Member, SOCKET, STORAGE, assert_clean, scrub};
+use zvolt_lab::orchestrator::{Csi, SHARED, Wanted};
+use zvolt_lab::{Lab, Vm, logs, quote};
 use zvolt_support::progress;
 
 use super::scale::Scale;
 use super::{Effort, authenticated};
-use crate::fleet::{KUBELET, Member, SOCKET, STORAGE, assert_clean, scrub};
-use crate::orchestrator::{Csi, SHARED, Wanted};
-use crate::{Lab, Vm, logs, quote};
 
 /// The benchmark's place on the machines.
 pub(super) const PROGRAM: &str = "/usr/local/bin/zvolt-bench";

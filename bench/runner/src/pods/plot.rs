@@ -6,7 +6,7 @@ use plotters::prelude::*;
 
 use super::Series;
 use super::report::meaning;
-use crate::bench::plot::failed;
+use crate::plot::failed;
 
 const WIDTH: u32 = 900;
 /// The height of one figure with its variants.

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_lab::folders::private_run_dir;
+use zvolt_lab::machine::Spec;
+use zvolt_lab::started::running_lab;
+use zvolt_lab::{Lab, Started, logs};
 use zvolt_support::cleanup;
 use zvolt_support::threads::{in_parallel, lock};
 
 use super::Counts;
-use crate::folders::private_run_dir;
-use crate::machine::Spec;
-use crate::started::running_lab;
-use crate::{Lab, Started, logs};
 
 /// The most labs with several machines each. With more, two cores would always switch between machines.
 const MOST_LABS: usize = 2;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_lab::test_programs;
 use zvolt_support::folders::{cache_dir, workspace};
 use zvolt_support::{cargo, command, host, progress};
 
 use super::{Counts, floors, is_wanted};
-use crate::test_programs;
 
 type Check = fn() -> Result<()>;
 

@@ -6,15 +6,15 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 use serde_json::Value;
 use zvolt_bench::job::RAW;
+use zvolt_lab::fleet::{Member, scrub, staging_path, target_path};
+use zvolt_lab::install::{DRIVER, install_everywhere};
+use zvolt_lab::machine::large_machines;
+use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::vagrant::with_lab;
+use zvolt_lab::{Lab, test_programs};
 use zvolt_support::progress;
 
 use super::measure::NODE;
-use crate::fleet::{Member, scrub, staging_path, target_path};
-use crate::install::{DRIVER, install_everywhere};
-use crate::machine::large_machines;
-use crate::orchestrator::Wanted;
-use crate::vagrant::with_lab;
-use crate::{Lab, test_programs};
 
 /// What is measured, with the options of fio.
 const JOBS: [(&str, &str); 4] = [

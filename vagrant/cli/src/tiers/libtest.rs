@@ -1,7 +1,6 @@
 //! Runs Rust's test programs, and shows every test with its outcome.
 
 use std::io::{BufRead, BufReader};
-use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Instant;
 
@@ -9,9 +8,6 @@ use anyhow::{Context, Result, ensure};
 use zvolt_support::{cleanup, progress};
 
 use super::{Counts, Selection};
-
-/// The arguments with which a test program runs one test at a time.
-pub(super) const ONE_BY_ONE: [&str; 2] = ["--test-threads=1", "--color=never"];
 
 /// What a test writes on standard output, with the reason behind it, when the machine's system lacks what it tests. It does not
 /// use `println!`, which shows nothing if a test passes.
@@ -116,7 +112,7 @@ pub(super) fn run(command: Command, counts: &mut Counts) -> Result<()> {
     run_with(command, "", counts, |line| println!("{line}"))
 }
 
-/// Runs a program that runs one test at a time ([`ONE_BY_ONE`]), and shows how long each took. The output of failed tests
+/// Runs a program that runs one test at a time ([`zvolt_lab::test_programs::ONE_BY_ONE`]), and shows how long each took. The output of failed tests
 /// comes at the end and in one piece, because programs on other labs print at the same time.
 pub(super) fn run_one_by_one(command: Command, counts: &mut Counts) -> Result<()> {
     let all = Selection {
@@ -203,26 +199,6 @@ pub(super) fn for_each_line(
     let status = child.wait()?;
     guard.disarm();
     Ok(status)
-}
-
-/// The names of a program's tests.
-pub(super) fn names(program: &Path) -> Result<Vec<String>> {
-    names_by(Command::new(program))
-}
-
-/// The names of all tests that a command runs.
-pub(super) fn names_by(mut command: Command) -> Result<Vec<String>> {
-    command.args(["--list", "--format", "terse"]);
-    let output = command.stderr(Stdio::inherit()).output()?;
-    ensure!(
-        output.status.success(),
-        "listing the tests failed ({})",
-        output.status
-    );
-    Ok(String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .filter_map(|line| line.strip_suffix(": test").map(str::to_owned))
-        .collect())
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 
 use anyhow::Result;
 use serde::Serialize;
+use zvolt_lab::kubernetes::test_groups::GIVEN_DRIVER;
 
 use super::figures::{self, Figure};
 use super::{Part, Series};
-use crate::bench::report::{cpus, date};
-use crate::tiers::k8s::GIVEN_DRIVER;
+use crate::report::{cpus, date};
 
 /// The series that are no steps: name, meaning and unit.
 const MEANINGS: [(&str, &str, &str); 11] = [

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use zvolt_lab::fleet::{self, Member, STORAGE};
+use zvolt_lab::install::{DRIVER, install};
+use zvolt_lab::programs::{Code, Programs};
+use zvolt_lab::{Lab, Vm, machines, quote, test_programs};
 use zvolt_support::command::run as run_command;
 use zvolt_support::progress;
 
 use super::{Counts, beside, is_wanted, libtest};
-use crate::fleet::{self, Member, STORAGE};
-use crate::install::{DRIVER, install};
-use crate::programs::{Code, Programs};
-use crate::{Lab, Vm, machines, quote, test_programs};
 use reader::Reader;
 
 /// The program with the checks, on storage0.

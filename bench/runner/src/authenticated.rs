@@ -3,11 +3,11 @@
 use anyhow::Result;
 use zvolt_bench::job::Work;
 use zvolt_bench::sample::Sample;
+use zvolt_lab::Lab;
+use zvolt_lab::fleet::{Member, STORAGE};
+use zvolt_lab::orchestrator::Wanted;
 
 use super::measure::{Bench, NODE};
-use crate::Lab;
-use crate::fleet::{Member, STORAGE};
-use crate::orchestrator::Wanted;
 
 /// The folder with the secret on the storage host.
 const FOLDER: &str = "/etc/zvolt-bench-secrets";

@@ -1,12 +1,12 @@
 //! Tier `systems`: a short set of tier `vm` on other versions of Linux and ZFS.
 
 use anyhow::Result;
+use zvolt_lab::image::{self, System};
+use zvolt_lab::started::running_lab;
+use zvolt_lab::{Lab, test_programs};
 use zvolt_support::progress;
 
-use super::{Counts, Selection, is_wanted, libtest, vm};
-use crate::image::{self, System};
-use crate::started::running_lab;
-use crate::{Lab, test_programs};
+use super::{Counts, Selection, is_wanted, vm};
 
 /// The systems, which tier `vm` itself does not run on.
 const SYSTEMS: [System; 2] = [System::Debian12, System::Debian13Backports];
@@ -36,8 +36,8 @@ pub(super) fn names() -> Vec<String> {
 }
 
 fn find_names() -> Result<Vec<String>> {
-    let mut names = libtest::names(&test_programs::build("kernel")?)?;
-    let driver = libtest::names(&test_programs::build("vm")?)?;
+    let mut names = test_programs::names(&test_programs::build("kernel")?)?;
+    let driver = test_programs::names(&test_programs::build("vm")?)?;
     names.extend(
         driver
             .into_iter()

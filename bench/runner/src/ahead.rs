@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use zvolt_bench::sample::{Sample, Side};
+use zvolt_lab::fleet::{Member, STORAGE, disconnect_pooled, staging_path, target_path};
+use zvolt_lab::orchestrator::Csi;
 
 use super::measure::{Bench, NODE};
-use crate::fleet::{Member, STORAGE, disconnect_pooled, staging_path, target_path};
-use crate::orchestrator::Csi;
 
 /// How long after an admission, or after the driver's start, the volume is staged. In a cluster, a watch and requests to the API
 /// server lie between them.

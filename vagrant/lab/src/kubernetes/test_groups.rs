@@ -1,4 +1,4 @@
-//! Tier `k8s`: the driver with a real Kubernetes control plane.
+//! Prepares what the tests in `tests/k8s` need, for tier `k8s` and for the benchmark of pods.
 //!
 //! The tests start etcd and kube-apiserver on this host's loopback themselves, since they also have to kill them. What else
 //! they need depends on their module: `cluster::` needs the lab's machines; `claims::` also the other controllers and the
@@ -16,7 +16,6 @@ use zvolt_support::folders::{TemporaryFolder, workspace};
 use zvolt_support::host::{Tool, tool};
 use zvolt_support::{host, progress};
 
-use super::{Counts, Selection, libtest};
 use crate::chart::{HELM_IN, Helm};
 use crate::control_plane::{
     CONTROLLERS_IN, DATA, IMAGES, KUBELET_IN, PROGRAMS_IN, RUNC, RUNTIME_IN, SIDECARS_IN,
@@ -28,24 +27,24 @@ use crate::kubernetes::programs::{
 };
 use crate::machine::{large_machines, machines_for_kubelets};
 use crate::started::with_lab;
-use crate::{Lab, container, logs, machines, test_programs};
+use crate::{Lab, container, machines, test_programs};
 
 /// The variable with the file of the driver, for tests that run it on this host.
 pub const DRIVER_HERE: &str = "ZVOLT_K8S_DRIVER";
 
 /// The variable with a program that the tests take as the driver, so that none is built.
-pub(crate) const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
+pub const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
 
 /// Marks the tests that take as long as the machines can bear it.
 const DENSITY: &str = "density::";
 /// Marks the tests that measure for `cargo lab bench pods`.
-pub(crate) const BENCH: &str = "bench::";
+pub const BENCH: &str = "bench::";
 
 /// For the control plane's servers.
 const TOOLS: &[Tool] = &[tool("setpriv", "util-linux")];
 
 /// Whether a test is a measurement. Those run only by name, or with all tests.
-pub(super) fn measures(test: &str) -> bool {
+pub fn measures(test: &str) -> bool {
     test.contains(DENSITY) || test.contains(BENCH)
 }
 
@@ -90,40 +89,26 @@ impl Needs {
     }
 }
 
-/// Builds the test program and gives its file.
-pub(super) fn test_program() -> Result<PathBuf> {
-    test_programs::build("k8s")
-}
-
-/// Runs some of the tests.
-pub(super) fn run(selection: &Selection<'_>, counts: &mut Counts) -> Result<()> {
-    for_each_group(selection.has, |command, lab| {
-        let failed = counts.failed;
-        let outcome = libtest::run_selected(command, selection, counts);
-        if let Some(lab) = lab.filter(|_| counts.failed > failed) {
-            logs::collect(lab);
-        }
-        outcome
-    })
-}
-
 /// Groups the wanted tests by their needs, so that they share a control plane and a lab. `run` gets the command of each group, and
 /// its lab if it has one.
-pub(crate) fn for_each_group(
+pub fn for_each_group(
     is_wanted: &dyn Fn(&str) -> bool,
     mut run: impl FnMut(Command, Option<&Lab>) -> Result<()>,
 ) -> Result<()> {
-    let tests = test_program()?;
+    let tests = test_programs::build("k8s")?;
     host::require(TOOLS)?;
     let mut groups: BTreeMap<Needs, Vec<String>> = BTreeMap::new();
-    for name in libtest::names(&tests)? {
+    for name in test_programs::names(&tests)? {
         if is_wanted(&name) {
             groups.entry(Needs::of(&name)).or_default().push(name);
         }
     }
     for (needs, names) in groups {
         let mut command = killed_with_parent(&tests);
-        command.args(libtest::ONE_BY_ONE).arg("--exact").args(names);
+        command
+            .args(test_programs::ONE_BY_ONE)
+            .arg("--exact")
+            .args(names);
         run_group(command, needs, &mut run)?;
     }
     Ok(())

@@ -15,14 +15,12 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
-use zvolt_lab::bench::Effort;
-use zvolt_lab::bench::pods::{self, Part};
+use zvolt_bench_runner::pods::{self, Part};
+use zvolt_bench_runner::{self as bench, Effort};
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
-use zvolt_lab::tiers::{self, Scope, Tier};
-use zvolt_lab::{
-    Lab, Started, bench, chart, demo, forecast, keeper, machines, remove_stale, vagrant,
-};
+use zvolt_lab::{Lab, Started, chart, demo, forecast, keeper, machines, remove_stale, vagrant};
+use zvolt_lab_cli::tiers::{self, Scope, Tier};
 use zvolt_release::container;
 use zvolt_support::{cache, cleanup, progress};
 
