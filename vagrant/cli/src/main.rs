@@ -206,7 +206,8 @@ struct BenchSize {
 enum BenchSubject {
     /// Measure how long pods wait for their volumes on real kubelets, with direct attach and with Kubernetes' attacher
     #[command(
-        after_help = "Prints one line for each figure: ok, short or FAILED, name, value, bar. Writes pods.json, pods.md and pods.svg.\n\n\
+        after_help = "Prints one line for each figure: ok, short or FAILED, name, value, bar. Writes pods.json, pods.md, pods.svg and \
+                      pods-start.svg.\n\n\
                       Examples:\n  cargo lab bench pods\n  cargo lab bench pods --quick --only start,move\n\n\
                       Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
     )]

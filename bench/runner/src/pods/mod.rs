@@ -101,7 +101,7 @@ pub fn run(parts: &[Part], pods: u16) -> Result<Report> {
     Report::new(parts, Series::read(&file)?, machines, failed)
 }
 
-/// Writes `pods.json`, `pods.md` and `pods.svg` into a folder.
+/// Writes `pods.json`, `pods.md`, `pods.svg` and `pods-start.svg` into a folder.
 pub fn write(report: &Report, folder: &Path) -> Result<()> {
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let write = |name: &str, text: &str| {
@@ -109,6 +109,9 @@ pub fn write(report: &Report, folder: &Path) -> Result<()> {
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     };
     write("pods.json", &serde_json::to_string_pretty(report)?)?;
+    if let Some(svg) = plot::start(&report.series)? {
+        write("pods-start.svg", &svg)?;
+    }
     let plot = plot::waits(&report.series)?;
     if let Some(svg) = &plot {
         write("pods.svg", svg)?;

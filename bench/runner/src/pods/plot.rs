@@ -1,7 +1,9 @@
-//! The plot of the waits, as SVG: a bar up to the median, a line at p90, and a dot for each pod.
+//! The plots of the waits, as SVG: a bar up to the median, a line at p90, and a dot for each pod.
 
 use anyhow::Result;
 use plotters::coord::Shift;
+use plotters::coord::ranged1d::SegmentedCoord;
+use plotters::coord::types::{RangedCoordf64, RangedCoordi32};
 use plotters::prelude::*;
 
 use super::Series;
@@ -17,6 +19,10 @@ const VARIANTS: [(&str, &str, RGBColor); 2] = [
     ("attacher", "attacher", RGBColor(200, 200, 200)),
     ("direct", "direct attach", RGBColor(110, 175, 230)),
 ];
+
+/// Seconds from left to right, and a row for each variant.
+type Chart<'a, 'b> =
+    ChartContext<'a, SVGBackend<'b>, Cartesian2d<RangedCoordf64, SegmentedCoord<RangedCoordi32>>>;
 
 /// A panel for each wait that was measured. `None` if there is none.
 pub(super) fn waits(all: &[Series]) -> Result<Option<String>> {
@@ -61,6 +67,54 @@ fn draw(area: &DrawingArea<SVGBackend<'_>, Shift>, figure: &str, all: &[Series])
         .x_desc("seconds (bar: median, line: p90, dots: pods)")
         .draw()
         .map_err(failed)?;
+    draw_rows(&mut chart, figure, all)
+}
+
+/// The README's picture: only the start of a pod, with labels for a reader who does not know the benchmark. `None` unless both
+/// variants were measured.
+pub(super) fn start(all: &[Series]) -> Result<Option<String>> {
+    let find = |variant| all.iter().find(|series| series.is("start", variant));
+    let (Some(attacher), Some(direct)) = (find("attacher"), find("direct")) else {
+        return Ok(None);
+    };
+    let label = |row: &SegmentValue<i32>| {
+        let (name, series) = match row {
+            SegmentValue::CenterOf(0) => ("Kubernetes' attach", attacher),
+            SegmentValue::CenterOf(1) => ("direct attach", direct),
+            _ => return String::new(),
+        };
+        format!("zvolt with {name}: {:.1} s", series.percentile(50))
+    };
+    let longest = attacher.percentile(100).max(direct.percentile(100));
+    let mut svg = String::new();
+    {
+        let root = SVGBackend::with_string(&mut svg, (WIDTH, 220)).into_drawing_area();
+        root.fill(&WHITE).map_err(failed)?;
+        let title = "How long a pod waits for its volume (shorter is better)";
+        let mut chart = ChartBuilder::on(&root)
+            .caption(title, ("sans-serif", 22))
+            .margin(10)
+            .x_label_area_size(50)
+            .y_label_area_size(280)
+            .build_cartesian_2d(0.0..longest * 1.03, (0..1).into_segmented())
+            .map_err(failed)?;
+        chart
+            .configure_mesh()
+            .disable_y_mesh()
+            .light_line_style(TRANSPARENT)
+            .label_style(("sans-serif", 17))
+            .x_label_formatter(&|seconds| format!("{seconds:.1} s"))
+            .y_label_formatter(&label)
+            .x_desc("From arrival at kubelet to mounted. Bar: median. Line: p90. Dots: pods.")
+            .draw()
+            .map_err(failed)?;
+        draw_rows(&mut chart, "start", all)?;
+        root.present().map_err(failed)?;
+    }
+    Ok(Some(svg))
+}
+
+fn draw_rows(chart: &mut Chart<'_, '_>, figure: &str, all: &[Series]) -> Result<()> {
     let edges = [
         SegmentValue::Exact(0),
         SegmentValue::Exact(1),
@@ -101,5 +155,18 @@ mod tests {
         assert_eq!(svg.matches("<circle").count(), 5);
         assert!(svg.contains("direct attach"));
         assert_eq!(waits(&all[2..]).unwrap(), None);
+    }
+
+    #[test]
+    fn the_picture_of_the_start_names_both_medians() {
+        let all = [
+            series("start", "direct", &[0.9, 1.1]),
+            series("start", "attacher", &[2.0, 5.0, 9.0]),
+            series("move", "direct", &[3.0]),
+        ];
+        let svg = start(&all).unwrap().unwrap();
+        assert_eq!(svg.matches("<circle").count(), 5);
+        assert!(svg.contains("direct attach: 1.0 s") && svg.contains("attach: 5.0 s"));
+        assert_eq!(start(&all[1..]).unwrap(), None);
     }
 }
