@@ -1,4 +1,8 @@
 //! Runs Rust's test programs, and shows every test with its outcome.
+//!
+//! nextest cannot replace this parser. It always runs each test in a process of its own, but the tests of tier `k8s` share a control
+//! plane and the programs that they have installed on the machines. Nor can a test tell it that it was skipped, so such a test
+//! would count as passed. Using it only for the other tiers would add a long build to the first run, and remove no code.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, ExitStatus, Stdio};
