@@ -10,17 +10,11 @@
 )]
 
 mod accelerator;
-pub mod bench;
-pub mod cache;
-mod cargo;
 pub mod certificate;
 pub mod chart;
-pub mod cleanup;
-mod command;
 pub mod container;
 pub mod control;
 pub mod control_plane;
-mod debian;
 pub mod demo;
 pub mod durability;
 pub mod earlier;
@@ -29,25 +23,21 @@ pub mod fleet;
 pub mod folders;
 pub mod forecast;
 mod golang;
-mod host;
 mod hub;
-mod image;
-mod install;
+pub mod image;
+pub mod install;
 pub mod keeper;
 pub mod kubernetes;
-mod logs;
-mod machine;
+pub mod logs;
+pub mod machine;
 pub mod openbao;
 pub mod orchestrator;
-mod programs;
-pub mod progress;
-pub mod release;
+pub mod programs;
 mod shell;
 pub mod snapshots;
 mod ssh;
-mod started;
-mod threads;
-pub mod tiers;
+pub mod started;
+pub mod test_programs;
 pub mod vagrant;
 mod vm;
 
@@ -56,11 +46,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+pub use zvolt_support::command::quote;
 
 use crate::control::{Request, State};
 pub use crate::machine::machines;
 pub use crate::started::{Started, remove_stale};
-pub use crate::vm::{Output, Running, Vm, quote};
+pub use crate::vm::{Output, Running, Vm};
 
 /// How long a machine may take to boot. An emulated one needs long on a busy host.
 pub const BOOT: Duration = Duration::from_secs(600);

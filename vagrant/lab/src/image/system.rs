@@ -5,9 +5,8 @@ use std::fmt;
 use std::sync::Mutex;
 
 use anyhow::{Result, bail};
-
-use crate::debian::SUITE;
-use crate::threads::lock;
+use zvolt_support::debian::{SUITE, backports};
+use zvolt_support::threads::lock;
 
 /// The variable that chooses one by its name.
 const VARIABLE: &str = "ZVOLT_LAB_SYSTEM";
@@ -16,7 +15,7 @@ static CHOSEN: Mutex<Option<System>> = Mutex::new(None);
 
 /// A system for the machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum System {
+pub enum System {
     /// Debian 13: the one that is tested in full.
     Debian13,
     /// Debian 12, with the oldest Linux and ZFS of a Debian that is still maintained.
@@ -30,7 +29,7 @@ impl System {
     pub(crate) const ALL: [Self; 3] = [Self::Debian13, Self::Debian12, Self::Debian13Backports];
 
     /// The one for new labs: of [`System::during`], else the one that the environment asks for.
-    pub(crate) fn requested() -> Result<Self> {
+    pub fn requested() -> Result<Self> {
         match *lock(&CHOSEN) {
             Some(chosen) => Ok(chosen),
             None => Self::named(&env::var(VARIABLE).unwrap_or_default()),
@@ -38,7 +37,7 @@ impl System {
     }
 
     /// Does work for which all new labs have this system.
-    pub(crate) fn during<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn during<T>(self, work: impl FnOnce() -> T) -> T {
         *lock(&CHOSEN) = Some(self);
         let outcome = work();
         *lock(&CHOSEN) = None;
@@ -103,23 +102,12 @@ impl System {
         listed
     }
 
-    /// Options of mmdebstrap that add the sources of packages. Only Linux and ZFS come from backports, as on hosts where somebody
-    /// has chosen newer ones.
+    /// Options of mmdebstrap that add the sources of packages.
     pub(crate) fn sources(self) -> Vec<String> {
-        if self != Self::Debian13Backports {
-            return Vec::new();
+        match self {
+            Self::Debian13Backports => backports(),
+            Self::Debian13 | Self::Debian12 => Vec::new(),
         }
-        let sources = format!(
-            "sed 's/ {SUITE} / {SUITE}-backports /;t;d' \"$1\"/etc/apt/sources.list | grep . \
-             > \"$1\"/etc/apt/sources.list.d/backports.list"
-        );
-        let preferences = format!(
-            "printf '%s\\n' 'Package: src:linux src:linux-signed-amd64 src:linux-base src:zfs-linux' \
-             'Pin: release n={SUITE}-backports' 'Pin-Priority: 990' > \"$1\"/etc/apt/preferences.d/backports"
-        );
-        [sources, preferences]
-            .map(|script| format!("--setup-hook={script}"))
-            .to_vec()
     }
 }
 

@@ -11,20 +11,22 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use zvolt_support::command::{killed_with_parent, run};
+use zvolt_support::folders::{TemporaryFolder, workspace};
+use zvolt_support::progress;
 
 use crate::accelerator::Accelerator;
-use crate::command::{killed_with_parent, run};
 use crate::control::{MachineState, State};
-use crate::folders::{TemporaryFolder, private_run_dir, workspace};
+use crate::folders::private_run_dir;
 use crate::machine::Spec;
-use crate::{Lab, Vm, progress, ssh, started};
+use crate::{Lab, Vm, ssh, started};
 
 /// How long a connection may take on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Works with the lab that runs, or else with the machines that Vagrant has started, or else with a new lab that ends when the
 /// work is done.
-pub(crate) fn with_lab<T>(machines: &[Spec], work: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
+pub fn with_lab<T>(machines: &[Spec], work: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
     if Lab::attach().is_err() && have_started(machines) {
         match Connected::new(machines) {
             Ok(connected) => {
@@ -46,7 +48,7 @@ pub(crate) fn have_started(machines: &[Spec]) -> bool {
 }
 
 /// The folder with the Vagrantfile.
-pub(crate) fn folder() -> PathBuf {
+pub fn folder() -> PathBuf {
     workspace().join("vagrant")
 }
 

@@ -1,0 +1,115 @@
+//! Builds programs as they are released: the same source gives the same program in every folder.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use zvolt_support::cargo::{command, executable};
+use zvolt_support::command::run;
+use zvolt_support::folders::workspace;
+use zvolt_support::host::{self, Tool, tool};
+use zvolt_support::progress;
+
+use crate::{Architecture, container};
+
+/// For building the driver as one file.
+const STATIC_TOOLS: &[Tool] = &[tool("musl-gcc", "musl-tools")];
+
+/// Builds one of the workspace's programs as it is released, with its line tables, and gives its file.
+pub fn release(name: &str) -> Result<PathBuf> {
+    progress::part(&format!("building {name} as it is released"), || {
+        build_release(command(), &workspace(), name)
+    })
+}
+
+/// The same for another architecture.
+pub fn release_for(name: &str, architecture: Architecture) -> Result<PathBuf> {
+    if architecture == Architecture::of_host()? {
+        return release(name);
+    }
+    host::require(architecture.cross_tools())?;
+    let (processor, toolchain) = (architecture.processor(), architecture.toolchain());
+    let target = format!("{processor}-unknown-linux-gnu");
+    add_target(&target)?;
+    let mut cargo = command();
+    let linker = format!("CARGO_TARGET_{}_LINKER", target.replace('-', "_"));
+    cargo.env(linker.to_uppercase(), format!("{toolchain}-gcc"));
+    // The crate `udev` is linked to libudev, which the compiler's package does not have.
+    let libraries = container::unpack_library("libudev1", architecture)?;
+    let folder = libraries.join("usr/lib").join(&toolchain);
+    let folder = format!("-Lnative={}", folder.display());
+    // What that library itself needs is not there.
+    let link = ["--", &folder, "-Clink-arg=-Wl,--allow-shlib-undefined"];
+    let build = ["rustc", "--release", "-p", name, "--bin", name];
+    let arguments = [&build, ["--target", &target].as_slice(), &link].concat();
+    let part = format!("building {name} for {}", architecture.name());
+    progress::part(&part, || {
+        executable(set_flags(cargo, &workspace())?, &arguments, name)
+    })
+}
+
+/// Builds the driver as one file that needs no library, for this host's architecture.
+pub(crate) fn static_driver() -> Result<PathBuf> {
+    host::require(STATIC_TOOLS)?;
+    let processor = Architecture::of_host()?.processor();
+    let target = format!("{processor}-unknown-linux-musl");
+    add_target(&target)?;
+    progress::part("building zvolt as one file", || {
+        let build = ["build", "--release", "-p", "zvolt", "--bin", "zvolt"];
+        let arguments = [build.as_slice(), &["--target", &target]].concat();
+        executable(set_flags(command(), &workspace())?, &arguments, "zvolt")
+    })
+}
+
+/// Builds the driver as it is released from a copy of the source, and gives its file, which is below that folder, too.
+pub fn release_from(source: &Path) -> Result<PathBuf> {
+    progress::part(&format!("building zvolt in {}", source.display()), || {
+        let mut cargo = command();
+        cargo.current_dir(source);
+        cargo.env("CARGO_TARGET_DIR", source.join("target"));
+        build_release(cargo, source, "zvolt")
+    })
+}
+
+fn build_release(cargo: Command, source: &Path, name: &str) -> Result<PathBuf> {
+    // Both packages are selected in every release build, for the same reason as the workspace in debug builds.
+    let packages = ["build", "--release", "-p", "zvolt", "-p", "zvolt-bench"];
+    let arguments = [packages.as_slice(), &["--bin", name]].concat();
+    executable(set_flags(cargo, source)?, &arguments, name)
+}
+
+/// Sets what all release builds have in common.
+fn set_flags(mut cargo: Command, source: &Path) -> Result<Command> {
+    // The program has the paths of its sources in it. The same source is to give the same program in every folder.
+    let sources = [
+        (source.canonicalize()?, "/zvolt"),
+        (home()?.join("registry/src"), "/crates"),
+    ];
+    let flags = sources.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
+    cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+    // The profile strips the program. Here it keeps its line tables: packages have them in a file of their own.
+    cargo.env("CARGO_PROFILE_RELEASE_STRIP", "none");
+    Ok(cargo)
+}
+
+/// Cargo's folder with the sources of crates.
+fn home() -> Result<PathBuf> {
+    if let Some(home) = env::var_os("CARGO_HOME") {
+        return Ok(home.into());
+    }
+    let home = env::var_os("HOME").context("neither CARGO_HOME nor HOME is set")?;
+    Ok(PathBuf::from(home).join(".cargo"))
+}
+
+/// Installs Rust's standard library for a target, if rustup manages this toolchain.
+fn add_target(target: &str) -> Result<()> {
+    if host::find("rustup").is_none() {
+        return Ok(());
+    }
+    let mut rustup = Command::new("rustup");
+    rustup
+        .current_dir(workspace())
+        .args(["target", "add", target]);
+    run(&mut rustup).map(drop)
+}

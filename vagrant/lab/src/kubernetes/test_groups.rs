@@ -1,0 +1,242 @@
+//! Prepares what the tests in `tests/k8s` need, for tier `k8s` and for the benchmark of pods.
+//!
+//! The tests start etcd and kube-apiserver on this host's loopback themselves, since they also have to kill them. What else
+//! they need depends on their module: `cluster::` needs the lab's machines; `claims::` also the other controllers and the
+//! sidecars; `pods::` also a kubelet on every machine, and container images. `tutorial::` builds and installs the driver itself.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs, iter};
+
+use anyhow::{Context, Result};
+use zvolt_release::program;
+use zvolt_support::command::killed_with_parent;
+use zvolt_support::folders::{TemporaryFolder, workspace};
+use zvolt_support::host::{Tool, tool};
+use zvolt_support::{host, progress};
+
+use crate::chart::{HELM_IN, Helm};
+use crate::control_plane::{
+    CONTROLLERS_IN, DATA, IMAGES, KUBELET_IN, PROGRAMS_IN, RUNC, RUNTIME_IN, SIDECARS_IN,
+    SNAPSHOT_MANIFESTS_IN, SUITE_IN,
+};
+use crate::install::{DRIVER, install_everywhere};
+use crate::kubernetes::programs::{
+    AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS, SUITES,
+};
+use crate::machine::{large_machines, machines_for_kubelets};
+use crate::started::with_lab;
+use crate::{Lab, container, machines, test_programs};
+
+/// The variable with the file of the driver, for tests that run it on this host.
+pub const DRIVER_HERE: &str = "ZVOLT_K8S_DRIVER";
+
+/// The variable with a program that the tests take as the driver, so that none is built.
+pub const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
+
+/// Marks the tests that take as long as the machines can bear it.
+const DENSITY: &str = "density::";
+/// Marks the tests that measure for `cargo lab bench pods`.
+pub const BENCH: &str = "bench::";
+
+/// For the control plane's servers.
+const TOOLS: &[Tool] = &[tool("setpriv", "util-linux")];
+
+/// Whether a test is a measurement. Those run only by name, or with all tests.
+pub fn measures(test: &str) -> bool {
+    test.contains(DENSITY) || test.contains(BENCH)
+}
+
+/// What a test needs besides the API server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Needs {
+    machines: bool,
+    /// Two storage hosts that share a disk.
+    two_hosts: bool,
+    controllers: bool,
+    kubelets: bool,
+    /// The driver on the machines, and its images. Without it, the test installs the driver as a user does.
+    driver: bool,
+    /// The program with Kubernetes' own tests of storage drivers, which is also kubectl.
+    suite: bool,
+    /// The image for the pods of those tests.
+    agnhost: bool,
+    tutorial: bool,
+    /// Large machines, and the driver as it is released, because the tests measure it.
+    release: bool,
+}
+
+impl Needs {
+    fn of(test: &str) -> Self {
+        let has = |module: &str| test.starts_with(module);
+        let tutorial = has("tutorial::");
+        let pods = has("pods::");
+        let controllers = tutorial || pods || has("claims::");
+        Self {
+            machines: controllers || has("cluster::"),
+            two_hosts: ["pools", "durability", "reservations"]
+                .iter()
+                .any(|module| has(&format!("cluster::{module}::"))),
+            controllers,
+            kubelets: tutorial || pods,
+            driver: pods || has("claims::") || has("cluster::"),
+            suite: tutorial || has("pods::suite::"),
+            agnhost: has("pods::suite::"),
+            tutorial,
+            release: tutorial || pods || measures(test),
+        }
+    }
+}
+
+/// Groups the wanted tests by their needs, so that they share a control plane and a lab. `run` gets the command of each group, and
+/// its lab if it has one.
+pub fn for_each_group(
+    is_wanted: &dyn Fn(&str) -> bool,
+    mut run: impl FnMut(Command, Option<&Lab>) -> Result<()>,
+) -> Result<()> {
+    let tests = test_programs::build("k8s")?;
+    host::require(TOOLS)?;
+    let mut groups: BTreeMap<Needs, Vec<String>> = BTreeMap::new();
+    for name in test_programs::names(&tests)? {
+        if is_wanted(&name) {
+            groups.entry(Needs::of(&name)).or_default().push(name);
+        }
+    }
+    for (needs, names) in groups {
+        let mut command = killed_with_parent(&tests);
+        command
+            .args(test_programs::ONE_BY_ONE)
+            .arg("--exact")
+            .args(names);
+        run_group(command, needs, &mut run)?;
+    }
+    Ok(())
+}
+
+fn run_group(
+    mut command: Command,
+    needs: Needs,
+    run: impl FnOnce(Command, Option<&Lab>) -> Result<()>,
+) -> Result<()> {
+    let data = TemporaryFolder::new("k8s")?;
+    command
+        .env(PROGRAMS_IN, SERVERS.ensure()?)
+        .env(HELM_IN, Helm::ensure()?.folder())
+        .env(DATA, data.path())
+        .current_dir(workspace());
+    if needs.controllers {
+        command
+            .env(CONTROLLERS_IN, CONTROLLERS.ensure()?)
+            .env(SIDECARS_IN, SIDECARS.ensure()?);
+    }
+    if !needs.machines {
+        return run(command, None);
+    }
+    let driver = driver(needs)?;
+    command.env(DRIVER_HERE, &driver);
+    if needs.suite {
+        command.env(SUITE_IN, SUITES.ensure()?);
+    }
+    if needs.tutorial {
+        command.env(SNAPSHOT_MANIFESTS_IN, MANIFESTS.ensure()?);
+    }
+    if needs.kubelets {
+        prepare_kubelets(
+            &mut command,
+            needs.driver.then_some(driver.as_path()),
+            data.path(),
+            needs.agnhost,
+        )?;
+    }
+    let specs = match (needs.release, needs.driver) {
+        (true, true) if needs.kubelets => machines_for_kubelets(1, 2),
+        (true, true) => large_machines(1, 2),
+        // The tutorial has two machines.
+        (true, false) => machines_for_kubelets(1, 1),
+        _ => machines(1 + u8::from(needs.two_hosts), 2),
+    };
+    with_lab(&specs, |lab| {
+        if needs.driver {
+            progress::part("copying the driver to the machines", || {
+                install_everywhere(lab, &driver, DRIVER)
+            })?;
+        }
+        command.env("ZVOLT_LAB_RUN", lab.run_dir());
+        run(command, Some(lab))
+    })
+}
+
+/// The driver's program: the given one, or one that is built now.
+fn driver(needs: Needs) -> Result<PathBuf> {
+    if let Some(given) = env::var_os(GIVEN_DRIVER) {
+        return fs::canonicalize(&given).with_context(|| format!("{GIVEN_DRIVER} is {given:?}"));
+    }
+    match needs.release {
+        true => program::release("zvolt"),
+        false => test_programs::driver(),
+    }
+}
+
+/// Builds kubelet, the container runtime and the images, and tells the tests where they are. The images go to `data`. Those of the
+/// driver are only made if it is given.
+fn prepare_kubelets(
+    command: &mut Command,
+    driver: Option<&Path>,
+    data: &Path,
+    needs_agnhost: bool,
+) -> Result<()> {
+    command
+        .env(KUBELET_IN, KUBELETS.ensure()?)
+        .env(RUNTIME_IN, RUNTIMES.ensure()?);
+    let agnhost = match needs_agnhost {
+        true => Some(SUITES.ensure()?.join(AGNHOST)),
+        false => None,
+    };
+    let folder = data.join("images");
+    fs::create_dir(&folder)?;
+    progress::part("making the container images", || {
+        let of_driver = match driver {
+            Some(driver) => zvolt_release::container::build_with(driver, &folder)?,
+            None => Vec::new(),
+        };
+        let small = container::small(&folder, agnhost.as_deref())?;
+        let images = of_driver.iter().chain(&small.images);
+        let images: Vec<_> = images.map(|file| file.to_string_lossy()).collect();
+        command.env(IMAGES, images.join("\n"));
+        for (key, file) in iter::zip(RUNC, [small.runc, small.seccomp]) {
+            command.env(key, file);
+        }
+        Ok(())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tests_of_pods_need_all_that_tests_of_claims_need() {
+        let needs = |name: &str| {
+            let needs = Needs::of(name);
+            [
+                needs.machines,
+                needs.controllers,
+                needs.kubelets,
+                needs.suite,
+            ]
+        };
+        assert_eq!(needs("store::x"), [false, false, false, false]);
+        assert_eq!(needs("cluster::x"), [true, false, false, false]);
+        assert_eq!(needs("claims::x"), [true, true, false, false]);
+        assert_eq!(needs("pods::x"), [true, true, true, false]);
+        assert_eq!(needs("pods::suite::x"), [true, true, true, true]);
+    }
+
+    #[test]
+    fn the_tutorial_needs_a_cluster_without_the_driver() {
+        let needs = Needs::of("tutorial::x");
+        assert!(needs.kubelets && needs.controllers && !needs.driver);
+        assert!(Needs::of("pods::x").driver);
+    }
+}
