@@ -33,7 +33,7 @@ pub struct Spec {
     pub memory_groups: bool,
     /// Whether it has a second disk with pool `tank`.
     pub pool: bool,
-    /// Whether it has a third disk, [`SHELF`], which all such machines share.
+    /// Whether it has a third disk, `SHELF`, which all such machines share.
     pub shelf: bool,
 }
 
