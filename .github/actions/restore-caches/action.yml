@@ -28,7 +28,8 @@ runs:
         path: ${{ runner.temp }}/lab.tar
         key: >-
           lab-${{ hashFiles('vagrant/provision/**', 'vagrant/lab/src/image.rs', 'vagrant/lab/src/image/**',
-          'vagrant/lab/src/emulator.rs', 'deploy/image/**', 'deploy/tools/go.sum', 'tests/**/go.sum') }}
+          'vagrant/lab/src/emulator.rs', 'vagrant/lab/src/golang.rs', 'vagrant/lab/src/programs.rs',
+          'deploy/support/src/debian.rs', 'deploy/image/**', 'deploy/tools/go.sum', 'tests/sanity/**', 'tests/**/go.sum') }}
         restore-keys: lab-
 
     # The cache has device nodes and files of root, which the cache action cannot restore by itself.

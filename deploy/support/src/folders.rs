@@ -13,7 +13,13 @@ use crate::{cleanup, progress};
 
 /// The root of the workspace.
 pub fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    // cargo does not rebuild this crate when a checkout is copied, so the folder that it names at run time comes first.
+    let running = env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);
+    let mut above = running.iter().flat_map(|folder| folder.ancestors());
+    match above.find(|folder| folder.join("deploy/support").is_dir()) {
+        Some(root) => root.to_owned(),
+        None => Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."),
+    }
 }
 
 /// The cache: `${XDG_CACHE_HOME:-~/.cache}/zvolt-lab`. It need not exist yet.

@@ -3,6 +3,8 @@
 //! Times vary too much on emulated machines for a tight limit. These counts do not depend on the machine's speed.
 
 use std::io::{self, Write};
+use std::thread;
+use std::time::Duration;
 
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::{STORE, disconnect_pooled};
@@ -49,37 +51,52 @@ const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet && rm -f ports/*/subsy
 
 #[test]
 fn no_operation_needs_a_quarter_more_system_calls_than_today() {
+    let mut exceeded: Vec<_> = TODAY.iter().map(|(name, ..)| *name).collect();
+    // The agent looks at its pools from time to time, and that can fall into any operation. A regression shows in every attempt.
+    for _ in 0..3 {
+        for (trace, (name, calls_today, writes_today)) in trace_all().iter().zip(TODAY) {
+            let (calls, writes) = count(trace);
+            // `eprintln!` would show nothing if the test passes.
+            writeln!(io::stderr(), "({name:?}, {calls}, {writes}),").unwrap();
+            assert!(calls > 0, "{name}: nothing was traced");
+            if f64::from(calls) <= GUARD * f64::from(calls_today) && writes <= writes_today {
+                exceeded.retain(|other| *other != name);
+            }
+        }
+        if exceeded.is_empty() {
+            return;
+        }
+    }
+    panic!("these need more than `TODAY` allows: {exceeded:#?}");
+}
+
+/// Traces the operations of [`TODAY`], in its order.
+fn trace_all() -> Vec<String> {
     let mut fleet = Fleet::fresh();
     // The first use of a library or a connection has costs of its own.
-    let first = fleet.create(&Wanted::named("pvc-first").size(64 << 20));
+    let first = fleet.create(&pooled("pvc-first"));
     first.attach_and_mount("node0");
     let mut traces = trace_life(&fleet);
     first.unmount_and_detach("node0");
     first.delete();
     traces.push(trace_start(&mut fleet));
     fleet.assert_clean();
-
     assert_eq!(traces.len(), TODAY.len());
-    let mut exceeded = Vec::new();
-    for (trace, (name, calls_today, writes_today)) in traces.iter().zip(TODAY) {
-        let (calls, writes) = count(trace);
-        // `eprintln!` would show nothing if the test passes.
-        writeln!(io::stderr(), "({name:?}, {calls}, {writes}),").unwrap();
-        assert!(calls > 0, "{name}: nothing was traced");
-        if f64::from(calls) > GUARD * f64::from(calls_today) || writes > writes_today {
-            exceeded.push(format!(
-                "{name}: {calls} system calls and {writes} store writes, up from {calls_today} and {writes_today}"
-            ));
-        }
-    }
-    assert!(exceeded.is_empty(), "{exceeded:#?}");
+    traces
 }
 
-/// Traces all operations of [`TODAY`] but the last, in its order.
+fn pooled(name: &str) -> Wanted {
+    Wanted::named(name)
+        .size(64 << 20)
+        .parameter("attach", "pooled")
+}
+
 fn trace_life(fleet: &Fleet) -> Vec<String> {
     let mut traces = Vec::new();
     let mut trace = |machine: &str, work: &mut dyn FnMut()| {
         let vm = fleet.vm(machine);
+        // The agent reports its pools 200 ms after the previous operation.
+        thread::sleep(Duration::from_secs(1));
         traces.push(trace_driver(vm, || {
             work();
             wait_until_idle(vm);
@@ -89,7 +106,7 @@ fn trace_life(fleet: &Fleet) -> Vec<String> {
         volume.stage(node, context).unwrap();
         volume.publish(node, context, false).unwrap();
     };
-    let wanted = Wanted::named("pvc-cost").size(64 << 20);
+    let wanted = pooled("pvc-cost");
     let (mut created, mut context) = (None, Default::default());
     trace("storage0", &mut || created = Some(fleet.create(&wanted)));
     let volume = created.unwrap();
@@ -150,9 +167,9 @@ fn wait_until_idle(vm: &Vm) {
     vm.ok(&script).expect("the driver becomes idle");
 }
 
-/// The system calls and the store writes in the output of strace. A store write ends with a rename.
+/// The system calls and the store writes in the output of strace. Each write of a Volume ends with a rename.
 fn count(trace: &str) -> (u32, u32) {
-    let (mut calls, mut writes) = (0, 0);
+    let (mut calls, mut writes, volumes) = (0, 0, format!("{STORE}/volumes/"));
     // A line begins with the thread's ID. Signals, and the second halves of interrupted lines, have no name after it.
     let lines = trace.lines().filter_map(|line| line.split_once('('));
     for (start, arguments) in lines {
@@ -160,7 +177,7 @@ fn count(trace: &str) -> (u32, u32) {
             continue;
         };
         calls += u32::from(!NOT_COUNTED.contains(&name));
-        writes += u32::from(name.starts_with("rename") && arguments.contains(STORE));
+        writes += u32::from(name.starts_with("rename") && arguments.contains(&volumes));
     }
     (calls, writes)
 }
