@@ -1,5 +1,5 @@
-//! The channel between zvolt's processes: gRPC over TLS, without a certificate authority. A server makes its key itself, and clients
-//! know the public half.
+//! The channel between zvolt's processes: gRPC over TLS, without a certificate authority. The server generates its own key, and clients pin
+//! its public key.
 
 mod tls;
 
@@ -19,19 +19,20 @@ use tonic::transport::{Channel, Endpoint, Server};
 
 pub use self::tls::{PublicKey, ServerKey};
 
-/// The metadata in which a node sends its node ID.
+/// The gRPC metadata key under which a node sends its node ID.
 pub const NODE_ID_KEY: &str = "zvolt-node-bin";
-/// The metadata with the IP addresses of the node that calls, separated by commas.
+/// The gRPC metadata key under which a node sends its IP addresses, separated by commas.
 pub const ADDRESSES_KEY: &str = "zvolt-addresses";
-/// How long it may take to connect, with the handshake of TLS.
+/// The timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long TCP alone may take, with one packet lost. A Service may lead to a replica on a dead machine, and the next attempt to another.
+/// The timeout for the TCP connect alone, which allows for one lost packet. It is short because the Service may route us to a replica on a
+/// dead machine, and the next attempt may reach another replica.
 const TCP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How often each side asks whether the other is still there, and how long it waits for the answer.
+/// The interval of the HTTP/2 keep-alive pings in both directions, and the timeout for their answers.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How many handshakes a server runs at a time.
 const MAX_HANDSHAKES: usize = 256;
-/// The pause after `accept` has failed, as it does while the process has no free file descriptor.
+/// The pause after a failed `accept`, which keeps failing while the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
 /// A server for the connections of [`accept`].
@@ -42,7 +43,8 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
 }
 
-/// The connections that have completed their handshake. Each is made with the newest key; while there is none, they are refused.
+/// Accepts connections, and yields them once their TLS handshake is complete. Each handshake uses the latest value of `key`. While there is
+/// no key, new connections are closed.
 pub fn accept(
     listener: TcpListener,
     key: watch::Receiver<Option<ServerKey>>,
@@ -69,7 +71,7 @@ pub fn accept(
                     stream.set_nodelay(true)?;
                     acceptor.accept(stream).await
                 };
-                match within(CONNECT_TIMEOUT, handshake).await {
+                match with_timeout(CONNECT_TIMEOUT, handshake).await {
                     Ok(stream) => drop(sender.send(Ok(stream)).await),
                     Err(error) => tracing::debug!(%peer, %error, "a handshake has failed"),
                 }
@@ -79,14 +81,14 @@ pub fn accept(
     ReceiverStream::new(accepted)
 }
 
-/// Connects to the server that has this key. The connection is not made again when it breaks.
+/// Connects to the server at `address`, which must prove that it owns `key`. The returned channel does not reconnect.
 pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel> {
     let handshake = async {
-        let stream = within(TCP_TIMEOUT, TcpStream::connect(address)).await?;
+        let stream = with_timeout(TCP_TIMEOUT, TcpStream::connect(address)).await?;
         stream.set_nodelay(true)?;
         key.connector()?.connect(address.ip().into(), stream).await
     };
-    let mut stream = Some(TokioIo::new(within(CONNECT_TIMEOUT, handshake).await?));
+    let mut stream = Some(TokioIo::new(with_timeout(CONNECT_TIMEOUT, handshake).await?));
     let once = tower::service_fn(move |_| {
         std::future::ready(
             stream
@@ -102,7 +104,7 @@ pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel
         .map_err(io::Error::other)
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let outcome = timeout(limit, work).await;
     outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

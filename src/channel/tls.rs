@@ -1,4 +1,4 @@
-//! TLS 1.3 with a raw public key (RFC 7250) in the place of a certificate. Nothing expires, and no name has to match.
+//! TLS 1.3 with a raw public key (RFC 7250) instead of a certificate. So there is no expiry date, and no host name to verify.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, ServerConfig, Signature
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use zeroize::Zeroizing;
 
-/// The name of HTTP/2 in a handshake.
+/// The ALPN identifier of HTTP/2.
 const HTTP2: &[u8] = b"h2";
 
 #[expect(deprecated, reason = "the other one needs a C compiler and CMake")]
@@ -42,7 +42,7 @@ impl ServerKey {
         Self::parse(made.map_err(|_| Error::FailedToGetRandomBytes)?.as_ref())
     }
 
-    /// Reads what [`Self::private`] has returned.
+    /// Parses a key in the format that [`Self::private`] returns.
     pub fn parse(private: &[u8]) -> Result<Self, Error> {
         let key = any_eddsa_type(&private.into())?;
         let public = key.public_key().map(|public| public.to_vec());
@@ -61,12 +61,12 @@ impl ServerKey {
         })
     }
 
-    /// The whole key, as PKCS #8.
+    /// The key pair, encoded as PKCS #8.
     pub fn private(&self) -> &[u8] {
         &self.private
     }
 
-    /// The half that clients know.
+    /// The public key, which clients pin.
     pub fn public(&self) -> &PublicKey {
         &self.public
     }
@@ -107,7 +107,7 @@ impl FromStr for PublicKey {
     }
 }
 
-/// Accepts the server that proves that it has this key, and no other.
+/// Accepts a server only if it proves that it owns this key.
 impl ServerCertVerifier for PublicKey {
     fn verify_server_cert(
         &self,

@@ -64,12 +64,12 @@ impl AttachLimit {
         };
     }
 
-    /// Whether the node has the volume. While it is being fenced, it may still have it.
+    /// Whether the volume is attached to the node. That includes the time until the node's fence is complete.
     fn is_attached(&self, volume: &Volume) -> bool {
         volume.is_mapped(&self.host_nqn) || volume.is_published(&self.host_nqn)
     }
 
-    /// Refuses a volume that would be one too many on this node.
+    /// Refuses the publish if it would put this node above its limit. `host` is the NQN of the node to publish to.
     pub(super) fn check(&self, volume: &Volume, host: &str) -> Result<(), Error> {
         if host != self.host_nqn || self.is_attached(volume) {
             return Ok(());

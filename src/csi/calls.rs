@@ -32,27 +32,26 @@ pub(super) struct Calls {
     count: Arc<AtomicU64>,
 }
 
-/// Every running call holds a clone. Nothing is ever sent: the receiver learns from the closed channel that all calls
-/// have ended.
+/// Tracks the running calls: each holds a clone. Nothing is ever sent. The channel closes when all calls have ended.
 pub(super) type Running = mpsc::Sender<std::convert::Infallible>;
 
 type WorkFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
-/// Gets the moment by which the work must have ended.
+/// Starts the work. Its argument is the deadline.
 type StartWork<T> = Box<dyn FnOnce(Instant) -> WorkFuture<T> + Send>;
 
-/// The work for a request that was checked.
+/// The work that a validated request needs.
 pub(super) enum Work<T> {
     /// There is nothing left to do, and this is the answer.
     Done(T),
     Start {
-        /// What to lock, as messages name it: `volume pvc-1`. Empty for work that only reads.
+        /// The locks to take, named as in error messages: `volume pvc-1`. Empty for work that only reads.
         locks: Vec<String>,
         start: StartWork<T>,
     },
 }
 
 impl<T> Work<T> {
-    /// Works on a volume, and excludes other work on it.
+    /// Work that holds the lock of a volume.
     pub(super) fn on_volume<F>(
         volume: String,
         start: impl FnOnce(Instant) -> F + Send + 'static,
@@ -63,7 +62,7 @@ impl<T> Work<T> {
         Self::start(Some(format!("volume {volume}")), start)
     }
 
-    /// Works on a snapshot or a group, given by its object's name. Work on its volumes is not excluded.
+    /// Work that holds the lock of a snapshot or a group, given by its object's name. It does not lock the source volumes.
     pub(super) fn on_snapshot<F>(
         object: &str,
         start: impl FnOnce(Instant) -> F + Send + 'static,
@@ -74,7 +73,7 @@ impl<T> Work<T> {
         Self::start(Some(format!("snapshot {object}")), start)
     }
 
-    /// Works on a pod's path. Work on its volume is not excluded.
+    /// Work that holds the lock of a pod's path. It does not lock the volume.
     pub(super) fn on_path<F>(path: &Path, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
@@ -82,7 +81,7 @@ impl<T> Work<T> {
         Self::start(None, start).and_on_path(path)
     }
 
-    /// Also excludes other work on this path.
+    /// Adds the lock of this path.
     pub(super) fn and_on_path(mut self, path: &Path) -> Self {
         if let Self::Start { locks, .. } = &mut self {
             locks.push(format!("path {}", path.display()));
@@ -90,7 +89,7 @@ impl<T> Work<T> {
         self
     }
 
-    /// Only reads, and locks nothing.
+    /// Work that only reads, and takes no lock.
     pub(super) fn read_only<F>(start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
@@ -153,7 +152,7 @@ impl Calls {
             .min(MAX_TIMEOUT);
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         let (method, message) = (M::METHOD, request.into_inner());
-        // The volume ID is not checked yet, so it is escaped and cut to the length that CSI allows.
+        // The volume ID is not validated yet, so escape it and truncate it to the length that CSI allows.
         let volume: String = message
             .volume()
             .escape_debug()
@@ -191,8 +190,8 @@ impl Calls {
         });
     }
 
-    /// Runs the work in a task of its own. The task keeps the locks until the work has ended, also after the client has
-    /// disconnected or was told that the deadline has passed.
+    /// Runs the work in its own task. The task holds the locks until the work ends, even if the client has disconnected or has already
+    /// received DEADLINE_EXCEEDED.
     async fn run<T: Send + 'static>(
         &self,
         method: &str,
@@ -257,7 +256,7 @@ fn log(outcome: Result<(), Error>, effect: Effect, took: Duration) {
     }
 }
 
-/// The timeout that the client has set (gRPC over HTTP/2, "Timeout"): up to 8 digits and a unit.
+/// Parses the client's `grpc-timeout` header: up to 8 digits and a unit (gRPC over HTTP/2, "Timeout").
 fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get("grpc-timeout")?.to_str().ok()?;
     let unit = text.chars().last()?;

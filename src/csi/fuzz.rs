@@ -1,4 +1,4 @@
-//! Requests for the fuzzer (`crate::fuzz`). In its input, each line is a field of a request, and begins with the field's letter.
+//! Fuzz targets for requests (see `crate::fuzz`). Each line of the input is one field of a request, and begins with that field's letter.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -81,7 +81,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A CreateVolume request: `p` is a parameter, `m` a mutable one, `f` a mount option.
+/// Fuzzes CreateVolume: `p` is a parameter, `m` a mutable one, `f` a mount option.
 pub fn create_volume(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let fields = Fields::parse(&text);
@@ -129,7 +129,7 @@ pub fn create_volume(data: &[u8]) {
     }
 }
 
-/// Requests to a node for one volume: `c` is an entry of the publish context, `s` a secret.
+/// Fuzzes the node calls for one volume: `c` is an entry of the publish context, `s` a secret.
 pub fn node_volume(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let fields = Fields::parse(&text);
@@ -190,7 +190,7 @@ fn check_path(path: &Path) {
     assert!(below.components().count() > 0);
 }
 
-/// Any bytes as a key of the channel, and as a message on it.
+/// Fuzzes the channel: parses the input as a key, and as a message.
 pub fn channel(data: &[u8]) {
     if let Ok(key) = String::from_utf8_lossy(data).parse::<PublicKey>() {
         assert_eq!(key.to_string().parse(), Ok(key));
@@ -200,7 +200,7 @@ pub fn channel(data: &[u8]) {
     let Ok(mut message) = zvolt_proto::channel::Notice::decode(data) else {
         return;
     };
-    // They are no part of the notice.
+    // `Notice` does not include the waits, so they would not survive the round trip.
     message.waits = None;
     let (volume, notice) = Notice::decode(message.clone());
     if let Some(Notice::Admitted { context, .. }) = &notice {

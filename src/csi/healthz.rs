@@ -20,7 +20,7 @@ use super::socket::Endpoint;
 /// Shorter than the probe's timeout in the chart (5 s), so that the prober gets the reason and not a timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Addresses to listen on; the first that this machine has is used.
+/// The addresses to listen on. The first one that can be bound is used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address(Vec<SocketAddr>);
 
@@ -55,13 +55,13 @@ impl FromStr for Address {
 }
 
 impl Address {
-    /// Listens there. Fails with the error of bind(2).
+    /// Binds the listening socket. Fails with the error from bind(2).
     pub async fn listen(&self) -> io::Result<TcpListener> {
         TcpListener::bind(&self.0[..]).await
     }
 }
 
-/// Answers 200 if the driver at `csi` answers Probe, else 503 with the reason. Never ends by itself.
+/// Serves `/healthz`: 200 if the driver at `csi` answers Probe, and otherwise 503 with the reason. Runs until it is dropped.
 pub async fn serve(listener: TcpListener, csi: Endpoint) -> io::Result<()> {
     let answer = get(move || answer(csi.clone()));
     axum::serve(listener, Router::new().route("/healthz", answer)).await

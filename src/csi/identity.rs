@@ -42,7 +42,7 @@ impl csi::identity_server::Identity for IdentityService {
         self.calls.serve(request, |_| Ok(Work::Done(answer))).await
     }
 
-    /// Always ready: the socket is created last.
+    /// Always reports ready, because the socket is created only at the end of startup.
     async fn probe(
         &self,
         request: Request<csi::ProbeRequest>,
@@ -52,8 +52,8 @@ impl csi::identity_server::Identity for IdentityService {
     }
 }
 
-/// Accessibility constraints are advertised only where nodes report their domains: a provisioner that sees this
-/// capability creates no volume for a node without a topology.
+/// The plugin's capabilities. Accessibility constraints are advertised only if nodes report network domains, because a provisioner that
+/// sees this capability creates no volume for a node without a topology.
 fn capabilities(identity: &IdentityService) -> Vec<csi::PluginCapability> {
     let service = |service: service::Type| {
         Type::Service(Service {

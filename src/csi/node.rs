@@ -42,7 +42,7 @@ pub(super) struct NodeService {
     pub(super) network_domain: Option<String>,
     pub(super) calls: Calls,
     pub(super) pod_waits: Arc<PodWaits>,
-    /// What the controller has told this node; `None` without direct attach.
+    /// This node's admissions, as reported by the controller; `None` without direct attach.
     pub(super) admissions: Option<Arc<Admissions>>,
 }
 
@@ -62,11 +62,11 @@ impl NodeService {
         })
     }
 
-    /// The same with direct attach, as soon as the node is admitted. The wait ends when the sender of `caller` is dropped, so that
-    /// the call of a kubelet that has restarted does not keep the volume locked.
+    /// Like `on_volume`, but for direct attach: first waits until the node is admitted. The wait ends when the sender of `caller` is
+    /// dropped, so that an abandoned call does not keep the volume locked after kubelet has restarted.
     ///
-    /// After its restart, kubelet repeats the calls for running pods, and restarts none of their containers until these succeed. So a
-    /// call whose `path` has the volume already needs no connection to the controller.
+    /// After a restart, kubelet repeats the calls for running pods, and restarts none of their containers until those calls succeed. So if
+    /// the volume is already staged or published at `path`, the call succeeds even without a connection to the controller.
     fn when_admitted<T: Default + Send + 'static>(
         &self,
         admissions: &Arc<Admissions>,
@@ -91,12 +91,12 @@ impl NodeService {
             };
             run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await
         });
-        // An unpublish whose caller has gone may still be about to unmount this path.
+        // Lock the path too, because an unpublish that its caller has abandoned may still be about to unmount it.
         work.and_on_path(&locked_path)
     }
 
-    /// With direct attach, the pod's data is written first. That can take long, so only the pod's path is locked meanwhile: kubelet
-    /// unpublishes the pods of a volume all at once, and pauses ever longer before it repeats a call that was refused.
+    /// Unpublishes the volume from `path`. With direct attach, it first flushes the pod's data. That can be slow, so it locks only the path
+    /// during the flush, not the volume: kubelet unpublishes all pods of a volume at once, and backs off longer after each refused call.
     fn unpublish(&self, volume: String, path: PathBuf) -> Work<csi::NodeUnpublishVolumeResponse> {
         let (id, target) = (volume.clone(), path.clone());
         let unmount = move |node: &Arc<Node>, deadline| {
@@ -130,7 +130,7 @@ impl NodeService {
     }
 }
 
-/// Runs `act` on a blocking thread, when neither a release nor another call works on the volume.
+/// Runs `act` on a blocking thread, once no release and no other call is working on the volume.
 async fn run_in_turn<T: Send + 'static>(
     node: Arc<Node>,
     admissions: Arc<Admissions>,
@@ -226,6 +226,7 @@ impl csi::node_server::Node for NodeService {
         &self,
         request: Request<csi::NodeStageVolumeRequest>,
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
+        // `_waiting` is dropped if the client cancels the call, which ends the wait for the admission.
         let (_waiting, caller) = oneshot::channel();
         self.calls
             .serve(request, |message| {
@@ -273,6 +274,7 @@ impl csi::node_server::Node for NodeService {
         &self,
         request: Request<csi::NodePublishVolumeRequest>,
     ) -> Result<Response<csi::NodePublishVolumeResponse>, Status> {
+        // `_waiting` is dropped if the client cancels the call, which ends the wait for the admission.
         let (_waiting, caller) = oneshot::channel();
         let pod_call = PodCall::of(request.get_ref());
         let answer = self
@@ -292,7 +294,7 @@ impl csi::node_server::Node for NodeService {
                     let request = call.with_context(&permit.context, &message.secrets)?;
                     if !permit.is_staged() {
                         match stage(node, &request.stage, deadline) {
-                            // It is staged with the other access. The publish knows what to do about that.
+                            // The volume is already staged with the other access (read-only or read-write). The publish handles that.
                             Err(error) if error.kind == ErrorKind::AlreadyExists => {}
                             outcome => outcome?,
                         }
@@ -419,9 +421,8 @@ impl csi::node_server::Node for NodeService {
             .await
     }
 
-    /// The topology is this node's network domain, if it is configured; without one, every node reaches every storage
-    /// host. It never names the pools of this host: a scheduler would then keep pods away from volumes that they could
-    /// reach.
+    /// The topology is this node's network domain, if one is configured. Without one, every node reaches every storage host. The topology
+    /// never names this host's pools, because the scheduler would then keep pods off nodes that can reach their volumes.
     async fn node_get_info(
         &self,
         request: Request<csi::NodeGetInfoRequest>,

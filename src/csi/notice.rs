@@ -1,10 +1,10 @@
-//! What the controller tells a node about one volume, with direct attach.
+//! The notices that the controller sends to a node with direct attach, and their wire format.
 
 use std::collections::HashMap;
 
 use zvolt_proto::channel::{self as proto, notice::State};
 
-/// How a node stands with a volume that concerns it.
+/// The state of a node's admission to one volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Notice {
     /// A pod of the node wants the volume, but the node is not admitted yet, for this reason.
@@ -14,12 +14,12 @@ pub(super) enum Notice {
         id: String,
         context: HashMap<String, String>,
     },
-    /// No pod of the node uses the volume any more, and the node is to release the admission with this ID.
+    /// No pod of the node uses the volume any more, so the node must release the admission with this ID.
     Ending(String),
 }
 
 impl Notice {
-    /// The message for a notice, or for its end.
+    /// Converts a notice to a message. `None` tells the node to forget the volume.
     pub(super) fn encode(volume: &str, notice: Option<Self>) -> proto::Notice {
         proto::Notice {
             volume: volume.to_owned(),
@@ -35,7 +35,7 @@ impl Notice {
         }
     }
 
-    /// The volume and the notice in a message.
+    /// Converts a message to the volume's handle and its notice.
     pub(super) fn decode(message: proto::Notice) -> (String, Option<Self>) {
         let notice = message.state.map(|state| match state {
             State::Waiting(waiting) => Self::Waiting(waiting.reason),

@@ -1,4 +1,4 @@
-//! Records each pod's wait for its volume in the journal. That happens after the answer to its NodePublishVolume.
+//! Records in the journal how long each pod waited for its volume. This is done after the pod's NodePublishVolume has been answered.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) struct PodWaits {
     journal: Journal,
     kubelet_dir: Arc<KubeletDir>,
     admissions: Option<Arc<Admissions>>,
-    /// When this process started. What happened before is not known: after a reboot, pods that are months old get their volumes.
+    /// When this process started. Earlier times are ignored, because after a reboot we publish volumes for pods that are months old.
     started: u64,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct PodCall {
 }
 
 impl PodCall {
-    /// `None` if the request names no pod, as those of other orchestrators do not.
+    /// `None` if the request names no pod, as with orchestrators other than Kubernetes.
     pub(super) fn of(request: &NodePublishVolumeRequest) -> Option<Self> {
         let field = |key: &str| {
             request
@@ -72,11 +72,11 @@ impl PodWaits {
         }
     }
 
-    /// Records the wait that this call has ended.
+    /// Records, in the background, the wait that ended with this call.
     pub(super) fn record_later(self: &Arc<Self>, call: PodCall) {
         let waits = self.clone();
         tokio::spawn(async move {
-            // The task of the connection writes the answer first.
+            // Yield, so that the connection's task can send the answer first.
             tokio::task::yield_now().await;
             tokio::task::spawn_blocking(move || waits.record(&call));
         });
@@ -104,7 +104,7 @@ impl PodWaits {
     }
 }
 
-/// `None` also on a filesystem that keeps no birth times.
+/// The birth time of `path`; `None` if it is missing, or the filesystem does not record birth times.
 fn created(path: &Path) -> Option<SystemTime> {
     path.symlink_metadata().ok()?.created().ok()
 }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_12_a_uid_that_is_no_name_leads_to_no_directory() {
+    fn rule_12_a_pod_uid_that_is_not_a_valid_name_is_ignored() {
         assert!(PodCall::of(&request("0b5c-51c7")).is_some());
         for uid in ["", "..", "a/b", "/etc"] {
             assert!(PodCall::of(&request(uid)).is_none(), "{uid}");

@@ -1,6 +1,5 @@
-//! A listening unix socket that is recreated when its file is removed. Without that, a driver whose directory was
-//! emptied would go on to listen where no client can connect. It is also recreated on request, because kubelet looks
-//! only at new sockets.
+//! A listening unix socket that is recreated when its file is removed. Otherwise, if someone emptied its directory, the driver would keep
+//! listening on a socket that no client can reach. It can also be recreated on request, because kubelet reacts only to new sockets.
 
 use std::future::Future;
 use std::io;
@@ -87,17 +86,17 @@ impl RecreatedSocket {
         self.0.endpoint.path()
     }
 
-    /// Removes the file for good: no new client can connect.
+    /// Removes the file permanently, so that no new client can connect.
     pub fn close(&self) {
         *self.state() = State::Closed;
     }
 
-    /// Replaces the file by a new one. Existing connections go on.
+    /// Replaces the socket with a new one. Existing connections stay open.
     pub async fn renew(&self) -> Result<(), Error> {
         let socket = self.clone();
         match spawn_blocking(move || socket.renew_now()).await {
             Ok(outcome) => outcome,
-            Err(_) => Ok(()), // The runtime ends.
+            Err(_) => Ok(()), // The runtime is shutting down.
         }
     }
 
@@ -202,8 +201,8 @@ impl Acceptor {
         }
     }
 
-    /// Takes over the current listener, and watches its directory. The watch starts before the file is looked at, so
-    /// that no removal is missed.
+    /// Switches to the current listener, and watches its directory. The watch starts before we check that the file exists, so that no
+    /// removal is missed.
     fn open(&mut self) -> Result<(), Error> {
         self.open = None;
         let state = self.socket.state();
@@ -225,7 +224,7 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Takes over the current listener. After a failure, the socket is recreated later.
+    /// Like `open`, but if that fails, schedules an attempt to recreate the socket.
     fn reopen(&mut self) {
         match self.open() {
             Ok(()) => self.backoff = Backoff::default(),
@@ -258,7 +257,7 @@ impl Acceptor {
     }
 }
 
-/// Notifies when something is removed from a directory, or the directory itself.
+/// Notifies when a directory entry, or the directory itself, is removed or moved.
 struct DirWatch {
     inotify: Arc<OwnedFd>,
     descriptor: i32,
@@ -294,7 +293,7 @@ impl Drop for DirWatch {
     }
 }
 
-/// Does not say what has changed: the receiver looks for itself.
+/// Notifies `changed` of each inotify event, without details: the receiver checks the socket file itself.
 fn forward_events(inotify: &OwnedFd, changed: &Notify) {
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut events = inotify::Reader::new(inotify, &mut buffer);

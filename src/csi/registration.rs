@@ -2,9 +2,8 @@
 //! kubelet calls it when the socket appears and whenever kubelet starts. It unregisters the driver when the socket is
 //! removed.
 //!
-//! A kubelet up to 1.35 that has refused a driver never asks again, even if the API server was only away for a moment
-//! (`pkg/kubelet/pluginmanager/operationexecutor`). So the socket is recreated until kubelet has registered the
-//! driver.
+//! Up to version 1.35, kubelet never retries a failed registration, even if the API server was only briefly unreachable
+//! (`pkg/kubelet/pluginmanager/operationexecutor`). So we keep recreating the socket until kubelet has registered the driver.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -38,8 +37,8 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The socket's name in kubelet's plugin directory.
 ///
-/// kubelet's client sends the socket's path, with its slashes escaped as `%2F`, as the `:authority` of every call.
-/// The server's HTTP/2 library rejects such an escape as a protocol error, except in what stands before an `@`.
+/// The `@` is a workaround. kubelet's client sends the socket's path as the `:authority` of every call, with its slashes escaped as `%2F`.
+/// Our HTTP/2 library rejects such an escape as a protocol error, unless it comes before an `@`.
 pub fn socket_name() -> String {
     format!("{DRIVER_NAME}@reg.sock")
 }
@@ -57,7 +56,7 @@ pub enum Error {
 pub struct DriverInfo {
     /// Where the driver serves CSI.
     pub csi: Endpoint,
-    /// kubelet's directory. kubelet may know it by another path, which is learned from its calls.
+    /// kubelet's directory. kubelet may know it by another path, which we learn from kubelet's calls.
     pub kubelet_dir: Arc<KubeletDir>,
 }
 
@@ -80,19 +79,19 @@ pub async fn serve(socket: RecreatedSocket, driver: DriverInfo) -> Result<(), Er
     }
 }
 
-/// How far kubelet has come with the registration.
+/// The state of the registration with kubelet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Progress {
     NotStarted,
     /// It has called GetInfo, and has not reported the outcome yet.
     Asked,
     Registered,
-    /// With kubelet's error.
+    /// kubelet has refused the driver with this error.
     Refused(String),
 }
 
-/// Recreates the socket when kubelet has refused the driver. Existing connections go on: kubelet reports the outcome
-/// on the connection on which it has called GetInfo.
+/// Recreates the socket when kubelet refuses the driver, or reports no outcome in time. Existing connections stay open, because kubelet
+/// reports the outcome on the same connection on which it called GetInfo.
 async fn renew_until_registered(
     socket: &RecreatedSocket,
     mut changes: watch::Receiver<Progress>,
@@ -132,7 +131,7 @@ async fn renew_until_registered(
     }
 }
 
-/// tonic passes a request's extensions on to the service, but not its URI.
+/// Copies the URI's authority into the request's extensions, because tonic passes the extensions to the service, but not the URI.
 fn keep_authority(mut request: http::Request<Body>) -> http::Request<Body> {
     if let Some(authority) = request.uri().authority().cloned() {
         request.extensions_mut().insert(authority);

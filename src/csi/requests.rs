@@ -7,8 +7,8 @@ pub(super) trait RpcRequest {
     /// The RPC's name.
     const METHOD: &'static str;
 
-    /// The volume, by the ID or name in the request, which is not checked yet. Some calls have the ID of a snapshot
-    /// instead; empty if the call is about neither.
+    /// The volume's ID or name from the request, not validated yet. For some calls it is a snapshot's ID instead. It is empty if the call
+    /// is about neither.
     fn volume(&self) -> &str {
         ""
     }

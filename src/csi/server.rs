@@ -1,4 +1,4 @@
-//! The gRPC server: the services of one process, and its orderly stop.
+//! The gRPC server: sets up the services of one process, and shuts them down gracefully.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub struct ControllerBackend<S> {
     /// The storage host for new volumes until its agent has reported its pools. Only set if this is the only storage
     /// host.
     pub owner: Option<String>,
-    /// CSI node IDs that may have volumes, besides the owner; empty allows every node.
+    /// The CSI node IDs that may use volumes, besides the owner; empty allows every node.
     pub consumers: Vec<String>,
     pub topology: Topology,
     /// Whether this process also serves direct attach.
@@ -172,7 +172,7 @@ pub async fn serve<S: Store>(
     };
     let drained = async {
         serving.await?;
-        // A call whose client has disconnected still runs.
+        // Also wait for the calls whose clients have disconnected, since they are still running.
         let _ = all_ended.recv().await;
         Ok(())
     };

@@ -98,7 +98,7 @@ fn sys<E: Into<io::Error>>(call: &'static str, path: &Path) -> impl FnOnce(E) ->
     }
 }
 
-/// A listening unix socket. Dropping it removes its file, unless another process has replaced that.
+/// A listening unix socket. Dropping it removes its file, unless another process has replaced the file.
 #[derive(Debug)]
 pub struct ListeningSocket {
     listener: UnixListener,
@@ -114,8 +114,8 @@ impl ListeningSocket {
         let mut builder = std::fs::DirBuilder::new();
         builder.recursive(true).mode(0o755);
         builder.create(dir).map_err(sys("mkdir", dir))?;
-        // The lock is for two processes that start at once: if both found a stale socket, the second would remove the
-        // new socket of the first.
+        // Lock the directory in case two processes start at once. If both found a stale socket, the second would remove the new socket of
+        // the first.
         let lock = rustix::fs::open(
             dir,
             OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -131,7 +131,7 @@ impl ListeningSocket {
             None,
         )
         .map_err(sys("socket", path))?;
-        // bind(2) gives the file the mode of the socket. So there is no moment at which other users may connect.
+        // Set the mode before bind(2), which copies it to the file. That way, other users can never connect, not even briefly.
         rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR).map_err(sys("fchmod", path))?;
         let address = SocketAddrUnix::new(path).map_err(sys("bind", path))?;
         rustix::net::bind(&socket, &address).map_err(sys("bind", path))?;

@@ -44,7 +44,7 @@ fn kind_of_store(error: &store::Error) -> ErrorKind {
     }
 }
 
-/// The kind for the reason of a condition that is false. The agent retries what is `Internal`.
+/// Maps the reason of a false condition to an error kind. The agent keeps retrying the failures that map to `Internal`.
 pub(super) fn kind_of_reason(reason: &str) -> ErrorKind {
     match reason {
         volume::reason::POOL_NOT_FOUND | volume::reason::BAD_PROPERTY => ErrorKind::InvalidArgument,
@@ -88,7 +88,7 @@ impl From<PlacementError> for Error {
         let kind = match error {
             PlacementError::UnknownPool { .. } => ErrorKind::InvalidArgument,
             PlacementError::Unusable(_) => ErrorKind::Unavailable,
-            // Quotas are raised and pools grow: the size itself is valid.
+            // Not OutOfRange: the size itself is valid, and may fit once a quota is raised or a pool grows.
             PlacementError::TooLarge { .. } | PlacementError::Full { .. } => {
                 ErrorKind::ResourceExhausted
             }

@@ -37,7 +37,7 @@ struct Served {
     _dir: TempDir,
 }
 
-/// All services, with a store on which no agent works.
+/// Serves all services, with a store that no agent is watching.
 async fn serve_all() -> Served {
     serve_sides(|dir, journal| {
         (

@@ -1,5 +1,5 @@
-//! CSI topology with one segment, the network domain. It says which storage hosts a node reaches, not which host owns
-//! a pool: otherwise a scheduler would keep a pod away from volumes that its node can reach.
+//! CSI topology with one segment, the network domain. It describes which storage hosts a node can reach, not which host owns a pool.
+//! Otherwise the scheduler would keep pods off nodes that can reach their volumes.
 
 use zvolt_proto::csi;
 
@@ -61,7 +61,7 @@ pub(super) fn parse_requirement(given: Option<&csi::TopologyRequirement>) -> Res
     ))
 }
 
-/// Parses the topology of GetCapacity. Without one, all pools count; `None` if no node of this driver has this
+/// Parses the topology of GetCapacity. Without a topology, all pools are included. Returns `None` if no node of this driver can have this
 /// topology.
 pub(super) fn parse_accessible(given: Option<&csi::Topology>) -> Option<Reach> {
     let domains = match given {

@@ -1,4 +1,4 @@
-//! The Trace service: the timelines of finished operations, and their conversion for the wire and back.
+//! The Trace service, which returns the timelines of finished operations. Also converts them to and from the wire format.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A node's connection to the controller. It is made again whenever it ends.
+//! A node's connection to the controller. It receives notices, sends releases, and reconnects whenever the connection ends.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -23,14 +23,15 @@ use crate::model::names::is_handle;
 use crate::model::volume::DirectAdmission;
 use crate::node::Node;
 
-/// The longest message of the controller, in bytes.
+/// The maximum size of a message from the controller, in bytes.
 const MESSAGE_MAX: usize = 64 << 10;
 /// How long the controller may take to accept the node.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
-/// The least time from one attempt to connect to the next. Up to as much again is added at random.
+/// The minimum time between two attempts to connect. A random jitter of up to the same length is added.
 const ATTEMPT_PERIOD: Duration = Duration::from_millis(750);
 
-/// Keeps `admissions` up to date until `stop` has turned true and the last releases are done. `folder` has the files `address`, `key` and `token`.
+/// Keeps `admissions` up to date. Returns when `stop` has become true and the last releases are done. `folder` contains the files
+/// `address`, `key` and `token`.
 pub(in crate::csi) async fn follow(
     admissions: Arc<Admissions>,
     (node, node_id): (Arc<Node>, String),
@@ -45,8 +46,8 @@ pub(in crate::csi) async fn follow(
                 Err(error) => format!("{error:#}"),
             };
             admissions.disconnected(why);
-            let share = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
-            sleep_until((began + ATTEMPT_PERIOD.mul_f64(1.0 + share)).into()).await;
+            let jitter = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
+            sleep_until((began + ATTEMPT_PERIOD.mul_f64(1.0 + jitter)).into()).await;
         }
     };
     let stopped = async {
@@ -75,7 +76,7 @@ impl Admissions {
     }
 }
 
-/// This machine's addresses. Only failover needs them, so the node connects without them too.
+/// This machine's IP addresses, separated by commas. Errors are ignored, because only failover needs the addresses.
 async fn own_addresses() -> String {
     let found = tokio::task::spawn_blocking(zvolt_kernel::net::source_addresses).await;
     let found = found.into_iter().flatten().flatten();
@@ -115,7 +116,7 @@ async fn follow_once(
     admissions.progress.clear();
     admissions.link.send_replace(Link::Up(HashMap::new()));
 
-    // They end with the connection. The next one is told again which admissions are ending.
+    // Dropping this set aborts the releases when the connection ends. After a reconnect, the controller resends the ending admissions.
     let mut releases = JoinSet::new();
     while let Some(mut message) = notices.message().await.map_err(failed)? {
         let waits = message.waits.take().unwrap_or_default();
@@ -133,8 +134,8 @@ async fn follow_once(
             let (admissions, node, answers) = (admissions.clone(), node.clone(), answers.clone());
             releases.spawn(async move {
                 let handle = volume.clone();
-                let let_go = move |staging, deadline| node.release(&handle, staging, deadline);
-                if let Some(released) = release::run(&admissions, volume, id, let_go).await {
+                let try_release = move |staging, deadline| node.release(&handle, staging, deadline);
+                if let Some(released) = release::run(&admissions, volume, id, try_release).await {
                     let _ = answers.send(released);
                 }
             });

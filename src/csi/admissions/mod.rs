@@ -1,7 +1,8 @@
-//! A node's side of direct attach: what the controller has told it, and the calls that wait for that.
+//! The node's side of direct attach. It stores the notices from the controller, and makes CSI calls wait until the node is admitted.
 //!
-//! The calls of a volume and its release take turns. A call stages only an admission that is active during its turn, and a release
-//! answers only one that is ending during its turn. So nothing is mounted between a release and the fence (rule 4).
+//! The CSI calls for a volume and the volume's release exclude each other with a lock, which we call the volume's turn. A call stages the
+//! volume only if the admission is active while it holds the turn. A release is confirmed only if the admission is ending while the release
+//! holds the turn. So nothing can be mounted between a release and the fence (rule 4).
 
 mod client;
 mod progress;
@@ -28,7 +29,7 @@ use crate::ops::{Journal, Timeline};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
 const UNCONNECTED_WAIT: Duration = Duration::from_secs(30);
-/// How long after a volume's last unmount a driver that stops waits for the end of its admission.
+/// When the driver stops, it waits up to this long after a volume's last unmount for the volume's admission to end.
 const LINGER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -42,29 +43,29 @@ pub(super) struct Admissions {
 
 #[derive(Debug)]
 enum Link {
-    /// The newest notice about each volume. They count only while the connection lasts: without one, the node would not learn that
-    /// it was fenced, and nothing but this keeps it from a zvol of its own pools.
+    /// Connected, with the latest notice about each volume. The notices are discarded when the connection ends, because the node would no
+    /// longer learn of a fence. For a zvol in one of the node's own pools, nothing else enforces the fence.
     Up(HashMap<String, Notice>),
-    /// Since when there has been no connection, and why.
+    /// Disconnected since this time, for this reason.
     Down(Instant, String),
     /// The driver has stopped.
     Closed,
 }
 
-/// What the calls of one volume and its release share.
+/// The state that the CSI calls for one volume share with its release.
 #[derive(Debug, Default)]
 struct Slot {
-    /// The ID of the admission with which this process has last staged the volume.
+    /// The ID of the admission under which this process last staged the volume. Holding this lock is the volume's turn.
     staged: Arc<AsyncMutex<Option<String>>>,
     /// Tells a release that a call has removed a mount.
     unmounted: Notify,
-    /// When a call has last done so.
+    /// When a call last removed a mount.
     unmounted_at: Mutex<Option<Instant>>,
-    /// Each running NodeUnpublishVolume holds a clone, also while it writes the pod's data and has no turn.
+    /// Counts the running NodeUnpublishVolume calls. Each holds a clone, even while it flushes the pod's data without holding the turn.
     unpublishes: Arc<()>,
 }
 
-/// The turn of one call. It belongs to the thread that does the work.
+/// Exclusive access to a volume for one call. It is moved to the thread that does the work.
 #[derive(Debug)]
 pub(super) struct Turn {
     staged: OwnedMutexGuard<Option<String>>,
@@ -75,14 +76,14 @@ pub(super) struct Turn {
 #[derive(Debug)]
 pub(super) struct Permit {
     pub(super) context: HashMap<String, String>,
-    /// `None` for an admission that ControllerPublishVolume has made.
+    /// The ID of the admission; `None` if it was created by ControllerPublishVolume.
     id: Option<String>,
     turn: Turn,
 }
 
 impl Permit {
-    /// Whether the volume has been staged with this admission. kubelet may think so although a release has unstaged it, or a fence
-    /// has made its mount useless.
+    /// Whether the volume was staged under this admission. kubelet may believe that the volume is staged even though a release has unstaged
+    /// it, or a fence has made its mount unusable.
     pub(super) fn is_staged(&self) -> bool {
         self.id.is_none() || *self.turn.staged == self.id
     }
@@ -108,9 +109,11 @@ impl Admissions {
         &self.progress
     }
 
-    /// Waits until the node is admitted to the volume, and then for the volume's turn. It waits inside the call, because after a
-    /// failure kubelet pauses ever longer. `given` is the publish context of the call, which counts only if the controller has said
-    /// nothing about the volume: with direct attach, that of a VolumeAttachment may be out of date.
+    /// Waits until the node is admitted to the volume, and takes the volume's turn. We wait inside the call instead of failing it, because
+    /// kubelet backs off longer after each failure.
+    ///
+    /// `given` is the publish context in the request. It is used only if the controller has sent no notice about the volume, because with
+    /// direct attach the context from a VolumeAttachment may be stale.
     pub(super) async fn permit(
         &self,
         volume: &str,
@@ -121,9 +124,9 @@ impl Admissions {
         let mut waiting: Option<Timeline> = None;
         let outcome = loop {
             let mut turn = self.turn(volume, deadline).await?;
-            let (end, refusal) = match judge(&link.borrow_and_update(), volume, given) {
+            let (end, refusal) = match usable_admission(&link.borrow_and_update(), volume, given) {
                 Ok((id, context)) => {
-                    // With the context of a VolumeAttachment, the call may replace the staging mount.
+                    // Forget the staged admission, since a call with the context from a VolumeAttachment may replace the staging mount.
                     turn.staged.take_if(|_| id.is_none());
                     break Ok(Permit { context, id, turn });
                 }
@@ -148,7 +151,7 @@ impl Admissions {
         outcome
     }
 
-    /// Waits until neither a release nor another call works on the volume.
+    /// Takes the volume's turn: waits until no release and no other call is working on the volume.
     pub(super) async fn turn(&self, volume: &str, deadline: Instant) -> Result<Turn, Error> {
         let slot = self.slot(volume);
         let staged = timeout_at(deadline.into(), slot.staged.clone().lock_owned()).await;
@@ -164,12 +167,12 @@ impl Admissions {
         })
     }
 
-    /// A driver that is told to stop keeps running while the result is held, because a release may follow.
+    /// Returns a guard that delays the driver's shutdown while it is held, because a release may follow the unpublish.
     pub(super) fn begin_unpublish(&self, volume: &str) -> Arc<()> {
         self.slot(volume).unpublishes.clone()
     }
 
-    /// Has a release that waits look at the kernel again.
+    /// Records that a call may have removed a mount, so that a waiting release checks the kernel again.
     pub(super) fn look_again(&self, volume: &str) {
         let slot = self.slot(volume);
         *slot.unmounted_at.locked() = Some(Instant::now());
@@ -184,8 +187,8 @@ impl Admissions {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Ends the calls that wait, and returns when the volumes that were just unmounted have been released. At a shutdown, kubelet
-    /// stops the driver as soon as the pods' own mounts are gone, and their volumes would else be held until the machine is back.
+    /// Fails the waiting calls, and returns once the recently unmounted volumes are released. When a machine shuts down, kubelet stops the
+    /// driver as soon as the pods' own mounts are gone. Without this wait, the node would hold their volumes until it is back.
     async fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.link.send_modify(|_| {});
@@ -199,7 +202,7 @@ impl Admissions {
         }
     }
 
-    /// When to look again whether a release may still come; `None` if none is expected.
+    /// When `stop` should next check for outstanding releases; `None` if no release is expected.
     fn linger_until(&self) -> Option<Instant> {
         let (link, now) = (self.link.borrow(), Instant::now());
         let slots = self.slots.locked();
@@ -211,7 +214,7 @@ impl Admissions {
             Ok(_) if Arc::strong_count(&slot.unpublishes) == 1 => {
                 slot.unmounted_at.locked().map(|at| at + LINGER)
             }
-            // A call or a release is working on it.
+            // A call or a release is working on the volume, so check again soon.
             _ => Some(now + LINGER / 50),
         });
         ends.filter(|end| *end > now).min()
@@ -222,7 +225,7 @@ impl Admissions {
         slots.entry(volume.to_owned()).or_default().clone()
     }
 
-    /// Takes note of a notice, or of its end.
+    /// Stores the latest notice about the volume. `None` removes the notice.
     fn update(&self, volume: &str, notice: Option<Notice>) {
         self.link.send_modify(|link| {
             let Link::Up(notices) = link else { return };
@@ -245,15 +248,15 @@ impl Admissions {
     }
 }
 
-/// Why a call cannot go on yet, with the message for its caller.
+/// Why a call cannot proceed yet, with the error message for the caller.
 #[derive(Debug, PartialEq, Eq)]
 enum Unadmitted {
     Because(String),
     Unconnected(Instant, String),
 }
 
-/// The ID and the publish context of the admission with which a call may go on.
-fn judge(
+/// Decides whether a call may proceed. Returns the ID and the publish context of the admission that it must use.
+fn usable_admission(
     link: &Link,
     volume: &str,
     given: &HashMap<String, String>,

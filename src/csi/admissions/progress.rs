@@ -1,4 +1,4 @@
-//! How the admissions of this node came about, for `zvolt trace` and `zvolt explain`. No decision depends on it.
+//! Tracks the progress of this node's admissions, for `zvolt trace` and `zvolt explain`. No decision depends on it.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -13,24 +13,25 @@ use crate::csi::notice::Notice;
 use crate::ops::Locked as _;
 use crate::ops::timeline::nanos;
 
-/// It has the volumes of the present connection.
+/// The progress of each volume, by handle. It is cleared when the node reconnects.
 #[derive(Debug, Default)]
-pub(in crate::csi) struct Progress(Mutex<HashMap<String, OfVolume>>);
+pub(in crate::csi) struct Progress(Mutex<HashMap<String, VolumeProgress>>);
 
 #[derive(Debug)]
-struct OfVolume {
-    /// The kind of the newest notice, and since when they have been of this kind.
+struct VolumeProgress {
+    /// The kind of the latest notice, and since when the notices have been of this kind.
     kind: (Discriminant<Notice>, Instant),
+    /// Whether another node holds the volume, so that this node has to wait.
     is_held: bool,
     held_until: Option<SystemTime>,
-    /// When pods were bound to this node, by uid.
+    /// When each pod was bound to this node, by pod UID.
     bindings: HashMap<String, SystemTime>,
-    /// How the last attempt to release the volume has ended.
+    /// The outcome of the last attempt to release the volume.
     release: Option<Result<(), String>>,
 }
 
 impl Progress {
-    /// Takes note of a notice that has just arrived, or of its end.
+    /// Records a notice that has just arrived. `None` removes the volume's entry.
     pub(super) fn take_note(&self, volume: &str, notice: Option<&Notice>, waits: Waits) {
         let mut volumes = self.0.locked();
         let before = volumes.remove(volume);
@@ -41,7 +42,7 @@ impl Progress {
             Some((binding.pod_uid, bound))
         });
         let same_kind = before.as_ref().map(|b| b.kind).filter(|(k, _)| *k == kind);
-        let progress = OfVolume {
+        let progress = VolumeProgress {
             kind: same_kind.unwrap_or((kind, Instant::now())),
             is_held: waits.is_held,
             held_until: before.and_then(|b| b.is_held.then_some(now).or(b.held_until)),
@@ -66,12 +67,12 @@ impl Progress {
         self.0.locked().get(volume)?.bindings.get(uid).copied()
     }
 
-    /// Until when another node last kept this one from the volume.
+    /// When this node last stopped waiting for another node that held the volume.
     pub(in crate::csi) fn held_until(&self, volume: &str) -> Option<SystemTime> {
         self.0.locked().get(volume)?.held_until
     }
 
-    /// How the node stands with a volume whose newest notice is this.
+    /// Describes the state of this node's admission to the volume, given the latest notice.
     pub(super) fn describe(&self, volume: &str, notice: &Notice) -> Admission {
         let volumes = self.0.locked();
         let progress = volumes.get(volume);

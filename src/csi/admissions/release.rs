@@ -1,4 +1,4 @@
-//! Waits until the node's kernel has let go of a volume whose admission is ending.
+//! Releases a volume whose admission is ending: retries until the node's kernel no longer uses the volume.
 
 use std::time::{Duration, Instant};
 
@@ -10,19 +10,19 @@ use super::Admissions;
 use crate::model::error::Error;
 use crate::node::StagingMount;
 
-/// How long kubelet has to unstage the volume. After a restart it may never do so.
-const KUBELETS_TIME: Duration = Duration::from_secs(10);
-/// How often the kernel is looked at without a call of kubelet. It sends no event when a process closes a device.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+/// How long we leave the unstage to kubelet before we remove the staging mount ourselves. After a restart, kubelet may never unstage.
+const KUBELET_GRACE: Duration = Duration::from_secs(10);
+/// How often to retry if kubelet makes no call. We have to poll, because the kernel sends no event when a process closes a device.
+const POLL_PERIOD: Duration = Duration::from_secs(5);
 /// How long one attempt waits for data to be written. Calls for the volume wait meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Calls `let_go` until it succeeds, and returns the answer for the controller; `None` if the admission is not ending any more.
+/// Calls `try_release` until it succeeds, and returns the confirmation for the controller; `None` if the admission is no longer ending.
 pub(super) async fn run(
     admissions: &Admissions,
     volume: String,
     id: String,
-    let_go: impl Fn(StagingMount, Instant) -> Result<(), Error> + Clone + Send + 'static,
+    try_release: impl Fn(StagingMount, Instant) -> Result<(), Error> + Clone + Send + 'static,
 ) -> Option<Released> {
     let (slot, began) = (admissions.slot(&volume), Instant::now());
     let mut logged = String::new();
@@ -31,14 +31,14 @@ pub(super) async fn run(
         if !admissions.is_ending(&volume, &id) {
             return None;
         }
-        let staging = match began.elapsed() < KUBELETS_TIME && !admissions.is_stopping() {
+        let staging = match began.elapsed() < KUBELET_GRACE && !admissions.is_stopping() {
             true => StagingMount::Keep,
             false => StagingMount::Remove,
         };
-        let let_go = let_go.clone();
+        let try_release = try_release.clone();
         let attempt = spawn_blocking(move || {
             *staged = None;
-            let_go(staging, Instant::now() + ATTEMPT_TIMEOUT).map_err(|error| error.to_string())
+            try_release(staging, Instant::now() + ATTEMPT_TIMEOUT).map_err(|error| error.to_string())
         });
         let outcome = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
         admissions.progress.take_note_of_release(&volume, &outcome);
@@ -54,6 +54,6 @@ pub(super) async fn run(
             }
             Err(_) => {}
         }
-        let _ = timeout(LOOK_AGAIN, slot.unmounted.notified()).await;
+        let _ = timeout(POLL_PERIOD, slot.unmounted.notified()).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What a node says about its end of the channel: to `zvolt explain` and `zvolt doctor`, and as a metric.
+//! Reports the state of the node's end of the channel: to `zvolt explain` and `zvolt doctor`, and as a metric.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,13 +16,13 @@ use crate::ops::timeline::nanos;
 /// A node's end of the channel. Clones share it.
 #[derive(Debug, Clone)]
 pub struct NodeChannel {
-    /// The folder that says how to reach the controller.
+    /// The folder with the controller's address and public key, and the node's token.
     pub(in crate::csi) folder: PathBuf,
     pub(in crate::csi) admissions: Arc<Admissions>,
 }
 
 impl NodeChannel {
-    /// One that is not connected yet. `folder` has the files `address`, `key` and `token`.
+    /// Creates a channel that is not connected yet. `folder` contains the files `address`, `key` and `token`.
     pub fn new(folder: PathBuf, journal: Journal) -> Self {
         let admissions = Arc::new(Admissions::new(journal));
         Self { folder, admissions }

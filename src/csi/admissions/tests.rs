@@ -1,4 +1,4 @@
-//! Tests of the order between calls and releases. The kernel is a flag here; `tests/k8s/claims/` has the real one.
+//! Tests the ordering of CSI calls and releases. A flag stands in for the kernel here; `tests/k8s/claims/` uses a real kernel.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -40,11 +40,11 @@ fn end(
 ) -> JoinHandle<Option<Released>> {
     admissions.update(VOLUME, Some(Notice::Ending(id.into())));
     let (admissions, id, is_mounted) = (admissions.clone(), id.to_owned(), is_mounted.clone());
-    let let_go = move |_, _| match is_mounted.load(Ordering::SeqCst) {
+    let try_release = move |_, _| match is_mounted.load(Ordering::SeqCst) {
         true => Err(Error::new(ErrorKind::FailedPrecondition, "mounted")),
         false => Ok(()),
     };
-    tokio::spawn(async move { release::run(&admissions, VOLUME.into(), id, let_go).await })
+    tokio::spawn(async move { release::run(&admissions, VOLUME.into(), id, try_release).await })
 }
 
 #[tokio::test]
@@ -99,7 +99,7 @@ async fn rule_04_an_admission_that_is_active_again_is_not_released() {
 }
 
 #[test]
-fn the_publish_context_of_a_call_counts_only_if_the_controller_has_said_nothing() {
+fn the_publish_context_of_a_call_is_used_only_if_there_is_no_notice() {
     let given = context("attachment");
     let with = |notice: Option<Notice>| {
         let notices = notice.map(|notice| (VOLUME.to_owned(), notice));

@@ -1,4 +1,4 @@
-//! Volume capabilities.
+//! Validates the volume capabilities of a request.
 
 use zvolt_proto::csi;
 
@@ -25,8 +25,8 @@ pub fn capability(given: Option<&csi::VolumeCapability>) -> Result<Capability, E
     Ok(capability::check(&mode, form)?)
 }
 
-/// Checks that there is at least one capability, and that all agree on mount or block and on the filesystem. A
-/// filesystem that only some of them name is in the result.
+/// Checks that there is at least one capability, and that all agree on mount or block and on the filesystem. If only some of them name a
+/// filesystem, the result includes it.
 pub fn capabilities(given: &[csi::VolumeCapability]) -> Result<Capability, Error> {
     let mut all = given.iter().map(|one| capability(Some(one)));
     let mut first = all.next().ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! IDs, names and other strings.
+//! Validates the IDs, names and other strings of a request.
 
 use crate::model::error::Error;
 use crate::model::names::{CSI_STRING_MAX, NODE_ID_MAX, is_handle, is_node_id};
@@ -17,7 +17,7 @@ pub fn volume_id(id: &str) -> Result<VolumeId, Error> {
     self::id("volume_id", id)
 }
 
-/// Checks the ID in `field`, which is a volume's or a group snapshot's.
+/// Checks the ID of a volume or of a group snapshot. `field` is its name in error messages.
 pub fn id(field: &str, id: &str) -> Result<VolumeId, Error> {
     string(field, id)?;
     if id.contains('/') || id == "." || id == ".." {
@@ -33,7 +33,8 @@ pub fn id(field: &str, id: &str) -> Result<VolumeId, Error> {
     })
 }
 
-/// The volume ID of a node call that changes something. The orchestrator only sends IDs that CreateVolume has returned.
+/// Checks the volume ID of a node call that changes something. Anything but a handle is InvalidArgument, because the orchestrator only
+/// sends IDs that CreateVolume has returned.
 pub fn handle(id: &str) -> Result<String, Error> {
     match volume_id(id)? {
         VolumeId::Handle(handle) => Ok(handle),
@@ -44,7 +45,7 @@ pub fn handle(id: &str) -> Result<String, Error> {
     }
 }
 
-/// The volume ID of a node call that looks a volume up. An ID that this driver never assigns is NotFound.
+/// Checks the volume ID of a node call that looks up a volume. An ID that this driver never assigns is NotFound.
 pub fn handle_or_not_found(id: &str) -> Result<String, Error> {
     match volume_id(id)? {
         VolumeId::Handle(handle) => Ok(handle),

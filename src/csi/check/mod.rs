@@ -1,4 +1,4 @@
-//! Checks every request before anything is done with it: what arrives by RPC is data (rule 12).
+//! Validates every request before it is used, because RPC input is untrusted (rule 12).
 
 mod capabilities;
 mod ids;

@@ -1,4 +1,4 @@
-//! Turns the messages of stage, publish and expand into the node's requests.
+//! Validates NodeStageVolume, NodePublishVolume and NodeExpandVolume messages, and converts them to the request types of `crate::node`.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -86,8 +86,8 @@ impl PublishCall {
         let volume = handle(&message.volume_id)?;
         let target_path = kubelet_path("target_path", &message.target_path, kubelet_dir)?;
         let capability = capability(message.volume_capability.as_ref())?;
-        // CSI as such has this field optional; a driver that stages needs it. FailedPrecondition tells this case from a
-        // malformed call.
+        // The field is optional in CSI, but required for a driver that stages. FailedPrecondition distinguishes this case from a malformed
+        // call.
         if message.staging_target_path.is_empty() {
             return Err(Error::failed_precondition(
                 "staging_target_path is missing: call NodeStageVolume first, and name the path that it was given",
@@ -125,8 +125,8 @@ impl PublishCall {
     }
 }
 
-/// Checks that the volume has the requested mode. A call for the other mode is well formed, but not possible for this
-/// volume.
+/// Checks that the volume has the requested mode (mount or block). A mismatch is FailedPrecondition, because the call itself is well
+/// formed.
 fn check_volume_mode(capability: &Capability, target: &Target) -> Result<(), Error> {
     capability.check_type(VolumeType::Block)?;
     let problem = match (capability.volume_mode, target.content) {

@@ -1,4 +1,4 @@
-//! The paths of node calls.
+//! Validates the paths in node calls.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -6,10 +6,10 @@ use crate::model::error::Error;
 use crate::model::quote;
 use crate::node::KubeletDir;
 
-/// Longest path that the kernel takes, in bytes (PATH_MAX with its NUL).
+/// The longest path that the kernel accepts, in bytes, including its NUL.
 const PATH_MAX: usize = 4096;
 
-/// Checks a path that is only looked up. It may lie anywhere: outside of kubelet's directory nothing is found.
+/// Checks a path that is only used for a lookup. It may point anywhere, because the lookup finds nothing outside kubelet's directory.
 pub fn any_path(field: &str, text: &str) -> Result<PathBuf, Error> {
     let problem = match text {
         "" => return Err(Error::invalid(format!("{field} is missing"))),

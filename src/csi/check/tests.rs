@@ -1,4 +1,4 @@
-//! Tests of the checks of requests.
+//! Tests of request validation.
 
 use std::path::{Path, PathBuf};
 
@@ -55,7 +55,7 @@ fn malformed_volume_ids_are_refused() {
 }
 
 #[test]
-fn a_volume_id_that_this_driver_never_gives_is_foreign() {
+fn a_volume_id_that_is_not_a_handle_is_foreign() {
     assert_eq!(volume_id("pvc-1"), Ok(VolumeId::Handle("pvc-1".into())));
     for id in ["Vol_1", "a b", &"x".repeat(64), "tank:vol@1"] {
         assert_eq!(volume_id(id), Ok(VolumeId::Foreign(id.into())));
@@ -168,7 +168,7 @@ fn errors_of_node_calls_name_the_field_that_is_wrong() {
     assert_refused(publish(&request, kubelet_dir), "target_path");
 }
 
-/// The table "NodePublishVolume Errors" of CSI 1.13.
+/// As the table "NodePublishVolume Errors" in CSI 1.13 requires.
 #[test]
 fn a_publish_without_a_staging_path_is_a_failed_precondition_unless_it_is_malformed() {
     let kubelet_dir = &KubeletDir::at(Path::new("/k"));

@@ -1,4 +1,4 @@
-//! The metric that says which agents run.
+//! The `agent_up` metric, which shows which agents are running.
 
 use std::fmt;
 
@@ -9,12 +9,12 @@ use tokio::sync::watch;
 use crate::store::agents::Agents;
 use crate::telemetry::metrics::encode_gauges;
 
-/// The agents, as a controller sees them by their Leases.
+/// Reports whether each agent is up, based on its Lease.
 #[derive(Debug, Clone)]
 pub struct AgentMetrics(pub watch::Receiver<Agents>);
 
 impl AgentMetrics {
-    /// With one agent that runs.
+    /// An example with one running agent.
     #[cfg(test)]
     pub(crate) fn example() -> Self {
         let agents = Agents::Leases([("storage0".to_owned(), true)].into());

@@ -21,7 +21,7 @@ pub(super) struct CapacityQuery {
     reach: Reach,
     block: u64,
     provisioning: Provisioning,
-    /// The filesystem of such volumes; `None` for a raw device, or if the caller does not say.
+    /// The filesystem on the zvol; `None` for a raw device or an NFS volume, or if the request has no capabilities.
     fs_type: Option<FsType>,
 }
 
@@ -67,7 +67,7 @@ impl CapacityQuery {
 }
 
 impl<S: Store> Controller<S> {
-    /// The space that is left for such volumes. A thin volume may be larger, but not than its whole pool.
+    /// Reports the space that is left for volumes that match the query. A thin volume may exceed that space, but not the size of its pool.
     pub(super) async fn get_capacity(
         &self,
         query: CapacityQuery,

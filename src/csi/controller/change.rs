@@ -1,10 +1,8 @@
-//! ControllerExpandVolume and ControllerModifyVolume: write the change into `spec` and wait for the agent's answer to
-//! that generation.
+//! ControllerExpandVolume and ControllerModifyVolume: write the change into `spec`, and wait until the agent has processed that generation.
 //!
-//! A change that ZFS rejects is reverted before the call is answered (rule 7). So the agent does not retry it behind
-//! the caller's back, and the next call writes its change again and gets an answer of its own. A rejected change may
-//! still be in `spec` when its call had timed out or its controller had died: the next call reverts it before it
-//! writes its own. `capacity` never goes below the zvol's size.
+//! If ZFS rejects the change, we revert it before we answer the call (rule 7). That way the agent does not retry it behind the caller's
+//! back, and the next call writes its change again and gets a fresh answer. If a call times out or its controller dies, a rejected change
+//! may remain in `spec`. The next call reverts that change before it writes its own. `capacity` never goes below the zvol's size.
 
 use std::time::Instant;
 
@@ -35,7 +33,7 @@ pub(super) enum VolumeChange {
     Tuning(Changes),
 }
 
-/// What the timeline and a timeout's message call the steps of a change.
+/// The names of a change's steps in the timeline, and the wording of its timeout message.
 struct StepNames {
     write: &'static str,
     wait: &'static str,
@@ -61,8 +59,7 @@ impl VolumeChange {
     /// The volume's spec with this change in it.
     fn apply_to(&self, volume: &Volume) -> Result<VolumeSpec, Error> {
         let mut spec = volume.spec.clone();
-        // The properties from before are kept as long as the agent has not answered: the change can still be
-        // rejected.
+        // Keep the previous properties until the agent has answered, because the pending change may still need to be reverted.
         let is_unanswered = volume.status.observed_generation < volume.metadata.generation;
         let before = spec.tuning_before.take().filter(|_| is_unanswered);
         match self {
@@ -113,7 +110,7 @@ impl VolumeChange {
     }
 }
 
-/// The size that the volume is to have, in bytes.
+/// The size to expand the volume to, in bytes.
 fn target_size(range: Range, volume: &Volume) -> Result<u64, Error> {
     let recorded = match volume.spec.volume_type {
         VolumeType::Filesystem => Some(1),
@@ -134,14 +131,14 @@ fn target_size(range: Range, volume: &Volume) -> Result<u64, Error> {
     )?)
 }
 
-/// The condition by which ZFS has rejected a change for good. The agent retries after any other failure.
+/// The condition that reports a permanent rejection of a change by ZFS. The agent retries after any other failure.
 fn rejection(volume: &Volume) -> Option<&Condition> {
     volume
         .refusal()
         .filter(|condition| kind_of_reason(&condition.reason) != ErrorKind::Internal)
 }
 
-/// The spec without the rejected change; `None` if there is none.
+/// The spec with the rejected change reverted; `None` if there is nothing to revert.
 fn spec_without_rejected(volume: &Volume) -> Option<VolumeSpec> {
     rejection(volume)?;
     let mut spec = volume.spec.clone();
@@ -160,6 +157,7 @@ enum Answer {
     Rejected(Volume, Error),
 }
 
+/// Reads the agent's answer to `generation` from the volume's status; `None` if the caller has to keep waiting.
 fn answer_to(
     volume: &Volume,
     generation: i64,
@@ -183,7 +181,7 @@ fn answer_to(
         );
         return Some(Ok(Answer::Rejected(volume.clone(), refusal)));
     }
-    // Both are needed: no condition says that it failed, and one says that this generation is applied.
+    // Success needs both: no condition reports a failure, and one condition reports that this generation is applied.
     let is_confirmed = volume.refusal().is_none()
         && ["Applied", "Ready"].iter().any(|kind| {
             volume
@@ -194,8 +192,8 @@ fn answer_to(
 }
 
 impl<S: Store> Controller<S> {
-    /// Expands the volume, and returns its size as read back from ZFS. The device grows on the consumers by itself;
-    /// NodeExpandVolume checks its size there and grows the filesystem.
+    /// Expands the volume, and returns its size as read back from ZFS. The nodes see the device grow automatically. NodeExpandVolume then
+    /// checks its size and grows the filesystem.
     pub(super) async fn expand(
         &self,
         handle: &str,
@@ -225,12 +223,12 @@ impl<S: Store> Controller<S> {
         }
         Ok(csi::ControllerExpandVolumeResponse {
             capacity_bytes: to_i64(handle, bytes)?,
-            // Clients of NFS see the new quota.
+            // NFS clients see the new quota without a NodeExpandVolume.
             node_expansion_required: volume.is_zvol(),
         })
     }
 
-    /// Changes the volume's properties; they are in ZFS when this returns.
+    /// Changes the volume's properties, and returns once they are set in ZFS.
     pub(super) async fn modify(
         &self,
         handle: &str,
@@ -243,8 +241,8 @@ impl<S: Store> Controller<S> {
             let volume = self
                 .run_change(&mut timeline, handle, &change, deadline)
                 .await?;
-            // A later rejection is no answer to this change, so the previous properties are dropped. On a conflict there is nothing
-            // to do, because the newer write gets its own answer.
+            // Drop the previous properties, so that the rejection of a later change does not revert this one. A conflict can be ignored,
+            // because the newer write gets its own answer.
             let mut spec = volume.spec.clone();
             if spec.tuning_before.take().is_some() {
                 let write = self.write_spec(volume, spec, deadline);
@@ -318,7 +316,7 @@ impl<S: Store> Controller<S> {
         }
     }
 
-    /// Writes the change, unless it is in the spec already. Returns the volume with it.
+    /// Writes the change unless the spec already contains it, and returns the updated volume. First reverts any earlier rejected change.
     async fn write_change(
         &self,
         handle: &str,
@@ -348,7 +346,7 @@ impl<S: Store> Controller<S> {
         }
     }
 
-    /// Reverts a rejected change. Returns the volume if the change is not rejected any more.
+    /// Reverts a rejected change. If the change turns out to be no longer rejected, reverts nothing and returns the current volume.
     pub(super) async fn revert_rejected(
         &self,
         mut volume: Volume,

@@ -16,7 +16,7 @@ use crate::ops::Timeline;
 use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
-    /// Creates the volume, or finds it as it was created before.
+    /// Creates the volume, or returns the existing one if it matches the request.
     pub(super) async fn create(
         &self,
         wanted: WantedVolume,
@@ -72,7 +72,7 @@ impl<S: Store> Controller<S> {
         wanted.check_matches(&written)?;
         let uid = written.metadata.uid.clone();
         if stranded_uid.is_some_and(|stranded| stranded != uid) {
-            // The watch first tells of the end of the object that had this name.
+            // The watch first reports the deletion of the stranded object with this name. Skip ahead to the new object.
             let is_new = |v: Option<&Volume>| v.filter(|v| v.metadata.uid == uid).cloned().map(Ok);
             written = wait_until(watch, None, deadline, "is not ready", is_new).await?;
         }

@@ -45,8 +45,8 @@ impl<S: Store> Controller<S> {
         timeline.wait("volume.delete", delete).await
     }
 
-    /// Whether direct attach is taking the volume from all nodes that still have it. Kubernetes does not know of these, and deletes a
-    /// volume as soon as its last pod and its claim are gone.
+    /// Whether the volume is still held, but all its admissions belong to direct attach and are ending. Kubernetes does not know about
+    /// these admissions, so it deletes a volume as soon as its last pod and its PVC are gone.
     fn is_being_released(&self, volume: &Volume) -> bool {
         let mut mapped = volume.status.mapped_initiators.iter();
         self.config.has_direct_attach
@@ -55,7 +55,7 @@ impl<S: Store> Controller<S> {
     }
 }
 
-/// Refuses to delete while a node has the volume, or may still have it.
+/// Refuses the deletion while a node is admitted to the volume or is not yet fenced.
 pub(super) fn check_unpublished(volume: &Volume) -> Result<(), Error> {
     match holders(volume).first() {
         None => Ok(()),

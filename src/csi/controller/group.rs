@@ -1,5 +1,5 @@
-//! The GroupController service: snapshots of several volumes at one moment. All volumes of a group must be in one pool
-//! of one host, because ZFS has no common moment beyond that.
+//! The GroupController service: atomic snapshots of several volumes. All volumes of a group must be in the same pool on the same host,
+//! because ZFS snapshots are atomic only within a pool.
 
 use tonic::{Request, Response, Status};
 use zvolt_proto::csi;

@@ -1,11 +1,11 @@
-//! ControllerGetVolumeHealth and ControllerListVolumeHealth: what agents say of volumes and pools.
+//! ControllerGetVolumeHealth and ControllerListVolumeHealth. They derive a volume's health from the status of the volume and its pool.
 //!
-//! | what | health |
+//! | problem | health |
 //! | --- | --- |
-//! | the dataset is missing, with the right pool imported | DATA_LOSS |
-//! | the pool is missing, replaced, or suspended; any other final error | INACCESSIBLE |
-//! | the pool is degraded, or full below a thin volume; the agent's last try failed; a change is not in ZFS | DEGRADED |
-//! | a write cache was lost while nodes had the volume, or ZFS ignores its flushes | DEGRADED |
+//! | the dataset is missing, although the right pool is imported | DATA_LOSS |
+//! | the pool is missing, replaced, or suspended; any other permanent error | INACCESSIBLE |
+//! | the pool is degraded, or is full and the volume thin; the agent's last attempt failed; a change was not applied | DEGRADED |
+//! | a write cache was lost while nodes were using the volume, or ZFS ignores the volume's flushes | DEGRADED |
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -63,7 +63,7 @@ type Problems = BTreeMap<(i32, String), String>;
 
 fn volume_health(volume: &Volume, nodes: &[StorageNode]) -> csi::VolumeHealth {
     let mut problems = Problems::new();
-    // A volume that was never ready, or is being deleted, has no health.
+    // Report no problems for a volume that was never ready, or is being deleted.
     if volume.status.was_ready && !volume.is_deleting() {
         add_conditions(volume, &mut problems);
         add_pool_problems(volume, nodes, &mut problems);

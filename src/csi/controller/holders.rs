@@ -1,7 +1,8 @@
-//! Which nodes have a volume, and which may have it as well (rules 4 and 5). Pure functions.
+//! Pure functions that determine which nodes hold a volume and whether another node may join them (rules 4 and 5), and that build the
+//! publish context.
 //!
-//! The controller writes `mappedInitiators`, and the agent answers in `publishedInitiators`. A node in either list
-//! has the volume, or may still have it.
+//! The controller writes `mappedInitiators`, and the agent answers in `publishedInitiators`. A node in either list is a holder: it has
+//! access to the volume, or may still have it.
 
 use std::collections::HashMap;
 
@@ -38,7 +39,7 @@ impl Consumer {
         (self.capability.mode, self.read_only)
     }
 
-    /// Whether an admission allows the same access.
+    /// Whether an existing admission grants the same access that this consumer asks for.
     pub(super) fn has_access_of(&self, mapped: &MappedInitiator) -> bool {
         let (mode, read_only) = access(mapped);
         mode.canonical() == self.capability.mode.canonical() && read_only == self.read_only
@@ -57,7 +58,7 @@ impl Consumer {
     }
 }
 
-/// Checks that the node may have the volume in this way at this moment.
+/// Checks that the volume can be published to the node right now, with the requested access.
 pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Error> {
     let handle = &volume.metadata.name;
     check_capability(&consumer.capability, volume)?;
@@ -80,7 +81,7 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
     if let Some(refusal) = conflict(volume, consumer) {
         return Err(refusal);
     }
-    // The access mode of a node that is being fenced is not recorded any more: it may still write.
+    // Refuse while another node is being fenced. Its access mode is no longer recorded, so assume that it can still write.
     let still_fenced = volume
         .status
         .published_initiators
@@ -95,14 +96,14 @@ pub(super) fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), 
     }
 }
 
-/// Another node whose access excludes this one's.
+/// Finds another admitted node whose access is incompatible with the consumer's.
 pub(super) fn blocker<'a>(volume: &'a Volume, consumer: &Consumer) -> Option<&'a MappedInitiator> {
     let mapped = volume.status.mapped_initiators.iter();
     let mut others = mapped.filter(|m| m.initiator_id != consumer.host);
     others.find(|other| !may_share(access(other), consumer.access()))
 }
 
-/// The refusal, if another node's access excludes this one's.
+/// The error to return if another node's access is incompatible with the consumer's.
 pub(super) fn conflict(volume: &Volume, consumer: &Consumer) -> Option<Error> {
     let other = blocker(volume, consumer)?;
     let (mode, read_only) = access(other);
@@ -152,7 +153,8 @@ pub(super) fn check_ready(volume: &Volume) -> Result<(), Error> {
     }
 }
 
-/// Refuses what would change an imported dataset in a way that its owner has not asked for, or make others depend on it.
+/// Refuses an operation on an imported dataset. It is for operations that would change the dataset in a way that its owner has not asked
+/// for, or make other datasets depend on it. `what` and `instead` complete the error message.
 pub(super) fn check_not_imported(volume: &Volume, what: &str, instead: &str) -> Result<(), Error> {
     if !volume.is_imported() {
         return Ok(());
@@ -188,7 +190,7 @@ pub(super) fn volume_not_found(handle: &str) -> Error {
     Error::not_found(format!("volume {handle} does not exist"))
 }
 
-/// The nodes that have the volume, or may still have it; the one that got it first comes first.
+/// The nodes that have access to the volume or may still have it, in the order in which they got it.
 pub(super) fn holders(volume: &Volume) -> Vec<String> {
     let mut nodes = published_nodes(volume);
     for mapped in &volume.status.mapped_initiators {
@@ -199,13 +201,13 @@ pub(super) fn holders(volume: &Volume) -> Vec<String> {
     nodes
 }
 
-/// The nodes that the target admits, or has not fenced yet.
+/// The nodes that the agent has admitted and not yet fenced.
 pub(super) fn published_nodes(volume: &Volume) -> Vec<String> {
     let status = &volume.status;
     let name = |host: &String| {
         let mut mapped = status.mapped_initiators.iter();
         let mapped = mapped.find(|mapped| mapped.initiator_id == *host);
-        // A host NQN is too short for a long node name, so the mapping's name is preferred.
+        // Prefer the name in the mapping, because a long node name does not fit into a host NQN.
         mapped.map_or_else(|| node_of(host).to_owned(), |m| m.node_name.clone())
     };
     status.published_initiators.iter().map(name).collect()
@@ -218,16 +220,16 @@ fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
     )
 }
 
-/// Whether `is_in` holds for a host that has the volume or may still have it: for this one, or for any if none is given.
+/// Whether any holder of the volume satisfies `predicate`. If `host` is given, only the holder with that host NQN is considered.
 pub(super) fn matches_host(
     volume: &Volume,
     host: Option<&str>,
-    is_in: impl Fn(&Volume, &str) -> bool,
+    predicate: impl Fn(&Volume, &str) -> bool,
 ) -> bool {
     let status = &volume.status;
     let mapped = status.mapped_initiators.iter().map(|m| &m.initiator_id);
     let mut all = mapped.chain(&status.published_initiators);
-    all.any(|found| host.is_none_or(|host| host == found) && is_in(volume, found))
+    all.any(|found| host.is_none_or(|host| host == found) && predicate(volume, found))
 }
 
 /// The publish context for the node, from the volume's status.
@@ -291,8 +293,10 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
     target().ok_or_else(|| incomplete_status(volume, consumer))
 }
 
-/// The storage host in a publish context. A node that finds its own name there uses the zvol itself. One that got the volume over the
-/// network before the pool came to it has to go on like that, and with direct attach it gets a new context after the move.
+/// The name of the storage host for a publish context. A node that finds its own name there opens the zvol directly.
+///
+/// If the pool moves to a node that is already using the volume over the network, that node has to keep using the network. With direct
+/// attach it gets a new context after the move, so that context names a placeholder instead.
 fn owner_for(volume: &Volume, consumer: &Consumer) -> String {
     let is_direct = |m: &MappedInitiator| m.initiator_id == consumer.host && m.direct.is_some();
     let keeps_network = consumer.host == volume.local_host()

@@ -14,7 +14,7 @@ use crate::model::error::Error;
 use crate::model::volume::Volume;
 use crate::store::{Objects, Store};
 
-/// The volume's size in bytes, or the size that it is to have while the agent has not reported one.
+/// The volume's actual size in bytes, or its requested size if the agent has not reported one yet.
 pub(super) fn size_of(volume: &Volume) -> u64 {
     volume
         .status

@@ -1,9 +1,7 @@
-//! The Controller service: writes the desired state into the store and waits for the agent. It never touches the
-//! kernel.
+//! The Controller service: writes the desired state into the store and waits for the agent. It never touches the kernel.
 //!
-//! Any number of controllers may serve one store, without a leader: each decides on an object's newest state, and its
-//! write or delete fails if the object has changed since. If two controllers reserve the same space in a pool, the
-//! agent refuses one of the volumes.
+//! Any number of controllers may serve one store, without a leader. Each decides based on an object's latest state, and its write or delete
+//! fails if the object has changed since. If two controllers reserve the same space in a pool, the agent refuses one of the volumes.
 
 mod agent_metrics;
 mod capacity;
@@ -62,13 +60,13 @@ pub(super) struct Controller<S> {
 
 #[derive(Debug, Clone)]
 pub(super) struct ControllerConfig {
-    /// The storage host for new volumes until a first agent has reported its pools. Without one, CreateVolume is
-    /// refused until then.
+    /// The storage host that gets new volumes until the first agent has reported its pools. If it is `None`, CreateVolume is refused until
+    /// then.
     pub(super) owner: Option<String>,
-    /// CSI node IDs that may have volumes; empty allows every node.
+    /// The CSI node IDs that may use volumes, besides `owner`; empty allows every node.
     pub(super) consumers: BTreeSet<String>,
     pub(super) topology: Topology,
-    /// Whether direct attach runs, and ends the admissions that it has made or adopted.
+    /// Whether direct attach is running. If so, only direct attach ends the admissions that it has created or adopted.
     pub(super) has_direct_attach: bool,
 }
 
@@ -79,7 +77,7 @@ impl ControllerConfig {
             || self.owner.as_deref() == Some(node)
     }
 
-    /// The reachability that placement has to respect here; `None` if a domain is requested in a flat network.
+    /// The reachability constraint for placement; `None` if the request names a network domain although the network is flat.
     fn reach<'a>(&self, requested: &'a Reach) -> Option<&'a Reach> {
         match self.topology {
             Topology::Domains => Some(requested),
@@ -123,7 +121,7 @@ impl<S: Store> Controller<S> {
     }
 }
 
-/// Ends the timeline with the outcome of its call, and returns that.
+/// Records the call's outcome in the timeline, and returns the outcome.
 fn finish<T>(timeline: Timeline, outcome: Result<T, Error>) -> Result<T, Error> {
     timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
     outcome

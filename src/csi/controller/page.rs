@@ -1,5 +1,5 @@
-//! Pages of a list. The list is sorted by key, and the token of a page has the key of the last entry before it. So no
-//! entry is skipped or repeated when others are added or removed between two pages.
+//! Pagination for the list calls. A list is sorted by key, and a page's token contains the key of the last entry before that page. So no
+//! entry is skipped or repeated if other entries are added or removed between two calls.
 
 use std::cmp::Ordering;
 
@@ -20,7 +20,7 @@ pub(super) struct Page {
     max: Option<usize>,
 }
 
-/// What is listed: it decides what a token may contain.
+/// The kind of entries in a list, which determines the valid keys in a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Entries {
     Volumes,
@@ -54,7 +54,7 @@ impl Page {
         })
     }
 
-    /// This page out of all entries, and the token of the next page.
+    /// Selects this page from `all`. Also returns the token of the next page, which is empty if there is none.
     pub(super) fn select<T>(
         &self,
         mut all: Vec<T>,

@@ -1,5 +1,5 @@
-//! Chooses the storage host and the pool of a new volume. A controller places one volume after the other, so that
-//! it never promises the same space twice. If two controllers do, the agent refuses one of the volumes.
+//! Chooses the storage host and the pool of a new volume. A controller places one volume at a time, so it never promises the same space
+//! twice. If two controllers promise the same space, the agent refuses one of the volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use crate::store::{Objects, Store};
 /// Space in pools that is promised to volumes which are not in the store yet.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    /// Held while one volume is placed, never while anybody waits for an agent or for a disk to flush.
+    /// Held while one volume is placed. It is never held during a wait for an agent or for a disk flush.
     placing: tokio::sync::Mutex<()>,
     claims: ReservedClaims,
 }
@@ -28,7 +28,7 @@ pub(super) struct Reservations {
 /// By volume handle.
 type ReservedClaims = Arc<Mutex<BTreeMap<String, Claim>>>;
 
-/// Space in a pool. It is reserved until this is dropped, when the volume is in the store or was given up.
+/// Space that is reserved in a pool. Drop it once the volume is in the store, or its creation has been abandoned.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) place: Placement,
@@ -72,7 +72,7 @@ impl<S: Store> Controller<S> {
                         refusal.kind,
                         format!("a copy stays in its source's pool: {refusal}"),
                     ),
-                    // The source exists, so that its pool cannot be found is not the caller's mistake.
+                    // The source exists, so a missing pool is not the caller's mistake.
                     Some(_) if refusal.kind == ErrorKind::InvalidArgument => {
                         Error::unavailable(refusal.message)
                     }
@@ -108,7 +108,7 @@ impl<S: Store> Controller<S> {
         })
     }
 
-    /// Which agents run.
+    /// Which agents are running.
     pub(super) fn agents(&self) -> Agents {
         self.store.agents().borrow().clone()
     }
@@ -118,7 +118,7 @@ impl<S: Store> Controller<S> {
         &self,
         deadline: Instant,
     ) -> Result<(Vec<StorageNode>, Vec<Claim>), Error> {
-        // The reservations are read before the list: one that ends in between has its volume in the list.
+        // Read the reservations first. If one is dropped before we list the volumes, its volume is already in the list.
         let reserved = self.reservations.claims.locked().clone();
         let nodes = self.storage_nodes(deadline).await?;
         let volumes = within(deadline, self.store.volumes().list()).await?.objects;
@@ -132,8 +132,8 @@ impl<S: Store> Controller<S> {
         Ok((nodes, claims))
     }
 
-    /// The first of the requested pools, on the configured owner, if no host reports any of them. The pool may
-    /// be newer than the agent's last report; the agent refuses the volume if it does not exist.
+    /// If no host reports any of the requested pools, falls back to the first of them on the configured owner. The pool may be newer than
+    /// the agent's last report. If it does not exist, the agent refuses the volume.
     fn unreported_pool(&self, nodes: &[StorageNode], demand: &Demand<'_>) -> Option<Placement> {
         let owner = self.config.owner.as_deref()?;
         let is_reported = |node: &StorageNode| {
@@ -155,7 +155,7 @@ impl<S: Store> Controller<S> {
         })
     }
 
-    /// Adds the pools that do exist to the refusal.
+    /// Appends the list of existing pools to the error message.
     pub(super) async fn with_known_pools(&self, refusal: Error, deadline: Instant) -> Error {
         match self.storage_nodes(deadline).await {
             Ok(nodes) => Error::new(
@@ -167,7 +167,8 @@ impl<S: Store> Controller<S> {
     }
 }
 
-/// Chooses a pool on a host whose agent runs. If none of them can take the volume and a host that is down can, it waits for that.
+/// Chooses a pool, preferably on a host whose agent is running. If only a host that is down can take the volume, that host is chosen, and
+/// the volume has to wait for it.
 fn choose_pool(
     nodes: &[StorageNode],
     agents: &Agents,
@@ -180,7 +181,7 @@ fn choose_pool(
     if chosen.is_ok() || down.is_empty() {
         return chosen;
     }
-    // The last report of a host that is down still has the pools that others have taken over.
+    // The last report of a host that is down may list pools that other hosts have since taken over. Ignore those pools.
     let served = || nodes.iter().flat_map(|host| &host.status.pools);
     for host in &mut down {
         let pools = &mut host.status.pools;

@@ -1,5 +1,4 @@
-//! ControllerPublishVolume and ControllerUnpublishVolume. A node that has a volume is never displaced silently (rule
-//! 4).
+//! ControllerPublishVolume and ControllerUnpublishVolume. A node that holds a volume is never displaced silently (rule 4).
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -73,7 +72,7 @@ impl<S: Store> Controller<S> {
             let Some(volume) = volume else {
                 return Some(Err(volume_not_found(handle)));
             };
-            // Either this state is older than the mapping, or somebody has unmapped the node meanwhile: wait on.
+            // Keep waiting: either this state predates our mapping, or someone has unmapped the node in the meantime.
             if !volume.is_mapped(host) {
                 return None;
             }
@@ -86,7 +85,7 @@ impl<S: Store> Controller<S> {
         let outcome = timeline.wait("volume.await-admitted", admitted).await;
         match outcome {
             Err(refusal) if is_new_mapping && refusal.kind == ErrorKind::FailedPrecondition => {
-                // The node was not admitted: its mapping must not keep other nodes out.
+                // The node was not admitted. Remove its mapping, which would block other nodes.
                 if let Err(error) = self.unmap_unadmitted(handle, host, deadline).await {
                     tracing::warn!(volume = handle, node, %error, "the node that was not admitted could not be unmapped: call ControllerUnpublishVolume");
                 }
@@ -96,8 +95,8 @@ impl<S: Store> Controller<S> {
         }
     }
 
-    /// Unmaps the node, or all nodes, and waits until the agent has fenced them. An admission of direct attach is left to that: while
-    /// a cluster changes its mode, Kubernetes detaches volumes that pods still use.
+    /// Unmaps the node, or all nodes, and waits until the agent has fenced them. Admissions that belong to direct attach are left alone,
+    /// because while a cluster switches its attach mode, Kubernetes detaches volumes that pods are still using.
     pub(super) async fn unpublish(
         &self,
         handle: &str,
@@ -137,7 +136,8 @@ impl<S: Store> Controller<S> {
         }
         let what = format!("has not been taken from node {}", node.unwrap_or("any"));
         let fenced = wait_until(watch, Some(volume), deadline, &what, |volume| {
-            // An ending admission is waited for. If direct attach is turned off before its fence, the retry makes that.
+            // Also wait for a direct admission that is ending. If direct attach is turned off before the fence, the retry of this call
+            // fences the node.
             let must_end = |volume: &Volume, host: &str| {
                 let direct = self.direct_admission(volume, host);
                 direct.is_none_or(|direct| direct.ending)
@@ -148,7 +148,7 @@ impl<S: Store> Controller<S> {
         timeline.wait("volume.await-fenced", fenced).await
     }
 
-    /// The host's admission, if direct attach is in charge of it.
+    /// The admission of the node with this host NQN, if direct attach is in charge of it.
     pub(super) fn direct_admission<'a>(
         &self,
         volume: &'a Volume,
@@ -159,7 +159,7 @@ impl<S: Store> Controller<S> {
         direct.filter(|_| self.config.has_direct_attach)
     }
 
-    /// Checks whether the node may have the volume now. If another node keeps it out, an event of the volume says so.
+    /// Checks that the volume can be published to the node now. If another node blocks it, this also publishes an Event for the volume.
     fn check_publish(&self, volume: &Volume, consumer: &Consumer) -> Result<(), Error> {
         check_publish(volume, consumer).inspect_err(|refusal| {
             if conflict(volume, consumer).as_ref() == Some(refusal) {
@@ -173,7 +173,7 @@ impl<S: Store> Controller<S> {
         }
     }
 
-    /// Adds the node to `mappedInitiators`. The check is repeated for every state on which the write is based.
+    /// Adds the node to `mappedInitiators`. After a write conflict, it reads the volume again and repeats the checks.
     pub(super) async fn map_host(
         &self,
         mut volume: Volume,
@@ -187,7 +187,7 @@ impl<S: Store> Controller<S> {
                 return Ok(volume);
             }
             if volume.is_published(&consumer.host) {
-                // Another controller has unpublished it meanwhile. The admission that the status has is about to end.
+                // Another controller has unpublished the node in the meantime. The admission in the status is about to be fenced.
                 return Err(Error::aborted(format!(
                     "volume {handle} was published to node {}, which is still being fenced: try again",
                     consumer.node
@@ -212,8 +212,8 @@ impl<S: Store> Controller<S> {
         write(deadline, written).await
     }
 
-    /// Removes the host from `mappedInitiators` if the target has not admitted it. If it has, another controller may
-    /// have answered a publish of the same node with success.
+    /// Removes the node from `mappedInitiators`, unless the agent has admitted it. An admitted node must stay, because another controller
+    /// may already have reported a successful publish for it.
     pub(super) async fn unmap_unadmitted(
         &self,
         handle: &str,
@@ -237,7 +237,8 @@ impl<S: Store> Controller<S> {
         }
     }
 
-    /// Removes the host, or all hosts, from `mappedInitiators`; `None` if the volume is gone.
+    /// Removes the node with this host NQN, or all nodes, from `mappedInitiators`, except for admissions that belong to direct attach.
+    /// Returns `None` if the volume is gone.
     async fn unmap_host(
         &self,
         handle: &str,

@@ -389,7 +389,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
     }
 }
 
-/// The handle. An ID that this driver never assigns is NotFound.
+/// Returns the handle. An ID that this driver never assigns is NotFound.
 fn handle_or_not_found(volume: VolumeId) -> Result<String, Error> {
     match volume {
         VolumeId::Handle(handle) => Ok(handle),

@@ -1,4 +1,4 @@
-//! The source of a volume: a snapshot or another volume.
+//! Looks up and checks the content source of a new volume: a snapshot or another volume. A volume with a source is called a copy.
 
 use std::time::Instant;
 
@@ -88,7 +88,7 @@ impl Source {
 pub(super) struct SourceInfo {
     pub(super) owner_node: String,
     pub(super) pool: String,
-    /// As it is recorded in the source's spec; empty if it is not.
+    /// The block size from the source's spec; empty if none is recorded.
     vol_block_size: String,
     volume_type: VolumeType,
     volume_mode: VolumeMode,
@@ -238,7 +238,8 @@ impl<S: Store> Controller<S> {
             volume_type: spec.volume_type,
             volume_mode: spec.volume_mode,
             fs_type: spec.fs_type,
-            // The volume may be expanded before the agent clones it, and the copy cannot be smaller then.
+            // Include a pending expansion. It may finish before the agent clones the volume, and the copy cannot be smaller than its
+            // source.
             size: spec
                 .capacity
                 .max(volume.status.actual_capacity.unwrap_or(0)),

@@ -1,8 +1,8 @@
-//! Gives up a new volume that waits for a storage host which is down, so that it can be made on another one.
+//! Withdraws a stranded volume, which is a new volume whose storage host is down, so that it can be created on another host.
 //!
-//! That must never happen to a volume with data (rule 2). A status that was never Ready is no proof that there is none: the object
-//! may have been adopted, or restored from a backup. So a controller gives up only objects that it has created itself, and the
-//! deletion fails if the agent has written one meanwhile. An object that is being deleted never becomes Ready.
+//! That must never happen to a volume with data (rule 2). A status that was never Ready does not prove that the volume is empty, because
+//! the object may have been adopted or restored from a backup. So a controller withdraws only objects that it created itself, and the
+//! deletion fails if the agent has updated the object in the meantime. An object that is being deleted never becomes Ready.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ use crate::model::volume::{FINALIZER, State, Volume};
 use crate::ops::Locked as _;
 use crate::store::{self, Objects, Store};
 
-/// The volumes that this controller has created, and for which no agent has answered yet: their uids by handle.
+/// The UIDs of the volumes that this controller has created and no agent has answered yet, by handle.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered(Mutex<HashMap<String, String>>);
 
@@ -38,7 +38,7 @@ impl Unanswered {
     }
 }
 
-/// Whether the volume was never Ready, and could as well be in another pool. A copy has to stay with its source.
+/// Whether the volume was never Ready, and can be placed in another pool. A copy has to stay with its source.
 fn is_empty_and_movable(volume: &Volume) -> bool {
     let spec = &volume.spec;
     !volume.status.was_ready
@@ -48,7 +48,8 @@ fn is_empty_and_movable(volume: &Volume) -> bool {
 }
 
 impl<S: Store> Controller<S> {
-    /// Whether the volume waits for a host that is down, and may be given up. One that is being deleted is given up already.
+    /// Whether the volume is waiting for a host that is down, and may be withdrawn. If it is already being deleted, any controller may
+    /// finish the withdrawal.
     pub(super) fn is_stranded(&self, volume: &Volume) -> bool {
         let is_waiting = volume.status.state == State::Pending && self.unanswered.has(volume);
         is_empty_and_movable(volume)
@@ -56,7 +57,8 @@ impl<S: Store> Controller<S> {
             && self.agents().is_down(&volume.spec.owner_node)
     }
 
-    /// Removes a stranded volume, if a host whose agent runs can take it. Returns the object that has its name afterwards.
+    /// Removes a stranded volume, if a host with a running agent can take it. Returns the object that exists under its name afterwards, if
+    /// any.
     pub(super) async fn withdraw(
         &self,
         volume: Volume,
@@ -75,7 +77,7 @@ impl<S: Store> Controller<S> {
         write(deadline, delete).await?;
         let mut found = match within(deadline, volumes.get(name)).await? {
             Some(found) if found.is_deleting() && self.is_stranded(&found) => found,
-            // It is gone, or the agent has answered just in time.
+            // The object is gone, or the agent has answered just in time.
             other => return Ok(other),
         };
         tracing::warn!(
@@ -90,8 +92,8 @@ impl<S: Store> Controller<S> {
         within(deadline, volumes.get(name)).await
     }
 
-    /// Whether placing the volume again would lead to another pool, on a host whose agent runs. When its own pool has been taken
-    /// over, the volume follows that, with whatever exists of it.
+    /// Whether placing the volume again would choose a different pool, on a host with a running agent. The same pool on a new host does not
+    /// qualify: after a takeover, the volume moves with its pool, along with anything already created for it.
     async fn has_other_place(
         &self,
         volume: &Volume,

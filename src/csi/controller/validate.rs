@@ -1,4 +1,4 @@
-//! ValidateVolumeCapabilities: confirms the request, or says what the volume does not have.
+//! ValidateVolumeCapabilities: confirms the request, or explains how the volume differs from it.
 
 use zvolt_proto::csi;
 use zvolt_proto::csi::validate_volume_capabilities_response::Confirmed;
@@ -54,7 +54,7 @@ fn check_request(
     Ok(())
 }
 
-/// Parameters that the request leaves out are not compared: a copy has them from its source.
+/// Compares the parameters with the volume. An omitted block size or filesystem is not compared, since a copy inherits these.
 fn check_parameters(
     parameters: &Parameters,
     capability: &Capability,

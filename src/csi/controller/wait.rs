@@ -1,4 +1,4 @@
-//! Waiting for the store and for the agent, until the call's deadline.
+//! Helpers that wait for the store and for the agent, but no longer than the call's deadline.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -127,7 +127,7 @@ pub(super) async fn create_or_get<T: Object>(
     within(deadline, request).await
 }
 
-/// Waits until `judge` returns a result for the object's newest state, which is `None` once the object is gone.
+/// Waits until `judge` returns a result. `judge` is called with each new state of the object, or with `None` once the object is gone.
 /// `what` completes the timeout message "volume x … in time".
 pub(super) async fn wait_until<T: Reconciled, R>(
     watch: &mut Watch<T>,
@@ -155,8 +155,8 @@ pub(super) async fn wait_until<T: Reconciled, R>(
     outcome.unwrap_or_else(|_| Err(timed_out(newest.as_deref(), what)))
 }
 
-/// Deletes the object and waits until it is gone. `may_delete` checks every state on which the deletion is based, so
-/// that nothing is lost that another controller has written, or created under the same name, meanwhile.
+/// Deletes the object and waits until it is gone. If another controller changes the object first, `may_delete` is checked again on the new
+/// state. A new object with the same name is never deleted.
 pub(super) async fn delete_and_wait<T: Reconciled>(
     objects: &impl Objects<T>,
     watch: &mut Watch<T>,
@@ -205,7 +205,7 @@ async fn request_deletion<T: Reconciled>(
         match answer(deadline, objects.delete(&object)).await? {
             Ok(()) => break,
             Err(store::Error::NotFound(..)) => return Ok(None),
-            // Another write came first, so the object is looked at again.
+            // Another write came first, so read the object and check it again.
             Err(store::Error::Conflict(..)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_that_ends_ends_the_wait() {
+    async fn the_wait_fails_when_the_watch_ends() {
         let (changes, from) = unbounded_channel();
         drop(changes);
         let outcome = wait_until(

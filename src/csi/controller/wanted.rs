@@ -1,4 +1,4 @@
-//! The volume that a CreateVolume request asks for, and whether an existing one matches it. Pure.
+//! Parses a CreateVolume request into the wanted volume, and checks whether an existing volume matches it. Pure.
 
 use zvolt_proto::csi;
 
@@ -26,14 +26,14 @@ pub(in crate::csi) struct WantedVolume {
     pub(in crate::csi) volume_type: VolumeType,
     sharing: Sharing,
     pub(super) volume_mode: VolumeMode,
-    /// `None` if the caller does not say, and for a volume of type filesystem.
+    /// `None` if the request names no filesystem, and for a raw device or a volume of type filesystem.
     pub(super) fs_type: Option<FsType>,
-    /// volblocksize or recordsize in bytes; `None` if the caller does not say.
+    /// volblocksize or recordsize in bytes; `None` if the request does not set it.
     pub(in crate::csi) block: Option<u64>,
     pub(super) pools: Vec<String>,
-    /// From where the volume must be reachable.
+    /// The network domains from which the volume must be reachable.
     pub(super) reach: Reach,
-    /// Only for a new filesystem: a copy has that of its source.
+    /// Empty for a copy, which inherits its source's filesystem.
     mkfs_options: Vec<String>,
     attach: AttachMode,
     authentication: Option<authentication::Method>,
@@ -48,7 +48,7 @@ pub(in crate::csi) struct WantedVolume {
 /// The block size, size and filesystem of a new volume, from the request and the source. Sizes are in bytes.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
-    /// `None` lets a filesystem have the default of ZFS.
+    /// `None` gives a volume of type filesystem the default recordsize of ZFS.
     block: Option<u64>,
     bytes: u64,
     fs_type: FsType,
@@ -63,7 +63,7 @@ impl WantedVolume {
         let changes = Changes::parse(&request.mutable_parameters)?;
         let reach = topology::parse_requirement(request.accessibility_requirements.as_ref())?;
         capability.check_type(parameters.volume_type)?;
-        // A StorageClass for all kinds of volumes may name a filesystem and options, which not every kind has.
+        // One StorageClass may serve all kinds of volumes, so ignore its fsType and mkfs options unless we format a zvol.
         let (fs_type, mut mkfs_options) = match (parameters.volume_type, capability.volume_mode) {
             (VolumeType::Block, VolumeMode::Filesystem) => (
                 agree_on_fs_type(capability.fs_type, parameters.fs_type)?,
@@ -99,7 +99,7 @@ impl WantedVolume {
         })
     }
 
-    /// The size of a new volume without a source, and the range that it must be in ([`crate::csi::fuzz`]).
+    /// The size of a new volume without a source, and the range that it must be in. Used by [`crate::csi::fuzz`].
     #[cfg(debug_assertions)]
     pub(in crate::csi) fn size_and_range(&self) -> Option<(u64, Range)> {
         let layout = self.layout(None).ok()?;
@@ -121,7 +121,7 @@ impl WantedVolume {
         let formatted = (self.volume_mode == VolumeMode::Filesystem).then_some(fs_type);
         let (block, bytes, fs_type) = match self.volume_type {
             VolumeType::Block => (Some(block), size(block, formatted)?, fs_type),
-            // Its quota is exact to the byte.
+            // A dataset's quota needs no rounding to a block size.
             VolumeType::Filesystem => (self.block, size(1, None)?, FsType::default()),
         };
         Ok(Layout {
@@ -132,7 +132,7 @@ impl WantedVolume {
         })
     }
 
-    /// The key of the new volume. ZFS shares that of the source with a copy, whatever the class says.
+    /// The encryption key of the new volume. In ZFS, a copy always shares its source's key, regardless of the StorageClass.
     fn key_ref(&self, source_info: Option<&SourceInfo>) -> Option<String> {
         match source_info {
             Some(source_info) => source_info.encryption_key_ref.clone(),
@@ -204,7 +204,7 @@ impl WantedVolume {
         }
     }
 
-    /// What NFS clients may do.
+    /// The access mode of the NFS export.
     fn access_mode(&self) -> &'static str {
         if self.sharing.is_read_only {
             "ro"
@@ -213,7 +213,7 @@ impl WantedVolume {
         }
     }
 
-    /// Checks that the existing volume of this name has what the request asks for.
+    /// Checks that the existing volume with this name matches the request.
     pub(super) fn check_matches(&self, existing: &Volume) -> Result<(), Error> {
         let Some(difference) = self.difference(existing) else {
             return Ok(());
@@ -227,7 +227,7 @@ impl WantedVolume {
     fn difference(&self, existing: &Volume) -> Option<String> {
         let spec = &existing.spec;
         let bytes = size_of(existing);
-        // What the request leaves out comes from the source, or else is the default.
+        // Values that the request omits are inherited from the source if there is one, and are the defaults otherwise.
         let (default_block, default_fs_type) = match (self.volume_type, &self.source) {
             (VolumeType::Block, None) => (Some(DEFAULT_BLOCK), Some(FsType::default())),
             _ => (None, None),
@@ -314,13 +314,12 @@ impl WantedVolume {
                 spec.vol_block_size
             ))
         } else if spec.tuning != self.tuning && existing.metadata.generation == 1 {
-            // ControllerModifyVolume may have changed the properties of later generations: that is still the same
-            // volume.
+            // Compare the properties only in generation 1. Later, ControllerModifyVolume may have changed them.
             Some(format!(
                 "its properties are {:?}, not {:?}",
                 spec.tuning, self.tuning
             ))
-        } else if !self.admits_key(spec.encryption_key_ref.as_deref()) {
+        } else if !self.matches_key(spec.encryption_key_ref.as_deref()) {
             Some(format!(
                 "its encryptionKeyRef is {}",
                 spec.encryption_key_ref.as_deref().unwrap_or("missing")
@@ -340,11 +339,11 @@ impl WantedVolume {
         }
     }
 
-    /// Whether an existing volume with this key is what the request asks for.
-    fn admits_key(&self, existing: Option<&str>) -> bool {
+    /// Whether the encryption key of an existing volume matches the request.
+    fn matches_key(&self, existing: Option<&str>) -> bool {
         match (&self.encryption, existing) {
             (None, None) => true,
-            // A copy is encrypted as its source is.
+            // A copy inherits its source's encryption.
             (None, Some(_)) => self.source.is_some(),
             (Some(_), None) => false,
             (Some(wanted), Some(found)) => self.source.is_some() || wanted.admits(found),
@@ -352,7 +351,7 @@ impl WantedVolume {
     }
 }
 
-/// The filesystem that the capability and the parameters ask for; they must not differ.
+/// The filesystem that the capability or the parameter asks for. Fails if they name different ones.
 pub(super) fn agree_on_fs_type(
     capability: Option<FsType>,
     parameter: Option<FsType>,

@@ -1,4 +1,4 @@
-//! Tests of registration and of the health endpoint. They play kubelet, over real sockets.
+//! Tests of registration and of the health endpoint. They simulate kubelet, over real sockets.
 
 use std::os::unix::net::UnixListener as StdListener;
 
@@ -22,7 +22,7 @@ fn endpoint(path: &Path) -> Endpoint {
     path.to_str().unwrap().parse().unwrap()
 }
 
-/// Connects as soon as the socket listens, which is a moment after its file appears. kubelet tries again too.
+/// Retries until the socket listens, which is a moment after its file appears. kubelet retries too.
 async fn connect(socket: &Path) -> Channel {
     loop {
         match endpoint(socket).connect(TIMEOUT).await {
@@ -163,7 +163,7 @@ async fn a_removed_socket_is_recreated() {
     std::fs::remove_file(kubelet.socket()).unwrap();
     timeout(TIMEOUT, kubelet.next_file()).await.unwrap();
     kubelet.get_info().await;
-    // The same with the whole directory: a kubelet that starts then watches the new one.
+    // The socket is also recreated if its whole directory is gone. A kubelet that starts afterwards watches the new directory.
     let away = tempfile::tempdir().unwrap();
     std::fs::rename(kubelet.dir.path(), away.path().join("old")).unwrap();
     kubelet.get_info().await;

@@ -5,7 +5,7 @@ use zvolt_proto::csi::plugin_capability::{self, Type};
 
 use super::*;
 
-/// A node in this domain, and a controller if `side` is given.
+/// Serves a node in this network domain. If `side` is given, also serves a controller with that topology.
 async fn in_network(domain: Option<&str>, side: Option<Topology>) -> Served {
     serve_sides(|dir, journal| {
         let side = side.map(|topology| ControllerBackend {

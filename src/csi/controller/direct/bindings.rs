@@ -1,4 +1,5 @@
-//! When this controller saw pods being bound, so that their nodes can show the whole of their wait. No decision depends on it.
+//! Records when this controller saw each pod being bound to a node, so that the node can report the pod's total wait for its volume. No
+//! decision depends on it.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -12,19 +13,20 @@ use crate::model::volume::Volume;
 use crate::model::workload::{Pod, Update};
 use crate::ops::timeline::nanos;
 
-/// How many bindings a notice has at most, so that it stays far below the limit of a message.
+/// The maximum number of bindings in one notice, which keeps it far below the message size limit.
 const PER_NOTICE: usize = 64;
 
-/// The uid of each pod by `namespace/name`, and when the watch reported it. A list does not tell when its pods were bound, and the
-/// API has that only in whole seconds, by another clock.
+/// The UID and the binding time of each pod, by `namespace/name`. The binding time is when the watch first reported the pod. It is `None`
+/// for a pod that we first saw in a list: the API's own timestamp has only whole seconds, and comes from another clock.
 #[derive(Debug, Default)]
 pub(super) struct Bindings(HashMap<String, (String, Option<Instant>)>);
 
-/// What a node is told about the waits of its pods, beside a notice.
+/// Information about waiting pods, which is sent to their node along with a notice.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Waits {
-    /// The uids of pods, and when they were bound. The newest comes first.
+    /// The UID and the binding time of each pod, newest first.
     bindings: Vec<(String, Instant)>,
+    /// Whether the pods are waiting because another node holds the volume.
     is_held: bool,
 }
 
@@ -59,7 +61,7 @@ impl Bindings {
             .map(|bound| (uid.clone(), bound))
     }
 
-    /// The waits of a node's pods for a volume.
+    /// Collects the `Waits` of the pods on `node` that use the volume.
     pub(super) fn waits(&self, volume: Option<&Volume>, facts: &Facts, node: &str) -> Waits {
         let users = facts.users.iter().filter(|user| user.pod.node == node);
         let mut bindings: Vec<_> = users.filter_map(|user| self.of(&user.pod)).collect();
@@ -80,7 +82,7 @@ impl Waits {
         self.bindings.first().map(|(_, bound)| *bound)
     }
 
-    /// The message for it. It has durations, because the clock of a node is another one.
+    /// Converts to the wire format. It sends ages instead of timestamps, because the node has a different clock.
     pub(super) fn encode(self) -> proto::Waits {
         let binding = |(pod_uid, bound): (String, Instant)| proto::Binding {
             pod_uid,
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_report_of_a_pod_by_the_watch_is_its_binding() {
+    fn a_pods_binding_time_is_when_the_watch_first_reported_it() {
         let (mut bindings, first) = (Bindings::default(), Instant::now());
         let later = first + Duration::from_secs(1);
         let (listed, watched, next) = (pod("a", "1"), pod("b", "2"), pod("b", "3"));

@@ -1,6 +1,7 @@
-//! Direct attach: the controller admits a node as soon as a pod is bound to it, and fences it when it has let go.
+//! The controller's side of direct attach. It admits a node as soon as a pod is bound to it, and fences the node once it has released the
+//! volume.
 //!
-//! Every replica does this, without a leader. Each admits only the nodes that are connected to it, and a write fails if the Volume
+//! Every replica does this, without a leader. Each replica admits only the nodes that are connected to it, and a write fails if the Volume
 //! has changed since it was read.
 
 mod bindings;
@@ -38,11 +39,11 @@ use crate::store::kube::KubeStore;
 
 /// How many volumes are reconciled at a time. Each needs a connection to the API server.
 const PARALLEL_VOLUMES: usize = 24;
-/// How often the channel's key and address are compared with the Secret, the Service and the ConfigMap.
+/// How often the channel's key and address are synced with the Secret, the Service and the ConfigMap.
 const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
-/// The pause after that has failed.
+/// The pause before a failed sync is retried.
 const PUBLISH_AGAIN: Duration = Duration::from_secs(2);
-/// How long the Leases of the agents must stay unreadable until this controller counts as cut off from the API server.
+/// If the agents' Leases stay unreadable for this long, the controller considers itself cut off from the API server.
 const CUT_OFF: Duration = Duration::from_secs(25);
 
 /// Serves the channel on `listener`, and admits and fences nodes. Only returns if the server fails.
@@ -85,7 +86,7 @@ pub async fn serve_direct_attach(
     }
 }
 
-/// Keeps the shared key in `key`, and its public half in the ConfigMap.
+/// Periodically loads the controllers' shared key into `key`, and publishes its public key in the ConfigMap.
 async fn publish_key(store: &KubeStore, key: watch::Sender<Option<ServerKey>>) {
     let mut has_warned = false;
     loop {
@@ -109,7 +110,7 @@ async fn publish_key(store: &KubeStore, key: watch::Sender<Option<ServerKey>>) {
 }
 
 async fn publish_key_once(store: &KubeStore, key: &watch::Sender<Option<ServerKey>>) -> Result<()> {
-    // If the Secret was emptied, it gets the key again that the nodes know.
+    // Offer the current key if there is one, so that an emptied Secret gets back the key that the nodes already know.
     let known = key.borrow().clone();
     let offer = known.map_or_else(ServerKey::generate, Ok)?;
     let stored = ServerKey::parse(&store.channel_key(offer.private()).await?)
@@ -121,14 +122,15 @@ async fn publish_key_once(store: &KubeStore, key: &watch::Sender<Option<ServerKe
 
 struct DirectAttach {
     store: Arc<KubeStore>,
-    /// The nodes that may have volumes; empty allows every node.
+    /// The nodes that may use volumes; empty allows every node.
     consumers: BTreeSet<String>,
     journal: Journal,
     state: Mutex<State>,
-    /// Turns true when the view has all kinds of objects.
+    /// Becomes true once every kind of object in the view has been listed.
     is_complete: watch::Sender<bool>,
     /// Notified when a Node or a Volume has changed.
     view_changes: watch::Sender<()>,
+    /// Limits how many volumes are reconciled at a time.
     turns: Semaphore,
 }
 
@@ -138,27 +140,27 @@ struct State {
     bindings: Bindings,
     /// The nodes that are connected to this controller, by name.
     connections: HashMap<String, Connection>,
-    /// How many connections there have been. Each has its number.
+    /// The number of connections so far. It also serves to number them.
     connections_made: u64,
-    /// Wakes the task of a volume. A volume has one while something is under way.
+    /// The channel that triggers each volume's reconcile task. A volume has a task only while something is in progress.
     tasks: HashMap<String, mpsc::Sender<()>>,
     /// The nodes that the failover policy has given up.
     given_up: HashMap<String, GivenUp>,
 }
 
 impl State {
-    /// The connected nodes that were last told something about the volume.
-    fn told_of(&self, handle: &str) -> impl Iterator<Item = &String> {
+    /// The connected nodes that have a current notice about the volume.
+    fn notified_nodes(&self, handle: &str) -> impl Iterator<Item = &String> {
         let connections = self.connections.iter();
         connections.filter_map(move |(node, c)| c.knows(handle).then_some(node))
     }
 
-    /// Whether this controller may have to do something for the volume, or to tell a node about it.
+    /// Whether this controller may have to change the volume's admissions, or send a node a notice about it.
     fn is_concerned(&self, handle: &str) -> bool {
         let is_connected = |user: &view::User| self.connections.contains_key(&user.pod.node);
         self.view.has_admissions(handle)
             || self.view.users(handle).iter().any(is_connected)
-            || self.told_of(handle).next().is_some()
+            || self.notified_nodes(handle).next().is_some()
     }
 }
 
@@ -167,6 +169,7 @@ impl DirectAttach {
         self.state.locked()
     }
 
+    /// Applies an update from the watches to the view, and schedules the affected volumes.
     fn take_note(self: &Arc<Self>, update: ClusterUpdate) {
         let mut state = self.lock();
         if let ClusterUpdate::Pods(pods) = &update {
@@ -176,7 +179,7 @@ impl DirectAttach {
             self.view_changes.send_replace(());
         }
         let mut handles = state.view.apply(update);
-        // With a part of the view, pods that live would seem to be gone.
+        // Do nothing until the view is complete. In a partial view, live pods would seem to be gone.
         if !state.view.is_complete() {
             return;
         }
@@ -189,9 +192,9 @@ impl DirectAttach {
         }
     }
 
-    /// Has the volume reconciled soon.
+    /// Schedules a reconcile of the volume, and starts a task for it if needed.
     fn wake(self: &Arc<Self>, state: &mut State, handle: String) {
-        // A full channel has a wake-up already. A closed one belongs to a task that has panicked.
+        // If the channel is full, a reconcile is already pending. If it is closed, the task has panicked and is replaced.
         if let Some(task) = state.tasks.get(&handle).filter(|task| !task.is_closed()) {
             let _ = task.try_send(());
         } else if state.is_concerned(&handle) {
@@ -209,7 +212,7 @@ impl DirectAttach {
         let mapped = volume.iter().flat_map(|v| &v.status.mapped_initiators);
         let names = (users.iter().map(|user| &user.pod.node))
             .chain(mapped.map(|mapping| &mapping.node_name))
-            .chain(state.told_of(handle));
+            .chain(state.notified_nodes(handle));
         let facts_of = |name: &String| {
             let connection = state.connections.get(name);
             let facts = NodeFacts {
@@ -226,8 +229,8 @@ impl DirectAttach {
         Facts { users, nodes }
     }
 
-    /// Ends all connections when the API server does not answer this controller. Another replica may still reach it, and a node can
-    /// only connect to one that does, since its token has to be checked.
+    /// Disconnects all nodes while this controller cannot reach the API server, since another replica may still reach it. The nodes cannot
+    /// reconnect to a replica that is cut off, because it cannot verify their tokens.
     async fn disconnect_while_cut_off(&self) {
         let mut agents = self.store.agents();
         while agents.wait_for(|a| *a == Agents::Unknown).await.is_ok() {

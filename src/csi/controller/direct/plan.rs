@@ -1,7 +1,7 @@
-//! Decides which admissions of a volume begin and end, and what each node is told. Pure.
+//! Decides which admissions of a volume begin and end, and which notice each node gets. Pure.
 //!
 //! ```text
-//! none ──a pod is bound──▶ active ──its last pod ends──▶ ending ──the node has let go──▶ none (fenced)
+//! none ──a pod is bound──▶ active ──its last pod ends──▶ ending ──the node releases it──▶ none (fenced)
 //!                            ▲──a pod comes back: new ID──┘
 //! ```
 //!
@@ -18,12 +18,12 @@ use crate::model::event::reason;
 use crate::model::volume::{DirectAdmission, MappedInitiator, Volume};
 use crate::model::workload::{Node, OUT_OF_SERVICE, PersistentVolume, PodRef};
 
-/// What is known besides the Volume.
+/// The inputs of the plan, other than the Volume itself.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     /// The live pods that use the volume. The oldest comes first.
     pub(super) users: Vec<User>,
-    /// The nodes of these pods, and those that are admitted.
+    /// The nodes that run these pods, are admitted to the volume, or have a current notice about it.
     pub(super) nodes: BTreeMap<String, NodeFacts>,
 }
 
@@ -37,9 +37,9 @@ pub(super) struct NodeFacts {
     pub(super) is_consumer: bool,
     /// Whether the failover policy has given it up.
     pub(super) is_given_up: bool,
-    /// The addresses that it has told this controller.
+    /// The IP addresses that the node has sent to this controller.
     pub(super) addresses: Vec<String>,
-    /// The ID of the admission that it has let go of.
+    /// The ID of the admission that the node has released.
     pub(super) released: Option<String>,
 }
 
@@ -48,7 +48,7 @@ impl Facts {
         self.nodes.get(name).cloned().unwrap_or_default()
     }
 
-    /// The oldest pod of a node. One that is terminating comes last, since it needs no new admission.
+    /// The oldest pod that uses the volume on `node`. Terminating pods come last, since they need no new admission.
     pub(super) fn user_on(&self, node: &str) -> Option<&User> {
         let users = self.users.iter().filter(|user| user.pod.node == node);
         users.min_by_key(|user| user.pod.is_terminating)
@@ -60,9 +60,9 @@ impl Facts {
 pub(super) enum Change {
     /// Admits a node for a pod.
     Admit(MappedInitiator, PodRef),
-    /// Keeps an admission for a pod: one that was ending, or one that ControllerPublishVolume has made.
+    /// Reuses the node's admission for a pod, under a new ID. The admission was ending, or was created by ControllerPublishVolume.
     Keep(String, PodRef),
-    /// Marks the admission that a node has got for this pod as ending.
+    /// Marks the node's admission as ending. The pod is the one for which the node was admitted.
     End(String, PodRef),
     /// Removes the ending admission of a node, so that the agent fences it.
     Fence(String, FenceReason),
@@ -89,7 +89,7 @@ impl Change {
         }
     }
 
-    /// Makes the change. `new_id` has never been used.
+    /// Applies the change to `volume`. `new_id` must never have been used before.
     pub(super) fn apply(&self, volume: &mut Volume, new_id: String) {
         let mapped = &mut volume.status.mapped_initiators;
         let admission = |pod: &PodRef| DirectAdmission {
@@ -107,28 +107,29 @@ impl Change {
             (Self::Keep(_, pod), Some(own)) => own.direct = Some(admission(pod)),
             (Self::End(..), Some(own)) => own.direct.iter_mut().for_each(|d| d.ending = true),
             (Self::Fence(node, _), _) => mapped.retain(|m| m.node_name != *node),
-            (Self::AddAddresses(node, told), _) => add_addresses(volume, node, told),
+            (Self::AddAddresses(node, reported), _) => add_addresses(volume, node, reported),
             (Self::Keep(..) | Self::End(..), None) => {}
         }
     }
 }
 
 /// Adds addresses to the admission of a node, if it has one.
-pub(super) fn add_addresses(volume: &mut Volume, node: &str, told: &[String]) {
+pub(super) fn add_addresses(volume: &mut Volume, node: &str, reported: &[String]) {
     let mut mapped = volume.status.mapped_initiators.iter_mut();
     let own = mapped.find(|mapping| mapping.node_name == node);
     if let Some(direct) = own.and_then(|mapping| mapping.direct.as_mut()) {
-        direct.add_addresses(told);
+        direct.add_addresses(reported);
     }
 }
 
-/// The changes that are due, the most urgent first. Each is right for this state of the volume, and only one of them may be made.
+/// The changes that are due, the most urgent first. Each is valid only for this state of the volume, so the caller must plan again after it
+/// has applied one.
 pub(super) fn changes(volume: &Volume, facts: &Facts) -> Vec<Change> {
     let mapped = volume.status.mapped_initiators.iter();
     let mut changes: Vec<_> = mapped.filter_map(|m| change_of(m, facts)).collect();
     for user in &facts.users {
         let node = &user.pod.node;
-        // A node without a driver could never say that it has let go, and would keep the volume from all others.
+        // Admit only connected nodes. A node without a driver could never release the volume, and would block all other nodes.
         if facts.node(node).is_connected
             && !user.pod.is_terminating
             && mapping_of(volume, node).is_none()
@@ -140,6 +141,7 @@ pub(super) fn changes(volume: &Volume, facts: &Facts) -> Vec<Change> {
     changes
 }
 
+/// The change that an existing admission needs, if any.
 fn change_of(mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
     let name = mapping.node_name.clone();
     let (node, user) = (facts.node(&name), facts.user_on(&name));
@@ -163,7 +165,7 @@ fn change_of(mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
         return Some(Change::Fence(name, FenceReason::Released));
     }
     if let Some(user) = user {
-        // A pod that needs the volume in another way gets a new admission after this one.
+        // Reuse the admission only if the pod needs the same access. Otherwise the pod gets a new admission after this one has ended.
         let is_same = |wanted: Consumer| wanted.has_access_of(mapping);
         return keep(user).filter(|_| consumer_of(user).is_ok_and(is_same));
     }
@@ -179,7 +181,7 @@ fn change_of(mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
 /// Why a pod has to wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Wait {
-    /// The reason of an Event.
+    /// The `reason` field of the pod's Event.
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
@@ -214,6 +216,7 @@ fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Consumer, Wa
     Ok(consumer)
 }
 
+/// Explains why a pod has to wait for `holder`, another node that is admitted to the volume.
 fn held_by(handle: &str, holder: &MappedInitiator, facts: &Facts) -> Wait {
     let node = &holder.node_name;
     let message = match (facts.user_on(node), &holder.direct) {
@@ -238,7 +241,7 @@ fn held_by(handle: &str, holder: &MappedInitiator, facts: &Facts) -> Wait {
     }
 }
 
-/// What external-attacher would ask for.
+/// The access that external-attacher would request for this pod in ControllerPublishVolume.
 fn consumer_of(user: &User) -> Result<Consumer, Wait> {
     let source = &user.source;
     let form = match source.is_raw {
@@ -277,7 +280,7 @@ pub(super) fn mapping_of<'a>(volume: &'a Volume, node: &str) -> Option<&'a Mappe
     mapped.find(|mapping| mapping.node_name == node)
 }
 
-/// What a node is told about the volume; `None` if it neither has an admission nor a pod that wants one.
+/// The notice that `node` should get about the volume; `None` if the node has neither a usable admission nor a pod that needs one.
 pub(super) fn notice(volume: Option<&Volume>, facts: &Facts, node: &str) -> Option<Notice> {
     let mapped = volume.and_then(|volume| Some((volume, mapping_of(volume, node)?)));
     if let Some((volume, mapping)) = mapped
@@ -314,6 +317,7 @@ pub(super) fn wait(volume: Option<&Volume>, facts: &Facts, user: &User) -> Optio
     }
 }
 
+/// The notice for an active admission, or the reason to wait if the agent has not exported the volume to the node yet.
 fn admitted(volume: &Volume, mapping: &MappedInitiator, id: &str) -> Result<Notice, Wait> {
     let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
     if !volume.is_published(&mapping.initiator_id) {

@@ -1,7 +1,7 @@
-//! The task of one volume: it reads the Volume, makes the changes that the plan asks for, and tells the nodes.
+//! The reconcile task of one volume. It reads the Volume, applies the changes that `plan` decides on, and sends notices to the nodes.
 //!
-//! A node is told only what was read from the API server after it had connected, and one read follows the other. So it never learns
-//! an older state after a newer one, also not from another replica, and never stages an admission that it has released.
+//! A node is sent only state that was read from the API server after the node connected, and the reads are sequential. So the node never
+//! receives an older state after a newer one, even if it switches replicas. It therefore never stages an admission that it has released.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::model::{event, names};
 use crate::ops::Timeline;
 use crate::store::{Error, Objects as _, Store as _};
 
-/// The first and the longest pause after a request has failed, or has contradicted the view.
+/// The minimum and maximum backoff after a request has failed, or its answer has contradicted the view.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// How long a pod waits before it gets an Event. When it moves, the old node usually lets go sooner.
-const QUIET_WAIT: Duration = Duration::from_secs(3);
-/// How long a node whose Node was deleted has to let go by itself, once its last pod is gone. It may be alive and still write that
-/// pod's data: `kubectl drain` and autoscalers wait neither for pods that have completed nor for those of DaemonSets.
+/// How long a pod waits before it gets an Event. When a pod moves, the old node usually releases the volume sooner than this.
+const EVENT_DELAY: Duration = Duration::from_secs(3);
+/// How long a deleted Node has to release the volume after its last pod is gone. The machine may still be running and writing that pod's
+/// data, because `kubectl drain` and autoscalers do not wait for completed pods or for DaemonSet pods.
 const DELETED_GRACE: Duration = Duration::from_secs(60);
 
-/// Reconciles the volume whenever it is woken, and ends when nothing is under way.
+/// Reconciles the volume after each message on `wake_ups`. Returns when nothing is in progress any more.
 pub(super) async fn run(
     direct: Arc<DirectAttach>,
     handle: String,
@@ -73,19 +73,19 @@ pub(super) async fn run(
 
 enum Outcome {
     Done,
-    /// The view asks for a change that the API server does not bear out.
+    /// The view called for a change, but a fresh read from the API server contradicted it.
     Contradicted,
 }
 
 struct Task<'a> {
     direct: &'a DirectAttach,
     handle: &'a str,
-    /// The operations that wait for the agent, by node.
+    /// The timelines of the admissions and fences that the agent has not completed yet, by node.
     admitting: HashMap<String, Timeline>,
     fencing: HashMap<String, Timeline>,
-    /// The pods that wait, by uid: since when, and what their last Event has said.
+    /// The waiting pods by UID: when each began to wait, and the reason in its last Event.
     waits: HashMap<String, (Instant, Option<Wait>)>,
-    /// The nodes with an ending admission whose Nodes are deleted: when the grace of each ends, or `None` once it has.
+    /// The deleted Nodes that have an ending admission, each with the end of its grace period; `None` once that has expired.
     deleted: HashMap<String, Option<Instant>>,
 }
 
@@ -96,7 +96,7 @@ impl Task<'_> {
             let mut volume = self.direct.store.volumes().get(self.handle).await?;
             'plan: loop {
                 let facts = self.direct.facts(self.handle, volume.as_ref());
-                self.tell(volume.as_ref(), &facts, connected_before);
+                self.send_notices(volume.as_ref(), &facts, connected_before);
                 self.finish_operations(volume.as_ref());
                 self.note_deleted_nodes(volume.as_ref(), &facts);
                 let mut outcome = Outcome::Done;
@@ -104,7 +104,7 @@ impl Task<'_> {
                     let mut changes = plan::changes(current, &facts);
                     changes.retain(|change| !self.is_too_early(change));
                     for change in changes {
-                        match self.make(&change, current, &facts).await {
+                        match self.write_change(&change, current, &facts).await {
                             Ok(Some(written)) => {
                                 volume = Some(written);
                                 continue 'plan;
@@ -134,12 +134,13 @@ impl Task<'_> {
         }
     }
 
+    /// Whether the change would fence a deleted Node whose grace period has not expired yet.
     fn is_too_early(&self, change: &Change) -> bool {
         matches!(change, Change::Fence(node, FenceReason::NodeDeleted) if self.deleted.get(node) != Some(&None))
     }
 
-    /// Writes a change, and returns the new state; `None` if the change does not hold any more.
-    async fn make(
+    /// Writes a change, and returns the updated volume; `None` if the change is no longer valid.
+    async fn write_change(
         &mut self,
         change: &Change,
         volume: &Volume,
@@ -154,14 +155,14 @@ impl Task<'_> {
         };
         let mut timeline = Timeline::start(operation, self.handle, Some(&self.direct.journal));
         let write = async {
-            if !timeline.wait("observe", self.holds(change, facts)).await? {
+            if !timeline.wait("observe", self.is_still_valid(change, facts)).await? {
                 return Ok(None);
             }
             let mut changed = volume.clone();
             change.apply(&mut changed, Uuid::new_v4().simple().to_string());
-            // This saves a new admission a second write.
-            let told = facts.node(change.node()).addresses;
-            plan::add_addresses(&mut changed, change.node(), &told);
+            // Include the node's addresses now, so that a new admission needs no second write.
+            let node_ips = facts.node(change.node()).addresses;
+            plan::add_addresses(&mut changed, change.node(), &node_ips);
             let volumes = self.direct.store.volumes();
             let written = volumes.update_status_field(changed, MAPPED_INITIATORS);
             timeline.wait(step, written).await.map(Some)
@@ -169,7 +170,7 @@ impl Task<'_> {
         let outcome = write.await;
         let node = change.node().to_owned();
         match (&outcome, change) {
-            // Nothing has happened, and the volume is planned again.
+            // Nothing was written, so discard the timeline. The volume will be planned again.
             (Ok(None) | Err(Error::Conflict(..)), _) => drop(timeline.end(Ok(()))),
             (Err(error), _) => timeline.finish(Err(error.to_string())),
             (Ok(_), Change::Admit(..)) => drop(self.admitting.insert(node, timeline)),
@@ -191,8 +192,8 @@ impl Task<'_> {
         outcome
     }
 
-    /// Reads what the change rests on from the API server. Without this, a replica whose view lags would undo what another has done.
-    async fn holds(&self, change: &Change, facts: &Facts) -> Result<bool, Error> {
+    /// Verifies a change by reading its pod or Node from the API server. Otherwise a replica with a stale view could undo another's work.
+    async fn is_still_valid(&self, change: &Change, facts: &Facts) -> Result<bool, Error> {
         let store = &self.direct.store;
         let known = facts.node(change.node());
         let is_live = |pod: Pod| {
@@ -210,8 +211,8 @@ impl Task<'_> {
         })
     }
 
-    /// Tells the nodes whose connections are not newer than `connected_before`. The others have woken this task again.
-    fn tell(&self, volume: Option<&Volume>, facts: &Facts, connected_before: u64) {
+    /// Sends notices to the nodes that connected before the volume was read. A newer connection has already scheduled another reconcile.
+    fn send_notices(&self, volume: Option<&Volume>, facts: &Facts, connected_before: u64) {
         let State {
             connections,
             bindings,
@@ -231,7 +232,7 @@ impl Task<'_> {
         }
     }
 
-    /// Ends the timelines of what the agent has done.
+    /// Finishes the timelines of the admissions and fences that the agent has completed.
     fn finish_operations(&mut self, volume: Option<&Volume>) {
         let is_mapped = |node: &str| volume.is_some_and(|v| plan::mapping_of(v, node).is_some());
         let is_published =
@@ -255,7 +256,7 @@ impl Task<'_> {
         }
     }
 
-    /// Gives each pod that has waited for some time an Event, and another one when the reason changes.
+    /// Publishes an Event for each pod that has waited for `EVENT_DELAY`, and another one whenever the reason changes.
     fn report_waits(&mut self, volume: Option<&Volume>, facts: &Facts) {
         let mut before = std::mem::take(&mut self.waits);
         for user in &facts.users {
@@ -266,7 +267,7 @@ impl Task<'_> {
             };
             let (since, mut reported) =
                 before.remove(&pod.id.uid).unwrap_or((Instant::now(), None));
-            if since.elapsed() >= QUIET_WAIT && reported.as_ref() != Some(&wait) {
+            if since.elapsed() >= EVENT_DELAY && reported.as_ref() != Some(&wait) {
                 let event = event::pod_waits(&pod.id, wait.reason, wait.message.clone());
                 self.direct.store.publish_event(event);
                 reported = Some(wait);
@@ -275,10 +276,10 @@ impl Task<'_> {
         }
     }
 
-    /// When the next pod gets its first Event, or the grace of a deleted node ends.
+    /// The next time at which a pod's first Event is due, or the grace period of a deleted Node ends.
     fn next_due(&self) -> Option<Instant> {
-        let unreported = self.waits.values().filter(|(_, told)| told.is_none());
-        let events = unreported.map(|(since, _)| *since + QUIET_WAIT);
+        let unreported = self.waits.values().filter(|(_, last_event)| last_event.is_none());
+        let events = unreported.map(|(since, _)| *since + EVENT_DELAY);
         events.chain(self.deleted.values().flatten().copied()).min()
     }
 

@@ -1,4 +1,4 @@
-//! The controller's end of the channel: who a node is, what it is told, and what it has released.
+//! The controller's end of the channel. It authenticates nodes, sends them notices, and receives their releases.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -22,31 +22,32 @@ use crate::csi::notice::Notice;
 use crate::model::quote;
 use crate::model::volume::DirectAdmission;
 
-/// The longest message of a node, in bytes.
+/// The maximum size of a message from a node, in bytes.
 const MESSAGE_MAX: usize = 1 << 10;
-/// How many notices may wait for a node that does not read them.
+/// How many notices may be queued for a node. If the queue overflows, the connection is closed.
 const BACKLOG_MAX: usize = 8192;
 /// How many tokens are checked at a time.
 const PARALLEL_REVIEWS: usize = 8;
-/// How long a new connection waits for its turn, and for the first lists of a controller that has just started.
+/// How long a new connection waits for its token review to start, and for a freshly started controller to complete its view.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time a node has to connect again, with a token that is still valid.
 const CONNECTION_MAX: Duration = Duration::from_secs(3600);
 
-/// A node that is connected. Dropping this ends the call.
+/// The connection to one node. Dropping it ends the gRPC call.
 pub(super) struct Connection {
     pub(super) number: u64,
-    /// The addresses that the node has told.
+    /// The IP addresses that the node sent when it connected.
     pub(super) addresses: Vec<String>,
     notices: mpsc::Sender<proto::Notice>,
     /// The last notice about each volume, and whether the node has answered it with a release.
     told: HashMap<String, (Notice, bool)>,
-    /// The newest binding that the node was told with each of them.
+    /// For each volume, the time of the newest pod binding that was sent to the node.
     told_bindings: HashMap<String, Instant>,
     _open: oneshot::Sender<()>,
 }
 
 impl Connection {
+    /// Whether the node has a current notice about the volume.
     pub(super) fn knows(&self, handle: &str) -> bool {
         self.told.contains_key(handle)
     }
@@ -59,10 +60,11 @@ impl Connection {
         }
     }
 
-    /// Sends a notice, unless the node has it already. Returns false if it cannot be sent: the connection has to end then.
+    /// Sends a notice, unless it repeats the last one. Returns false if it cannot be sent, in which case the caller must drop the
+    /// connection.
     pub(super) fn tell(&mut self, handle: &str, notice: Option<Notice>, waits: Waits) -> bool {
         let binding = waits.newest_binding();
-        // The node answers an ending admission, so that is not sent twice.
+        // Repeat a notice if a new pod was bound. The exception is an `Ending` notice, which the node would answer a second time.
         let has_new_pod = binding > self.told_bindings.get(handle).copied()
             && !matches!(notice, Some(Notice::Ending(_)));
         if self.told.get(handle).map(|(told, _)| told) == notice.as_ref() && !has_new_pod {
@@ -83,7 +85,7 @@ impl Connection {
         self.notices.try_send(message).is_ok()
     }
 
-    /// Takes note of a release, if it is that of an admission of this node which is ending.
+    /// Records a release. Returns false if it is a duplicate, or does not match an admission of this node that is ending.
     fn release(&mut self, released: &proto::Released) -> bool {
         match self.told.get_mut(&released.volume) {
             Some((Notice::Ending(id), answered @ false)) if *id == released.id => {
@@ -106,7 +108,7 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// The name of the node that calls.
+    /// Verifies the caller's token, and returns the name of its node.
     async fn authenticate(&self, metadata: &MetadataMap) -> Result<String, Status> {
         let header = metadata.get("authorization");
         let token = header.and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
@@ -129,7 +131,7 @@ impl Service {
     }
 }
 
-/// The addresses that a node tells. One that is left out only keeps the node from failing over.
+/// Parses the IP addresses that a node sends. Invalid ones are skipped, which at worst prevents a failover of that node.
 fn addresses_in(metadata: &MetadataMap) -> Vec<String> {
     let text = metadata.get(ADDRESSES_KEY).and_then(|v| v.to_str().ok());
     let each = text
@@ -178,7 +180,7 @@ impl Admissions for Service {
 }
 
 impl DirectAttach {
-    /// Adds a connection, in the place of an earlier one of the node. Returns its number.
+    /// Registers a connection, replacing any earlier one from the same node. Returns the connection's number.
     fn connect(
         self: &Arc<Self>,
         node: &str,

@@ -1,6 +1,6 @@
-//! What the watches have reported about the cluster, with indexes from a volume to its pods and back. Pure.
+//! A cache of the cluster's objects, filled by the watches, with indexes from a volume to its pods and back. Pure.
 //!
-//! It may be out of date. So it only suggests what to do, and `reconcile` reads the objects that a change rests on before it writes.
+//! The cache may be stale, so it only suggests changes. Before `reconcile` writes a change, it reads the relevant objects again.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::{Discriminant, discriminant};
@@ -10,10 +10,10 @@ use crate::model::workload::{
     Claim, ClusterUpdate, Node, PersistentVolume, Pod, PodClaim, Update, VolumeSummary,
 };
 
-/// How many kinds of objects are followed.
+/// How many kinds of objects are watched.
 const KINDS: usize = 5;
 
-/// A pod that uses a volume, and the PersistentVolume that says how.
+/// A pod that uses a volume, and the PersistentVolume that specifies its access.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct User {
     pub(super) pod: Pod,
@@ -39,9 +39,9 @@ impl View {
         self.listed.len() == KINDS
     }
 
-    /// Takes note of an update, and returns the handles of the volumes that it concerns.
+    /// Applies an update, and returns the handles of the affected volumes.
     pub(super) fn apply(&mut self, update: ClusterUpdate) -> BTreeSet<String> {
-        // The first update of each kind is its list.
+        // The first update of each kind is always a full list.
         self.listed.insert(discriminant(&update));
         let mut handles = BTreeSet::new();
         match update {
@@ -86,7 +86,7 @@ impl View {
                 handles.extend(changed.map(|(handle, _)| handle));
             }
         }
-        // Anybody who may write a PersistentVolume chooses its handle.
+        // Drop invalid handles, since anyone who may write a PersistentVolume can put any string there.
         handles.retain(|handle| is_handle(handle));
         handles
     }
@@ -140,7 +140,7 @@ impl View {
         self.pods.values().filter(move |pod| pod.node == node)
     }
 
-    /// The handle of a claim's volume, if it has one of this driver.
+    /// The handle of the PVC's volume, if the PVC is bound to a volume of this driver.
     pub(super) fn volume_of_claim(&self, claim: &PodClaim) -> Option<&str> {
         let name = &self.claims.get(&claim.key)?.volume;
         Some(&self.persistent_volumes.get(name)?.handle)
@@ -153,7 +153,7 @@ impl View {
             .is_some_and(|volume| !volume.nodes.is_empty())
     }
 
-    /// The volumes that a node is admitted to, or that one of its pods names.
+    /// The volumes that a node is admitted to, or that one of its pods refers to.
     pub(super) fn volumes_of_node(&self, node: &str) -> BTreeSet<String> {
         let named = self.pods_on(node).flat_map(|pod| self.volumes_of_pod(pod));
         let all = named.chain(self.admitted_to(node));
@@ -214,7 +214,7 @@ fn merge<T: PartialEq>(
     changed
 }
 
-/// Leads from one key to several others.
+/// A multimap from one key to several other keys.
 #[derive(Debug, Default)]
 struct Index(BTreeSet<(String, String)>);
 

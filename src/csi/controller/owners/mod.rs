@@ -1,8 +1,10 @@
-//! Keeps the owners of pools in line with what the storage hosts report: the Pool objects, and `ownerNode` of volumes and snapshots.
+//! Records which storage host owns each pool, based on the hosts' reports. It updates the Pool objects, and `ownerNode` of volumes and
+//! snapshots.
 //!
-//! A host that has gone may still be recorded with a pool, so the pool itself counts its hosts, and the report with the highest
-//! number is the newest. An agent can report anything, though. So its report counts only if the administrator has named its host for
-//! the pool, or the last host has stopped reporting the pool. Several controllers may do this at the same time.
+//! The report of a dead host may still list a pool that has moved. So each pool stores a counter (`tenure`) that rises at every move, and
+//! the report with the highest tenure is the newest. But an agent could report anything. So we accept a new owner only if the administrator
+//! has named that host for the pool, or the previous owner has stopped reporting the pool. Several controllers may do this at the same
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -27,24 +29,24 @@ struct Reported {
     network_domain: Option<String>,
 }
 
-/// What all hosts say of one pool.
+/// The reports of all hosts about one pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Reports {
     /// The reports of the hosts that claim to serve it, the highest tenure first.
     claims: Vec<Reported>,
-    /// All hosts that have it in any state, or see its disks.
+    /// All hosts that report the pool in any state, or can see its disks.
     hosts: BTreeSet<String>,
 }
 
-/// The reports that a Pool object is in line with.
+/// The reports with which a Pool object was last updated.
 #[derive(Debug)]
 struct Settled {
     reports: Reports,
-    /// Whether the newest of them did not count. That can change while the reports stay the same.
+    /// Whether the newest claim was rejected. That can change even if the reports do not, for example when a Lease expires.
     is_disputed: bool,
 }
 
-/// Follows the reports for as long as the store is open.
+/// Watches the hosts' reports and updates the owners, until the store is closed.
 pub async fn follow_owners<S: Store>(store: Arc<S>) {
     let mut host_changes = store.storage_nodes().watch(None);
     let mut pool_changes = store.pools().watch(None);
@@ -62,7 +64,7 @@ pub async fn follow_owners<S: Store>(store: Arc<S>) {
         }
         let reports = reports_by_guid(hosts.values().map(AsRef::as_ref));
         let known = agents.borrow_and_update().clone();
-        // Among a part of the hosts, the one that has a pool would seem to have stopped reporting it.
+        // Wait for the full list of hosts. If a pool's owner were missing from it, the owner would seem to have stopped reporting the pool.
         let is_done = is_listed && settle_all(&*store, reports, &known, &mut settled).await;
         tokio::select! {
             change = host_changes.next() => match change {
@@ -79,14 +81,14 @@ pub async fn follow_owners<S: Store>(store: Arc<S>) {
     }
 }
 
-/// Settles the pools whose reports have changed or are disputed. Returns whether all writes have succeeded.
+/// Updates the pools whose reports have changed or are disputed. Returns whether all writes succeeded.
 async fn settle_all<S: Store>(
     store: &S,
     mut all: BTreeMap<String, Reports>,
     agents: &Agents,
     settled: &mut HashMap<String, Settled>,
 ) -> bool {
-    // Nobody may report these any more.
+    // Include the known pools that no host reports any more.
     for guid in settled.keys() {
         all.entry(guid.clone()).or_default();
     }
@@ -96,10 +98,10 @@ async fn settle_all<S: Store>(
         if unchanged.is_some_and(|last| !last.is_disputed) {
             continue;
         }
-        let was_told = unchanged.is_some();
+        let is_already_logged = unchanged.is_some();
         let outcome = loop {
             match settle(store, &guid, &reports, agents).await {
-                // Agents write to the same objects.
+                // Retry, since agents write to the same objects.
                 Err(store::Error::Conflict(..) | store::Error::Exists(..)) => {}
                 outcome => break outcome,
             }
@@ -107,7 +109,7 @@ async fn settle_all<S: Store>(
         match outcome {
             Ok(dispute) => {
                 let is_disputed = dispute.is_some();
-                if let Some(event) = dispute.filter(|_| !was_told) {
+                if let Some(event) = dispute.filter(|_| !is_already_logged) {
                     tracing::warn!(guid, note = event.note, "a report of a pool does not count");
                     store.publish_event(event);
                 }
@@ -126,7 +128,7 @@ async fn settle_all<S: Store>(
     is_done
 }
 
-/// What the hosts say of each pool with volumes that one of them claims to serve.
+/// Groups the hosts' reports by pool GUID. Pools that no host claims are left out.
 fn reports_by_guid<'a>(hosts: impl Iterator<Item = &'a StorageNode>) -> BTreeMap<String, Reports> {
     let mut found: BTreeMap<String, Reports> = BTreeMap::new();
     for host in hosts {
@@ -162,7 +164,7 @@ fn ownership(host: &StorageNode, pool: &PoolStatus) -> PoolOwnership {
     }
 }
 
-/// Why the claim of this host does not count; `None` if it does.
+/// Why the claim of host `node` on the pool is rejected; `None` if it is accepted.
 fn objection(pool: &Pool, node: &str, reports: &Reports, agents: &Agents) -> Option<String> {
     let last = &pool.status.node;
     if node == last || pool.names(node) {
@@ -176,7 +178,7 @@ fn objection(pool: &Pool, node: &str, reports: &Reports, agents: &Agents) -> Opt
     still_reports.then(|| format!("{last} still reports it"))
 }
 
-/// Writes who has a pool. Returns an Event if the newest claim does not count.
+/// Records the owner of one pool. Returns an Event if the newest claim is rejected.
 async fn settle<S: Store>(
     store: &S,
     guid: &str,
@@ -202,15 +204,15 @@ async fn settle<S: Store>(
         Some(now) if now.ownership.tenure >= object.status.tenure => {
             give_to(store, object, now, reports).await?;
         }
-        // Another controller has seen a newer report than this one has yet.
+        // Another controller has already recorded a newer report than any that we have seen.
         Some(_) => {}
         None => leave_without_host(store, object).await?,
     }
     Ok(dispute)
 }
 
-/// Records the host of a pool. When that is a new one, the volumes and snapshots come first: if this is interrupted, the next
-/// controller finds the old number in the Pool, and goes on.
+/// Records the owner of a pool. After a move, the volumes and snapshots are updated before the Pool. If we are interrupted, the next
+/// controller then still finds the old tenure in the Pool, and finishes the job.
 async fn give_to<S: Store>(
     store: &S,
     mut object: Pool,
@@ -234,7 +236,7 @@ async fn give_to<S: Store>(
     write_status(store, object, status).await
 }
 
-/// Gives the volumes and snapshots of a pool to the host that has it. `earlier` are the hosts that may have had it before.
+/// Sets `ownerNode` of a pool's volumes and snapshots to the pool's new owner. `earlier` lists the possible previous owners.
 async fn reassign<S: Store>(
     store: &S,
     guid: &str,
@@ -247,7 +249,7 @@ async fn reassign<S: Store>(
         let spec = &volume.spec;
         let is_here = match &volume.status.pool_guid {
             Some(own) => own == guid,
-            // It was about to be created.
+            // The volume is not created yet and has no pool GUID, so match it by pool name and previous owner.
             None => spec.pool == *name && earlier.contains(&spec.owner_node),
         };
         is_here && spec.owner_node != *node
@@ -278,7 +280,7 @@ async fn write_all<T: Object>(
     Ok(())
 }
 
-/// Records that no host has the pool.
+/// Records that the pool currently has no owner.
 async fn leave_without_host<S: Store>(store: &S, object: Pool) -> Result<(), store::Error> {
     let status = PoolOwnership {
         node: String::new(),

@@ -1,4 +1,4 @@
-//! Who gets the volumes of a pool.
+//! Tests which storage host becomes the owner of a pool and its volumes.
 
 use super::*;
 use crate::model::pool::Importer;
@@ -24,7 +24,7 @@ fn first_is_up(is_up: bool) -> Agents {
     Agents::Leases([(FIRST.to_owned(), is_up)].into())
 }
 
-/// A store with the volume `here` in pool 7, which [`FIRST`] has, and the volume `elsewhere` in pool 8.
+/// A store with the volume `here` in pool 7, which [`FIRST`] owns, and the volume `elsewhere` in pool 8.
 struct Scene {
     store: Arc<DirStore>,
     _dir: tempfile::TempDir,
@@ -45,7 +45,7 @@ impl Scene {
         scene
     }
 
-    /// Returns the note of the Event, if there is one.
+    /// Updates the owner of pool 7 from these reports. Returns the note of the Event, if there is one.
     async fn settle(&self, hosts: &[StorageNode], agents: &Agents) -> Option<String> {
         let reports = reports_by_guid(hosts.iter()).remove("7");
         let settled = settle(&*self.store, "7", &reports.unwrap_or_default(), agents).await;
@@ -69,7 +69,7 @@ impl Scene {
 }
 
 #[tokio::test]
-async fn volumes_follow_their_pool_to_the_host_that_has_it_now() {
+async fn volumes_follow_their_pool_to_its_new_host() {
     let (scene, agents) = (Scene::new().await, Agents::without_leases());
     // The dead host still reports the pool.
     let both = [host(FIRST, 1), host("other", 2)];
@@ -78,7 +78,7 @@ async fn volumes_follow_their_pool_to_the_host_that_has_it_now() {
     assert_eq!(scene.owner("elsewhere").await, FIRST);
     let pool = scene.pool().await;
     assert_eq!([pool.spec.owner_node, pool.status.node], ["other"; 2]);
-    // Somebody wants it back. Until it moves, nothing changes that.
+    // An administrator asks to move the pool back. The controller must not overwrite that request while the pool has not moved.
     scene.change_spec(|s| s.owner_node = FIRST.into()).await;
     scene.settle(&[host("other", 2)], &agents).await;
     let mut pool = scene.pool().await;
@@ -97,7 +97,7 @@ async fn volumes_follow_their_pool_to_the_host_that_has_it_now() {
 }
 
 #[tokio::test]
-async fn a_host_gets_no_volumes_by_reporting_a_pool_that_its_host_still_reports() {
+async fn a_claim_is_rejected_while_the_current_owner_still_claims_the_pool() {
     let scene = Scene::new().await;
     let both = [host(FIRST, 1), host("other", 9)];
     for agents in [first_is_up(true), Agents::Unknown] {
@@ -107,7 +107,7 @@ async fn a_host_gets_no_volumes_by_reporting_a_pool_that_its_host_still_reports(
         let status = scene.pool().await.status;
         assert_eq!((status.node.as_str(), status.tenure), (FIRST, 1));
     }
-    // The pool is suspended there, say.
+    // The first host still lists the pool but no longer claims it, for example because the pool is suspended.
     let without_claim = [host(FIRST, 0), host("other", 9)];
     assert_eq!(scene.settle(&without_claim, &first_is_up(true)).await, None);
     assert_eq!(scene.owner("here").await, "other");
@@ -142,7 +142,7 @@ async fn a_volume_that_was_about_to_be_created_follows_a_pool_that_had_no_host()
 }
 
 #[tokio::test]
-async fn a_report_that_did_not_count_does_when_the_lease_of_the_last_host_runs_out() {
+async fn a_rejected_claim_is_accepted_once_the_old_owners_lease_expires() {
     let scene = Scene::new().await;
     let store = &scene.store;
     store.agents.send_replace(first_is_up(true));
@@ -155,8 +155,8 @@ async fn a_report_that_did_not_count_does_when_the_lease_of_the_last_host_runs_o
         store.storage_nodes().update_status(reported).await.unwrap();
     }
     let mut changes = store.pools().watch(None);
-    let mut wait_until = async |is_so: fn(&PoolOwnership) -> bool| {
-        while !is_so(&scene.pool().await.status) {
+    let mut wait_until = async |condition: fn(&PoolOwnership) -> bool| {
+        while !condition(&scene.pool().await.status) {
             let change = tokio::time::timeout(Duration::from_secs(20), changes.next());
             change.await.unwrap();
         }

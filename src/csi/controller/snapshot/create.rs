@@ -79,7 +79,7 @@ impl WantedSnapshot {
         }
         check_parameters(&request.parameters)?;
         Ok(Self {
-            // The prefix keeps it apart from the object of a single snapshot with the same name.
+            // The prefix avoids a collision with the object of a single snapshot that has the same name.
             object: names::handle_of(&format!("group/{}", request.name)),
             name: request.name.clone(),
             kind: SnapshotKind::Group,
@@ -87,7 +87,7 @@ impl WantedSnapshot {
         })
     }
 
-    /// Checks that the existing snapshot of this name is of the same kind and of the same volumes.
+    /// Checks that the existing snapshot with this name has the requested kind and source volumes.
     fn check_matches(&self, existing: &Snapshot) -> Result<(), Error> {
         let spec = &existing.spec;
         let members: Vec<_> = spec.members.iter().map(|m| m.volume_id.as_str()).collect();
@@ -161,7 +161,7 @@ fn describe_location(volume: &Volume) -> String {
     )
 }
 
-/// The part of the volume that a restore needs after the volume is deleted.
+/// Copies the properties of the volume that a restore needs, since the volume may be deleted by then.
 fn member_source(volume: &Volume) -> Result<MemberSpec, Error> {
     let (spec, status) = (&volume.spec, &volume.status);
     let has_its_filesystem =
@@ -188,7 +188,7 @@ fn incomplete(name: &str) -> Error {
 }
 
 impl<S: Store> Controller<S> {
-    /// Takes a snapshot, or finds it taken.
+    /// Takes a snapshot, or returns the existing one.
     pub(in crate::csi::controller) async fn create_snapshot(
         &self,
         wanted: WantedSnapshot,
@@ -203,7 +203,7 @@ impl<S: Store> Controller<S> {
         })
     }
 
-    /// Takes snapshots of several volumes at one moment, or finds them taken.
+    /// Takes an atomic snapshot of several volumes, or returns the existing one.
     pub(in crate::csi::controller) async fn create_group(
         &self,
         wanted: WantedSnapshot,
@@ -314,7 +314,7 @@ impl<S: Store> Controller<S> {
         }
         wanted.check_matches(&existing)?;
         for member in &existing.spec.members {
-            // A snapshot outlives its volume, and a later volume of the same name is a different one.
+            // A snapshot outlives its volume, so compare UIDs: a newer volume may have reused the name.
             let volume = within(deadline, self.store.volumes().get(&member.volume_id)).await?;
             if volume.is_some_and(|volume| volume.metadata.uid != member.volume_uid) {
                 return Err(Error::already_exists(format!(

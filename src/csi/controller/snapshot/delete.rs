@@ -1,5 +1,5 @@
-//! DeleteSnapshot and DeleteVolumeGroupSnapshot. A snapshot with clones can be deleted: the agent keeps its data
-//! until they are gone.
+//! DeleteSnapshot, DeleteVolumeGroupSnapshot and GetVolumeGroupSnapshot. A snapshot with clones can be deleted: the agent keeps its data
+//! until the clones are gone.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

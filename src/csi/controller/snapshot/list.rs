@@ -20,7 +20,7 @@ pub(in crate::csi::controller) struct Filter {
 }
 
 impl<S: Store> Controller<S> {
-    /// Lists the snapshots that are taken. Pending ones are left out (CSI, ListSnapshots).
+    /// Lists the snapshots that have been taken. Pending ones are left out (CSI, ListSnapshots).
     pub(in crate::csi::controller) async fn list_snapshots(
         &self,
         filter: Filter,
@@ -62,7 +62,7 @@ impl<S: Store> Controller<S> {
         })
     }
 
-    /// Returns one snapshot, also while it is pending.
+    /// Returns one snapshot, even if it is still pending.
     pub(in crate::csi::controller) async fn get_snapshot(
         &self,
         id: &str,

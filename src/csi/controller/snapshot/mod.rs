@@ -1,4 +1,4 @@
-//! Snapshots, single and in groups. One object in the store is a snapshot of one volume, or of several at one moment.
+//! Single snapshots and group snapshots. Each Snapshot object in the store covers either one volume, or several volumes atomically.
 
 mod create;
 mod delete;
@@ -23,7 +23,7 @@ fn is_ready(snapshot: &Snapshot) -> bool {
     snapshot.status.state == SnapshotState::Ready && !snapshot.is_deleting()
 }
 
-/// A snapshot that is not taken yet has no size, and the creation time of its object.
+/// Converts one member of a snapshot to CSI. Until the snapshot is taken, its size is 0, and its creation time is that of the object.
 fn member_to_csi(
     snapshot: &Snapshot,
     source: &MemberSpec,
@@ -62,7 +62,7 @@ fn group_to_csi(snapshot: &Snapshot) -> Result<csi::VolumeGroupSnapshot, Error> 
     let snapshots = members_to_csi(snapshot)?;
     Ok(csi::VolumeGroupSnapshot {
         group_snapshot_id: snapshot.metadata.name.clone(),
-        // All members are taken at one moment.
+        // All members are taken at the same time.
         creation_time: snapshots.first().and_then(|member| member.creation_time),
         ready_to_use: snapshots.iter().all(|member| member.ready_to_use),
         snapshots,

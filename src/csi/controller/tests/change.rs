@@ -21,7 +21,7 @@ impl Cluster {
         self.volume().await.unwrap().spec.tuning
     }
 
-    /// The agent answers once, to the current spec.
+    /// Makes the simulated agent answer the current spec once.
     async fn answer_once(&self, agent: Agent) {
         self.edit_status(|v| apply_change(v, agent)).await;
     }
@@ -151,17 +151,17 @@ async fn rule_09_an_expand_is_answered_once_its_size_was_read_back() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
-    let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
+    let timed_out = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "expanded");
     // The size alone is not enough: the agent must also confirm the generation.
     cluster
         .edit_status(|v| v.status.actual_capacity = Some(2 * GIB))
         .await;
-    let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
+    let timed_out = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "expanded");
     cluster.answer_once(Agent::Fails(reason::KERNEL)).await;
-    let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "ZFS says no");
+    let timed_out = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "ZFS says no");
     assert_eq!(
         cluster.volume().await.unwrap().spec.capacity,
         2 * GIB,
@@ -172,12 +172,12 @@ async fn rule_09_an_expand_is_answered_once_its_size_was_read_back() {
 }
 
 #[tokio::test]
-async fn a_stale_rejection_is_no_answer_to_the_next_call() {
+async fn a_stale_rejection_does_not_fail_the_next_call() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
-    let late = cluster.expand_by(5 * GIB, 0, short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
+    let timed_out = cluster.expand_by(5 * GIB, 0, short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "expanded");
     // The agent rejects the change after the call has timed out.
     cluster.answer_once(Agent::Fails(reason::NO_SPACE)).await;
     let generation = cluster.volume().await.unwrap().metadata.generation;
@@ -264,10 +264,10 @@ async fn a_stale_rejection_of_a_modify_does_not_fail_an_expand() {
     cluster.create_default().await;
     let before = cluster.tuning().await;
     cluster.set_agent(Agent::Silent);
-    let late = cluster
+    let timed_out = cluster
         .controller
         .modify("pvc-1", changes("compression", "zstd"), short_deadline());
-    assert_refused(late.await, ErrorKind::DeadlineExceeded, "modified");
+    assert_refused(timed_out.await, ErrorKind::DeadlineExceeded, "modified");
     cluster
         .answer_once(Agent::Fails(reason::BAD_PROPERTY))
         .await;
@@ -295,8 +295,8 @@ async fn a_change_that_succeeds_after_its_rejection_is_not_reverted() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
-    let late = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "expanded");
+    let timed_out = cluster.expand_by(2 * GIB, 0, short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "expanded");
     cluster.answer_once(Agent::Fails(reason::NO_SPACE)).await;
     let refused_then = cluster.volume().await.unwrap();
     cluster.answer_once(Agent::Succeeds).await;

@@ -142,11 +142,11 @@ async fn rule_02_a_volume_that_was_ready_is_not_deleted_after_an_error() {
 async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
     let cluster = Cluster::new(Agent::Silent);
     let wanted = WantedVolume::parse(&request()).unwrap();
-    let late = cluster
+    let timed_out = cluster
         .controller
         .create(wanted.clone(), short_deadline())
         .await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "storage0");
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "storage0");
     cluster
         .edit_status(|v| {
             v.status.conditions = vec![ready_is_false(reason::KERNEL, "the disk is slow")]
@@ -164,19 +164,19 @@ async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
     );
     cluster.edit_status(make_ready).await;
     let node0 = writer("node0");
-    let late = cluster
+    let timed_out = cluster
         .controller
         .publish("pvc-1", &node0, short_deadline())
         .await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "node0");
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "node0");
     cluster
         .edit_status(|v| v.status.published_initiators = vec![names::host_nqn("node0")])
         .await;
-    let late = cluster
+    let timed_out = cluster
         .controller
         .unpublish("pvc-1", Some("node0"), short_deadline())
         .await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "node0");
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "node0");
     cluster
         .edit_status(|v| v.status.published_initiators.clear())
         .await;

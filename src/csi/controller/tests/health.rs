@@ -7,7 +7,7 @@ use super::*;
 use crate::model::volume::reason;
 
 impl Cluster {
-    /// The statuses and reasons of ControllerGetVolumeHealth; asserts that ControllerListVolumeHealth has the same.
+    /// Returns the statuses and reasons from ControllerGetVolumeHealth, and asserts that ControllerListVolumeHealth reports the same.
     async fn health(&self) -> Vec<(Health, String)> {
         let one = self.controller.health("pvc-1", deadline()).await.unwrap();
         let one = one.volume_health.unwrap();

@@ -1,4 +1,4 @@
-//! New volumes while the agent of a storage host does not renew its Lease.
+//! Tests the placement of new volumes while a storage host is down, which means that its agent does not renew its Lease.
 
 use super::super::capacity::CapacityQuery;
 use super::*;
@@ -32,7 +32,7 @@ impl Cluster {
         agents.send_replace(Agents::Leases(leases.into()));
     }
 
-    /// Asks for `pvc-1` again, and asserts that the same object still waits for storage0.
+    /// Repeats CreateVolume for `pvc-1`, and asserts that the same object is still waiting for storage0.
     async fn assert_keeps_waiting(&self) {
         let before = self.volume().await.unwrap();
         assert_eq!(before.spec.owner_node, "storage0");
@@ -62,7 +62,7 @@ async fn a_host_that_is_down_gets_only_volumes_that_no_other_can_take() {
     cluster.create(&large("large")).await.unwrap();
     let placed = cluster.controller.store.volumes().get("large").await;
     assert_eq!(placed.unwrap().unwrap().spec.owner_node, "storage0");
-    // Its pool has been taken over, and is smaller than its last report says.
+    // storage1 takes over the pool of storage0, and reports less free space in it than storage0 last did.
     let taken_over = PoolStatus {
         tenure: 2,
         ..tank("1", GIB)
@@ -106,7 +106,7 @@ async fn a_volume_keeps_waiting_for_a_host_that_runs_or_whose_pool_was_taken_ove
 
 #[tokio::test]
 async fn rule_02_a_volume_that_may_have_data_is_not_made_again_on_another_host() {
-    // Its agent answers between the controller's look at it and the deletion.
+    // The agent answers after the controller has read the volume, but before the deletion.
     let cluster = Cluster::of_two_hosts().await;
     cluster.write_unanswered().await;
     let seen = cluster.volume().await.unwrap();
@@ -121,7 +121,7 @@ async fn rule_02_a_volume_that_may_have_data_is_not_made_again_on_another_host()
     cluster.create_default().await;
     assert_eq!(cluster.volume().await, ready);
 
-    // Its object was restored from a backup, without a status.
+    // The volume's object was restored from a backup, without a status.
     let cluster = Cluster::of_two_hosts().await;
     cluster.set_agent(Agent::Silent);
     let restored = Volume {

@@ -124,12 +124,12 @@ async fn snapshots_are_listed_by_volume_and_by_id() {
 }
 
 #[tokio::test]
-async fn a_pending_snapshot_can_be_got_but_is_not_listed() {
+async fn a_pending_snapshot_is_found_by_id_but_not_listed() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
-    let late = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "snapshot s");
+    let timed_out = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "snapshot s");
     assert_eq!(cluster.snapshots(None, None).await, [""; 0]);
     let pending = cluster.controller.get_snapshot("pvc-1@s", deadline()).await;
     let pending = pending.unwrap().snapshot.unwrap();
@@ -158,7 +158,7 @@ fn validate(
 }
 
 #[tokio::test]
-async fn validation_confirms_what_holds_and_names_what_does_not() {
+async fn validation_confirms_matching_requests_and_explains_mismatches() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster
         .create(&request_with_parameter("compression", "lz4"))

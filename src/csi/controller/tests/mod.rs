@@ -45,7 +45,7 @@ pub(super) const BLOCK: u64 = 16 << 10;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Agent {
     Succeeds,
-    /// With this reason in the condition.
+    /// Fails with this reason in the condition.
     Fails(&'static str),
     /// Does not answer: it is slow or not running.
     Silent,
@@ -166,7 +166,7 @@ impl Cluster {
         request: &csi::CreateVolumeRequest,
     ) -> Result<csi::Volume, Error> {
         let wanted = WantedVolume::parse(request)?;
-        // Boxed, as the server has them: a test with a dozen of these futures would fill its stack.
+        // Box the future, as the server does. A test with a dozen unboxed ones would overflow its stack.
         let answer = Box::pin(self.controller.create(wanted, deadline())).await?;
         Ok(answer.volume.unwrap())
     }
@@ -242,12 +242,12 @@ impl Cluster {
         Ok(answer.snapshot.unwrap())
     }
 
-    /// Leaves a volume that no agent has answered, as after a controller that has died.
+    /// Creates the object of `pvc-1` without an answer from the agent, like a CreateVolume that was interrupted. The agent stays `Silent`.
     pub(super) async fn write_unanswered(&self) {
         self.set_agent(Agent::Silent);
         let wanted = WantedVolume::parse(&request()).unwrap();
-        let late = self.controller.create(wanted, short_deadline()).await;
-        assert_refused(late, ErrorKind::DeadlineExceeded, "pvc-1");
+        let timed_out = self.controller.create(wanted, short_deadline()).await;
+        assert_refused(timed_out, ErrorKind::DeadlineExceeded, "pvc-1");
     }
 
     pub(super) async fn volume(&self) -> Option<Volume> {
@@ -279,13 +279,13 @@ pub(super) fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
-/// Long enough to write an object on a busy disk, so that the agent is what the call waits for.
+/// A deadline for calls that should time out while they wait for the agent. It leaves enough time to write an object to a busy disk.
 pub(super) fn short_deadline() -> Instant {
     Instant::now() + Duration::from_millis(1500)
 }
 
-/// Simulates the agent: makes new volumes ready, admits mapped nodes, fences the others, applies changed specs, and
-/// releases deleted volumes.
+/// Simulates the agent: makes new volumes ready, admits mapped nodes, fences the others, applies changed specs, and removes the finalizers
+/// of deleted volumes.
 async fn simulate_volumes(
     store: Arc<DirStore>,
     mut watch: Watch<Volume>,
@@ -324,7 +324,7 @@ async fn simulate_volumes(
     }
 }
 
-/// Answers a changed spec as the agent does once it has ZFS's answer.
+/// Writes the status that the agent would report after trying to apply a changed spec.
 pub(super) fn apply_change(volume: &mut Volume, agent: Agent) {
     let generation = volume.metadata.generation;
     let status = &mut volume.status;
@@ -416,7 +416,7 @@ pub(super) fn make_ready(volume: &mut Volume) {
     set_condition(&mut status.conditions, verdict, generation, &time::now());
 }
 
-/// A GUID of its own for each pool name.
+/// Derives a GUID from the pool's name.
 pub(super) fn guid_of(pool: &str) -> String {
     pool.bytes().map(u64::from).sum::<u64>().to_string()
 }

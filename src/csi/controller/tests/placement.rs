@@ -251,7 +251,7 @@ async fn a_reservation_holds_its_space_until_it_is_dropped() {
 }
 
 #[tokio::test]
-async fn capacity_is_the_space_that_volumes_can_really_have() {
+async fn capacity_reports_the_space_that_volumes_can_really_use() {
     let cluster = Cluster::new(Agent::Succeeds);
     let mut tank = pool("tank", 4 * GIB);
     tank.used = GIB;

@@ -92,7 +92,7 @@ async fn rule_04_a_node_that_is_not_fenced_yet_still_holds_the_volume() {
 async fn concurrent_publishes_to_two_nodes_admit_one_writer() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
-    // There is no volume lock here, as between two controllers.
+    // These calls bypass the volume lock, as if they ran on two controllers.
     let (one, other) = tokio::join!(cluster.publish("node0"), cluster.publish("node1"));
     assert!(one.is_ok() != other.is_ok(), "{one:?} {other:?}");
     assert_eq!(
@@ -295,7 +295,7 @@ async fn only_configured_consumers_get_volumes() {
         .expect("the owner is always allowed");
 }
 
-/// Publishes the volume to node0, and has direct attach adopt the admission.
+/// Publishes the volume to node0, and marks the admission as adopted by direct attach.
 async fn adopt(cluster: &Cluster, ending: bool) {
     cluster.create_default().await;
     cluster.publish("node0").await.unwrap();
@@ -311,7 +311,7 @@ async fn adopt(cluster: &Cluster, ending: bool) {
 }
 
 #[tokio::test]
-async fn rule_04_an_unpublish_fences_an_admission_of_direct_attach_only_if_that_is_off() {
+async fn rule_04_an_unpublish_fences_a_direct_admission_only_if_direct_attach_is_off() {
     for (cluster, stays) in [
         (Cluster::with_direct_attach(), true),
         (Cluster::new(Agent::Succeeds), false),

@@ -1,5 +1,5 @@
-//! Several controllers on one store. Each test interleaves two of them at the worst moment; the first variable is the
-//! controller that acts last.
+//! Tests of several controllers that share one store. Each test interleaves two controllers at the worst moment. The controller that is
+//! declared first acts last.
 
 use super::super::delete::check_unpublished;
 use super::super::wait::{delete_and_wait, delete_failed};
@@ -20,7 +20,7 @@ impl Cluster {
         }
     }
 
-    /// DeleteVolume from the point where it has read this state of the volume.
+    /// Runs the rest of a DeleteVolume that has already read the volume as `seen`.
     async fn delete_seen(&self, seen: Volume) -> Result<(), Error> {
         let volumes = self.controller.store.volumes();
         let mut watch = volumes.watch(Some("pvc-1"));
@@ -91,8 +91,8 @@ async fn rule_04_a_volume_that_another_controller_has_just_deleted_is_not_publis
     let mut watch = publishes.controller.store.volumes().watch(Some("pvc-1"));
     let deletes = publishes.second_controller();
     let seen = publishes.volume().await.unwrap();
-    let late = deletes.controller.delete("pvc-1", short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "not gone");
+    let timed_out = deletes.controller.delete("pvc-1", short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "not gone");
     let node0 = writer("node0");
     let mapped = publishes
         .controller

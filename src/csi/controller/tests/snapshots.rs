@@ -152,17 +152,17 @@ async fn rule_10_a_slow_snapshot_times_out_and_a_retry_finds_it() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
     cluster.set_agent(Agent::Silent);
-    let late = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "snapshot s");
+    let timed_out = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "snapshot s");
     let mut object = cluster.objects().await.remove(0);
     make_taken(&mut object);
     let snapshots = cluster.controller.store.snapshots();
     snapshots.update_status(object).await.unwrap();
     cluster.snapshot("s", "pvc-1").await.unwrap();
-    let late = cluster
+    let timed_out = cluster
         .controller
         .delete_snapshot(("pvc-1", "s"), short_deadline());
-    assert_refused(late.await, ErrorKind::DeadlineExceeded, "snapshot s");
+    assert_refused(timed_out.await, ErrorKind::DeadlineExceeded, "snapshot s");
     assert_refused(
         cluster.snapshot("s", "pvc-1").await,
         ErrorKind::Aborted,

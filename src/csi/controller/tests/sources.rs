@@ -138,11 +138,11 @@ async fn missing_sources_are_not_found() {
         );
     }
     cluster.set_agent(Agent::Silent);
-    let late = cluster
+    let timed_out = cluster
         .controller
         .delete_snapshot(("pvc-1", "snap-1"), short_deadline())
         .await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "snap-1");
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "snap-1");
     assert_refused(
         cluster.create(&copy(from_snapshot("pvc-1@snap-1"))).await,
         ErrorKind::NotFound,
@@ -160,10 +160,10 @@ async fn sources_that_are_not_ready_are_unavailable() {
         "pvc-1",
     );
     cluster.edit_status(make_ready).await;
-    let late = cluster
+    let timed_out = cluster
         .snapshot_by("snap-1", "pvc-1", short_deadline())
         .await;
-    assert_refused(late, ErrorKind::DeadlineExceeded, "storage0");
+    assert_refused(timed_out, ErrorKind::DeadlineExceeded, "storage0");
     assert_refused(
         cluster.create(&copy(from_snapshot("pvc-1@snap-1"))).await,
         ErrorKind::Unavailable,

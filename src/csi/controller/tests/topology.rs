@@ -190,7 +190,7 @@ async fn capacity_counts_only_reachable_pools() {
     }
 }
 
-/// A controller that is not configured for domains ignores those that agents report.
+/// A controller that is not configured for network domains ignores the domains that agents report.
 #[tokio::test]
 async fn in_a_flat_network_domains_are_ignored_and_requests_for_them_refused() {
     let cluster = Cluster::in_network(Agent::Succeeds, Topology::Flat);

@@ -1,4 +1,4 @@
-//! The metric that says what becomes of nodes that are not Ready.
+//! The `failover_nodes` metric, which counts the nodes that are not Ready by the policy's verdict on them.
 
 use std::fmt;
 

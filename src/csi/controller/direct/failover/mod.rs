@@ -1,7 +1,8 @@
-//! Failover by policy (`--failover-after`): deletes the pods of a dead node, so that its admissions end and are fenced.
+//! The failover policy (`--failover-after`). It gives up on a dead node: it deletes the node's pods, so that the node's admissions end and
+//! are fenced.
 //!
-//! Nothing is stored, and each step can be repeated. If this process dies after it has deleted the pods, the node still has its
-//! admissions, so the next controller gives it up again and fences them. A node that comes back in between releases them itself.
+//! Nothing is stored, and each step can be repeated. If this process dies after deleting the pods, the node is still admitted, so the next
+//! controller gives up on it again and fences it. If the node comes back in the meantime, it releases its volumes itself.
 
 mod metrics;
 mod pods;
@@ -27,7 +28,7 @@ use crate::model::event::failover as event;
 use crate::model::workload::{Deletion, PodRef};
 use crate::store::{Error, Store as _};
 
-/// How many pods are deleted at a time. A webhook can make that slow, so admissions have turns of their own.
+/// How many pods are deleted at a time. Deletions do not share this limit with admissions, because a webhook can make them slow.
 const PARALLEL_DELETIONS: usize = 16;
 
 /// The verdict on each node that is not Ready and has volumes.
@@ -41,24 +42,24 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// The least time in seconds. An idle NFS client sends something every 10 s, so nodes that fail together seem to have failed that
-    /// far apart. The last of them must be reported as silent before the first is given up.
+    /// The minimum of `--failover-after`, in seconds. An idle NFS client sends something only every 10 s, so nodes that fail together can
+    /// appear to fail up to 10 s apart. The agents must report the last of them as lost before we give up on the first.
     pub const LEAST_SECONDS: u64 = 30;
 
-    /// Gives a node up when it has been dead for this time.
+    /// Creates a policy that gives up on a node once it has been dead for `after`.
     pub fn after(after: Duration) -> Self {
         let verdicts = watch::Sender::default();
         Self { after, verdicts }
     }
 
-    /// Its state, for `/metrics`.
+    /// Returns a collector that reports the verdicts in `/metrics`.
     pub fn metrics(&self) -> impl Collector + use<> {
         FailoverMetrics(self.verdicts.subscribe())
     }
 
     /// Applies the policy for as long as the future runs.
     pub(super) async fn run(self, direct: Arc<DirectAttach>) {
-        // With a part of the view, a pod would seem to have fewer volumes than it has.
+        // Wait until the view is complete. In a partial view, some of a pod's volumes could be missing.
         drop(direct.is_complete.subscribe().wait_for(|is| *is).await);
         let task = Task {
             direct: direct.clone(),
@@ -76,8 +77,9 @@ struct Task {
     direct: Arc<DirectAttach>,
     failover: Failover,
     policy: Policy,
-    /// Each returns the uid of its pod. They run beside the looks, which must have no gap.
+    /// The running pod deletions, each of which returns its pod's UID. They run in the background, so that they never delay a poll.
     deletions: JoinSet<String>,
+    /// The UIDs of the pods that are being deleted.
     deleting: HashSet<String>,
     turns: Arc<Semaphore>,
 }
@@ -87,7 +89,7 @@ impl Task {
         let mut changes = self.direct.view_changes.subscribe();
         loop {
             let (nodes, begun) = (self.nodes(), Instant::now());
-            let verdicts = self.look(&nodes, begun).await.unwrap_or_else(|| {
+            let verdicts = self.poll(&nodes, begun).await.unwrap_or_else(|| {
                 self.policy.forget();
                 let absent = nodes.absent.keys().cloned();
                 absent.map(|node| (node, Verdict::Waiting)).collect()
@@ -112,26 +114,27 @@ impl Task {
         pods::nodes(&self.direct.lock().view)
     }
 
-    /// Reads the reports and judges; `None` if there is nothing to judge, or the API server does not answer.
+    /// Reads the agents' reports, and returns the verdict on each absent node; `None` if no node is absent, or the API server does not
+    /// answer.
     ///
-    /// It lists the Leases instead of watching them, since a watch does not tell that the API server is away.
-    async fn look(&mut self, nodes: &Nodes, begun: Instant) -> Option<Verdicts> {
+    /// It lists the Leases instead of watching them, because a watch does not show when the API server is unreachable.
+    async fn poll(&mut self, nodes: &Nodes, begun: Instant) -> Option<Verdicts> {
         if nodes.absent.is_empty() {
             return None;
         }
         let (store, policy) = (&self.direct.store, &mut self.policy);
-        let look = async {
+        let poll = async {
             let renewals = store.connection_reports().await?;
             let mut verdicts = policy.observe(nodes, renewals, (begun, Instant::now()));
             for (name, verdict) in verdicts.iter_mut().filter(|(_, v)| **v == Verdict::GivenUp) {
-                // The watch may have missed that the node is back.
+                // Read the Node again, because the watch may have missed that it is Ready again.
                 if !pods::is_still_absent(&nodes.absent[name], store.node(name).await?) {
                     *verdict = Verdict::Waiting;
                 }
             }
             Ok::<_, Error>(verdicts)
         };
-        let outcome = timeout_at((begun + LONGEST_GAP).into(), look).await.ok()?;
+        let outcome = timeout_at((begun + LONGEST_GAP).into(), poll).await.ok()?;
         let failed = |error: &Error| tracing::debug!(%error, "failover begins to count anew");
         outcome.inspect_err(failed).ok()
     }
@@ -143,15 +146,15 @@ impl Task {
         let lasts = |node: &String, given_up: &mut GivenUp| given_up.lasts(nodes.absent.get(node));
         state.given_up.retain(lasts);
         for (node, verdict) in &verdicts {
-            let is_news = before.get(node) != Some(verdict);
-            if is_news {
+            let is_new_verdict = before.get(node) != Some(verdict);
+            if is_new_verdict {
                 tracing::warn!(
                     node,
                     failover = verdict.name(),
                     "a node with volumes is not Ready"
                 );
             }
-            if is_news && *verdict == Verdict::Withheld {
+            if is_new_verdict && *verdict == Verdict::Withheld {
                 let most = policy::most_at_once(nodes.count);
                 let event = event::withheld(node, most, nodes.count);
                 direct.store.publish_event(event);
@@ -161,7 +164,7 @@ impl Task {
             }
             let earlier = state.given_up.remove(node);
             let plan = pods::plan(&state.view, node, earlier.as_ref());
-            for (pod, why) in plan.left.iter().filter(|_| is_news) {
+            for (pod, why) in plan.left.iter().filter(|_| is_new_verdict) {
                 direct.store.publish_event(event::skipped(pod, node, why));
             }
             for pod in plan.deleted {
@@ -185,7 +188,7 @@ impl Task {
     }
 }
 
-/// Deletes a pod by force, and returns its uid. If that fails, the next look finds the pod again.
+/// Force-deletes a pod unless its node is Ready again, and returns the pod's UID. A failed deletion is retried after the next poll.
 async fn delete(direct: Arc<DirectAttach>, pod: PodRef, node: String, after: Duration) -> String {
     let is_back = direct.lock().view.node(&node).is_some_and(|n| n.is_ready);
     if is_back {

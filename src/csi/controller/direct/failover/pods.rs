@@ -1,4 +1,5 @@
-//! Which nodes the policy has to judge, and what becomes of the pods and volumes of one that it has given up. Pure.
+//! Pure functions for failover. They find the nodes that are not Ready, and decide which pods to delete and which volumes to fence when the
+//! policy gives up on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use super::super::view::View;
 use super::policy::{Absent, Nodes};
 use crate::model::workload::{Node, Pod, PodRef};
 
-/// The nodes that have volumes over the network. A storage host cannot report that it has lost itself.
+/// Collects the nodes that use volumes over the network. Local volumes are ignored, since a storage host cannot report its own death.
 pub(super) fn nodes(view: &View) -> Nodes {
     if view.are_all_nodes_ready() {
         return Nodes::default();
@@ -29,26 +30,26 @@ pub(super) fn nodes(view: &View) -> Nodes {
     Nodes { count, absent }
 }
 
-/// Whether a Node that was just read has not been Ready since it was judged.
+/// Whether the freshly read `node` is still not Ready, and has not been Ready at any time since the verdict.
 pub(super) fn is_still_absent(judged: &Absent, node: Option<Node>) -> bool {
     node.is_some_and(|node| !node.is_ready && node.ready_changed == judged.episode)
 }
 
-/// What a node loses that is given up.
+/// The volumes and pods that failover takes away from a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in super::super) struct GivenUp {
-    /// [`Absent::episode`].
+    /// The [`Absent::episode`] in which the node was given up.
     episode: Option<i64>,
-    /// The volumes from which it is fenced once its pods are deleted.
+    /// The volumes from which the node is fenced once its pods are deleted.
     volumes: BTreeSet<String>,
-    /// The uids of the pods that it had when it was given up. A later one has never run there. Deleting it might never end: a
-    /// DaemonSet that tolerates everything makes it again.
+    /// The UIDs of the pods that were on the node when it was given up. Later pods are left alone. They have never run there, and deleting
+    /// them could loop forever, because a DaemonSet that tolerates all taints recreates its pod.
     pods: BTreeSet<String>,
 }
 
 impl GivenUp {
-    /// Whether this still holds. Pods that were deleted cannot be brought back, so their fence must follow even if a report is
-    /// missing or the node is heard again. Only a node that has been Ready since releases its volumes itself.
+    /// Whether the node is still given up. Deleted pods cannot be brought back, so the fence must follow even if a report is missing or a
+    /// storage host hears from the node again. Only if the node has been Ready in the meantime does it release its volumes itself.
     pub(super) fn lasts(&self, node: Option<&Absent>) -> bool {
         node.is_some_and(|node| node.episode == self.episode)
     }
@@ -58,7 +59,8 @@ impl GivenUp {
         self.volumes.contains(handle)
     }
 
-    /// Whether this pod of the node still keeps it from being fenced. A finalizer can keep a pod that was deleted by force.
+    /// Whether the fence still has to wait for the deletion of this pod. It does not wait for a force-deleted pod, which a finalizer may
+    /// keep in the API.
     pub(in super::super) fn waits_for(&self, pod: &Pod) -> bool {
         self.pods.contains(&pod.id.uid) && !pod.is_deleted_by_force
     }
@@ -69,11 +71,12 @@ pub(super) struct Plan {
     pub(super) given_up: GivenUp,
     /// The pods to delete by force.
     pub(super) deleted: Vec<PodRef>,
-    /// The pods with the driver's volumes that stay, and why.
+    /// The pods that use this driver's volumes but are not deleted, each with the reason.
     pub(super) left: Vec<(PodRef, String)>,
 }
 
-/// A pod is deleted only if the node is then fenced from all its volumes. Otherwise it could write beside its successor.
+/// Plans the failover of `node`. A pod is deleted only if the node can then be fenced from all of the pod's volumes. Otherwise the pod
+/// could keep writing alongside its replacement.
 pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
     let is_old = |pod: &&Pod| earlier.is_none_or(|earlier| earlier.pods.contains(&pod.id.uid));
     let all: Vec<&Pod> = view.pods_on(node).filter(is_old).collect();
@@ -81,10 +84,11 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
         let claims = pod.claims.iter();
         claims.filter_map(|c| view.volume_of_claim(c)).collect()
     };
-    let mut open: Vec<&Pod> = all.clone();
-    open.retain(|pod| !pod.is_deleted_by_force && !handles(pod).is_empty());
-    open.sort_by(|a, b| a.id.uid.cmp(&b.id.uid));
-    // The volumes that stay, each with a pod that keeps it.
+    let mut deletable: Vec<&Pod> = all.clone();
+    deletable.retain(|pod| !pod.is_deleted_by_force && !handles(pod).is_empty());
+    deletable.sort_by(|a, b| a.id.uid.cmp(&b.id.uid));
+    // The volumes that must not be fenced, each with a remaining pod that uses it. A pod that shares one of them must remain too, so repeat
+    // until no more pods are affected.
     let mut kept = BTreeMap::<&str, &PodRef>::new();
     let mut left = Vec::new();
     loop {
@@ -92,12 +96,12 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
             let keeper = handles(pod).into_iter().find_map(|h| kept.get(h))?;
             Some(format!("it shares a volume with pod {keeper}, which stays"))
         };
-        let mut each = open.iter().enumerate();
+        let mut each = deletable.iter().enumerate();
         let next = each.find_map(|(at, pod)| Some((at, obstacle(view, pod).or(shares(pod))?)));
         let Some((at, why)) = next else {
             break;
         };
-        let pod = open.remove(at);
+        let pod = deletable.remove(at);
         kept.extend(handles(pod).into_iter().map(|handle| (handle, &pod.id)));
         left.push((pod.id.clone(), why));
     }
@@ -111,12 +115,12 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
             volumes,
             pods,
         },
-        deleted: open.into_iter().map(|pod| pod.id.clone()).collect(),
+        deleted: deletable.into_iter().map(|pod| pod.id.clone()).collect(),
         left,
     }
 }
 
-/// Why the policy cannot take one of its volumes from the pod.
+/// Why the node cannot be fenced from all of this pod's volumes; `None` if it can.
 fn obstacle(view: &View, pod: &Pod) -> Option<String> {
     if pod.has_inline_storage {
         return Some("it has a volume of another driver".into());

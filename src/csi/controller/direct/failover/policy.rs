@@ -1,7 +1,8 @@
-//! Which nodes are given up. Pure.
+//! Decides which nodes the failover policy gives up on. Pure.
 //!
-//! It takes two witnesses: Kubernetes, for which the node is not Ready, and each of the node's storage hosts. All times are
-//! those of this process or of one agent; no two clocks are compared. Nothing is stored, so a controller that starts counts anew.
+//! Two sources must agree that a node is dead: Kubernetes must report it as not Ready, and each of its storage hosts must have lost contact
+//! with it. Every duration is measured by this process or by a single agent, so no two clocks are compared. Nothing is stored, so the
+//! timers start from zero when a controller starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,17 +10,17 @@ use std::time::{Duration, Instant};
 use crate::store::agents::RENEWAL_PERIOD;
 use crate::store::connections::{Renewal, Silences};
 
-/// How often the reports are read while a node is not Ready.
+/// How often the agents' reports are polled while a node is not Ready.
 pub(super) const LOOK_PERIOD: Duration = Duration::from_secs(2);
-/// With more time between two looks that have succeeded, the API server or this process was away.
+/// The longest gap between two successful polls. A longer gap means that the API server was unreachable or this process was paused.
 pub(super) const LONGEST_GAP: Duration = Duration::from_secs(6);
-/// How old a report may be: the next one is due, and is found by the look after it.
+/// The maximum age of a report: the time until the next one is due, plus the time for a poll to find it.
 const REPORT_LIFETIME: Duration = RENEWAL_PERIOD.saturating_add(LONGEST_GAP);
 
 /// A node that is not Ready, and has volumes over the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Absent {
-    /// Changes if the node was Ready in between.
+    /// Identifies this period of not being Ready: it is the time at which the Ready condition last changed.
     pub(super) episode: Option<i64>,
     /// The storage hosts of these volumes.
     pub(super) hosts: BTreeSet<String>,
@@ -33,14 +34,14 @@ pub(super) struct Nodes {
     pub(super) absent: BTreeMap<String, Absent>,
 }
 
-/// What becomes of an absent node.
+/// The policy's decision about an absent node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// It has not been absent for long enough.
     Waiting,
     /// One of its storage hosts has no fresh report.
     Unreported,
-    /// One of its storage hosts has heard from it within the time, or cannot tell.
+    /// One of its storage hosts has heard from it within `--failover-after`, or cannot tell.
     Connected,
     /// It would be given up, but too many nodes are in the same state.
     Withheld,
@@ -72,23 +73,23 @@ impl Verdict {
 #[derive(Debug)]
 struct Report {
     renewal: Renewal,
-    /// When the last look began that did not find it yet; `None` if it can be of any age.
+    /// The start of the last poll that did not yet find this report; `None` if the report's age is unknown.
     written_after: Option<Instant>,
 }
 
-/// What the controller has observed without a gap.
+/// The policy's state: what the controller has observed since its last gap in polling.
 #[derive(Debug)]
 pub(super) struct Policy {
     after: Duration,
-    /// When the last look began.
+    /// When the last poll began.
     last_look: Option<Instant>,
-    /// The episode of each absent node, and when it was first seen.
+    /// The episode of each absent node, and when we first saw that episode.
     absences: BTreeMap<String, (Option<i64>, Instant)>,
     reports: BTreeMap<String, Report>,
 }
 
 impl Policy {
-    /// Gives nodes up `after` this time.
+    /// Creates a policy that gives up on a node once it has been dead for `after`.
     pub(super) fn new(after: Duration) -> Self {
         Self {
             after,
@@ -98,12 +99,12 @@ impl Policy {
         }
     }
 
-    /// Begins to count anew. While the API server is away, no node can say that it is Ready again.
+    /// Resets all timers. Time without the API server must not be counted, because no node can report that it is Ready again.
     pub(super) fn forget(&mut self) {
         *self = Self::new(self.after);
     }
 
-    /// Takes note of a look at the agents' Leases that has begun at `begun` and ends `now`.
+    /// Records a poll of the agents' Leases that ran from `begun` to `now`, and returns the verdict on each absent node.
     pub(super) fn observe(
         &mut self,
         nodes: &Nodes,
@@ -133,14 +134,14 @@ impl Policy {
         self.judge(nodes, now)
     }
 
-    /// The first moment after `now` at which a node will have been absent for the whole time.
+    /// The next time after `now` at which a node will have been absent for `--failover-after`.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let deadlines = self.absences.values().map(|(_, since)| *since + self.after);
         deadlines.filter(|deadline| *deadline > now).min()
     }
 
     fn judge(&self, nodes: &Nodes, now: Instant) -> BTreeMap<String, Verdict> {
-        // Nodes that fail together reach their time some seconds apart, so those count too that have not reached it yet.
+        // Also count the nodes whose time is not up yet, because nodes that fail together time out a few seconds apart.
         let is_suspect = |(name, node): &(&String, &Absent)| {
             let mut reports = node.hosts.iter().filter_map(|host| self.fresh(host, now));
             reports.any(|silences| silences.of(name).is_some())
@@ -166,6 +167,7 @@ impl Policy {
             .collect()
     }
 
+    /// The storage host's report, if it is known to be recent enough.
     fn fresh(&self, host: &str, now: Instant) -> Option<&Silences> {
         let report = self.reports.get(host)?;
         let is_fresh = now.duration_since(report.written_after?) <= REPORT_LIFETIME;
@@ -173,8 +175,8 @@ impl Policy {
     }
 }
 
-/// How many of so many nodes may fail at once: one zone of three. If it is more, the fault is more likely in the network, and the
-/// others could not take all pods anyway.
+/// How many of `nodes` nodes may fail over at once: a third, as when one of three zones fails. If more fail, the fault is more likely in
+/// the network, and the remaining nodes could not run all the pods anyway.
 pub(super) fn most_at_once(nodes: usize) -> usize {
     nodes.div_ceil(3)
 }
@@ -190,7 +192,7 @@ mod tests {
     struct Cluster {
         policy: Policy,
         nodes: Nodes,
-        /// What each agent reports; one that is missing has stopped, and its last renewal stays.
+        /// What each agent reports. Removing an entry simulates a stopped agent, whose last renewal stays in its Lease.
         agents: BTreeMap<&'static str, Option<Vec<(&'static str, u64)>>>,
         leases: BTreeMap<String, Renewal>,
         begin: Instant,
@@ -198,7 +200,7 @@ mod tests {
     }
 
     impl Cluster {
-        /// One in which these nodes are absent, and both hosts have long lost them.
+        /// A cluster in which these nodes are absent, and both storage hosts lost contact with them long ago.
         fn without(absent: &[&'static str]) -> Self {
             let silent: Vec<_> = absent.iter().map(|node| (*node, 100)).collect();
             let mut cluster = Self {
@@ -224,7 +226,7 @@ mod tests {
             self.nodes.absent.insert(node.into(), absent);
         }
 
-        /// Looks now and for so many seconds. Returns the last verdict on `a`.
+        /// Polls now, and keeps polling for `seconds`. Returns the last verdict on node `a`.
         fn run(&mut self, seconds: u64) -> Verdict {
             let end = self.seconds + seconds;
             loop {
@@ -247,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_given_up_at_its_time_and_not_before() {
+    fn a_node_is_given_up_after_the_timeout_and_not_before() {
         let mut cluster = Cluster::without(&["a"]);
         assert_eq!(cluster.run(AFTER - 2), Waiting);
         let deadline = cluster.begin + Duration::from_secs(AFTER);
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_04_the_last_report_of_an_agent_that_has_stopped_does_not_count() {
+    fn rule_04_the_last_report_of_a_stopped_agent_is_ignored() {
         let mut cluster = Cluster::without(&["a"]);
         cluster.run(0);
         cluster.agents.remove("t");
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_04_the_time_begins_anew_after_an_outage_a_pause_and_a_moment_of_readiness() {
+    fn rule_04_the_timer_restarts_after_an_outage_a_pause_or_brief_readiness() {
         let breaks: [fn(&mut Cluster); 3] = [
             |cluster| cluster.policy.forget(),
             |cluster| cluster.seconds += 600,
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_nodes_not_even_the_first_is_given_up() {
+    fn no_node_is_given_up_if_too_many_fail_together() {
         assert_eq!(Cluster::without(&["a", "b"]).run(AFTER), GivenUp);
         let mut cluster = Cluster::without(&["a", "b", "c"]);
         cluster.nodes.absent.retain(|name, _| name == "a");

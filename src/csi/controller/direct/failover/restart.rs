@@ -1,4 +1,4 @@
-//! Restarts the pods of a volume that has lost its write cache: all their I/O fails (rule 14).
+//! Restarts the pods of a volume that has lost its write cache, because all their I/O fails (rule 14).
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -12,15 +12,16 @@ use crate::model::event::failover as event;
 use crate::model::workload::{Deletion, PodRef};
 use crate::store::Store as _;
 
-/// The time of the loss that was last dealt with, by volume. Pure.
+/// The timestamp of the last cache loss that was handled, by volume handle. Pure.
 #[derive(Debug, Default)]
 pub(super) struct Losses(HashMap<String, String>);
 
 impl Losses {
-    /// The pods to restart for the losses that are new, each with its volume.
+    /// Returns the pods to restart because of new losses, each with the handle of its volume.
     ///
-    /// The condition may outlast the restart, so a pod has to be older than the loss. That compares the clocks of the API server and
-    /// of a storage host that has just booted. So each loss is looked at only once: a wrong clock must not delete pod after pod.
+    /// The volume may still report the loss after the restart, so only pods that are older than the loss are restarted. That compares the
+    /// API server's clock with the clock of a storage host that has just booted. Each loss is therefore handled only once, so that a wrong
+    /// clock cannot make us delete one pod after another.
     pub(super) fn take_new(&mut self, view: &View) -> Vec<(PodRef, String)> {
         let before = std::mem::take(&mut self.0);
         let mut pods = Vec::new();
@@ -33,8 +34,8 @@ impl Losses {
                 continue;
             }
             for pod in view.users(handle).into_iter().map(|user| user.pod) {
-                let had_it = loss.writers.contains(&pod.node) && pod.created < loss.found;
-                if had_it && pod.has_controller && !pod.is_terminating {
+                let is_affected = loss.writers.contains(&pod.node) && pod.created < loss.found;
+                if is_affected && pod.has_controller && !pod.is_terminating {
                     pods.push((pod.id, handle.clone()));
                 }
             }

@@ -1,4 +1,4 @@
-//! What the policy makes of a view of the cluster. `policy.rs` has the tests of its times.
+//! Tests which pods and volumes failover selects in a given cluster. The tests of its timing are in `policy.rs`.
 
 use super::super::view::View;
 use super::pods::{self, Plan};
@@ -12,7 +12,7 @@ const BEFORE: &str = "2026-01-01T10:00:00Z";
 const FOUND: &str = "2026-01-01T11:00:00Z";
 const LATER: &str = "2026-01-01T12:00:00Z";
 
-/// Node `a` is not Ready, and `b` is. A volume, its PersistentVolume and its claim have one name.
+/// A cluster in which node `a` is not Ready, and node `b` is. Each volume has the same name as its PV and its PVC.
 struct Cluster(View);
 
 impl Cluster {
@@ -32,7 +32,7 @@ impl Cluster {
         self.0.apply(ClusterUpdate::Nodes(update));
     }
 
-    /// A volume of the host `s` to which `a` is admitted.
+    /// Adds a volume on storage host `s`, to which node `a` is admitted.
     fn volume(&mut self, name: &str, change: impl FnOnce(&mut VolumeSummary)) {
         let claim = Claim {
             volume: name.into(),
@@ -58,7 +58,7 @@ impl Cluster {
         }
     }
 
-    /// A pod on `a`.
+    /// Adds a pod on node `a`.
     fn pod(&mut self, name: &str, claims: &[&str], change: impl FnOnce(&mut Pod)) -> Pod {
         let claim = |key: &&str| PodClaim {
             key: (*key).into(),
@@ -83,14 +83,14 @@ impl Cluster {
     }
 }
 
-fn as_it_is<T>(_: &mut T) {}
+fn unchanged<T>(_: &mut T) {}
 
 fn deleted(plan: &Plan) -> Vec<&str> {
     plan.deleted.iter().map(|pod| pod.name.as_str()).collect()
 }
 
 #[test]
-fn every_host_of_a_node_is_asked_but_the_node_itself() {
+fn all_storage_hosts_of_a_node_are_consulted_except_the_node_itself() {
     let mut cluster = Cluster::new();
     cluster.volume("local", |v| v.host = "a".into());
     assert!(pods::nodes(&cluster.0).absent.is_empty());
@@ -119,23 +119,23 @@ fn every_host_of_a_node_is_asked_but_the_node_itself() {
 fn rule_04_a_pod_is_deleted_only_if_all_its_volumes_are_fenced() {
     let mut cluster = Cluster::new();
     for name in ["own", "orphan", "x", "y", "z", "beside-local"] {
-        cluster.volume(name, as_it_is);
+        cluster.volume(name, unchanged);
     }
     cluster.volume("local", |v| v.host = "a".into());
     cluster.volume("attached", |v| v.other_nodes = std::mem::take(&mut v.nodes));
     cluster.volume("unadmitted", |v| v.nodes.clear());
-    cluster.pod("1-shares-with-2", &["y", "z"], as_it_is);
-    cluster.pod("2-shares-with-3", &["x", "y"], as_it_is);
-    cluster.pod("3-has-another-driver", &["x", "foreign"], as_it_is);
-    cluster.pod("4-local", &["local", "beside-local"], as_it_is);
-    cluster.pod("5-attached", &["attached"], as_it_is);
-    cluster.volume("beside-inline", as_it_is);
+    cluster.pod("1-shares-with-2", &["y", "z"], unchanged);
+    cluster.pod("2-shares-with-3", &["x", "y"], unchanged);
+    cluster.pod("3-has-another-driver", &["x", "foreign"], unchanged);
+    cluster.pod("4-local", &["local", "beside-local"], unchanged);
+    cluster.pod("5-attached", &["attached"], unchanged);
+    cluster.volume("beside-inline", unchanged);
     cluster.pod("0-inline", &["beside-inline"], |pod| {
         pod.has_inline_storage = true
     });
-    cluster.pod("6-not-ours", &["foreign"], as_it_is);
+    cluster.pod("6-not-ours", &["foreign"], unchanged);
     cluster.pod("7-evicted", &["own"], |pod| pod.is_terminating = true);
-    cluster.pod("8-never-started", &["unadmitted"], as_it_is);
+    cluster.pod("8-never-started", &["unadmitted"], unchanged);
     cluster.pod("9-elsewhere", &["own"], |pod| pod.node = "b".into());
     let plan = pods::plan(&cluster.0, "a", None);
     assert_eq!(deleted(&plan), ["7-evicted", "8-never-started"]);
@@ -147,10 +147,10 @@ fn rule_04_a_pod_is_deleted_only_if_all_its_volumes_are_fenced() {
 }
 
 #[test]
-fn neither_a_finalizer_nor_a_pod_that_is_made_again_keeps_the_volume() {
+fn neither_a_finalizer_nor_a_recreated_pod_blocks_the_fence() {
     let mut cluster = Cluster::new();
-    cluster.volume("v", as_it_is);
-    let first = cluster.pod("first", &["v"], as_it_is);
+    cluster.volume("v", unchanged);
+    let first = cluster.pod("first", &["v"], unchanged);
     let plan = pods::plan(&cluster.0, "a", None);
     assert!(deleted(&plan) == ["first"] && plan.given_up.waits_for(&first));
     let retry = pods::plan(&cluster.0, "a", Some(&plan.given_up));
@@ -161,14 +161,14 @@ fn neither_a_finalizer_nor_a_pod_that_is_made_again_keeps_the_volume() {
     assert!(!plan.given_up.lasts(Some(&absent)));
 
     let first = cluster.pod("first", &["v"], |pod| pod.is_deleted_by_force = true);
-    let second = cluster.pod("second", &["v"], as_it_is);
+    let second = cluster.pod("second", &["v"], unchanged);
     let plan = pods::plan(&cluster.0, "a", Some(&plan.given_up));
     assert!(plan.deleted.is_empty() && plan.given_up.has_volume("v"));
     assert!(!plan.given_up.waits_for(&first) && !plan.given_up.waits_for(&second));
 }
 
 #[test]
-fn a_lost_write_cache_restarts_once_the_pods_that_had_it() {
+fn a_lost_write_cache_restarts_the_affected_pods_once() {
     let mut cluster = Cluster::new();
     let lose = |cluster: &mut Cluster, found: &str| {
         let (found, writers) = (found.into(), vec!["a".into()]);
@@ -179,8 +179,8 @@ fn a_lost_write_cache_restarts_once_the_pods_that_had_it() {
         pods.map(|(pod, _)| pod.name).collect()
     };
     let mut losses = Losses::default();
-    cluster.volume("v", as_it_is);
-    cluster.pod("old", &["v"], as_it_is);
+    cluster.volume("v", unchanged);
+    cluster.pod("old", &["v"], unchanged);
     cluster.pod("bare", &["v"], |pod| pod.has_controller = false);
     cluster.pod("reader", &["v"], |pod| pod.node = "b".into());
     assert_eq!(restarted(&mut losses, &cluster), [""; 0]);
@@ -188,7 +188,7 @@ fn a_lost_write_cache_restarts_once_the_pods_that_had_it() {
     assert_eq!(restarted(&mut losses, &cluster), ["old"]);
 
     cluster.pod("old", &["v"], |pod| pod.is_terminating = true);
-    cluster.pod("next", &["v"], as_it_is);
+    cluster.pod("next", &["v"], unchanged);
     let by_a_wrong_clock = restarted(&mut losses, &cluster);
     assert_eq!(by_a_wrong_clock, [""; 0]);
     cluster.pod("next", &["v"], |pod| pod.created = FOUND.into());

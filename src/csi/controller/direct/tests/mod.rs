@@ -1,4 +1,4 @@
-//! Tests of the view and the plan. `tests/k8s/claims/` has those with an API server and kernels.
+//! Tests of the view and the plan. The tests with an API server and real kernels are in `tests/k8s/claims/`.
 
 mod model;
 mod plans;
@@ -25,7 +25,7 @@ fn ready_volume() -> Volume {
     volume
 }
 
-/// What the agent does: it admits the nodes that are mapped, and fences all others.
+/// Simulates the agent: admits the nodes that are mapped, and fences all others.
 fn run_agent(volume: &mut Volume) {
     let mapped = volume.status.mapped_initiators.iter();
     volume.status.published_initiators = mapped.map(|m| m.initiator_id.clone()).collect();
@@ -61,7 +61,7 @@ fn source() -> PersistentVolume {
     }
 }
 
-/// These pods, and the nodes `a` and `b`, which are ready and connected.
+/// Facts with these pods, and with the nodes `a` and `b`, which are ready and connected.
 fn facts(pods: &[Pod]) -> Facts {
     let node = NodeFacts {
         object: Some(READY),

@@ -1,8 +1,8 @@
-//! The handshake in random orders: the real plan, in two replicas, with simulated nodes, kubelets and an agent.
+//! Randomized test of the direct-attach protocol. It runs the real plan in two replicas, with simulated nodes, kubelets and an agent.
 //!
-//! Everything that can lag does. A replica's pods are those of some time ago, and it never checks them against the API server. A
-//! write can come long after its read, messages wait in queues, and any process can die. kubelet mounts for pods that are gone, and
-//! may forget to unstage.
+//! Everything that can lag does. A replica's list of pods is stale, and the replica never checks it against the API server. A write can
+//! come long after its read, messages wait in queues, and any process can die. kubelet mounts volumes for pods that are gone, and may
+//! forget to unstage.
 
 use std::collections::VecDeque;
 
@@ -19,9 +19,9 @@ const NODES: [&str; 2] = ["a", "b"];
 #[derive(Default)]
 struct Replica {
     pods: Vec<Pod>,
-    /// The state that its task has read, with its version and the number of connections that there had been before.
+    /// The volume as the replica last read it, its version, and the highest possible connection number at that time.
     read: Option<(Volume, u64, u64)>,
-    /// What it is about to write.
+    /// The change that the replica is about to write.
     planned: Option<Change>,
 }
 
@@ -33,7 +33,7 @@ struct Connection {
     released: Option<String>,
     to_node: VecDeque<Option<Notice>>,
     to_controller: VecDeque<String>,
-    /// What the node has received last.
+    /// The last notice that the node has received.
     received: Option<Notice>,
 }
 
@@ -61,7 +61,7 @@ impl World {
         self.count
     }
 
-    /// What users and failures do.
+    /// Injects a random event: a pod is created or deleted, a connection breaks, a replica restarts, or kubelet mounts the volume.
     fn disturb(&mut self, random: &mut ChaCha8Rng) {
         let one = random.random_range(0..2);
         match random.random_range(0..6) {
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    fn calm_down(&mut self, random: &mut ChaCha8Rng, seed: u64) {
+    fn run_without_faults(&mut self, random: &mut ChaCha8Rng, seed: u64) {
         for _ in 0..1500 {
             self.step(random);
             self.check(seed);
@@ -238,7 +238,7 @@ fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission()
         }
         fences += world.fences;
 
-        world.calm_down(&mut random, seed);
+        world.run_without_faults(&mut random, seed);
         let has_pod = |node: &str| world.pods.iter().any(|pod| pod.node == node);
         let mut machines = NODES.into_iter().zip(&world.machines);
         let runs = machines.any(|(name, machine)| machine.is_published && has_pod(name));
@@ -249,7 +249,7 @@ fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission()
         );
 
         world.pods.clear();
-        world.calm_down(&mut random, seed);
+        world.run_without_faults(&mut random, seed);
         let status = &world.volume.status;
         let is_free = status.mapped_initiators.is_empty() && status.published_initiators.is_empty();
         assert!(is_free, "seed {seed}: an admission is left");

@@ -1,4 +1,4 @@
-//! Single decisions of the plan.
+//! Tests of individual decisions of the plan.
 
 use super::super::plan::{self, Change, FenceReason};
 use super::*;
@@ -6,7 +6,7 @@ use crate::csi::notice::Notice;
 use crate::model::access::AccessMode;
 use crate::model::volume::NamespaceAdmission;
 
-/// Makes all changes that are due, with an agent that answers at once.
+/// Applies all changes that are due, with an agent that responds at once.
 fn settle(volume: &mut Volume, facts: &Facts, new_id: &str) {
     while let Some(change) = plan::changes(volume, facts).first() {
         change.apply(volume, new_id.into());
@@ -71,7 +71,7 @@ fn rule_04_an_ending_admission_is_fenced_only_on_evidence() {
 }
 
 #[test]
-fn rule_04_the_node_of_a_live_pod_is_not_fenced_with_its_node_object() {
+fn rule_04_deleting_the_node_object_does_not_fence_a_live_pod() {
     let facts = with_a(facts(&[pod("db", "a")]), |a| {
         (a.object, a.is_connected) = (None, false);
     });
@@ -79,7 +79,7 @@ fn rule_04_the_node_of_a_live_pod_is_not_fenced_with_its_node_object() {
 }
 
 #[test]
-fn a_node_without_a_driver_is_not_admitted_nor_is_one_for_a_terminating_pod() {
+fn no_admission_for_an_unconnected_node_or_a_terminating_pod() {
     let unconnected = with_a(facts(&[pod("db", "a")]), |a| a.is_connected = false);
     let mut terminating = facts(&[pod("db", "a")]);
     terminating.users[0].pod.is_terminating = true;
@@ -89,7 +89,7 @@ fn a_node_without_a_driver_is_not_admitted_nor_is_one_for_a_terminating_pod() {
 }
 
 #[test]
-fn an_admission_of_controller_publish_volume_is_adopted_for_a_pod_and_else_left_alone() {
+fn an_admission_by_controller_publish_is_adopted_only_if_a_pod_uses_it() {
     let mut volume = ready_volume();
     volume.status.mapped_initiators = vec![conformance::initiator("a")];
     run_agent(&mut volume);
@@ -117,7 +117,7 @@ fn rule_05_a_pod_that_may_only_read_does_not_get_the_ending_admission_of_a_write
 }
 
 #[test]
-fn a_node_goes_on_over_the_network_when_the_pool_has_come_to_it() {
+fn a_node_keeps_using_the_network_after_the_pool_has_moved_to_it() {
     let (mut volume, facts) = (ready_volume(), facts(&[pod("db", "a")]));
     settle(&mut volume, &facts, "1");
     let host = &volume.status.published_initiators[0];

@@ -1,4 +1,4 @@
-//! Which pods count as users of a volume.
+//! Tests which pods the view reports as users of a volume.
 
 use super::super::view::View;
 use super::*;
@@ -33,7 +33,7 @@ fn users_after(update: ClusterUpdate) -> usize {
 }
 
 #[test]
-fn whichever_of_pod_claim_and_volume_comes_last_wakes_the_volume() {
+fn a_volume_is_reconciled_whether_its_pod_pvc_or_pv_arrives_last() {
     for first in 0..3 {
         let (mut view, mut updates) = (View::default(), updates());
         updates.rotate_left(first);
@@ -47,7 +47,7 @@ fn whichever_of_pod_claim_and_volume_comes_last_wakes_the_volume() {
 }
 
 #[test]
-fn a_new_claim_gives_no_access_to_the_retained_volume_of_an_old_one_with_its_name() {
+fn a_recreated_pvc_cannot_use_the_retained_pv_of_the_old_pvc() {
     let new = Claim {
         uid: "another".into(),
         ..claim()
@@ -56,7 +56,7 @@ fn a_new_claim_gives_no_access_to_the_retained_volume_of_an_old_one_with_its_nam
 }
 
 #[test]
-fn a_claim_gives_no_access_to_a_volume_that_it_names_but_that_is_bound_to_another() {
+fn a_pvc_cannot_use_a_pv_bound_to_another_pvc() {
     let others = PersistentVolume {
         claim: "bank/accounts".into(),
         ..source()
@@ -68,7 +68,7 @@ fn a_claim_gives_no_access_to_a_volume_that_it_names_but_that_is_bound_to_anothe
 }
 
 #[test]
-fn an_ephemeral_volume_is_only_that_of_the_pod_that_owns_its_claim() {
+fn only_the_pod_that_owns_the_pvc_can_use_an_ephemeral_volume() {
     let mut view = View::default();
     let mut ephemeral = pod("db", "a");
     ephemeral.claims[0].is_ephemeral = true;
