@@ -50,8 +50,8 @@ pub(crate) fn parse_if_present<T>(
     read_if_present(path)?.map(parse).transpose()
 }
 
-/// Refuses a device name that would lead out of its directory (rule 12 in docs/architecture.md), or
-/// that sysfs shows differently from `/dev`: it replaces a `/` in a name by `!`.
+/// Rejects a device name that would escape its directory (rule 12 in docs/architecture.md). Also rejects a name with `!`: sysfs shows a `/`
+/// as `!`, so such a device has a different name in `/dev`.
 pub(crate) fn check_name(name: &str) -> Result<&str, SysError> {
     if name.is_empty() || name.starts_with('.') || name.contains(['/', '!', '\0']) {
         return Err(SysError::new("open", format!("{name:?}"), Errno::EINVAL)
@@ -84,8 +84,7 @@ pub(crate) fn entries(dir: &Path) -> Result<Vec<String>, SysError> {
     }
 }
 
-/// Decodes a path in a table of `/proc`, which has each space, tab, newline and backslash as `\` and
-/// three octal digits.
+/// Decodes a path from a table in `/proc`, where each space, tab, newline and backslash is escaped as `\` and three octal digits.
 pub(crate) fn unescape_path(escaped: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut rest = escaped.as_bytes();
@@ -125,7 +124,7 @@ pub(crate) fn write_if_present(path: &Path, value: &str) -> Result<(), SysError>
     }
 }
 
-/// Like [`write()`], for a value that must not be in an error.
+/// Like [`write()`], but keeps the value out of the error message.
 pub(crate) fn write_secret(path: &Path, value: &str) -> Result<(), SysError> {
     let mut file = OpenOptions::new()
         .write(true)

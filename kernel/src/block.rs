@@ -1,5 +1,5 @@
-//! Block devices: size, read-only flag, the name of a zvol, and the way from a device number to its
-//! sysfs directory and device node.
+//! Block devices: their size and read-only flag, the dataset name of a zvol, and the lookup of a
+//! device's sysfs directory and device node by its number.
 //!
 //! Needs read access to the device nodes, and `CAP_SYS_ADMIN` to set the read-only flag and to
 //! flush. Nothing here changes the data on a device.
@@ -93,9 +93,9 @@ pub fn is_read_only(device: &File, path: &Path) -> Result<bool, SysError> {
         .map_err(|errno| SysError::new("ioctl(BLKROGET)", path.display(), errno))
 }
 
-/// Sets or clears the read-only flag of the device (`BLKROSET`), and returns the access that the
-/// kernel then reports: a device that is read-only by itself, as a zvol with `readonly=on` is,
-/// stays so. A filesystem that is already mounted for writing can go on writing.
+/// Sets or clears the read-only flag of the device (`BLKROSET`), and returns the access that the kernel then reports. A device that is
+/// inherently read-only, such as a zvol with `readonly=on`, stays read-only. A filesystem that is already mounted read-write can keep
+/// writing.
 pub fn set_access(device: &File, path: &Path, access: Access) -> Result<Access, SysError> {
     ioctl::set_read_only(device, access == Access::ReadOnly)
         .map_err(|errno| SysError::new("ioctl(BLKROSET)", path.display(), errno))?;
@@ -153,8 +153,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the device of exactly this node for reading, even when its path has come to name
-    /// another device.
+    /// Opens this node's device for reading, even if the path now refers to another device.
     pub fn open(&self) -> Result<File, SysError> {
         let path = format!("/proc/self/fd/{}", self.fd.as_raw_fd());
         open_with(Path::new(&path), libc::O_NONBLOCK)
@@ -176,9 +175,8 @@ const ERESTARTSYS: i32 = 512;
 /// Each attempt takes about a second.
 const OPEN_ATTEMPTS: usize = 30;
 
-/// The first open of a zvol needs the namespace lock of ZFS, and fails with `ERESTARTSYS` when it
-/// has not got the lock within a second (`zvol_open_timeout_ms`). So the open is repeated; `EAGAIN`
-/// when every attempt has failed.
+/// Retries an open that fails with `ERESTARTSYS`. The first open of a zvol needs the ZFS namespace lock, and fails that way if it cannot
+/// get the lock within a second (`zvol_open_timeout_ms`). Returns `EAGAIN` if every attempt fails.
 fn retry_open<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..OPEN_ATTEMPTS {
         match open() {
@@ -189,9 +187,8 @@ fn retry_open<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     Err(io::Error::from_raw_os_error(libc::EAGAIN))
 }
 
-/// Opens the node of a device below `dev`, which must be the devtmpfs of the kernel. The node is
-/// found by the device number and checked against it, because a name alone may belong to another
-/// device: then the error is `ESTALE`.
+/// Opens the node of device `id` in `dev`, which must be the kernel's devtmpfs. A name may be reused by another device, so the node's
+/// device number is checked. A mismatch fails with `ESTALE`.
 pub fn node(sys: &Path, dev: &Path, id: DevId) -> Result<Node, SysError> {
     let path = dev.join(check_name(&kernel_name(sys, id)?)?);
     let opened = OpenOptions::new()
@@ -224,7 +221,7 @@ pub fn zvol_name(device: &File, path: &Path) -> Result<String, SysError> {
     }
 }
 
-/// The number of the device node at `path` (`stat`); `ENOTBLK` for anything else.
+/// The device number of the node at `path` (`stat`); `ENOTBLK` if it is not a block device.
 pub fn dev_id(path: &Path) -> Result<DevId, SysError> {
     let metadata = fs::metadata(path).map_err(|e| SysError::io("stat", path, &e))?;
     if !metadata.file_type().is_block_device() {
@@ -337,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_that_zfs_gives_up_is_repeated_a_limited_number_of_times() {
+    fn an_open_that_fails_with_erestartsys_is_retried_a_limited_number_of_times() {
         let mut tries = 0;
         let mut busy_until = |calls: usize| {
             tries = 0;

@@ -1,5 +1,4 @@
-//! Whether a time service keeps the system clock right (`adjtimex(2)`). Reading this needs no
-//! capability.
+//! Checks whether a time service keeps the system clock synchronised (`adjtimex(2)`). This needs no capability.
 
 mod ffi;
 
@@ -30,7 +29,8 @@ mod tests {
         }
     }
 
-    /// The answer depends on the machine. A call that changed the clock would fail without `CAP_SYS_TIME`.
+    /// The result depends on the machine, so we only check that the call succeeds. Without `CAP_SYS_TIME`, it would fail if it tried to
+    /// change the clock.
     #[test]
     fn the_kernel_answers_a_query_of_the_clock_status() {
         assert_eq!(is_synchronised().err(), None);

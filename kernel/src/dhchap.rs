@@ -1,5 +1,5 @@
-//! Keys for NVMe in-band authentication (DH-HMAC-CHAP), in the text form that host and target of the
-//! kernel take (NVMe base spec 8.3.5.5.7, "Secret Representation").
+//! Keys for NVMe in-band authentication (DH-HMAC-CHAP), in the text format that the kernel's NVMe host and target accept (NVMe base spec
+//! 8.3.5.5.7, "Secret Representation").
 
 use std::fmt;
 
@@ -12,15 +12,15 @@ use zeroize::Zeroizing;
 pub struct DhchapKey(Zeroizing<String>);
 
 impl DhchapKey {
-    /// A key of these random or derived bytes, which the kernel uses as they are.
+    /// Makes a key from random or derived bytes. The kernel uses them without a transformation.
     pub fn new(bytes: &[u8; 32]) -> Self {
-        let mut checked = Zeroizing::new(bytes.to_vec());
-        checked.extend(crc32fast::hash(bytes).to_le_bytes());
-        let encoded = Zeroizing::new(BASE64_STANDARD.encode(&*checked));
+        let mut key_with_crc = Zeroizing::new(bytes.to_vec());
+        key_with_crc.extend(crc32fast::hash(bytes).to_le_bytes());
+        let encoded = Zeroizing::new(BASE64_STANDARD.encode(&*key_with_crc));
         Self(Zeroizing::new(format!("DHHC-1:00:{}:", *encoded)))
     }
 
-    /// The text of an attribute of the kernel; `None` if there is no key in it.
+    /// Takes the key from the text of a kernel attribute; `None` if the text is not a key.
     pub(crate) fn from_kernel(text: String) -> Option<Self> {
         let text = Zeroizing::new(text);
         text.starts_with("DHHC-1:").then_some(Self(text))
@@ -41,9 +41,9 @@ impl fmt::Debug for DhchapKey {
 /// The keys of one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhchapKeys {
-    /// With this one, the host proves who it is.
+    /// The key that authenticates the NVMe host.
     pub host: DhchapKey,
-    /// With this one, the target does; `None` if the host does not ask for it.
+    /// The key that authenticates the target; `None` if the host does not require that.
     pub target: Option<DhchapKey>,
 }
 

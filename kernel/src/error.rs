@@ -8,7 +8,7 @@ pub use nix::errno::Errno;
 
 /// One failed system call: which call, on what, and the errno.
 ///
-/// Display gives all three, so that an operator knows the next command to type:
+/// The message includes all three, so that an operator knows where to look:
 /// `write /sys/kernel/config/nvmet/…/enable: ENOENT (No such file or directory)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SysError {
@@ -18,7 +18,7 @@ pub struct SysError {
     pub subject: String,
     /// The error number.
     pub errno: Errno,
-    /// What the kernel or library added in words (fs-context log, libzfs description); may be empty.
+    /// Further explanation, such as the fs-context log or libzfs's description. May be empty.
     pub detail: String,
 }
 
@@ -33,7 +33,7 @@ impl SysError {
         }
     }
 
-    /// The error of `call` on `path`, with the errno out of an [`io::Error`] (`EIO` when it has none).
+    /// The error of `call` on `path`, with the errno of an [`io::Error`] (`EIO` when it has none).
     pub fn io(call: &'static str, path: &Path, error: &io::Error) -> Self {
         Self::new(call, path.display(), errno_of(error))
     }
@@ -47,7 +47,7 @@ impl SysError {
         Self::new(call, subject, errno_of(&error.into()))
     }
 
-    /// The same error with the kernel's or the library's own words added.
+    /// Adds an explanation, such as a message from the kernel or a library.
     #[must_use]
     pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
         self.detail = detail.into();

@@ -1,5 +1,5 @@
-//! Runs this program again as a short-lived process for work on secrets. All memory that such a
-//! process has used is gone with it: that of the libraries too, which keep copies.
+//! Runs this program as a short-lived child process to handle secrets. When the child exits, all its memory is discarded, including the
+//! copies of a secret that libraries keep.
 
 use std::io::{PipeReader, Read, Write};
 use std::os::fd::AsFd;
@@ -16,8 +16,8 @@ use crate::format::{FORK_LOCK, kill_with_parent};
 
 const PROGRAM: &str = "/proc/self/exe";
 
-/// Runs this program with this one argument, gives it `input`, and returns its output. It has no
-/// environment. The kernel kills it when this thread ends. At the deadline, the error is `ETIMEDOUT`.
+/// Runs this program with one argument and an empty environment, writes `input` to its stdin, and returns its stdout. The kernel kills the
+/// child if this thread exits. Fails with `ETIMEDOUT` at the deadline.
 #[expect(
     clippy::disallowed_methods,
     reason = "a process is the only memory that can be given back without a trace; it is never started on the publish path"
@@ -35,14 +35,14 @@ pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, S
         .stdout(writer);
     kill_with_parent(&mut command);
     let mut child = command.spawn().map_err(|e| failed("execve", &e))?;
-    // It holds the write end of the pipe. Without this, the read below would see no end.
+    // `command` holds the write end of the pipe. Close it, or the read below would never see EOF.
     drop(command);
     drop(no_exclusive_open);
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(input));
     let output = match read_until(reader, deadline) {
         Ok(output) => output,
         Err(errno) => {
-            end_in_background(child);
+            kill_and_reap_in_background(child);
             return Err(SysError::new("read", PROGRAM, errno)
                 .with_detail(format!("{argument} has not ended in time")));
         }
@@ -77,15 +77,15 @@ fn read_until(mut reader: PipeReader, deadline: Instant) -> Result<Vec<u8>, Errn
     }
 }
 
-/// Kills the process. It may hang in the kernel, so nobody waits for its end here.
-fn end_in_background(mut child: Child) {
-    // An error says that it has ended.
+/// Kills the child, and reaps it on another thread, because it may be stuck in the kernel.
+fn kill_and_reap_in_background(mut child: Child) {
+    // An error means that it has already exited.
     let _ = child.kill();
     std::thread::spawn(move || child.wait());
 }
 
-/// Keeps the memory of this process from the swap device, from core dumps and from other processes of
-/// its user. It needs `CAP_IPC_LOCK`, or a high `RLIMIT_MEMLOCK`.
+/// Keeps this process's memory out of swap and core dumps, and stops other processes of the same user from reading it. Needs
+/// `CAP_IPC_LOCK`, or a high `RLIMIT_MEMLOCK`.
 pub fn protect_memory() -> Result<(), SysError> {
     let subject = "memory";
     nix::sys::prctl::set_dumpable(false)

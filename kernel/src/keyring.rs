@@ -1,5 +1,5 @@
-//! Keys for NVMe/TCP with TLS. Host and target of the kernel search the keyring `.nvme` for the key of a connection, and
-//! `tlshd` makes the handshake with it (`drivers/nvme/common/keyring.c`).
+//! Manages the pre-shared keys for NVMe/TCP with TLS. The kernel's NVMe host and target look up a connection's key in the keyring `.nvme`,
+//! and `tlshd` uses it for the handshake (`drivers/nvme/common/keyring.c`).
 
 mod ffi;
 
@@ -16,10 +16,10 @@ use ffi::describe;
 
 /// The type of these keys in the kernel.
 const TYPE: &CStr = c"psk";
-/// The keys that the kernel knows, and their keyrings.
+/// Lists the kernel's keys and keyrings.
 const KEYS: &str = "/proc/keys";
 
-/// The serial number of the keyring; 0 before it was searched for. It changes when the module is loaded again.
+/// The cached serial number of the `.nvme` keyring; 0 before the first lookup. The number changes when the module is reloaded.
 static KEYRING: AtomicI32 = AtomicI32::new(0);
 
 /// A pre-shared key. It is never printed.
@@ -27,7 +27,7 @@ static KEYRING: AtomicI32 = AtomicI32::new(0);
 pub struct TlsKey(Zeroizing<[u8; 32]>);
 
 impl TlsKey {
-    /// A key of these random or derived bytes.
+    /// Makes a key from random or derived bytes.
     pub fn new(bytes: &[u8; 32]) -> Self {
         Self(Zeroizing::new(*bytes))
     }
@@ -39,17 +39,17 @@ impl fmt::Debug for TlsKey {
     }
 }
 
-/// Gives the kernel the key of a host for a subsystem, on either side of the connection.
+/// Adds the key for an NVMe host and a subsystem to the keyring. Both ends of the connection call this.
 pub fn add(host_nqn: &str, subsystem_nqn: &str, key: &TlsKey) -> Result<(), SysError> {
     let identity = identity(host_nqn, subsystem_nqn)?;
     in_keyring("add_key", |ring| ffi::add(ring, TYPE, &identity, &*key.0)).map(drop)
 }
 
-/// Takes the key back. Connections that were made with it go on. Does nothing when there is none.
+/// Removes the key, if it exists. Established connections keep working.
 pub fn remove(host_nqn: &str, subsystem_nqn: &str) -> Result<(), SysError> {
     let identity = identity(host_nqn, subsystem_nqn)?;
     let search = |keyring| ffi::search(keyring, TYPE, &identity);
-    // Only a thread that possesses the keyring finds these keys, so this one links to it first.
+    // A thread can only find these keys if it possesses the keyring, so first link the keyring to this thread.
     let removed = in_keyring("keyctl(KEYCTL_LINK)", ffi::link_to_thread)
         .and_then(|_| in_keyring("keyctl(KEYCTL_SEARCH)", search))
         .and_then(|key| in_keyring("keyctl(KEYCTL_UNLINK)", |ring| ffi::unlink(ring, key)));
@@ -70,7 +70,8 @@ fn identity(host_nqn: &str, subsystem_nqn: &str) -> Result<CString, SysError> {
     CString::new(text).map_err(|_| SysError::new("add_key", host_nqn, Errno::EINVAL))
 }
 
-/// Makes a call with the keyring's serial number, which is searched for again when it has changed.
+/// Calls `act` with the keyring's cached serial number. If the number is unknown or may be stale, looks it up and calls `act` with the
+/// result.
 fn in_keyring(
     call: &'static str,
     act: impl Fn(i32) -> Result<c_long, Errno>,
@@ -90,7 +91,7 @@ fn in_keyring(
 fn find_keyring() -> Result<i32, SysError> {
     let text = fs::read(KEYS).map_err(|e| SysError::io("read", KEYS.as_ref(), &e))?;
     let text = String::from_utf8_lossy(&text);
-    let mut named = find_in(&text);
+    let mut named = keyring_candidates(&text);
     let found = named.find(|serial| describe(*serial).is_some_and(|text| is_keyring(&text)));
     found.ok_or_else(|| {
         SysError::new("read", KEYS, Errno::ENOENT).with_detail(
@@ -99,20 +100,21 @@ fn find_keyring() -> Result<i32, SysError> {
     })
 }
 
-/// The serial numbers that the text of `/proc/keys` has for the keyring. There can be several: users name their keys as they
-/// like, also with line breaks, and such a name can look like the line of a keyring.
-fn find_in(keys: &str) -> impl Iterator<Item = i32> {
+/// The serial numbers of all lines in `/proc/keys` that look like the `.nvme` keyring. The caller must verify them: any user can fake such
+/// a line with a key name that contains a line break.
+fn keyring_candidates(keys: &str) -> impl Iterator<Item = i32> {
     let lines = keys.lines().map(|line| line.split_whitespace());
     lines.filter_map(|mut line| {
         let serial = line.next()?;
-        // Flags, uses, time-out, permissions, UID and GID are between.
+        // Skip the flags, usage count, timeout, permissions, UID and GID.
         (line.nth(6)? == "keyring" && line.next()? == ".nvme:")
             .then(|| i32::from_str_radix(serial, 16).ok())
             .flatten()
     })
 }
 
-/// Whether this describes the keyring. Users cannot make one whose name begins with a dot.
+/// Whether a `KEYCTL_DESCRIBE` text belongs to the `.nvme` keyring. It cannot be faked, because users cannot create a keyring whose name
+/// begins with a dot.
 fn is_keyring(description: &str) -> bool {
     let mut parts = description.splitn(5, ';');
     parts.next() == Some("keyring") && parts.nth(3) == Some(".nvme")
@@ -128,18 +130,18 @@ mod tests {
             153955ff I--Q---     1 perm 3b010000     0     0 psk       NVMe1R01 keyring .nvme: 32\n\
             1de0c4d2 I------     1 perm 1f0b0000     0     0 keyring   .builtin_trusted_keys: 3\n\
             24ecb223 I------     3 perm 1f1f0000     0     0 keyring   .nvme: empty\n";
-        assert_eq!(find_in(keys).collect::<Vec<_>>(), [0x24ec_b223]);
-        assert_eq!(find_in(&keys[..180]).next(), None);
+        assert_eq!(keyring_candidates(keys).collect::<Vec<_>>(), [0x24ec_b223]);
+        assert_eq!(keyring_candidates(&keys[..180]).next(), None);
         assert_eq!(format!("{:?}", TlsKey::new(&[7; 32])), "TlsKey");
     }
 
     #[test]
-    fn a_key_that_is_named_like_the_keyring_is_not_taken_for_it() {
+    fn a_key_named_like_the_keyring_is_not_mistaken_for_the_keyring() {
         let keys = "\
             11111111 I--Q---     1 perm 3f3f0000  1000  1000 user      a\n\
             22222222 I------     3 perm 1f1f0000     0     0 keyring   .nvme: 1: 1\n\
             33333333 I------     3 perm 1f1f0000     0     0 keyring   .nvme: empty\n";
-        let found: Vec<_> = find_in(keys).collect();
+        let found: Vec<_> = keyring_candidates(keys).collect();
         assert_eq!(found, [0x2222_2222, 0x3333_3333], "both are to be checked");
         assert!(is_keyring("keyring;0;0;1f1f0000;.nvme"));
         for other in [

@@ -1,10 +1,11 @@
-//! One module for each Linux interface that zvolt uses. Nothing here knows of CSI.
+//! One module for each Linux interface that zvolt uses. Nothing here knows about CSI.
 //!
-//! Every module but [`nvme::Discovery`] is blocking and synchronous: the caller decides on which thread
-//! it runs. One that works on files, such as those in `/sys`, takes their root directory as an
-//! argument, so that its logic can be tested on a plain directory; tests in virtual machines (the lab)
-//! run it against the real kernel. Modules share [`error::SysError`], [`attr`], [`block::DevId`] and the
-//! helpers in `ffi` and `netlink`, and depend on each other only where one is useless without the other.
+//! Everything except [`nvme::Discovery`] is synchronous and blocking, so the caller decides which
+//! thread it runs on. Modules that work on files, such as those in `/sys`, take the root directory as
+//! an argument, so that they can be tested on a plain directory. Tests in virtual machines (the lab)
+//! run them against the real kernel. Modules share [`error::SysError`], [`attr`], [`block::DevId`] and
+//! the helpers in `ffi` and `netlink`, and depend on each other only where one is useless without the
+//! other.
 
 pub mod attr;
 pub mod block;

@@ -18,12 +18,12 @@ pub fn is_present(sys: &Path, name: &str) -> bool {
     sys.join("module").join(name.replace('-', "_")).is_dir()
 }
 
-/// Asks the kernel to load a module, and returns when its modprobe has ended. Only [`is_present`]
-/// tells whether that has helped. The process needs `CAP_SYS_MODULE`.
+/// Asks the kernel to load a module, and returns when modprobe has exited. Call [`is_present`] to see
+/// whether it worked. The process needs `CAP_SYS_MODULE`.
 ///
-/// The kernel runs the modprobe of the host, with the host's modules and settings (modprobe.d(5)), so
-/// that a container needs none of them. It does so when a process asks for a network interface that
-/// does not exist, by the name of the module (`dev_load` in `net/core/dev_ioctl.c`).
+/// We look up a network interface that has the module's name. No such interface exists, so the kernel
+/// runs modprobe for that name (`dev_load` in `net/core/dev_ioctl.c`). It uses the host's modprobe,
+/// modules and settings (modprobe.d(5)), so a container needs none of them.
 pub fn request(name: &str) {
     if let Ok(socket) = socket(AddressFamily::UNIX, SocketType::DGRAM, None) {
         // It fails in any case, because there is no such interface.
@@ -49,7 +49,7 @@ pub fn release(proc: &Path) -> Result<String, SysError> {
 /// modules of its host.
 pub fn is_installed(modules: &Path, name: &str) -> Option<bool> {
     let Ok(loadable) = fs::read_to_string(modules.join("modules.dep")) else {
-        // Modules of other kernels only: an upgrade has removed those of the running one.
+        // If only other kernels have modules here, an upgrade has removed the running kernel's.
         let has_others = modules.parent()?.read_dir().ok()?.next().is_some();
         return has_others.then_some(false);
     };

@@ -1,15 +1,15 @@
-//! IP addresses and routes of this machine. For addresses: whether a server can listen on one, and
-//! notifications of new ones (`NETLINK_ROUTE`, rtnetlink(7), groups `RTNLGRP_IPV4_IFADDR` and
+//! IP addresses and routes of this machine. This file checks whether a server can listen on an address,
+//! and reports new addresses (`NETLINK_ROUTE`, rtnetlink(7), groups `RTNLGRP_IPV4_IFADDR` and
 //! `RTNLGRP_IPV6_IFADDR`).
 //!
-//! The NVMe target of the kernel can listen on an address only while an interface has it. `bind` is
-//! the best test for that: it takes local routes, duplicate address detection and
-//! `ip_nonlocal_bind` into account, as the `bind` of the target does. The netlink socket only tells
-//! when to try `bind` again. It must run in the network namespace of the host, and needs no capability.
+//! The kernel's NVMe target can only listen on an address that is assigned to an interface. We test
+//! that with `bind`, as the target does, which takes local routes, duplicate address detection and
+//! `ip_nonlocal_bind` into account. The netlink socket only tells us when to try `bind` again. This
+//! must run in the host's network namespace, and needs no capability.
 //!
-//! `blackhole` drops what the target sends from an address until its exports are ready, `route` looks
-//! up the route to an address, `echo` tests whether large packets arrive, and [`OwnAddress`] moves
-//! between machines. [`connections()`] lists TCP connections.
+//! `blackhole` drops the target's packets from an address until its exports are ready. `route` looks up
+//! the route to an address, and `echo` tests whether large packets arrive. [`OwnAddress`] is a floating
+//! IP address that moves between machines. [`connections()`] lists TCP connections.
 
 mod blackhole;
 pub(crate) mod connections;
@@ -56,8 +56,8 @@ pub fn can_listen(address: SocketAddr) -> Result<bool, SysError> {
     }
 }
 
-/// The addresses from which this machine can connect to others: those of interfaces that are up, without loopback and link-local
-/// ones. kube-proxy keeps the addresses of all services on an interface that is down.
+/// The addresses that this machine can use as the source of a connection. Skips loopback and link-local addresses. Also skips interfaces
+/// that are down, because kube-proxy assigns the addresses of all services to such an interface.
 pub fn source_addresses() -> Result<Vec<IpAddr>, SysError> {
     let listed = getifaddrs().map_err(|errno| SysError::new("getifaddrs", SUBJECT, errno))?;
     let up = listed.filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP));
@@ -76,7 +76,7 @@ pub fn source_addresses() -> Result<Vec<IpAddr>, SysError> {
 /// A notification about the addresses of this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressEvent {
-    /// An interface has got this address, or duplicate address detection has accepted it.
+    /// The address was added to an interface, or has passed duplicate address detection.
     Appeared(IpAddr),
     /// The kernel dropped notifications (`ENOBUFS`): any address may have appeared.
     Overrun,
@@ -98,7 +98,7 @@ impl AddressEvents {
             .map_err(|error| SysError::os("socket", SUBJECT, error))?;
         drop(entered);
         runtime.spawn(connection);
-        // Other processes can send to the socket too. The kernel's port number is 0.
+        // Other processes can send to the socket too, so accept only the kernel, whose port number is 0.
         let from_kernel = messages.filter(|(_, sender)| sender.port_number() == 0);
         let events = from_kernel.filter_map(|(message, _)| event_of(&message.payload));
         Ok(Self {
@@ -124,8 +124,8 @@ fn event_of(payload: &NetlinkPayload<RouteNetlinkMessage>) -> Option<AddressEven
     }
 }
 
-/// The address of this machine. That is `IFA_LOCAL`; where it is missing, as with IPv6 except on
-/// tunnels, it is `IFA_ADDRESS`.
+/// The local address in a message: `IFA_LOCAL` if it is present, and otherwise `IFA_ADDRESS`. IPv6 addresses have no `IFA_LOCAL`, except on
+/// tunnels.
 fn address_in(message: &AddressMessage) -> Option<IpAddr> {
     let attributes = message.attributes.iter();
     let local = attributes.clone().find_map(|attribute| match attribute {
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_new_address_is_an_event_and_it_is_that_of_this_machine() {
+    fn only_new_addresses_are_reported_and_the_local_one_is_preferred_to_the_peer() {
         let (here, peer): (IpAddr, IpAddr) =
             ("192.0.2.9".parse().unwrap(), "192.0.2.1".parse().unwrap());
         // As the kernel reports `ip address add 192.0.2.9/32 peer 192.0.2.1 dev lo`.

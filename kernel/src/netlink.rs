@@ -54,7 +54,7 @@ pub(crate) fn request(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
     message
 }
 
-/// The type and the body of the first message, and what follows it.
+/// Returns the type and body of the first message, and the remaining bytes.
 pub(crate) fn split_message(data: &[u8]) -> Option<(u16, &[u8], &[u8])> {
     let length = usize::try_from(u32::from_ne_bytes(bytes_at(data, 0)?)).ok()?;
     let kind = u16::from_ne_bytes(bytes_at(data, 4)?);
@@ -74,7 +74,7 @@ pub(crate) fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     }
 }
 
-/// What follows a message or an attribute of this length, which is padded to four bytes.
+/// Skips a message or attribute of this length, and its padding to a multiple of four bytes.
 fn after(data: &[u8], length: usize) -> &[u8] {
     data.get(length.next_multiple_of(4)..).unwrap_or_default()
 }

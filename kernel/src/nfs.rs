@@ -1,4 +1,4 @@
-//! Filesystems that this machine has mounted over NFS.
+//! The kernel's NFS client: lists its mounted filesystems and servers, and sets its client identifier.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,13 +18,13 @@ pub struct Mounted {
     pub id: [u8; 16],
 }
 
-/// All of them. One that was detached counts until its last data is written.
+/// All filesystems that are mounted over NFS. A lazily unmounted filesystem stays in the list until all its data is written.
 pub fn mounted(proc: &Path) -> Result<Vec<Mounted>, SysError> {
     let volumes = read_table(proc, "volumes")?;
     Ok(volumes.lines().filter_map(parse).collect())
 }
 
-/// Whether this machine has a client of the server with this address (`nfs_server_list_show`).
+/// Whether the kernel has an NFSv4 client for the server at this address (`nfs_server_list_show`).
 pub fn has_client(proc: &Path, server: IpAddr) -> Result<bool, SysError> {
     let digits = match server {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
@@ -45,8 +45,8 @@ fn read_table(proc: &Path, name: &str) -> Result<String, SysError> {
     }
 }
 
-/// Sets what distinguishes the next new NFS client of this machine from its others
-/// (`nfs4_get_uniquifier`). Nothing happens before the module `nfs` is loaded.
+/// Sets the string that makes the identity of the next new NFS client differ from this machine's other clients (`nfs4_get_uniquifier`).
+/// Does nothing if the module `nfs` is not loaded.
 pub fn set_client_identifier(sys: &Path, identifier: &str) -> Result<(), SysError> {
     attr::write_if_present(&sys.join("fs/nfs/net/nfs_client/identifier"), identifier)
 }

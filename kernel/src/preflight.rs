@@ -1,5 +1,5 @@
-//! What must be true of a machine before the driver serves on it (rule 13 in docs/architecture.md).
-//! Every finding says what to do.
+//! Checks that a machine meets the driver's requirements before it starts serving (rule 13 in docs/architecture.md). Every finding includes
+//! a remedy.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::ErrorKind;
@@ -24,8 +24,7 @@ pub enum Severity {
     Fault,
 }
 
-/// Something that is wrong with this machine. All findings of this module are faults: each keeps
-/// the driver from serving.
+/// A problem with this machine. The checks in this module report only faults, each of which stops the driver from serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// A stable name: `module.nvme_tcp`, `dev.private`, `propagation`, `fabrics`, `configfs`, …
@@ -71,7 +70,7 @@ impl Finding {
     }
 }
 
-/// The file trees to check. `Default` is those of the running machine.
+/// The directories to check. `Default` uses the running machine's.
 #[derive(Debug, Clone)]
 pub struct Roots {
     /// `/sys`.
@@ -147,13 +146,13 @@ pub fn agent(roots: &Roots) -> Vec<Finding> {
     findings
 }
 
-/// Has the kernel load the modules for NVMe that [`node`] finds missing. What is missing afterwards,
-/// [`node`] reports.
+/// Asks the kernel to load the missing NVMe modules of a node. If that fails, [`node`] reports the module as missing.
 pub fn load_node_modules(roots: &Roots) {
     load_missing(roots, &[NVME_TCP]);
 }
 
-/// The same for [`agent`]. It leaves ZFS to the host, which loads it before it imports its pools.
+/// Asks the kernel to load the missing NVMe modules that [`agent`] checks for. We do not load ZFS, because the host does so before it
+/// imports its pools.
 pub fn load_agent_modules(roots: &Roots) {
     load_missing(roots, &[NVMET, NVMET_TCP]);
 }
@@ -240,8 +239,7 @@ fn check_module(roots: &Roots, module: &Module) -> Option<Finding> {
     )
 }
 
-/// Opens the device as a connect does. Only the open shows whether the device rules of a container
-/// forbid it.
+/// Opens `/dev/nvme-fabrics` as a connect does. Only a real open shows whether a container's device rules forbid it.
 fn check_fabrics_device(roots: &Roots) -> Option<Finding> {
     let path = roots.dev.join("nvme-fabrics");
     let error = OpenOptions::new()
@@ -311,9 +309,8 @@ fn check_dev(roots: &Roots) -> Option<Finding> {
     ))
 }
 
-/// Creates the directory below which volumes are mounted, with the mode that kubelet gives it
-/// (0750), if that directory is [`KUBELET_DIR`]: a machine without kubelet needs it too. Any other
-/// directory was set by a person, and that it is missing may be a mistake.
+/// Creates the kubelet directory if it is the default, [`KUBELET_DIR`], with kubelet's own mode (0750). Volumes are mounted below it, so a
+/// machine without kubelet needs it too. We never create a custom directory, because a missing one may be a configuration mistake.
 pub fn make_kubelet_dir(kubelet_dir: &Path) -> Result<(), SysError> {
     make_default_dir(kubelet_dir, Path::new(KUBELET_DIR))
 }
@@ -387,7 +384,7 @@ mod tests {
 
     use super::*;
 
-    /// A machine with a single mount, on which both `/dev` and the kubelet directory are.
+    /// A fake machine with a single mount, which contains both `/dev` and the kubelet directory.
     struct Machine(tempfile::TempDir);
 
     fn mount_id(path: &Path) -> u64 {
@@ -586,7 +583,7 @@ mod tests {
             .with("sys/module/nvmet_tcp")
             .with("sys/kernel/config/nvmet")
             .with("dev/zfs");
-        // A built-in nvmet is in no list of modules.
+        // There is no `sys/module/nvmet`, as with a built-in nvmet. Its configfs tree is enough.
         assert_eq!(machine.agent(), Vec::<String>::new());
     }
 }

@@ -24,7 +24,7 @@ pub enum FsKind {
 }
 
 impl FsKind {
-    /// The name that the kernel has for it and that `fsopen` takes.
+    /// The kernel's name for the filesystem type, as passed to `fsopen`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",
@@ -44,8 +44,7 @@ pub struct Superblock {
     pub size_bytes: u64,
     /// ext4 `s_state` has `EXT4_ERROR_FS` set; always false on XFS.
     pub has_errors: bool,
-    /// The journal needs replay (ext4 `EXT4_FEATURE_INCOMPAT_RECOVER`); always false on XFS,
-    /// whose superblock does not tell.
+    /// The journal needs replay (ext4 `EXT4_FEATURE_INCOMPAT_RECOVER`); always false on XFS, whose superblock does not record this.
     pub needs_recovery: bool,
 }
 
@@ -107,15 +106,13 @@ const INCOMPAT_RECOVER: u32 = 0x4;
 const INCOMPAT_JOURNAL_DEV: u32 = 0x8;
 const INCOMPAT_EXTENTS: u32 = 0x40;
 const INCOMPAT_64BIT: u32 = 0x80;
-/// Not a feature that ext4 defines. It is set while [`crate::format`] is making the filesystem, so
-/// that no kernel mounts it.
+/// Our own flag, which ext4 does not define. It is set while [`crate::format`] is making the filesystem, so that no kernel mounts it.
 const INCOMPAT_UNFINISHED: u32 = 0x8000_0000;
 /// `s_state`.
 const ERROR_FS: u16 = 0x2;
 
-/// Whether there is a superblock of ext2, ext3 or ext4. An XFS with sectors of 512 bytes has a
-/// header of inodes in its place (`struct xfs_agi`), and a number in that may look like the magic
-/// of ext4.
+/// Whether there is an ext2, ext3 or ext4 superblock. An XFS with 512-byte sectors has its inode header (`struct xfs_agi`) at the same
+/// offset. We exclude that case, because an inode number in the header can look like the ext4 magic.
 fn has_ext_superblock(head: &[u8; 4096]) -> bool {
     let is_xfs_agi = has_bytes(head, 0, b"XFSB") && has_bytes(head, EXT_SUPERBLOCK, b"XAGI");
     le16(head, EXT_SUPERBLOCK + 56) == 0xEF53 && !is_xfs_agi
@@ -182,8 +179,8 @@ fn classify_xfs(head: &[u8; 4096]) -> Content {
     })
 }
 
-/// The filesystem that [`crate::format::make`] was making when it was interrupted, and its UUID.
-/// [`classify`] calls it foreign, and no kernel mounts it. Pure.
+/// If [`crate::format::make`] was interrupted, returns the type and UUID of the unfinished filesystem. [`classify`] reports such a device
+/// as foreign, and no kernel mounts it. Pure.
 pub fn find_unfinished_mkfs(head: &[u8; 4096]) -> Option<(FsKind, Uuid)> {
     if has_bytes(head, 0, b"XFSB") && head[XFS_IN_PROGRESS] != 0 {
         return Some((FsKind::Xfs, uuid_at(head, 32)));
@@ -194,7 +191,7 @@ pub fn find_unfinished_mkfs(head: &[u8; 4096]) -> Option<(FsKind, Uuid)> {
     None
 }
 
-/// The start of a device from before the first write of a mkfs until its last.
+/// The first 4 KiB that mark a device as being formatted. We write them before a mkfs starts, and its last write replaces them.
 pub(crate) fn unfinished_head(kind: FsKind, uuid: Uuid) -> [u8; 4096] {
     let mut head = [0; 4096];
     let mut put =
@@ -273,9 +270,8 @@ pub fn superblock(device: &File, path: &Path) -> Result<Content, SysError> {
 /// superblock or label in the first or the last MiB.
 const EDGE_BYTES: u64 = 1 << 20;
 
-/// Whether the device is provably blank: its first and last MiB could be read and contain only
-/// zeros. A device that cannot be read is an error and never "blank", and so is one without a size.
-/// The agent calls this before it formats. Works on a plain file too.
+/// Whether the device is provably blank: its first and last MiB could be read and contain only zeros. An unreadable or zero-sized device is
+/// an error, and is never reported as blank. The agent calls this before it formats. Works on a plain file too.
 pub fn is_blank(device: &File, path: &Path) -> Result<bool, SysError> {
     // lseek returns the size of a block device too (block/fops.c, blkdev_llseek).
     let size = rustix::fs::seek(device, rustix::fs::SeekFrom::End(0))
@@ -300,8 +296,8 @@ pub fn is_blank(device: &File, path: &Path) -> Result<bool, SysError> {
 /// How much of the start of an area [`find_data`] reads. DRBD's metadata takes 32 MiB for each TiB and peer.
 const SEARCHED_BYTES: u64 = 256 << 20;
 
-/// The offset of a byte that is not zero in the last MiB of `area`. md, DRBD, GPT and ZFS all have a superblock or label that close
-/// to the end of their device.
+/// The offset of the first non-zero byte in the last MiB of `area`. md, DRBD, GPT and ZFS all keep a superblock or label in the last MiB of
+/// their device.
 pub fn find_data_at_end(
     device: &File,
     path: &Path,
@@ -311,8 +307,8 @@ pub fn find_data_at_end(
     first_data(device, path, start..area.end)
 }
 
-/// The offset of a byte that is not zero in the first 256 MiB of `area`, or in its last MiB. If the area is what lies behind a
-/// filesystem, the former has what was at the end of the device before that was enlarged.
+/// The offset of the first non-zero byte in the first 256 MiB or the last MiB of `area`. If `area` is the space after a filesystem, its
+/// first 256 MiB cover whatever was at the end of the device before the device was enlarged.
 pub fn find_data(device: &File, path: &Path, area: Range<u64>) -> Result<Option<u64>, SysError> {
     let end = area.end.min(area.start.saturating_add(SEARCHED_BYTES));
     match first_data(device, path, area.start..end)? {

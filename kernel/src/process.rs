@@ -1,9 +1,9 @@
 //! Which processes use a device or a filesystem, from `/proc/<pid>` (`proc_pid_fd(5)`,
 //! `proc_pid_maps(5)`, `proc_pid_cgroup(5)`).
 //!
-//! Only the processes in the PID namespace of `proc` are visible. Needs `CAP_SYS_PTRACE`: a process
-//! that cannot be examined is an error and never counts as one that holds nothing. A process or
-//! descriptor that ends during the search holds nothing.
+//! Only the processes in the PID namespace of `proc` are visible. Needs `CAP_SYS_PTRACE`. If a process
+//! cannot be examined, we fail instead of assuming that it holds nothing. Processes that exit and
+//! descriptors that are closed during the search are skipped.
 
 use std::collections::HashMap;
 use std::fs;
@@ -60,9 +60,8 @@ pub fn sees_all_processes(proc: &Path) -> Result<bool, SysError> {
     Ok(namespace.as_os_str() == "pid:[4026531836]")
 }
 
-/// The processes, except this one, that have one of the block devices open, sorted. A device is
-/// recognised by its number, whatever the node is called. A process that only has a mapping of the
-/// device left is not found.
+/// The sorted IDs of the other processes that have one of the block devices open. Devices are matched by number and not by name. A process
+/// that has mapped the device and then closed it is not found.
 pub fn openers(proc: &Path, devices: &[DevId]) -> Result<Vec<u32>, SysError> {
     let mut found = Vec::new();
     for (pid, process) in other_processes(proc)? {
@@ -80,8 +79,8 @@ pub fn openers(proc: &Path, devices: &[DevId]) -> Result<Vec<u32>, SysError> {
 /// The processes, except this one, that hold one of the devices or a file on the filesystem of one
 /// of them. The cost grows with all open files and mappings of the machine.
 ///
-/// `namespaces` is the result of [`mount_namespaces`]. It identifies the device of a filesystem
-/// that only returns errors.
+/// `namespaces` is the result of [`mount_namespaces`]. If `statx` fails on a broken filesystem, we find
+/// its device there by the mount ID.
 pub fn holders(
     proc: &Path,
     devices: &[DevId],
@@ -145,8 +144,8 @@ pub fn mount_namespaces(proc: &Path) -> Result<Vec<MountNamespace>, SysError> {
         let Some(inode) = number.and_then(|n| n.parse().ok()) else {
             continue;
         };
-        // A process sees only the mounts below its root. A table without `/`, as of a process in a
-        // chroot or of a kernel thread, is replaced by a longer one.
+        // A process sees only the mounts below its root. So until we have a table that contains `/`, we keep the longest one. The table of
+        // a chrooted process or a kernel thread may lack `/`.
         let known = found.iter_mut().find(|namespace| namespace.inode == inode);
         let mut known_mounts = known.iter().flat_map(|namespace| &namespace.mounts);
         if known_mounts.any(|mount| mount.path == Path::new("/")) {
@@ -266,8 +265,8 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, SysError> {
     Ok(paths)
 }
 
-/// The text of a file, without the newline at its end. The kernel cuts the name of a process after 15 bytes, which may be
-/// within a character.
+/// The text of a file, without its final newline. Invalid UTF-8 is replaced, because the kernel truncates a process name to 15 bytes,
+/// possibly in the middle of a character.
 fn read_text(path: &Path) -> String {
     let text = fs::read(path).unwrap_or_default();
     String::from_utf8_lossy(text.strip_suffix(b"\n").unwrap_or(&text)).into_owned()

@@ -1,4 +1,5 @@
-//! Services of the host's systemd (systemd.unit(5), systemctl(1)), also from a container that is in the host's PID namespace.
+//! Installs and starts services in the host's systemd (systemd.unit(5), systemctl(1)). This also works from a container that shares the
+//! host's PID namespace.
 //!
 //! Units go to `/run/systemd/system`, and are gone after a reboot. Needs `CAP_SYS_PTRACE` to reach the host's root, and
 //! `CAP_SYS_CHROOT`.
@@ -25,7 +26,7 @@ pub fn is_running() -> bool {
     Path::new(HOST_ROOT).join(UNITS).is_dir()
 }
 
-/// Writes a unit file, unless it has this text. If it had another one, systemd reads its units again.
+/// Writes a unit file, unless it already has this content. If the file existed with other content, also runs `systemctl daemon-reload`.
 pub fn write_unit(name: &str, text: &str) -> Result<(), SysError> {
     let path = Path::new(HOST_ROOT).join(UNITS).join(name);
     match fs::read(&path) {
@@ -35,7 +36,7 @@ pub fn write_unit(name: &str, text: &str) -> Result<(), SysError> {
     }
 }
 
-/// Replaces a file in one step, so that systemd never finds half of it.
+/// Replaces a file atomically, so that systemd never reads a partial file.
 pub fn replace_file(path: &Path, text: &str) -> Result<(), SysError> {
     let partial = path.with_extension("partial");
     let replaced = fs::write(&partial, text).and_then(|()| fs::rename(&partial, path));
@@ -47,11 +48,11 @@ pub fn start(name: &str) -> Result<(), SysError> {
     systemctl(&["start", name])
 }
 
-/// Runs the host's own `systemctl`, which spares us a client of D-Bus for one call at each boot.
+/// Runs the host's own `systemctl`. We need it only once per boot, which does not justify a D-Bus client.
 fn systemctl(arguments: &[&str]) -> Result<(), SysError> {
     let subject = format!("systemctl {}", arguments.join(" "));
     let failed = |error: io::Error| SysError::os("execve", &subject, error);
-    // On a thread that ends afterwards, because its root directory changes.
+    // Use a throwaway thread, because `run_on_host` changes the thread's root directory.
     let ended = std::thread::scope(|scope| scope.spawn(|| run_on_host(arguments)).join());
     let output = ended
         .unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))

@@ -1,7 +1,8 @@
 //! What udevd has recorded about a device (libudev(3)).
 //!
-//! The driver finds its devices by the kernel's own events and sysfs, because udevd handles an event
-//! some milliseconds after the kernel sends it. Its records explain what udevd did with a device.
+//! The driver finds its devices through kernel uevents and sysfs, because udevd handles an event some
+//! milliseconds after the kernel sends it. We read udevd's records only to explain what it did with a
+//! device.
 
 use std::path::PathBuf;
 
@@ -27,7 +28,7 @@ pub fn links(disk: &str) -> Result<Option<Vec<PathBuf>>, SysError> {
     Ok(Some(links.split_whitespace().map(PathBuf::from).collect()))
 }
 
-/// Fails: a program without shared libraries has no libudev.
+/// Always fails, because a statically linked build has no libudev.
 #[cfg(target_env = "musl")]
 pub fn links(disk: &str) -> Result<Option<Vec<PathBuf>>, SysError> {
     Err(SysError::new("udev_new", disk, Errno::ENOSYS)

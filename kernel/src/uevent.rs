@@ -56,17 +56,16 @@ pub struct Uevent {
 pub enum Received {
     /// An event.
     Event(Uevent),
-    /// The kernel dropped events (`ENOBUFS`): state that is kept up to date by events must be read
-    /// anew.
+    /// The kernel dropped events (`ENOBUFS`). The caller must reread any state that it tracks through events.
     Overrun,
     /// The deadline came first.
     TimedOut,
 }
 
-/// Parses one datagram; `None` when it is not a kernel uevent, as messages of udevd are not.
+/// Parses one datagram; `None` when it is not a kernel uevent, for example a message from udevd.
 ///
-/// Bytes that are not UTF-8, as in names that hardware reports, are replaced and do not make the
-/// event invalid.
+/// Invalid UTF-8, for example in a name that hardware reports, is replaced and does not make the event
+/// invalid.
 pub fn parse(datagram: &[u8]) -> Option<Uevent> {
     let mut parts = datagram.strip_suffix(&[0])?.split(|&byte| byte == 0);
     let header = parts.next()?;

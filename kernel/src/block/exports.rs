@@ -1,6 +1,6 @@
-//! The block devices that the kernel's targets export: the namespaces of nvmet (`drivers/nvme/target/configfs.c`) and the
-//! backstores of LIO (`drivers/target/target_core_configfs.c`). Only configfs tells: nvmet and LIO's `fileio` open a device
-//! without exclusion, and no process has it open.
+//! Lists the block devices that the kernel's storage targets export: nvmet namespaces (`drivers/nvme/target/configfs.c`) and LIO backstores
+//! (`drivers/target/target_core_configfs.c`). These can only be found in configfs, because nvmet and LIO's `fileio` do not open a device
+//! exclusively, and no process has it open.
 
 use std::path::{Path, PathBuf};
 
@@ -8,16 +8,16 @@ use super::DevId;
 use crate::attr::{self, entries};
 use crate::error::SysError;
 
-/// How a target names what it exports.
+/// How a target identifies the device that it exports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Backing {
     /// By the number of the device.
     Number(DevId),
-    /// By the path that it has opened. The target keeps the device also when that path is gone.
+    /// By the path that it opened. The target keeps the device open even if that path is removed.
     Path(PathBuf),
 }
 
-/// Something that a target exports.
+/// An nvmet namespace or a LIO backstore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Export {
     /// `nvmet` or `LIO`.
@@ -44,7 +44,7 @@ pub fn exports(configfs: &Path) -> Result<Vec<Export>, SysError> {
     for adapter in folders(&configfs.join("target/core"))? {
         for folder in folders(&adapter)? {
             let info = read_if_enabled(&folder, "info")?;
-            let backing = info.as_deref().and_then(backing_in);
+            let backing = info.as_deref().and_then(parse_backing);
             found.extend(backing.map(|backing| Export {
                 target: "LIO",
                 folder,
@@ -67,9 +67,9 @@ fn read_if_enabled(folder: &Path, attribute: &str) -> Result<Option<String>, Sys
     }
 }
 
-/// What a backstore exports, from its `info`: `fileio` prints `File: PATH  Size: …`, and `iblock` `Major: 230 Minor: 0`. The
-/// attribute `udev_path` is only a note that a tool may leave.
-fn backing_in(info: &str) -> Option<Backing> {
+/// Parses a backstore's `info` attribute: `fileio` prints `File: PATH  Size: …`, and `iblock` prints `Major: 230 Minor: 0`. We do not use
+/// `udev_path`, because it is only an optional hint that tools set.
+fn parse_backing(info: &str) -> Option<Backing> {
     if let Some((_, rest)) = info.split_once(" File: ") {
         return Some(Backing::Path(rest.rsplit_once("  Size: ")?.0.into()));
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_enabled_in_either_target_is_listed() {
+    fn enabled_nvmet_namespaces_and_lio_backstores_are_listed() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(exports(root.path()).unwrap(), []);
         let put = |path: &str, text: &str| {

@@ -1,5 +1,5 @@
-//! What uses a block device as its storage: partitions, device-mapper tables (LVM, dm-crypt), md
-//! arrays, loop devices and swap. Read from sysfs and `/proc/swaps`; no device is opened.
+//! Finds the users of a block device: partitions, device-mapper tables (LVM, dm-crypt), md arrays, loop devices and swap. It reads sysfs
+//! and `/proc/swaps`, and opens no device.
 
 use std::path::{Path, PathBuf};
 
@@ -61,8 +61,7 @@ fn kind(device: &Path) -> Result<String, SysError> {
     })
 }
 
-/// Every loop device in use, with the path of its backing file as it was given when the device was
-/// set up.
+/// Every loop device in use, with the path of its backing file (`loop/backing_file` in sysfs).
 pub fn loops(sys: &Path) -> Result<Vec<(String, PathBuf)>, SysError> {
     let mut found = Vec::new();
     for name in list(sys, "loop")? {

@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     #[cfg(target_arch = "x86_64")]
-    fn the_numbers_are_those_of_the_headers() {
+    fn the_ioctl_numbers_match_the_c_headers() {
         assert_eq!(BLKGETSIZE64, 0x8008_1272);
         assert_eq!(BLKROGET, 0x125e);
         assert_eq!(BLKROSET, 0x125d);

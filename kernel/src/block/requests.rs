@@ -22,20 +22,18 @@ pub fn requests(sys: &Path, name: &str) -> Result<Option<Requests>, SysError> {
     let path = sys.join("class/block").join(check_name(name)?).join("stat");
     attr::parse_if_present(&path, |text| {
         let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
-        // Finished reads, writes, discards (at 11) and flushes (at 15). Kernels before 5.5 have no
-        // flushes.
+        // The fields with finished reads (0), writes (4), discards (11) and flushes (15). Kernels before 5.5 have no field for flushes.
         let finished = [0, 4, 11, 15].iter().filter_map(|at| numbers.get(*at));
         Some(Requests {
-            // Like the kernel's own counters, the sum begins again at 0.
+            // The sum wraps around, like the kernel's own counters.
             done: finished.fold(0, |sum: u64, n| sum.wrapping_add(*n)),
             in_flight: *numbers.get(8)?,
         })
     })
 }
 
-/// Sends a flush to the device, which makes it write its volatile cache to stable storage. Flushes
-/// that still wait in the device are not among the requests in flight that [`requests`] counts; this
-/// one ends after them. Blocks for as long as the device does not respond.
+/// Makes the device write its volatile cache to stable storage. This also waits for earlier flushes that are still pending, which
+/// [`requests`] does not count as in flight. Blocks for as long as the device does not respond.
 pub fn flush_write_cache(path: &Path) -> Result<(), SysError> {
     match super::open(path)?.sync_data() {
         // A read-only device has nothing to flush.

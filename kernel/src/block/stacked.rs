@@ -12,8 +12,7 @@ use crate::error::SysError;
 pub struct Stacked {
     /// Kernel name, `dm-0`.
     pub name: String,
-    /// The name (`vg0-root`) and the UUID (`LVM-…`, `mpath-…`, `CRYPT-…`) that device-mapper has
-    /// for it; both empty for any other kind of device.
+    /// Its device-mapper name (`vg0-root`) and UUID (`LVM-…`, `mpath-…`, `CRYPT-…`). Both are empty for any other kind of device.
     pub dm: (String, String),
     /// Kernel names of the whole disks below it.
     pub disks: Vec<String>,
@@ -46,8 +45,8 @@ pub fn stacked(sys: &Path) -> Result<Vec<Stacked>, SysError> {
     Ok(found)
 }
 
-/// The kernel names of the whole disks that have the data of a device, through all partitions and stacked devices. A disk with several
-/// paths has a name for each.
+/// The kernel names of the whole disks that store a device's data, found by following partitions and stacked devices. A multipath disk is
+/// listed once for each path.
 pub fn disks_below(sys: &Path, name: &str) -> Vec<String> {
     let Some(disk) = disk_of(&sys.join("class/block").join(name)) else {
         return Vec::new();
@@ -60,8 +59,8 @@ pub fn disks_below(sys: &Path, name: &str) -> Vec<String> {
     if disks.is_empty() { vec![disk] } else { disks }
 }
 
-/// The disk that a device is, or is a partition of. The sysfs directory of a partition is below
-/// that of its disk.
+/// The name of the parent disk if the device is a partition, and otherwise the device's own name. In sysfs, a partition is a subdirectory
+/// of its disk.
 fn disk_of(device: &Path) -> Option<String> {
     let directory = fs::canonicalize(device).ok()?;
     let disk = match directory.join("partition").exists() {

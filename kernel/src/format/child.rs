@@ -1,10 +1,10 @@
-//! Running `mkfs.xfs` and `e2fsck`: no library does their work.
+//! Runs `mkfs.xfs` and `e2fsck` as child processes, because no library can replace them.
 //!
-//! They run without a shell, without `PATH` and other environment variables, and with an absolute
-//! device path as the last argument. The kernel kills them when the agent ends. Otherwise, one that
-//! has not opened its device yet could write to it later, when a node uses the volume. Both open the
-//! device with `O_EXCL`. So while a killed one is still ending, the next one fails with "busy" and
-//! does not write to the device at the same time.
+//! They run without a shell, with an empty environment, and with an absolute device path as the last
+//! argument. The kernel kills them when the agent exits. Otherwise, a program that has not opened its
+//! device yet could write to it later, while a node uses the volume. Both programs open the device with
+//! `O_EXCL`. So if a killed run is still exiting, the next run fails with "busy" and cannot write at
+//! the same time.
 
 mod ffi;
 
@@ -31,7 +31,7 @@ pub(super) struct Program {
     pub(super) paths: [&'static str; 2],
 }
 
-/// The exit status of a program and the end of its output, on one line.
+/// The exit status of a program, and the tail of its output joined into one line.
 #[derive(Debug)]
 pub(super) struct ProgramOutput {
     pub(super) status: ExitStatus,
@@ -39,7 +39,7 @@ pub(super) struct ProgramOutput {
 }
 
 impl Program {
-    /// Runs the program on `device` and waits for its end.
+    /// Runs the program on `device` and waits for it to exit.
     pub(super) fn run(self, arguments: &[String], device: &Path) -> Result<ProgramOutput, Error> {
         run(self.name, &self.path()?, arguments, Some(device))
     }
@@ -92,7 +92,7 @@ fn run(
         .stderr(stderr);
     kill_with_parent(&mut command);
     let mut child = command.spawn().map_err(|e| failed("execve", e))?;
-    // It holds the write ends of the pipe. Without this, the read below would see no end.
+    // `command` holds the write ends of the pipe. Close them, or the read below would never see EOF.
     drop(command);
     drop(no_exclusive_open);
     let text = read_tail(reader);
@@ -125,8 +125,8 @@ mod tests {
 
     use super::*;
 
-    /// A script cannot be executed (ETXTBSY) while a child that another test has just forked has it
-    /// open for writing.
+    /// Serialises the tests. A child that another test has just forked may still have our script open for writing, and then executing the
+    /// script fails with `ETXTBSY`.
     static ONE_AT_A_TIME: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
     fn script(dir: &Path, body: &str) -> PathBuf {

@@ -1,11 +1,11 @@
 //! Making an ext4 with libext2fs. The calls are in the order of `misc/mke2fs.c` in e2fsprogs,
 //! because each depends on fields that earlier ones set.
 //!
-//! The journal is not zeroed. On a device that holds only zeros, neither are the inode tables. They
-//! take 1/64 of the device, and the kernel (`ext4lazyinit`) would otherwise write them after the
-//! first mount, while the first pod starts. Both are safe here: the device is a zvol that only a
-//! mkfs has ever written to, and the checksums of the group descriptors cover which inodes were
-//! never used.
+//! By default, the journal is not zeroed. If the device contains only zeros, the inode tables are
+//! marked as zeroed without being written. They take 1/64 of the device, and the kernel
+//! (`ext4lazyinit`) would otherwise write them after the first mount, while the first pod starts. Both
+//! shortcuts are safe here: the device is a zvol that only a mkfs has ever written to, and the
+//! checksummed group descriptors record which inodes were never used.
 
 use std::path::Path;
 
@@ -76,8 +76,7 @@ const CRC32C: u8 = 1;
 const BAD_BLOCKS_INODE: u32 = 1;
 const ROOT_INODE: u32 = 2;
 
-/// Refuses options for which the library would make a broken filesystem, or one with other
-/// properties.
+/// Rejects options with which the library would make a broken filesystem, or one that differs from the request.
 pub(super) fn check(options: &Ext4Options, device: &Path) -> Result<(), SysError> {
     let size = options.inode_size;
     let bad = |what: &str| {
@@ -115,8 +114,8 @@ pub(super) fn make(
     let first = u64::from(fs.superblock().get_u32(field::FIRST_DATA_BLOCK));
     let used = fs.used_blocks(first, blocks - 1)?;
     write_inode_tables(&mut fs, options, old_content)?;
-    // There is no lost+found, because programs that need an empty directory, such as initdb, then
-    // accept the root of the volume. e2fsck creates lost+found when it needs it.
+    // We create no lost+found, so that programs that need an empty directory, such as initdb, accept the root of the volume. e2fsck creates
+    // lost+found when it needs it.
     fs.make_root(ROOT_INODE)?;
     reserve_inodes(&mut fs)?;
     fs.create_resize_inode()?;
@@ -124,12 +123,12 @@ pub(super) fn make(
     if options.journal {
         // If the filesystem is too small for a journal, the library reports that itself.
         journal = fs.default_journal_blocks(blocks).unwrap_or(0);
-        // Only one thread writes zeros at a time, so a new zvol would wait for a pool that hangs.
+        // Do not zero the journal on a device that is all zeros. Zeroing takes a global lock, so a hung pool would block the formatting of
+        // new zvols in other pools.
         let needs_zeros = options.eager_journal && old_content != OldContent::Zeros;
         fs.add_journal(journal, needs_zeros)?;
     }
-    // Stored here because the kernel would otherwise compute it at every mount, by reading every
-    // group.
+    // Store the overhead in the superblock. Otherwise the kernel would read every group to compute it at each mount.
     let overhead = used + u64::from(journal) + first;
     let overhead = u32::try_from(overhead).unwrap_or(0);
     fs.superblock()
@@ -219,8 +218,8 @@ fn set_superblock_fields(fs: &mut Filesystem, options: &Ext4Options, uuid: Uuid,
     fs.init_checksum_seed();
 }
 
-/// Zeroes the blocks of the inode tables, either those in use or all, unless the device holds zeros
-/// anyway. Then writes the reserved inodes, whose checksums are always verified.
+/// Zeroes the inode tables: all their blocks with `eager_tables`, otherwise only the blocks in use, and none if the device is all zeros.
+/// Then writes the reserved inodes, because their checksums are always verified.
 fn write_inode_tables(
     fs: &mut Filesystem,
     options: &Ext4Options,

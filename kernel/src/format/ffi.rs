@@ -1,12 +1,12 @@
 //! libext2fs and libcom_err, loaded at run time: `ext2fs/ext2fs.h` of e2fsprogs 1.45 and later.
 //!
-//! A node that never formats works without them. Every wrapper turns an `errcode_t` into
-//! [`Error::Ext2`] with the message of the library.
+//! A node that never formats does not need these libraries. Every wrapper turns an `errcode_t` into
+//! [`Error::Ext2`] with the library's message, or into a `SysError` if it is an errno.
 //!
-//! Threads share two things beside their handles: the error table of the library, which is set up
-//! once, and the buffer of zeros in `ext2fs_zero_blocks2`, which [`ZEROING`] protects. The library
-//! only uses that buffer when `fallocate(FALLOC_FL_ZERO_RANGE)` fails, as with an I/O error.
-//! Versions before 1.45 use it for every block device, and are refused.
+//! Each thread has its own handle, but all threads share two things: the library's error table, which
+//! is set up once, and the buffer of zeros in `ext2fs_zero_blocks2`, which [`ZEROING`] protects. The
+//! library only uses that buffer when `fallocate(FALLOC_FL_ZERO_RANGE)` fails, for example after an I/O
+//! error. Versions before 1.45 use it for every block device, so we reject them.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_long, c_uint, c_ulong, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -35,8 +35,8 @@ const MKJOURNAL_LAZYINIT: c_int = 0x2;
 /// `EXT2_BG_INODE_ZEROED`.
 const INODE_ZEROED: u16 = 0x4;
 
-/// Held by calls that write blocks of zeros. The library enlarges its buffer for them by `realloc`,
-/// while another thread may still write from it.
+/// Serialises the calls that write zeros. The library grows its shared buffer of zeros with `realloc`, which must not happen while another
+/// thread writes from it.
 static ZEROING: Mutex<()> = Mutex::new(());
 
 /// `struct ext2_super_block` in native byte order, as the library keeps it in memory.
@@ -260,30 +260,30 @@ impl Filesystem {
 
     /// The first block of the inode table of a group.
     pub(super) fn inode_table(&self, group: u32) -> u64 {
-        // SAFETY: the handle is live, and the caller counts below `groups`.
+        // SAFETY: the handle is live, and the caller passes a `group` below `self.groups()`.
         unsafe { (self.api.lib.ext2fs_inode_table_loc)(self.raw(), group) }
     }
 
     /// The number of inodes at the end of the table of a group that were never used.
     pub(super) fn unused_inodes(&self, group: u32) -> u32 {
-        // SAFETY: the handle is live, and the caller counts below `groups`.
+        // SAFETY: the handle is live, and the caller passes a `group` below `self.groups()`.
         unsafe { (self.api.lib.ext2fs_bg_itable_unused)(self.raw(), group) }
     }
 
     /// Marks the inode table of a group as zeroed, so that the kernel does not zero it.
     pub(super) fn mark_table_zeroed(&mut self, group: u32) {
-        // SAFETY: the handle is live, and the caller counts below `groups`.
+        // SAFETY: the handle is live, and the caller passes a `group` below `self.groups()`.
         unsafe { (self.api.lib.ext2fs_bg_flags_set)(self.raw(), group, INODE_ZEROED) };
         // SAFETY: as above.
         unsafe { (self.api.lib.ext2fs_group_desc_csum_set)(self.raw(), group) };
     }
 
-    /// Writes zeros to `count` blocks from `first` on.
+    /// Writes zeros to `count` blocks, starting at `first`.
     pub(super) fn zero_blocks(&mut self, first: u64, count: u32) -> Result<(), Error> {
         let count = c_int::try_from(count)
             .map_err(|_| SysError::new("ext2fs_zero_blocks2", &self.device, Errno::EOVERFLOW))?;
-        let _alone = zero_alone();
-        // SAFETY: the handle is live; the two results may be null.
+        let _zeroing_guard = lock_zeroing();
+        // SAFETY: the handle is live; the two output pointers may be null.
         let code = unsafe {
             (self.api.lib.ext2fs_zero_blocks2)(
                 self.raw(),
@@ -352,7 +352,7 @@ impl Filesystem {
     /// journal are only written if `zeroed` is set.
     pub(super) fn add_journal(&mut self, blocks: u32, zeroed: bool) -> Result<(), Error> {
         let flags = if zeroed { 0 } else { MKJOURNAL_LAZYINIT };
-        let _alone = zeroed.then(zero_alone);
+        let _zeroing_guard = zeroed.then(lock_zeroing);
         // u64::MAX means no preferred block: the library chooses the middle, as in mke2fs.
         // SAFETY: the handle is live.
         let code = unsafe {
@@ -371,7 +371,7 @@ impl Filesystem {
     }
 }
 
-fn zero_alone() -> MutexGuard<'static, ()> {
+fn lock_zeroing() -> MutexGuard<'static, ()> {
     ZEROING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     #[cfg(target_pointer_width = "64")]
-    fn the_handle_begins_as_in_ext2fs_h() {
+    fn the_layout_of_the_handle_matches_ext2fs_h() {
         assert_eq!(offset_of!(Filsys, superblock), 32);
         assert_eq!(offset_of!(Filsys, blocksize), 40);
         assert_eq!(offset_of!(Filsys, group_desc_count), 48);

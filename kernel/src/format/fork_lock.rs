@@ -1,4 +1,4 @@
-//! Keeps forks apart from devices that are open with `O_EXCL`.
+//! A lock that delays forks while this process has a device open with `O_EXCL`.
 //!
 //! Between fork and exec, a child has a copy of every descriptor. So a device that this process has
 //! closed would still look busy for a moment.
@@ -6,8 +6,8 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// For how long an exclusive open delays forks. A device that does not respond may stay open for
-/// ever, and must not stop the formatting of others.
+/// The longest time that an exclusive open delays forks. A hung device may stay open forever, and must not block the formatting of other
+/// devices.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
 pub(crate) static FORK_LOCK: ForkLock = ForkLock::new(MAX_DELAY);
@@ -42,7 +42,7 @@ impl ForkLock {
     /// Delays forks until the result is dropped. Call this before opening a device with `O_EXCL`,
     /// and drop the result after closing it.
     pub(crate) fn delay_forks(&self) -> ExclusiveOpen<'_> {
-        // Forks that wait go first: otherwise a steady flow of opens would delay them each time.
+        // Let waiting forks go first. Otherwise a steady stream of opens would starve them.
         let mut state = self
             .changed
             .wait_while(self.lock(), |state| state.waiting_forks > 0)
@@ -52,8 +52,8 @@ impl ForkLock {
         ExclusiveOpen { lock: self, begin }
     }
 
-    /// Waits for the current exclusive opens to end, but for none longer than the maximum delay
-    /// after its begin. No other exclusive open begins until the result is dropped.
+    /// Waits until each current exclusive open has ended or is older than the maximum delay. No new exclusive open begins until the result
+    /// is dropped.
     pub(crate) fn wait_to_fork(&self) -> MutexGuard<'_, ForkState> {
         let mut state = self.lock();
         state.waiting_forks += 1;
@@ -109,9 +109,9 @@ mod tests {
     fn rule_10_a_device_that_hangs_does_not_stop_the_formatting_of_others() {
         const DELAY: Duration = Duration::from_millis(20);
         static LOCK: ForkLock = ForkLock::new(DELAY);
-        let hangs = LOCK.delay_forks();
+        let hung_open = LOCK.delay_forks();
         let (forked, forks) = std::sync::mpsc::channel();
-        // On a thread that is not joined, so that a fork that waits for ever fails the test instead of hanging it.
+        // The thread is not joined, so that a fork that waits forever fails the test instead of hanging it.
         std::thread::spawn(move || {
             for _ in 0..2 {
                 drop(LOCK.wait_to_fork());
@@ -122,7 +122,7 @@ mod tests {
         });
         for _ in 0..2 {
             let moment = forks.recv_timeout(Duration::from_secs(5)).expect("a fork");
-            assert!(moment >= hangs.begin + DELAY, "the open delays it at first");
+            assert!(moment >= hung_open.begin + DELAY, "the open delays it at first");
         }
     }
 

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layouts_and_numbers_are_those_of_the_headers() {
+    fn layouts_and_ioctl_numbers_match_the_c_headers() {
         assert_eq!(size_of::<XfsFsopGeom>(), 256);
         assert_eq!(offset_of!(XfsFsopGeom, imaxpct), 28);
         assert_eq!(offset_of!(XfsFsopGeom, datablocks), 32);

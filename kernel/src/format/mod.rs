@@ -2,10 +2,10 @@
 //! both are grown by ioctl. ext4 is repaired with `e2fsck`, and a mount replays the journals of
 //! both.
 //!
-//! Only the agent formats, and only a zvol that it has just created and that was never mounted
-//! (rule 1 in docs/architecture.md). Before a mkfs writes anything but zeros, it puts a mark with
-//! the UUID on stable storage, and its last write replaces the mark. So
-//! [`probe::find_unfinished_mkfs`] recognises a mkfs that a crash has interrupted, and the next
+//! Only the agent formats, and only a zvol that it has just created and that was never mounted (rule 1
+//! in docs/architecture.md). Before a mkfs writes anything but zeros, we write an "unfinished" marker
+//! with the UUID to stable storage. The last write of the mkfs replaces the marker. So
+//! [`probe::find_unfinished_mkfs`] recognises a mkfs that was interrupted by a crash, and the next
 //! [`make`] starts over.
 
 mod child;
@@ -101,9 +101,8 @@ pub fn make(kind: FsKind, device: &Path, uuid: Uuid) -> Result<(), Error> {
     make_with(&Options::plain(kind), device, OldContent::Unknown, uuid)
 }
 
-/// Like [`make`], with options, and with what the caller knows of the content of the device.
-/// `EINVAL` for impossible ext4 options; `mkfs.xfs` itself refuses XFS settings that exclude each
-/// other.
+/// Like [`make`], but with options, and with a hint whether the device is all zeros. Invalid ext4 options fail with `EINVAL`. Conflicting
+/// XFS settings are rejected by `mkfs.xfs` itself.
 pub fn make_with(
     options: &Options,
     device: &Path,
@@ -170,13 +169,13 @@ pub fn mounted_kind(mount_root: BorrowedFd<'_>, path: &Path) -> Result<FsKind, S
     }
 }
 
-/// Grows a mounted filesystem to the whole of its device (`EXT4_IOC_RESIZE_FS`,
-/// `XFS_IOC_FSGROWFSDATA`). `mount_root` is an open descriptor of its root directory, not `O_PATH`.
-/// `device` is the device that it is on, and `device_bytes` the size of that. Never shrinks, and
-/// does nothing when the filesystem is large enough already.
+/// Grows a mounted filesystem to fill its device (`EXT4_IOC_RESIZE_FS`, `XFS_IOC_FSGROWFSDATA`).
+/// `mount_root` is an open descriptor of its root directory, not `O_PATH`. `device` is the filesystem's
+/// device, and `device_bytes` is the device's size. Never shrinks, and does nothing when the filesystem
+/// is large enough already.
 ///
-/// Returns the resulting size of the filesystem in bytes, read back. It can be smaller than the
-/// device by a last group that is too small to use. Needs `CAP_SYS_RESOURCE` (ext4) or
+/// Reads back and returns the new size of the filesystem in bytes. This can be less than the device's
+/// size, because a last group that is too small is left unused. Needs `CAP_SYS_RESOURCE` (ext4) or
 /// `CAP_SYS_ADMIN` (XFS), and a writable mount.
 pub fn grow(
     kind: FsKind,
@@ -191,9 +190,8 @@ pub fn grow(
     Ok(size)
 }
 
-/// The size of a mounted ext4 in bytes. No ioctl returns it, and `statfs` subtracts the overhead.
-/// But the superblock in use is a buffer in the page cache of the device, so a plain read returns
-/// the current one.
+/// The size of a mounted ext4 in bytes. No ioctl returns it, and `statfs` subtracts the overhead. So we read the superblock from the
+/// device. That read is up to date, because the kernel keeps the live superblock in the device's page cache.
 fn ext4_size(device: &Path) -> Result<u64, SysError> {
     let file = File::open(device).map_err(|e| SysError::io("open", device, &e))?;
     match probe::superblock(&file, device)? {

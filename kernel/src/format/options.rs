@@ -85,13 +85,13 @@ impl Default for Ext4Options {
 pub enum Inodes {
     /// The default of mke2fs.conf(5) for the size of the filesystem.
     BySize,
-    /// One for each of this many bytes (`-i`), at least 1,024.
+    /// One inode per this many bytes (`-i`), at least 1,024.
     BytesPerInode(u64),
     /// Exactly this many (`-N`).
     Count(u32),
 }
 
-/// A setting of `mkfs.xfs`: `-<flag> <key>=<value>`. There are only those in [`Self::ALL`].
+/// A setting of `mkfs.xfs`: `-<flag> <key>=<value>`. Only the settings in [`Self::ALL`] are allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct XfsSetting {

@@ -1,5 +1,4 @@
-//! Repairing an ext4 that is marked as having errors, with `e2fsck -p`. The kernel does not repair
-//! it at a mount, and no library does.
+//! Runs `e2fsck -p` to repair an ext4 that is marked as having errors. Neither a mount nor a library can do that.
 
 use std::path::Path;
 
@@ -12,9 +11,8 @@ const E2FSCK: Program = Program {
     paths: ["/usr/sbin/e2fsck", "/sbin/e2fsck"],
 };
 
-/// Replays the journal of the unmounted ext4 on `device` and repairs everything that e2fsck can
-/// repair without asking (`e2fsck -p`, e2fsck(8)). Returns the output of e2fsck. Damage that needs
-/// a decision is an error; the filesystem is then as safe as before.
+/// Replays the journal of the unmounted ext4 on `device` and repairs everything that e2fsck can repair without asking (`e2fsck -p`,
+/// e2fsck(8)). Returns the output of e2fsck. Fails if the damage needs a person's decision, and leaves the filesystem no worse than before.
 pub fn repair_ext4(device: &Path) -> Result<String, Error> {
     check_exit_code(E2FSCK.run(&["-p".to_owned()], device)?, device)
 }

@@ -1,5 +1,5 @@
-//! Replaying a journal by a mount. A later read-only mount writes nothing, so it needs a filesystem
-//! with an empty journal. Only a writable mount replays a journal: no library replays that of XFS.
+//! Replays a filesystem's journal by mounting it once. A later read-only mount writes nothing, so it needs an empty journal. We use a
+//! writable mount because no library can replay an XFS log.
 
 use std::fs::File;
 use std::path::Path;
@@ -27,8 +27,7 @@ pub enum Replay {
 /// If this is interrupted by a crash, the device may refuse writes until the next call. Needs
 /// `CAP_SYS_ADMIN`.
 pub fn replay_journal(kind: FsKind, device: &Path) -> Result<Replay, SysError> {
-    // A child that another thread forks would have a copy of the mount and keep it alive after the
-    // return.
+    // Delay forks: a child of another thread would inherit the mount's descriptor, and keep the filesystem mounted after we return.
     let _exclusive_open = FORK_LOCK.delay_forks();
     let file = block::open(device)?;
     let needs_recovery = match probe::superblock(&file, device)? {
@@ -58,8 +57,8 @@ pub fn replay_journal(kind: FsKind, device: &Path) -> Result<Replay, SysError> {
     Ok(Replay::Done)
 }
 
-/// Whether the log of an XFS is empty. Its superblock does not say so, but from a device that is
-/// read-only the kernel mounts an XFS only when the log is empty (`xlog_recover`).
+/// Whether the log of an XFS is empty. The superblock does not record this, so we make the device read-only and try to mount it. The kernel
+/// allows that only if the log is empty (`xlog_recover`).
 fn has_empty_xfs_log(file: &File, device: &Path) -> Result<bool, SysError> {
     block::set_access(file, device, Access::ReadOnly)?;
     let mounted = mount_once(FsKind::Xfs, device, Access::ReadOnly);

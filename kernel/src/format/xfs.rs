@@ -1,8 +1,8 @@
-//! Making an XFS with `mkfs.xfs`: no library can.
+//! Makes an XFS by running `mkfs.xfs`, because no library can do it.
 //!
-//! Each release of `mkfs.xfs` enables the features of the Linux of its time, and a kernel does not
-//! mount a filesystem with a feature that it does not know. A volume outlives the node that it was
-//! made for, so only features that Linux 5.10 knows stay enabled.
+//! Each release of `mkfs.xfs` enables newer features by default, and a kernel does not mount a
+//! filesystem with a feature that it does not know. A volume outlives the node that it was made for, so
+//! we disable every feature that Linux 5.10 does not know, unless the settings ask for it.
 
 use std::path::Path;
 
@@ -38,7 +38,7 @@ pub(super) fn make(settings: &[(XfsSetting, u64)], device: &Path, uuid: Uuid) ->
     if output.status.success() {
         return Ok(());
     }
-    // After the reason, it prints its whole usage text.
+    // `mkfs.xfs` prints its whole usage text after the error. Keep only the error.
     let reason = output.text.split("; Usage: ").next().unwrap_or_default();
     Err(Error::Program {
         name: MKFS.name,
@@ -48,9 +48,9 @@ pub(super) fn make(settings: &[(XfsSetting, u64)], device: &Path, uuid: Uuid) ->
     })
 }
 
-/// The features that this `mkfs.xfs` can switch and Linux 5.10 does not know, from its usage text
-/// (`[-i size=num,sparse=0|1,nrext64=0|1]`). They are read from there because an older `mkfs.xfs`
-/// refuses suboptions that it does not know.
+/// The features that the installed `mkfs.xfs` supports and Linux 5.10 does not know. We parse them from the usage text
+/// (`[-i size=num,sparse=0|1,nrext64=0|1]`). A fixed list would not work, because an older `mkfs.xfs` rejects suboptions that it does not
+/// know.
 fn newer_features(usage: &str) -> Vec<(char, &str)> {
     let mut found = Vec::new();
     for option in usage.split("[-").skip(1) {
@@ -126,13 +126,13 @@ mod tests {
         );
     }
 
-    /// The usage text has its lines joined as in `child`.
+    /// The lines of the usage text are joined with "; ", as `child::read_tail` does.
     #[test]
     fn features_that_linux_5_10_does_not_know_are_off_unless_chosen() {
-        let of_6_13 = "Usage: mkfs.xfs; [-m crc=0|1,uuid=xxx,reflink=0|1,; bigtime=0|1,autofsck=xxx,; metadir=0|1]; \
+        let usage_6_13 = "Usage: mkfs.xfs; [-m crc=0|1,uuid=xxx,reflink=0|1,; bigtime=0|1,autofsck=xxx,; metadir=0|1]; \
                        [-d agcount=n,file]; [-i perblock=n|size=num,attr=0|1|2,; sparse=0|1,nrext64=0|1,; exchange=0|1]; \
                        [-l lazy-count=0|1]; [-n size=num,version=2|ci,ftype=0|1,parent=0|1]]; devicename";
-        let newer = newer_features(of_6_13);
+        let newer = newer_features(usage_6_13);
         assert_eq!(
             newer,
             [
@@ -146,7 +146,7 @@ mod tests {
             arguments(&[chosen('i', "nrext64", 1)], &newer, UUID).join(" "),
             format!("{BEGIN},metadir=0 -i nrext64=1,exchange=0 -n parent=0")
         );
-        let of_5_10 = "[-m crc=0|1,finobt=0|1]; [-i size=num,sparse=0|1]; [-n ftype=0|1]";
-        assert_eq!(newer_features(of_5_10), []);
+        let usage_5_10 = "[-m crc=0|1,finobt=0|1]; [-i size=num,sparse=0|1]; [-n ftype=0|1]";
+        assert_eq!(newer_features(usage_5_10), []);
     }
 }

@@ -1,4 +1,4 @@
-//! Files of `/proc`, `/sys` and configfs. The input is written into a temporary folder that stands for them.
+//! Fuzz targets for the parsers of `/proc`, `/sys` and configfs. Each target writes its input to files in a temporary folder.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use crate::nfsd::{self, Upcall, Upcalls};
 use crate::nvmet::Target;
 use crate::{module, nfs, nvme, process, zfs};
 
-/// A folder that is removed with its thread.
+/// A thread-local folder that is removed when the thread exits.
 struct Folder(PathBuf);
 
 impl Drop for Folder {
@@ -41,7 +41,7 @@ fn write(root: &Path, file: &str, content: &[u8]) {
     }
 }
 
-/// Writes the parts of the input, which a NUL separates, to these files.
+/// Splits the input at NUL bytes, and writes one part to each file.
 fn write_parts(root: &Path, files: &[&str], data: &[u8]) {
     let parts = data
         .split(|byte| *byte == 0)
@@ -103,7 +103,7 @@ fn push_escaped(line: &mut Vec<u8>, name: &[u8]) {
     line.push(b' ');
 }
 
-/// What the kernel's NFS server asks, and what its caches have.
+/// The upcalls of the kernel's NFS server, and the contents of its caches.
 pub fn nfs_upcall(data: &[u8]) {
     with_folder(|proc| {
         for cache in ["auth.unix.ip", "nfsd.export", "nfsd.fh"] {
@@ -120,7 +120,7 @@ pub fn nfs_upcall(data: &[u8]) {
                 write(proc, &format!("net/rpc/{cache}/channel"), b"");
             }
             answer(&open(), &upcall);
-            // An answer begins like its upcall.
+            // An answer starts with the same fields as its upcall, so it must parse as that upcall.
             let again = open().next().expect("readable channels");
             assert_eq!(again, [upcall]);
         }

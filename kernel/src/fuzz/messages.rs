@@ -1,4 +1,4 @@
-//! Data that is parsed in memory.
+//! Fuzz targets for messages and on-disk structures: uevents, netlink replies, NVMe replies, superblocks and ZFS labels.
 
 use std::cell::OnceCell;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ pub fn uevent(data: &[u8]) {
     let Some(event) = uevent::parse(data) else {
         return;
     };
-    // Nothing of a valid event is lost.
+    // Encoding the parsed event again must reproduce the input.
     let mut again = format!("{}@{}\0", event.action, event.devpath);
     for (key, value) in &event.pairs {
         again.push_str(&format!("{key}={value}\0"));
@@ -31,7 +31,7 @@ pub fn connections(data: &[u8]) {
     let Ok(part) = net::connections::parse(data) else {
         return;
     };
-    // Each needs a header, a socket and its times.
+    // Each connection takes at least 148 bytes: a netlink header, an `inet_diag_msg` and part of a `tcp_info`.
     assert!(part.connections.len() * 148 <= data.len());
     for connection in part.connections {
         assert_eq!(connection.peer, connection.peer.to_canonical());
@@ -57,9 +57,9 @@ pub fn superblock(data: &[u8]) {
     }
 }
 
-/// The list in the label that ZFS writes to its disks. Needs the libraries of ZFS.
+/// The nvlist in a ZFS vdev label. Needs the ZFS libraries.
 pub fn zfs_label(data: &[u8]) {
-    // The first of four labels has its list here. Each is as long as a quarter of this file.
+    // The offset of the nvlist in the first of the four labels. Each label takes a quarter of the file.
     const OFFSET: u64 = 16 << 10;
     const FILE_BYTES: u64 = 1 << 20;
     with_folder(|folder| {
@@ -71,8 +71,8 @@ pub fn zfs_label(data: &[u8]) {
         let length = data.len().min(64 << 10);
         disk.write_all_at(&data[..length], OFFSET)
             .expect("a writable file");
-        // If a signal such as the fuzzer's alarm interrupts `zpool_read_label`, it frees memory that is still written to. Signals
-        // of the driver restart the system call instead.
+        // Block signals such as the fuzzer's alarm. If one interrupts `zpool_read_label`, it frees memory that is still being written to.
+        // The driver is not affected, because its signal handlers restart the system call.
         let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK);
         let label = zfs::Label::fuzz(&disk);
         mask.and_then(|mask| mask.thread_set_mask())
@@ -96,7 +96,7 @@ pub fn nfs_requests(data: &[u8]) {
 /// The reply of `/dev/nvme-fabrics` to a connect, and the address of a controller.
 pub fn fabrics(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    // The name of an interface would be looked up on this machine.
+    // Skip addresses with an interface name, which would be looked up on this machine.
     if !text.contains('%')
         && let Some(portal) = nvme::portal(&text)
     {
@@ -106,7 +106,7 @@ pub fn fabrics(data: &[u8]) {
     with_folder(|dev| {
         let device = dev.join("nvme-fabrics");
         let options = connect_options();
-        // In a plain file, the reply is what follows the request.
+        // The fake device is a plain file. The request overwrites this padding, and the read then returns the input as the reply.
         let mut content = vec![b' '; request_length(dev, &options)];
         content.extend(data);
         fs::write(&device, content).expect("a writable folder");
@@ -119,13 +119,13 @@ pub fn fabrics(data: &[u8]) {
     });
 }
 
-/// How long the request is that [`nvme::connect_once`] writes.
+/// The length of the request that [`nvme::connect_once`] writes.
 fn request_length(dev: &Path, options: &ConnectOptions) -> usize {
     thread_local!(static LENGTH: OnceCell<usize> = const { OnceCell::new() });
     let measure = || {
         let device = dev.join("nvme-fabrics");
         fs::write(&device, "").expect("a writable folder");
-        // There is no reply yet.
+        // The connect fails because the file contains no reply, but it writes the request first.
         drop(nvme::connect_once(dev, options));
         fs::read(&device).expect("the request").len()
     };

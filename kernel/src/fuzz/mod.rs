@@ -1,7 +1,7 @@
-//! What the fuzzer calls (`tests/fuzz/README.md`): a function for each kind of data that the kernel or another machine writes.
-//! It gives the input to the function that the driver calls, and panics if the result is wrong.
+//! The fuzz targets (`tests/fuzz/README.md`), one for each kind of data that the kernel or another machine produces. Each target passes its
+//! input to the driver's own parser, and panics if the result is wrong.
 //!
-//! Only builds with debug assertions have this module, and those of the fuzzer are such.
+//! This module is only compiled with debug assertions, which the fuzzer's builds enable.
 
 mod files;
 mod messages;
@@ -12,10 +12,10 @@ use std::path::Path;
 pub use files::{mountinfo, nfs_upcall, procfs, sysfs};
 pub use messages::{connections, discovery, fabrics, nfs_requests, superblock, uevent, zfs_label};
 
-/// A target of the fuzzer: its name, which is also that of its folder of seeds, and its function.
+/// A fuzz target's name and function. Its folder of seeds has the same name.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// The targets of this crate whose seeds any machine can replay. That of [`zfs_label`] needs the libraries of ZFS.
+/// The targets of this crate that any machine can replay. [`zfs_label`] is left out, because it needs the ZFS libraries.
 pub const TARGETS: [Target; 10] = [
     ("connections", connections),
     ("discovery", discovery),
@@ -29,7 +29,7 @@ pub const TARGETS: [Target; 10] = [
     ("uevent", uevent),
 ];
 
-/// Gives every seed to its target. `root` is the folder `tests/fuzz`.
+/// Runs each target on all its seeds. `root` is the folder `tests/fuzz`.
 ///
 /// # Panics
 ///

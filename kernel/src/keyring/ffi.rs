@@ -14,7 +14,7 @@ pub(super) fn add(keyring: i32, kind: &CStr, name: &CStr, key: &[u8]) -> Result<
     Errno::result(unsafe { syscall(SYS_add_key, kind, name, key.as_ptr(), key.len(), keyring) })
 }
 
-/// Links a keyring to that of this thread.
+/// Links a keyring into this thread's keyring.
 pub(super) fn link_to_thread(keyring: i32) -> Result<c_long, Errno> {
     let thread = libc::KEY_SPEC_THREAD_KEYRING;
     // SAFETY: all arguments are numbers (keyctl(2)).
@@ -34,11 +34,12 @@ pub(super) fn unlink(keyring: i32, key: c_long) -> Result<c_long, Errno> {
     Errno::result(unsafe { syscall(SYS_keyctl, KEYCTL_UNLINK, key, keyring) })
 }
 
-/// Type, user, group, permissions and name of a key, separated by semicolons; `None` when that is longer than for the keyring `.nvme`.
+/// The type, user, group, permissions and name of a key, separated by semicolons. `None` if the call fails or the text exceeds 64 bytes,
+/// which is enough for the `.nvme` keyring.
 pub(super) fn describe(key: i32) -> Option<String> {
     let mut text = [0_u8; 64];
     let (size, buffer) = (text.len(), text.as_mut_ptr());
-    // SAFETY: the kernel writes at most as many bytes as it is told (keyctl(2)), and the buffer has them.
+    // SAFETY: the kernel writes at most `size` bytes (keyctl(2)), which is the length of the buffer.
     let length = unsafe { syscall(SYS_keyctl, KEYCTL_DESCRIBE, key, buffer, size) };
     let text = text.get(..usize::try_from(length).ok()?)?;
     String::from_utf8(text.strip_suffix(&[0])?.to_vec()).ok()

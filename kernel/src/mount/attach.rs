@@ -17,10 +17,10 @@ use super::paths::open_entry;
 use super::{Access, FsMount, check_entry, failed_at, failed_at_root, ffi, open_detached, path_of};
 use crate::error::SysError;
 
-/// What a mount option of the caller stands for.
+/// How a mount option is applied.
 #[derive(Debug, PartialEq, Eq)]
 enum Setting<'a> {
-    /// Changes the attributes of the mount: the first set is cleared, then the second is set.
+    /// Changes the attributes of the mount: clears the first flags, then sets the second.
     Attributes(MountAttrFlags, MountAttrFlags),
     /// `fsconfig(FSCONFIG_SET_FLAG)`.
     Flag(&'a str),
@@ -41,7 +41,7 @@ fn parse_option(option: &str) -> Result<Setting<'_>, &'static str> {
     Ok(match (key, value) {
         ("", None) => return Err("it is empty"),
         ("", Some(_)) => return Err("it has no name"),
-        // Also with a value, which the kernel ignores (`vfs_parse_sb_flag`): `rw=0` allows writes.
+        // Reject these even with a value. The kernel ignores the value (`vfs_parse_sb_flag`), so `rw=0` would allow writes.
         ("ro" | "rw", _) => {
             return Err("the access mode decides whether writes are allowed, not an option");
         }
@@ -86,9 +86,8 @@ fn attribute_changes(key: &str) -> Option<(MountAttrFlags, MountAttrFlags)> {
     })
 }
 
-/// Whether an option only tells mount(8) when and by whom it may be run, or has no equivalent in
-/// the new mount API. `_netdev` is meant for systemd, and [`super::unmount_before_network`] does
-/// its work for all volumes.
+/// Whether an option only tells mount(8) when and by whom it may be run, or has no equivalent in the new mount API. `_netdev` is meant for
+/// systemd, and [`super::unmount_before_network`] has the same effect for all volumes.
 fn is_ignored_by_kernel(key: &str) -> bool {
     matches!(
         key,
@@ -135,9 +134,8 @@ pub fn mount_at(mount: &FsMount<'_>, parent: BorrowedFd<'_>, name: &OsStr) -> Re
     attach(&tree, parent, name)
 }
 
-/// Mounts a filesystem without a mount point. It is only reachable through the returned descriptor.
-/// Closing that unmounts the filesystem, and returns when that is complete (`fs/namespace.c`,
-/// `dissolve_on_fput`). `location` is appended to the subject of errors.
+/// Mounts a filesystem without a mount point, so it is only reachable through the returned descriptor. Closing the descriptor unmounts the
+/// filesystem, and blocks until that is done (`fs/namespace.c`, `dissolve_on_fput`). `location` is appended to the subject of errors.
 pub fn mount_detached(
     mount: &FsMount<'_>,
     location: impl Fn() -> String,
@@ -212,15 +210,15 @@ pub fn is_empty(tree: &OwnedFd) -> Result<bool, SysError> {
     let root = open_detached(tree)?;
     let failed = |errno| failed_at_root("readdir", errno);
     let mut entries = Dir::read_from(&root).map_err(failed)?;
-    let is_own = |entry: &DirEntry| matches!(entry.file_name().to_bytes(), b"." | b"..");
-    match entries.find(|entry| entry.as_ref().map_or(true, |entry| !is_own(entry))) {
+    let is_dot_entry = |entry: &DirEntry| matches!(entry.file_name().to_bytes(), b"." | b"..");
+    match entries.find(|entry| entry.as_ref().map_or(true, |entry| !is_dot_entry(entry))) {
         None => Ok(true),
         Some(entry) => entry.map(|_| false).map_err(failed),
     }
 }
 
-/// Creates a bind mount of the mount on `source_name` in `source_parent`, on the directory `name`
-/// in `parent`: `open_tree(OPEN_TREE_CLONE)`, `mount_setattr` for a read-only one, `move_mount`.
+/// Bind-mounts `source_name` in `source_parent` onto the directory `name` in `parent`. Uses
+/// `open_tree(OPEN_TREE_CLONE)`, then `mount_setattr` if read-only, then `move_mount`.
 ///
 /// `EINVAL` when nothing is mounted on the source: otherwise a pod would get the directory below
 /// the mount point instead of its volume. A read-only bind mount is never visible as a writable
@@ -290,9 +288,8 @@ pub fn attach(tree: &OwnedFd, parent: BorrowedFd<'_>, name: &OsStr) -> Result<()
         .map_err(|errno| failed_at("move_mount", parent, name, errno))
 }
 
-/// The messages of the kernel about a failed filesystem context. Each read returns one message,
-/// with a letter and a space before it (`e ext4: Unknown parameter 'x'`). `ENODATA` follows the
-/// last.
+/// Reads the kernel's messages from a failed filesystem context. Each read returns one message, prefixed with a severity letter and a space
+/// (`e ext4: Unknown parameter 'x'`). After the last message, the read fails with `ENODATA`.
 fn read_log(context: &OwnedFd) -> String {
     let mut messages = String::new();
     let mut message = [0; 1024];
@@ -357,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn options_for_mount_8_alone_are_ignored() {
+    fn options_that_only_concern_the_mount_command_are_ignored() {
         for option in [
             "defaults",
             "auto",

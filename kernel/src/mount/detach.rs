@@ -62,14 +62,15 @@ pub fn unmount_at(
 
 /// Detaches the mount without waiting for its filesystem.
 ///
-/// `umount2` first detaches a mount and then waits for the filesystem, so in most cases the mount
-/// has already gone. `mount` is its ID: if another mount was below it, that one is not touched.
+/// `umount2` first detaches a mount and then waits for the filesystem, so after a timeout the mount is
+/// usually gone already. `mount` is the ID of the mount to detach. We check it, so that we never detach
+/// another mount that was underneath.
 fn detach(parent: &OwnedFd, name: &OsStr, mount: Option<u64>) -> Result<(), SysError> {
     if mount.is_none() || mount_id_at(parent, name) != mount {
         return Ok(());
     }
-    // While the descriptor is open, the filesystem cannot shut down in the call below. That happens
-    // in the thread that closes the descriptor.
+    // Keep a descriptor open, so that the call below does not shut the filesystem down, which could block. The shutdown then happens on the
+    // thread that closes the descriptor.
     let held =
         open_entry(parent.as_fd(), name).map_err(|e| failed_at("openat", parent, name, e))?;
     let path = info::descriptor_path(parent).join(name);

@@ -13,7 +13,7 @@ pub(super) fn set_read_only(mount: BorrowedFd<'_>) -> Result<(), Errno> {
         propagation: 0,
         userns_fd: 0,
     };
-    // SAFETY: the path is a C string, and the kernel reads as many bytes of the struct as it is told.
+    // SAFETY: the path is a C string, and the kernel reads only the number of bytes that we pass, which is the size of the struct.
     let code = unsafe {
         syscall(
             SYS_mount_setattr,

@@ -1,4 +1,4 @@
-//! The mount table (`proc_pid_mountinfo(5)`), by mount ID.
+//! Parses the mount table (`proc_pid_mountinfo(5)`), and looks up mounts by ID or device.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -75,7 +75,7 @@ fn read_table(process: &Path) -> Result<(PathBuf, String), SysError> {
     Ok((path, escape_invalid(&text)))
 }
 
-/// The table as text. Names may have any bytes: those that are not UTF-8 are escaped, as the kernel escapes white space.
+/// Converts the table to a string. Paths may contain any bytes, so invalid UTF-8 is escaped in octal, as the kernel does for white space.
 fn escape_invalid(table: &[u8]) -> String {
     let mut text = String::with_capacity(table.len());
     for chunk in table.utf8_chunks() {
@@ -87,7 +87,7 @@ fn escape_invalid(table: &[u8]) -> String {
     text
 }
 
-/// What to find the mounts of.
+/// The filesystem or device node whose mounts `mounts_of` searches for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shown<'a> {
     /// A filesystem, identified by its device.
@@ -134,7 +134,7 @@ pub struct Mount {
     pub master: Option<u32>,
 }
 
-/// The lines of a mount table. [`str::lines`] would take a carriage return from the end of an option.
+/// Parses the lines of a mount table. We avoid [`str::lines`], which would strip a carriage return from the end of an option.
 fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
     text.split('\n').filter_map(parse)
 }
@@ -157,8 +157,8 @@ pub fn mounts(process: &Path) -> Result<Vec<Mount>, SysError> {
     Ok(mounts.collect())
 }
 
-/// The mounts of a filesystem or device node in the mount namespace of this process. Reads the
-/// whole table, so it is not for the usual path of a publish.
+/// The mounts of a filesystem or device node in the mount namespace of this process. Reads the whole table, so a normal publish must not
+/// call it.
 pub fn mounts_of(proc: &Path, shown: Shown<'_>) -> Result<Vec<MountedAt>, SysError> {
     let (_, text) = read_table(&proc.join("self"))?;
     let shows = |line: &Line<'_>| match shown {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_13_propagation_is_that_of_the_mount_a_path_is_on() {
+    fn rule_13_propagation_is_read_from_the_mount_that_contains_the_path() {
         let (_keep, proc) = fake_proc(" shared:9", "tmpfs");
         assert!(is_shared(&proc, &proc).unwrap());
         let (_keep, proc) = fake_proc(" master:1", "tmpfs");

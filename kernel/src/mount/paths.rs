@@ -70,8 +70,8 @@ pub fn remove_dir(parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError> 
     }
 }
 
-/// Asks the server of a network filesystem for the attributes of its root, which is mounted on `name` in `parent`. Waits for the
-/// server without limit. `ESTALE` when it does not know the filesystem, or does not let this machine have it any more.
+/// Fetches fresh attributes of the network filesystem mounted on `name` in `parent` from its server. Waits for the server without a time
+/// limit. `ESTALE` if the server does not know the filesystem, or no longer exports it to this machine.
 pub fn ask_server_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError> {
     check_entry("statx", name)?;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_FORCE_SYNC;
@@ -115,8 +115,8 @@ pub fn remove_file(parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError>
 /// What `name` in `parent` is (`statx`, `AT_SYMLINK_NOFOLLOW | AT_NO_AUTOMOUNT |
 /// AT_STATX_DONT_SYNC`); `None` when there is no such entry.
 ///
-/// A filesystem that has lost its device may answer `statx` with an error, as XFS does, although it
-/// is still mounted. Then mount IDs and `/proc/self/mountinfo` provide the answer.
+/// A filesystem that has lost its device may fail `statx`, as XFS does, although it is still mounted.
+/// In that case we fall back on mount IDs and `/proc/self/mountinfo`.
 pub fn state_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<Option<PathState>, SysError> {
     check_entry("statx", name)?;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
@@ -159,7 +159,7 @@ fn state_without_statx(parent: BorrowedFd<'_>, name: &OsStr) -> Option<PathState
     Some(PathState {
         is_mount_root: true,
         dev: info::device(id)?,
-        // This cannot be a device node: those are bind-mounted from devtmpfs, which always answers.
+        // It cannot be a device node: those are bind-mounted from devtmpfs, where `statx` never fails.
         kind: Kind::Directory,
         answers: false,
     })

@@ -11,7 +11,7 @@ use super::paths::open_entry;
 use super::{Access, check_entry, failed_at, failed_at_root, open_detached};
 use crate::error::{Errno, SysError};
 
-/// A filesystem, held by a mount that nobody else sees. So a call that hangs does not keep the original mount from being unmounted.
+/// A private, detached clone of a mount. A call that hangs on the clone does not prevent unmounting the original.
 #[derive(Debug)]
 pub struct Filesystem(OwnedFd);
 
@@ -25,7 +25,7 @@ impl Filesystem {
             .map_err(|(call, error)| failed_at(call, parent, name, error))
     }
 
-    /// The user and group that own its root directory. A network filesystem asks its server, and waits for it without limit.
+    /// The user and group that own the root directory. On a network filesystem, this waits for the server without a time limit.
     fn owner(&self) -> Result<(u32, u32), SysError> {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
         let found = statx(&self.0, "", flags, StatxFlags::BASIC_STATS);
@@ -36,7 +36,8 @@ impl Filesystem {
     /// Writes all its dirty pages (`syncfs`). Blocks for as long as its device or server does not respond.
     pub fn sync(&self) -> Result<(), SysError> {
         let mut root = open_detached(&self.0);
-        // An NFS server treats root as nobody. The other user and group apply only to this thread.
+        // An NFS server maps root to `nobody`, so retry as the owner of the root directory. `setfsuid` and `setfsgid` affect only this
+        // thread.
         if root.as_ref().is_err_and(|e| e.errno == Errno::EACCES) {
             let (uid, gid) = self.owner()?;
             let before = (setfsuid(Uid::from_raw(uid)), setfsgid(Gid::from_raw(gid)));

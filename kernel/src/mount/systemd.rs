@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use crate::error::SysError;
 
-/// By default, systemd stops the network before it unmounts a local filesystem. `After=network.target`
-/// asks for the opposite, and both together would be a cycle: hence `DefaultDependencies=no`.
+/// By default, systemd stops the network before it unmounts a local filesystem. `After=network.target` asks for the opposite order.
+/// `DefaultDependencies=no` removes the default order, because the two would form a cycle.
 const DROP_IN: &str = "# Written by zvolt: volumes below this folder are reached over the network.\n\
     [Unit]\nDefaultDependencies=no\nConflicts=umount.target\nBefore=umount.target\nAfter=network.target\n";
 

@@ -58,13 +58,12 @@ pub fn ext4_errors(sys: &Path, block: &str) -> Result<Option<u64>, SysError> {
     attr::parse_if_present(&path, |text| text.parse().ok())
 }
 
-/// The devices of all mounted ext4 that have recorded errors, each with the number
-/// (`<sys>/fs/ext4`). This needs one small read for each mounted ext4, because the mount table of
-/// Linux 6.12 does not show errors.
+/// The device name and error count of each mounted ext4 that has recorded errors (`<sys>/fs/ext4`). This needs one small read for each
+/// mounted ext4, because the mount table of Linux 6.12 does not show errors.
 pub fn ext4_with_errors(sys: &Path) -> Result<Vec<(String, u64)>, SysError> {
     let mut found = Vec::new();
     for block in attr::list(&sys.join("fs/ext4")).unwrap_or_default() {
-        // The directory `features` of ext4 itself has no such count.
+        // This also skips `features`, a directory that is not a device and has no error count.
         if let Some(count) = ext4_errors(sys, &block)?.filter(|count| *count > 0) {
             found.push((block, count));
         }

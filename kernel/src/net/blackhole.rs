@@ -1,6 +1,6 @@
-//! Dropping the answers of a listening address: a policy rule (rtnetlink(7) `RTM_NEWRULE`,
-//! `FR_ACT_BLACKHOLE` of `linux/fib_rules.h`) drops the TCP packets that are sent from it. The SYN
-//! of a client then gets no answer, and the client sends it again after a second.
+//! Stops a listening address from replying. A routing policy rule (rtnetlink(7) `RTM_NEWRULE`,
+//! `FR_ACT_BLACKHOLE` of `linux/fib_rules.h`) drops the TCP packets that are sent from that address and
+//! port. A client's SYN then gets no reply, and the client retransmits it after a second.
 //!
 //! Changing a rule needs `CAP_NET_ADMIN`; looking for one does not.
 
@@ -33,7 +33,7 @@ pub fn blackhole(address: SocketAddr) -> Result<bool, SysError> {
     }
 }
 
-/// Ends [`blackhole`] of `address`. Returns whether there was a rule.
+/// Removes the rule that [`blackhole`] added for `address`. Returns whether it existed.
 pub fn unblackhole(address: SocketAddr) -> Result<bool, SysError> {
     let deleted = request("RTM_DELRULE", async |handle| {
         handle.rule().del(rule(address)).execute().await
@@ -67,8 +67,7 @@ pub fn is_blackholed(address: SocketAddr) -> Result<bool, SysError> {
     }
 }
 
-/// Whether a rule that the kernel returned is ours: the kernel adds attributes to those that it was
-/// given.
+/// Whether a rule that the kernel returned is ours. Extra attributes are ignored, because the kernel adds some of its own.
 fn is_same(found: &RuleMessage, ours: &RuleMessage) -> bool {
     found.header.action == ours.header.action
         && found.header.src_len == ours.header.src_len

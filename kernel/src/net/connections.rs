@@ -1,8 +1,8 @@
-//! The established TCP connections of this network namespace, and when each has last received data (`NETLINK_SOCK_DIAG`,
-//! sock_diag(7); `tcp_get_info` in `net/ipv4/tcp.c`).
+//! Lists the established TCP connections of this network namespace, and when each last received data (`NETLINK_SOCK_DIAG`, sock_diag(7);
+//! `tcp_get_info` in `net/ipv4/tcp.c`).
 //!
-//! The list has the sockets of the kernel's own servers too. It needs the module `tcp_diag`, which the kernel loads on demand,
-//! and no capability. `/proc/net/tcp` has no times, and a connection stays established for minutes after its peer has died.
+//! The list includes the sockets of in-kernel servers. It needs the module `tcp_diag`, which the kernel loads on demand, and no capability.
+//! `/proc/net/tcp` is not enough: it lacks the idle time, and a connection stays established for minutes after its peer has died.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -35,16 +35,16 @@ const UNREAD_BYTES: usize = 56;
 /// The offset of `tcpi_last_data_recv` in `struct tcp_info`.
 const LAST_DATA_RECEIVED: usize = 52;
 
-/// An established TCP connection. IPv4 addresses are given as such, also those of an IPv6 socket.
+/// An established TCP connection. IPv4-mapped addresses of an IPv6 socket are converted to IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connection {
     /// This machine's end.
     pub local: SocketAddr,
     /// The address of the other end.
     pub peer: IpAddr,
-    /// The time since it has last received data. Mere acknowledgements do not count.
+    /// The time since it last received data. Bare ACKs are not data.
     pub idle: Duration,
-    /// Whether data waits that this machine has not read.
+    /// Whether the receive queue contains data that this machine has not read yet.
     pub has_unread_data: bool,
 }
 
@@ -68,6 +68,7 @@ pub fn connections(ports: &[u16]) -> Result<Vec<Connection>, SysError> {
 }
 
 fn request(family: u8) -> Vec<u8> {
+    // `struct inet_diag_req_v2`: family, protocol, a mask that asks for `tcp_info`, padding, and then a mask of TCP states.
     let mut body = vec![family, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0];
     body.extend((1_u32 << ESTABLISHED).to_ne_bytes());
     body.resize(REQUEST, 0);
@@ -81,7 +82,7 @@ pub(crate) struct Part {
     is_last: bool,
 }
 
-/// A message that cannot be read is an error: the connection that it hides may be the only one of its peer.
+/// Parses one datagram. A malformed message is an error and is not skipped, because it may describe a peer's only connection.
 pub(crate) fn parse(mut datagram: &[u8]) -> Result<Part, Errno> {
     let mut part = Part::default();
     while !part.is_last && !datagram.is_empty() {
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
     use crate::netlink::HEADER;
 
-    /// This checks the offsets, which were written down by hand.
+    /// This verifies the hard-coded struct offsets against the running kernel.
     #[test]
     fn a_connection_is_listed_with_the_time_since_it_has_received_data() {
         let listener = TcpListener::bind("127.0.0.2:0").unwrap();
@@ -155,8 +156,8 @@ mod tests {
         client.write_all(b"x").unwrap();
         server.set_read_timeout(None).unwrap();
         server.peek(&mut [0]).unwrap();
-        let heard = listed();
-        assert!(heard.has_unread_data && heard.idle <= sent.elapsed() + tick);
+        let active = listed();
+        assert!(active.has_unread_data && active.idle <= sent.elapsed() + tick);
     }
 
     #[test]

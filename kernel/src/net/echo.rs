@@ -22,8 +22,7 @@ const PACKET_BYTES: usize = u16::MAX as usize;
 /// Which of two echo requests, a small one and one that fills a packet, was answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Echo {
-    /// The large one. This also stands for an ICMP error of a router that the packet is too large,
-    /// because TCP then sends smaller ones.
+    /// The large one. Also returned if a router reports by ICMP that the packet is too large, because TCP adapts to that.
     Whole,
     /// Only the small one: large packets are lost without an ICMP error.
     SmallOnly,
@@ -76,8 +75,8 @@ pub fn echo(to: IpAddr, scope_id: u32, mtu: u32, timeout: Duration) -> Result<Ec
     }
 }
 
-/// Opens a raw socket; `UdpSocket` only lends it the send and receive calls for datagrams.
-/// `IP_PMTUDISC_PROBE` makes the kernel ignore what it knows of the path MTU.
+/// Opens a raw ICMP socket. It is wrapped in `UdpSocket` only for that type's send and receive methods. `IP_PMTUDISC_PROBE` makes the
+/// kernel ignore its cached path MTU.
 fn open(to: IpAddr) -> Result<UdpSocket, SysError> {
     let (family, protocol) = match to {
         IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp),

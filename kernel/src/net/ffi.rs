@@ -1,12 +1,11 @@
-//! Ethernet frames, for which the safe crates have no address type (packet(7)).
+//! Sends Ethernet frames (packet(7)). This needs `unsafe`, because the safe crates cannot build a link-layer address.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
 use nix::libc;
 
-/// Sends a frame with this content to all machines behind an interface. `socket` is a packet socket that lets the kernel write the
-/// header.
+/// Broadcasts a frame on an interface. `socket` must be a `SOCK_DGRAM` packet socket, so that the kernel adds the Ethernet header.
 pub(super) fn send_frame(
     socket: &OwnedFd,
     interface: u32,

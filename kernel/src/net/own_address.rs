@@ -1,6 +1,5 @@
-//! Addresses that belong to a service and not to a machine: they are added to an interface, announced
-//! to the other machines of its network, and removed (rtnetlink(7) `RTM_NEWADDR` and `RTM_DELADDR`).
-//! Needs `CAP_NET_ADMIN` and `CAP_NET_RAW`.
+//! Floating IP addresses, which belong to a service and move between machines. This module adds such an address to an interface, announces
+//! it on the network, and removes it (rtnetlink(7) `RTM_NEWADDR` and `RTM_DELADDR`). Needs `CAP_NET_ADMIN` and `CAP_NET_RAW`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
@@ -22,14 +21,14 @@ use super::ffi::send_frame;
 use super::rtnl::{link_attributes, request};
 use crate::error::SysError;
 
-/// An address with the network that it is in.
+/// A floating IP address with its prefix length.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnAddress {
     /// The address.
     pub ip: IpAddr,
     /// The length of the network's prefix, in bits.
     pub prefix: u8,
-    /// The interface that gets it; `None` for one that has another address of the network.
+    /// The interface to add it to. `None` picks an interface that already has an address in the same network.
     pub interface: Option<String>,
 }
 
@@ -71,7 +70,7 @@ impl fmt::Display for OwnAddress {
 }
 
 impl OwnAddress {
-    /// Adds the address to its interface, unless some interface has it already. Other machines may use it at once: there is no
+    /// Adds the address to its interface, unless it is already assigned to any interface. It is usable at once, because we disable
     /// duplicate address detection.
     pub fn add(&self) -> Result<(), SysError> {
         let addresses = addresses()?;
@@ -87,12 +86,12 @@ impl OwnAddress {
         .map_err(|error| error.with_detail(self.to_string()))
     }
 
-    /// Fails if no interface could get the address. Changes nothing.
+    /// Checks that there is an interface to add the address to. Changes nothing.
     pub fn check_interface(&self) -> Result<(), SysError> {
         self.find_interface(&addresses()?).map(drop)
     }
 
-    /// Removes the address from the interface that has it. Returns whether one had it.
+    /// Removes the address from this machine. Returns whether it was assigned.
     pub fn remove(&self) -> Result<bool, SysError> {
         let Some(own) = self.find_here()? else {
             return Ok(false);
@@ -109,14 +108,14 @@ impl OwnAddress {
         Ok(self.find_here()?.is_some())
     }
 
-    /// The address as the interface has it, if one does.
+    /// The kernel's entry for the address, if it is assigned to an interface.
     fn find_here(&self) -> Result<Option<AddressMessage>, SysError> {
         let mut addresses = addresses()?.into_iter();
         Ok(addresses.find(|a| address_in(a) == Some(self.ip)))
     }
 
-    /// Tells the other machines of the network that this machine has the address now: an ARP announcement (RFC 5227), or an
-    /// unsolicited neighbour advertisement (RFC 4861). Without it, they try the machine that had it before for some seconds.
+    /// Tells the other machines on the network that the address has moved here, with an ARP announcement (RFC 5227) or an unsolicited
+    /// neighbour advertisement (RFC 4861). Without this, they keep sending to the previous machine for some seconds.
     pub fn announce(&self) -> Result<(), SysError> {
         let gone = || SysError::new("recvmsg", self, Errno::EADDRNOTAVAIL);
         let index = self.find_here()?.ok_or_else(gone)?.header.index;
@@ -127,17 +126,17 @@ impl OwnAddress {
         }
     }
 
-    /// The interface that is to have the address.
+    /// The index of the interface to add the address to.
     fn find_interface(&self, addresses: &[AddressMessage]) -> Result<u32, SysError> {
         if let Some(name) = &self.interface {
             return if_nametoindex(name.as_str())
                 .map_err(|errno| SysError::new("if_nametoindex", name, errno));
         }
         let mut others = addresses.iter();
-        let beside = others.find(|a| {
+        let in_same_network = others.find(|a| {
             address_in(a).is_some_and(|other| is_same_network(other, self.ip, self.prefix))
         });
-        beside.map(|a| a.header.index).ok_or_else(|| {
+        in_same_network.map(|a| a.header.index).ok_or_else(|| {
             SysError::new("recvmsg", self, Errno::ENODEV).with_detail(
                 "no interface of this machine has an address in this network: name one, as in 10.0.0.50/24@eth1",
             )
@@ -160,7 +159,7 @@ fn addresses() -> Result<Vec<AddressMessage>, SysError> {
     })
 }
 
-/// The hardware address of an interface; zeros where it has none, as the loopback interface.
+/// The MAC address of an interface; zeros if it has none, like the loopback interface.
 fn hardware_address(index: u32) -> Result<[u8; 6], SysError> {
     let attributes = link_attributes(index)?.into_iter();
     let mut addresses = attributes.filter_map(|attribute| match attribute {
@@ -179,7 +178,7 @@ fn announce_v4(ip: Ipv4Addr, index: u32, hardware: [u8; 6]) -> Result<(), SysErr
         None,
     )
     .map_err(failed("socket"))?;
-    // Some machines take note of requests, some of replies.
+    // Send both: some machines update their ARP cache on requests, and others on replies.
     for operation in [ARP_REQUEST, ARP_REPLY] {
         let packet = arp(operation, ip, hardware);
         send_frame(&socket, index, ETHERTYPE_ARP, &packet).map_err(failed("sendto"))?;
@@ -217,7 +216,7 @@ fn announce_v6(ip: Ipv6Addr, index: u32, hardware: [u8; 6]) -> Result<(), SysErr
     .map_err(failed("socket"))?;
     let own = SockaddrIn6::from(SocketAddrV6::new(ip, 0, 0, index));
     bind(std::os::fd::AsRawFd::as_raw_fd(&socket), &own).map_err(failed("bind"))?;
-    // Receivers ignore an advertisement that may have passed a router.
+    // The hop limit must be 255. Receivers ignore any other advertisement, because it may have crossed a router.
     set_ipv6_multicast_hops(&socket, 255)
         .map_err(|e| SysError::os("setsockopt", "IPV6_MULTICAST_HOPS", e))?;
     let all_nodes = SocketAddrV6::new(ALL_NODES, 0, 0, index);
@@ -225,12 +224,12 @@ fn announce_v6(ip: Ipv6Addr, index: u32, hardware: [u8; 6]) -> Result<(), SysErr
     sent.map(drop).map_err(|e| SysError::os("sendto", ip, e))
 }
 
-/// A neighbour advertisement that overrides what receivers know. The kernel computes its checksum.
+/// A neighbour advertisement that overrides the receivers' cache entries. The kernel computes its checksum.
 fn advertisement(ip: Ipv6Addr, hardware: [u8; 6]) -> Vec<u8> {
     const OVERRIDE: u8 = 0x20;
     let mut message = vec![136, 0, 0, 0, OVERRIDE, 0, 0, 0];
     message.extend(ip.octets());
-    // The option for the hardware address, which is as long as eight bytes.
+    // The Target Link-Layer Address option: type 2, and length 1 in units of eight bytes.
     message.extend([2, 1]);
     message.extend(hardware);
     message

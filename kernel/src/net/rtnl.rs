@@ -45,8 +45,7 @@ pub(super) fn runtime() -> Result<Runtime, SysError> {
     runtime.map_err(|error| SysError::os("epoll_create1", SUBJECT, error))
 }
 
-/// The errno of a refusal is the answer of the kernel, such as `ENETUNREACH` for a route that does
-/// not exist.
+/// The errno with which the kernel rejected a request, such as `ENETUNREACH` for a missing route. `EBADMSG` for any other error.
 fn errno_of(error: &Error) -> Errno {
     match error {
         Error::NetlinkError(reply) => Errno::from_raw(-reply.raw_code()),

@@ -16,8 +16,8 @@ pub struct Daemon {
     pub command: String,
 }
 
-/// Finds such a process in this network namespace; one in another namespace has a server of its own. Only the processes in the PID
-/// namespace of `proc` are visible. The cost grows with their number.
+/// Finds an upcall daemon in this network namespace. Daemons in other network namespaces are ignored, because each namespace has its own
+/// NFS server. Only processes in the PID namespace of `proc` are visible, and the cost grows with their number.
 pub fn find_daemon(proc: &Path) -> Option<Daemon> {
     let network = |process: &str| fs::read_link(proc.join(process).join("ns/net")).ok();
     let own = network("self")?;

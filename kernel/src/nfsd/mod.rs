@@ -1,16 +1,16 @@
 //! The kernel's NFS server.
 //!
-//! The server knows no exports by itself. It asks by three caches of SunRPC (`/proc/net/rpc/…/channel`): who a client is, how it may
-//! use a path, and to which path a file handle belongs. [`Upcalls`] reads what it asks and writes the answers, as `rpc.mountd`
-//! does elsewhere. It keeps an answer until its time ends, so clients go on while nobody answers. [`Server`] starts the server's
-//! threads, through the filesystem `nfsd`.
+//! The server has no export table of its own. It makes upcalls through three SunRPC caches (`/proc/net/rpc/…/channel`) to ask who a client
+//! is, how the client may use a path, and which path a file handle belongs to. [`Upcalls`] reads these upcalls and writes the answers,
+//! which is normally the job of `rpc.mountd`. The kernel caches each answer until it expires, so clients keep working while no process
+//! answers. [`Server`] starts the server's threads through the `nfsd` filesystem.
 //!
-//! Needs `CAP_SYS_ADMIN`, and the network namespace in which the server is to listen. Paths in answers are looked up in the mount
-//! namespace of the process that writes them. The kernel keeps the mount that it has found there, also after that namespace has
-//! ended, when nothing is mounted below it any more.
+//! Needs `CAP_SYS_ADMIN`, and must run in the network namespace where the server should listen. The kernel resolves the paths in an answer
+//! in the writer's mount namespace. It keeps a reference to the mount that it found, even after that namespace is gone. By then, nothing is
+//! mounted below that mount any more.
 //!
-//! Others on the host reach the same server. `exportfs` empties its caches, and `zfs` runs that whenever it mounts or unmounts a
-//! dataset. Every process that has a cache open gets every upcall, and the last answer holds.
+//! Other programs on the host share this server. `exportfs` flushes its caches, and `zfs` runs `exportfs` whenever it mounts or unmounts a
+//! dataset. Every process that has a cache open receives every upcall, and the last answer wins.
 
 mod daemon;
 mod requests;

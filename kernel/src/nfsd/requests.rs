@@ -1,4 +1,4 @@
-//! What the server's threads work on: `NFSD_CMD_RPC_STATUS_GET` of the generic netlink family `nfsd`
+//! Lists the requests that the NFS server is processing, with `NFSD_CMD_RPC_STATUS_GET` of the generic netlink family `nfsd`
 //! (`linux/nfsd_netlink.h`, Linux 6.7).
 
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +11,7 @@ use crate::netlink::{self, HEADER, Socket, attribute, bytes_at, split_message};
 
 const SUBJECT: &str = "NETLINK_GENERIC nfsd";
 
-/// The numbers of the family that finds other families by name (`linux/genetlink.h`).
+/// Constants of the control family, which looks up other families by name (`linux/genetlink.h`).
 mod control {
     pub(super) const ID: u16 = 0x10;
     pub(super) const GET_FAMILY: u8 = 3;
@@ -19,7 +19,7 @@ mod control {
     pub(super) const FAMILY_NAME: u16 = 2;
 }
 
-/// Those of the family `nfsd`.
+/// Constants of the `nfsd` family.
 mod family {
     pub(super) const RPC_STATUS_GET: u8 = 1;
     pub(super) const XID: u16 = 1;
@@ -34,22 +34,22 @@ const GENERIC_HEADER: usize = 4;
 /// A request that a thread of the server works on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// Who has sent it, as far as all kernels tell that: see [`reliable_part`].
+    /// The part of the client's address that every kernel reports correctly: see [`reliable_part`].
     client: IpAddr,
-    /// Its number, which the client has given it, and when the thread has begun: together they name the request.
+    /// The RPC transaction ID, chosen by the client. Together with the start time in `begun`, it identifies the request.
     xid: Vec<u8>,
     begun: Vec<u8>,
 }
 
 impl Request {
-    /// Whether this client may have sent it. Clients in one IPv6 network of 64 bits are not told apart.
+    /// Whether this client may have sent the request. Clients in the same IPv6 /64 cannot be distinguished.
     pub fn may_be_from(&self, client: IpAddr) -> bool {
         self.client == reliable_part(client)
     }
 }
 
-/// Many kernels copy a client's address into a `struct sockaddr`, which has room for the first half of an IPv6 address, and report
-/// other memory as the second half (`struct nfsd_genl_rqstp`).
+/// Zeroes the second half of an IPv6 address. Many kernels copy the client's address into a `struct sockaddr`, where only the first half
+/// fits, and report unrelated memory as the second half (`struct nfsd_genl_rqstp`).
 fn reliable_part(client: IpAddr) -> IpAddr {
     match client {
         IpAddr::V4(_) => client,
@@ -61,18 +61,18 @@ fn reliable_part(client: IpAddr) -> IpAddr {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Replies {
     One,
-    /// Any number, and then a message that ends them. The family `nfsd` does not mark them with `NLM_F_MULTI`.
+    /// Any number, followed by `NLMSG_DONE`. We cannot rely on `NLM_F_MULTI`, because the `nfsd` family does not set it.
     Dump,
 }
 
-/// All requests that the server works on, which are none while it is stopped; `None` before Linux 6.7, which does not say.
+/// The requests that the server is processing; empty while it is stopped. `None` before Linux 6.7, which cannot report them.
 pub fn requests() -> Result<Option<Vec<Request>>, SysError> {
     let failed = |call| move |errno| SysError::new(call, SUBJECT, errno);
     let mut socket = Socket::open(SockProtocol::NetlinkGeneric).map_err(failed("socket"))?;
     let mut name = Vec::new();
     push_attribute(&mut name, control::FAMILY_NAME, b"nfsd\0");
-    let question = message(control::ID, 0, control::GET_FAMILY, &name);
-    let found = match exchange(&mut socket, &question, Replies::One) {
+    let query = message(control::ID, 0, control::GET_FAMILY, &name);
+    let found = match exchange(&mut socket, &query, Replies::One) {
         Err(Errno::ENOENT) => return Ok(None),
         outcome => outcome.map_err(failed("recv"))?,
     };
@@ -81,8 +81,8 @@ pub fn requests() -> Result<Option<Vec<Request>>, SysError> {
         id.try_into().ok().map(u16::from_ne_bytes)
     });
     let id = id.ok_or_else(|| SysError::new("recv", SUBJECT, Errno::EBADMSG))?;
-    let question = message(id, netlink::DUMP, family::RPC_STATUS_GET, &[]);
-    match exchange(&mut socket, &question, Replies::Dump) {
+    let query = message(id, netlink::DUMP, family::RPC_STATUS_GET, &[]);
+    match exchange(&mut socket, &query, Replies::Dump) {
         Ok(replies) => Ok(Some(replies.iter().filter_map(|r| parse(r)).collect())),
         Err(Errno::ENODEV) => Ok(Some(Vec::new())),
         Err(Errno::EOPNOTSUPP) => Ok(None),
@@ -118,7 +118,7 @@ fn push_attribute(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     attributes.resize(attributes.len().next_multiple_of(4), 0);
 }
 
-/// Sends a request, and gives the attributes of each reply.
+/// Sends a netlink request, and returns the attributes of each reply.
 fn exchange(socket: &mut Socket, request: &[u8], expected: Replies) -> Result<Vec<Vec<u8>>, Errno> {
     socket.send(request)?;
     let mut replies = Vec::new();
@@ -133,7 +133,7 @@ fn exchange(socket: &mut Socket, request: &[u8], expected: Replies) -> Result<Ve
     }
 }
 
-/// Adds the replies in a datagram. Returns whether there are no more to come.
+/// Appends the replies in a datagram to `replies`. Returns whether this was the last datagram.
 fn read_replies(
     mut datagram: &[u8],
     expected: Replies,
@@ -156,7 +156,7 @@ fn read_replies(
     Ok(false)
 }
 
-/// Reads a datagram ([`crate::fuzz`]).
+/// Parses a datagram for the fuzzer ([`crate::fuzz`]).
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz(datagram: &[u8]) {
     let mut replies = Vec::new();
@@ -173,7 +173,7 @@ pub(crate) fn fuzz(datagram: &[u8]) {
 mod tests {
     use super::*;
 
-    fn of_client(kind: u16, address: &[u8]) -> Vec<u8> {
+    fn attributes_for(kind: u16, address: &[u8]) -> Vec<u8> {
         let mut attributes = Vec::new();
         push_attribute(&mut attributes, family::XID, &[1, 2, 3, 4]);
         push_attribute(&mut attributes, 3, &[9]);
@@ -185,9 +185,9 @@ mod tests {
     #[test]
     fn requests_of_both_address_families_are_read() {
         let client = |attributes: &[u8]| parse(attributes).map(|r| r.client.to_string());
-        let ipv4 = of_client(family::CLIENT_IPV4, &[10, 77, 0, 20]);
+        let ipv4 = attributes_for(family::CLIENT_IPV4, &[10, 77, 0, 20]);
         assert_eq!(client(&ipv4).as_deref(), Some("10.77.0.20"));
-        let ipv6 = of_client(family::CLIENT_IPV6, &[0xfd; 16]);
+        let ipv6 = attributes_for(family::CLIENT_IPV6, &[0xfd; 16]);
         assert_eq!(client(&ipv6).as_deref(), Some("fdfd:fdfd:fdfd:fdfd::"));
         for length in 0..ipv4.len() {
             assert_eq!(client(&ipv4[..length]), None, "cut to {length} bytes");
@@ -198,7 +198,7 @@ mod tests {
     fn rule_04_a_request_over_ipv6_is_found_although_half_of_its_address_is_wrong() {
         let reported = |address: &str| {
             let address: Ipv6Addr = address.parse().unwrap();
-            parse(&of_client(family::CLIENT_IPV6, &address.octets())).unwrap()
+            parse(&attributes_for(family::CLIENT_IPV6, &address.octets())).unwrap()
         };
         let request = reported("fd77::dead:beef");
         assert!(request.may_be_from("fd77::20".parse().unwrap()));
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn rule_04_all_replies_of_a_dump_are_read_although_none_says_that_more_follow() {
-        let one = of_client(family::CLIENT_IPV4, &[10, 0, 0, 1]);
+        let one = attributes_for(family::CLIENT_IPV4, &[10, 0, 0, 1]);
         let reply = message(0x20, 0, 1, &one);
         let end = |kind: u16, code: i32| {
             let mut end = message(kind, 0, 0, &[]);

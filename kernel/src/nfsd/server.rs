@@ -1,4 +1,4 @@
-//! The server's threads, by the files of the filesystem `nfsd` (nfsd(7)).
+//! Starts and configures the NFS server through the control files of the `nfsd` filesystem (nfsd(7)).
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -15,13 +15,13 @@ use crate::mount::{Access, FsMount, make_dir, mount_at, mount_id_at, open_root};
 /// The port of NFS.
 pub const PORT: u16 = 2049;
 
-/// The protocol versions that the server speaks: with NFSv4.1, a client has a session, so that no request is done twice.
+/// Enables only NFSv4.1 and 4.2. Their sessions ensure that no request is executed twice.
 const VERSIONS: &str = "-2 -3 +4 -4.0 +4.1 +4.2";
 
-/// The files with the time for which a client keeps its locks, and with the time in which it can claim them again.
+/// The control files for the lease time (how long a client keeps its locks) and the grace time (how long it has to reclaim them).
 const TIMES: [&str; 2] = ["nfsv4leasetime", "nfsv4gracetime"];
 
-/// Whether the server runs, and how it was started. The kernel lets nobody change its versions and times while it runs.
+/// Whether the server runs, and with which settings. Its versions, lease time and grace time cannot be changed while it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     /// It has no threads.
@@ -32,8 +32,8 @@ pub enum State {
     OtherSettings,
 }
 
-/// The state of the server whose files are mounted on `folder`, if [`Server::start`] is called with `lease_seconds`. Mounts nothing,
-/// and loads no module: where the files are missing, it counts as stopped.
+/// The state of the server whose control files are mounted on `folder`. Its settings are compared with those that [`Server::start`] would
+/// apply for `lease_seconds`. Mounts nothing and loads no module. If the files are missing, the state is `Stopped`.
 pub fn state(folder: &Path, lease_seconds: u32) -> State {
     let read = |name: &str| attr::read(&folder.join(name)).unwrap_or_default();
     if !read("threads").parse().is_ok_and(|n: u32| n > 0) {
@@ -56,8 +56,8 @@ pub fn state(folder: &Path, lease_seconds: u32) -> State {
 pub struct Server(OwnedFd);
 
 impl Server {
-    /// Opens the files on `name` in `parent`, and mounts them there if they are not yet. This loads the module `nfsd`. The server
-    /// stops when they are mounted nowhere any more (`nfsd_umount`).
+    /// Opens the `nfsd` filesystem on `name` in `parent`, and mounts it first if needed, which loads the module `nfsd`. The server stops
+    /// when the last mount of this filesystem is removed (`nfsd_umount`).
     pub fn open(parent: &OwnedFd, name: &OsStr) -> Result<Self, SysError> {
         make_dir(parent.as_fd(), name)?;
         if mount_id_at(parent, name).is_none() {
@@ -80,11 +80,11 @@ impl Server {
             .map_err(|_| SysError::new("read", "threads", Errno::EBADMSG).with_detail(text))
     }
 
-    /// Starts a stopped server with so many threads, on all addresses. `state` is a folder in which the kernel notes its clients: after a
-    /// reboot, only those may claim the files and locks that they had. It has `lease_seconds` to do so, which is also how long a
-    /// client keeps its locks that has gone.
+    /// Starts a stopped server with `threads` threads, listening on all addresses. The kernel records its clients in the folder `state`.
+    /// After a reboot, only those clients may reclaim their open files and locks, and they have `lease_seconds` to do so. That is also how
+    /// long the server keeps the locks of a client that has disappeared.
     pub fn start(&self, threads: u32, state: &Path, lease_seconds: u32) -> Result<(), SysError> {
-        // A start that was interrupted has left a server with a port and no threads, which takes no settings. This removes it.
+        // An interrupted start can leave a server with a port but no threads, which rejects new settings. Writing 0 threads removes it.
         if !self.read("portlist")?.trim().is_empty() {
             self.set_threads(0)?;
         }
@@ -92,9 +92,9 @@ impl Server {
         for file in TIMES {
             self.write(file, &lease_seconds.to_string())?;
         }
-        // The file is missing in kernels that note clients only by a daemon.
-        let noted = self.write("nfsv4recoverydir", &state.to_string_lossy());
-        ignore(Errno::ENOENT, noted)?;
+        // The file is missing in kernels that can only track clients through a daemon.
+        let written = self.write("nfsv4recoverydir", &state.to_string_lossy());
+        ignore(Errno::ENOENT, written)?;
         self.write("portlist", &format!("tcp {PORT}"))?;
         self.set_threads(threads)
     }
@@ -104,24 +104,24 @@ impl Server {
         self.write("threads", &threads.to_string())
     }
 
-    /// Lets the server have so many connections. Linux 6.1 otherwise closes the oldest one when there are more than some 20 for each
-    /// thread (`svc_check_conn_limits`). Kernels without the file never close that of a client that has a valid file handle.
+    /// Sets the server's connection limit. By default, Linux 6.1 closes the oldest connection when there are more than about 20 per thread
+    /// (`svc_check_conn_limits`). Kernels without this file never close the connection of a client that has a valid file handle.
     pub fn allow_connections(&self, connections: u32) -> Result<(), SysError> {
         let allowed = self.write("max_connections", &connections.to_string());
         ignore(Errno::ENOENT, allowed)
     }
 
-    /// Lets clients open files at once. The server otherwise waits for those that it had before it was started. Does nothing if
-    /// that has ended, or if the kernel notes no clients at all: then it waits for the whole time.
+    /// Ends the grace period, so that clients can open files at once. During that period, the server waits for the clients from before its
+    /// restart. Does nothing if the period is over. Also does nothing if the kernel has no client tracking: then the full period runs.
     pub fn end_grace(&self) -> Result<(), SysError> {
         ignore(Errno::EBUSY, self.write("v4_end_grace", "Y"))
     }
 
-    /// Closes all files of a filesystem that clients have open, and ends their locks. `path` is the root of the filesystem. Before
-    /// Linux 6.9, only an older protocol's locks end; the files are closed when their client goes. Does nothing if the path is
+    /// Closes all files that clients have open on a filesystem, and releases their locks. `path` is the root of the filesystem. Before
+    /// Linux 6.9, this only releases NLM (NFSv3) locks, and files stay open until their client is gone. Does nothing if the path is
     /// missing.
     pub fn release_files(&self, path: &Path) -> Result<(), SysError> {
-        // A stopped server has no files, and the kernel does not take the write then.
+        // A stopped server has no open files, and the kernel would reject the write.
         if self.threads()? == 0 {
             return Ok(());
         }

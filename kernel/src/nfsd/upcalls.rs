@@ -1,4 +1,4 @@
-//! What the kernel's server asks, and the answers (`net/sunrpc/svcauth_unix.c`, `fs/nfsd/export.c`).
+//! Reads the upcalls of the kernel's NFS server, and writes the answers (`net/sunrpc/svcauth_unix.c`, `fs/nfsd/export.c`).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -17,10 +17,10 @@ use crate::error::SysError;
 
 /// The kernel returns an upcall in one read, of at most this many bytes.
 const UPCALL_BYTES: usize = 8192;
-/// The clock of the caches is at most so much behind.
+/// The most that the caches' clock can lag behind the system clock.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
-/// Something that the server asks. A domain is the name that an earlier answer has given a client.
+/// A query from the server. A domain (the kernel's `auth_domain`) is the name that an earlier answer assigned to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Upcall {
     /// In which domain is the client with this address?
@@ -32,7 +32,7 @@ pub enum Upcall {
         /// The path.
         path: PathBuf,
     },
-    /// To which path does a file handle belong that a domain uses?
+    /// Which exported path does this file handle belong to?
     Handle(Handle),
 }
 
@@ -41,19 +41,19 @@ pub enum Upcall {
 pub struct Handle {
     /// The domain.
     pub domain: String,
-    /// How the export is named (`FSID_…`, `fs/nfsd/nfsfh.h`).
+    /// The fsid type (`FSID_…`, `fs/nfsd/nfsfh.h`).
     pub kind: u32,
-    /// The name.
+    /// The fsid, which identifies the export.
     pub name: Vec<u8>,
 }
 
 impl Handle {
-    /// `FSID_NUM`: a number, here that of the root.
+    /// `FSID_NUM`: a numeric fsid. We use it only for the NFSv4 root.
     const NUMBER: u32 = 1;
     /// `FSID_UUID16`: the UUID of a filesystem whose root is exported.
     const UUID: u32 = 6;
 
-    /// Whether the handle is in the export that all paths of NFSv4 begin at.
+    /// Whether the handle is in the NFSv4 root export (fsid 0), where all paths start.
     pub fn is_in_root(&self) -> bool {
         self.kind == Self::NUMBER && self.name == [0; 4]
     }
@@ -70,7 +70,7 @@ impl Handle {
 pub struct KnownHandle {
     /// The handle.
     pub handle: Handle,
-    /// Whether it leads to a path. Otherwise it was refused, or its answer has ended or is still missing.
+    /// Whether it resolves to a path. False if it was denied, or if its answer has expired or is still pending.
     pub is_granted: bool,
 }
 
@@ -83,10 +83,10 @@ pub enum Rights {
     ReadOnly,
 }
 
-/// How a path is exported. Root is always taken for nobody.
+/// How a path is exported. The user root is always mapped to `nobody` (`root_squash`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Export {
-    /// As the root of NFSv4, of which a client sees only what is exported to it.
+    /// As the NFSv4 root, in which a client sees only the paths that are exported to it.
     Root,
     /// As a filesystem, whose file handles have this UUID.
     Filesystem {
@@ -94,13 +94,13 @@ pub enum Export {
         uuid: [u8; 16],
         /// What the client may do.
         rights: Rights,
-        /// Whether it needs a TLS connection with a certificate of its own.
+        /// Whether the client must use TLS with a client certificate.
         needs_tls: bool,
     },
 }
 
-/// Flags of an export (`linux/nfsd/export.h`). `NFSEXP_ASYNC` is never among them: with it, the server would confirm a commit
-/// without writing anything.
+/// Flags of an export (`linux/nfsd/export.h`). We never set `NFSEXP_ASYNC`, because the server would then acknowledge a commit without
+/// writing anything.
 mod flag {
     pub(super) const READ_ONLY: u32 = 0x1;
     pub(super) const INSECURE_PORT: u32 = 0x2;
@@ -114,7 +114,7 @@ mod flag {
 /// The user and the group `nobody`.
 const NOBODY: u32 = 65534;
 
-/// The three caches.
+/// The server's three caches: clients, exported paths and file handles. Each answer stays valid for the `ttl` that it is given.
 #[derive(Debug)]
 pub struct Upcalls {
     clients: Cache,
@@ -181,7 +181,7 @@ impl Upcalls {
         })
     }
 
-    /// Waits for upcalls, and returns them. A line that cannot be read is left out, and the kernel asks again later.
+    /// Waits for upcalls, and returns them. A line that cannot be parsed is skipped, and the kernel asks again later.
     pub fn next(&self) -> Result<Vec<Upcall>, SysError> {
         let caches = [&self.clients, &self.paths, &self.handles];
         let mut waiting = caches.map(|c| PollFd::new(c.channel.as_fd(), PollFlags::POLLIN));
@@ -207,27 +207,27 @@ impl Upcalls {
         &self,
         address: &str,
         domain: &str,
-        keep: Duration,
+        ttl: Duration,
     ) -> Result<(), SysError> {
         let mut line = String::from("nfsd ");
         words::push(&mut line, address);
-        line.push_str(&format!("{} ", ends(keep)));
+        line.push_str(&format!("{} ", expiry_time(ttl)));
         words::push(&mut line, domain);
         self.clients.answer(line)
     }
 
-    /// Says how a domain may use a path; with `None`, not at all.
+    /// Tells the kernel how a domain may use a path. `None` denies access.
     pub fn export(
         &self,
         domain: &str,
         path: &Path,
         export: Option<Export>,
-        keep: Duration,
+        ttl: Duration,
     ) -> Result<(), SysError> {
         let mut line = String::new();
         words::push(&mut line, domain);
         words::push(&mut line, &path.to_string_lossy());
-        line.push_str(&format!("{} ", ends(keep)));
+        line.push_str(&format!("{} ", expiry_time(ttl)));
         let always = flag::ROOT_SQUASH | flag::NO_SUBTREE_CHECK;
         match export {
             None => {}
@@ -248,7 +248,7 @@ impl Upcalls {
                 line.push_str(&format!("{flags} {NOBODY} {NOBODY} 0 uuid "));
                 words::push_bytes(&mut line, &uuid);
                 if needs_tls {
-                    // One kind of transport (`NFSEXP_XPRTSEC_MTLS`).
+                    // A list with one allowed transport: mutual TLS (`NFSEXP_XPRTSEC_MTLS`, which is 4).
                     line.push_str("xprtsec 1 4 ");
                 }
             }
@@ -256,31 +256,31 @@ impl Upcalls {
         self.paths.answer(line)
     }
 
-    /// Says to which path a file handle belongs; with `None`, to none.
+    /// Tells the kernel which path a file handle belongs to. `None` rejects the handle.
     pub fn locate(
         &self,
         handle: &Handle,
         path: Option<&Path>,
-        keep: Duration,
+        ttl: Duration,
     ) -> Result<(), SysError> {
         let mut line = String::new();
         words::push(&mut line, &handle.domain);
         line.push_str(&format!("{} ", handle.kind));
         words::push_bytes(&mut line, &handle.name);
-        line.push_str(&format!("{} ", ends(keep)));
+        line.push_str(&format!("{} ", expiry_time(ttl)));
         if let Some(path) = path {
             words::push(&mut line, &path.to_string_lossy());
         }
         self.handles.answer(line)
     }
 
-    /// The file handles for which the kernel has an answer, also a refusal.
+    /// The file handles in the kernel's cache, including those that were denied.
     pub fn handles(&self) -> Result<Vec<KnownHandle>, SysError> {
         let content = self.handles.content()?;
         Ok(content.lines().filter_map(parse_known_handle).collect())
     }
 
-    /// The domains that the kernel has clients in.
+    /// The domains of the clients in the kernel's cache.
     pub fn domains(&self) -> Result<Vec<String>, SysError> {
         let content = self.clients.content()?;
         let domain = |line: &str| line.rsplit_once(' ').map(|(_, domain)| domain.to_owned());
@@ -291,14 +291,14 @@ impl Upcalls {
             .collect())
     }
 
-    /// Has the kernel forget all paths and file handles. It then lets go of the filesystems that they are in, and asks anew.
+    /// Flushes the caches of paths and file handles. The kernel then drops its references to their filesystems, and makes new upcalls.
     pub fn forget_paths(&self) -> Result<(), SysError> {
         flush(&self.handles.folder)?;
         flush(&self.paths.folder)
     }
 
-    /// How long it takes until [`Self::forget_paths`] makes the kernel let go of filesystems at once. Each call counts as at least a
-    /// second later than the one before, and the kernel frees nothing before that time has come (`write_flush`).
+    /// How long to wait before [`Self::forget_paths`] can release filesystems immediately. The kernel dates each flush at least one second
+    /// after the previous flush, and frees nothing before that time (`write_flush`).
     pub fn time_until_release(&self) -> Result<Duration, SysError> {
         let last = |cache: &Cache| {
             let path = cache.folder.join("flush");
@@ -311,25 +311,25 @@ impl Upcalls {
         Ok(next.duration_since(SystemTime::now()).unwrap_or_default())
     }
 
-    /// Has the kernel forget in which domain each client is. It then asks anew.
+    /// Flushes the cache that maps clients to domains. The kernel then makes new upcalls.
     pub fn forget_clients(&self) -> Result<(), SysError> {
         flush(&self.clients.folder)
     }
 }
 
-/// Ends all answers of the cache in this folder.
+/// Expires all entries of the cache in this folder.
 fn flush(cache: &Path) -> Result<(), SysError> {
-    attr::write(&cache.join("flush"), &format!("{}\n", ends(Duration::ZERO)))
+    attr::write(&cache.join("flush"), &format!("{}\n", expiry_time(Duration::ZERO)))
 }
 
-/// The time in Unix seconds at which something ends that is kept for so long.
-fn ends(keep: Duration) -> u64 {
+/// The time that is `ttl` from now, in Unix seconds.
+fn expiry_time(ttl: Duration) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    (now.unwrap_or_default() + keep).as_secs()
+    (now.unwrap_or_default() + ttl).as_secs()
 }
 
 fn text(word: Option<Option<Vec<u8>>>) -> Option<String> {
-    // An answer cannot repeat an empty word: the kernel would take the next one for it.
+    // Reject empty words. An answer must repeat the upcall's words, and the kernel would skip an empty one and read the next instead.
     String::from_utf8(word??)
         .ok()
         .filter(|text| !text.is_empty())
@@ -358,8 +358,8 @@ fn parse_handle(line: &[u8]) -> Option<Upcall> {
     }))
 }
 
-/// Parses a line of what the kernel has: domain, kind, name and path. The name is shown as numbers of 32 bits. All but the valid
-/// answers with a path begin with a mark.
+/// Parses a line of the cache's `content` file: domain, fsid type, fsid and path. The fsid is printed as 32-bit hexadecimal numbers. Every
+/// line begins with `# `, except for valid entries with a path.
 fn parse_known_handle(line: &str) -> Option<KnownHandle> {
     let is_granted = !line.starts_with("# ");
     let line = line.strip_prefix("# ").unwrap_or(line);

@@ -1,5 +1,5 @@
-//! The text in which the kernel's caches ask and are answered: words with a space after each (`net/sunrpc/cache.c`, `qword_add`
-//! and `qword_get`).
+//! Encodes and parses the lines of SunRPC cache upcalls and answers. A line consists of words, each followed by a space
+//! (`net/sunrpc/cache.c`, `qword_add` and `qword_get`).
 
 use std::fmt::Write as _;
 
@@ -65,7 +65,7 @@ fn parse(word: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    /// Numbers that look random and are the same in each run (Knuth's MMIX generator).
+    /// A deterministic pseudo-random generator (Knuth's MMIX constants). Each call returns a number below its argument.
     fn numbers(mut seed: u64) -> impl FnMut(usize) -> usize {
         move |below| {
             seed = seed
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_12_any_text_and_any_bytes_are_one_word() {
+    fn rule_12_any_text_or_bytes_round_trip_as_one_word() {
         let mut next = numbers(1);
         let alphabet: Vec<char> = "ab \t\n\\x0é7/.:".chars().collect();
         for _ in 0..500 {

@@ -11,7 +11,7 @@ use super::ioctl::{AdminCommand, admin};
 use crate::attr::check_name;
 use crate::error::SysError;
 
-/// Status code type and status code. The bits above them are More and Do Not Retry.
+/// The mask for the status code type and the status code. The bits above them include More and Do Not Retry.
 const STATUS: u16 = 0x7ff;
 
 /// Sends a command to the controller named `controller` (`nvme3`). The target's answer goes to `data`.
@@ -34,7 +34,7 @@ pub(super) fn send(
     }
 }
 
-/// The error for a command that a controller has ended with this status.
+/// The error for a command that completed with this NVMe status.
 pub(super) fn refused(command: &'static str, controller: impl Display, status: u16) -> SysError {
     let detail = format!("NVMe status {status:#x} (linux/nvme.h, NVME_SC_…)");
     SysError::new(command, controller, Errno::EIO).with_detail(detail)

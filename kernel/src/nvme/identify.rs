@@ -1,4 +1,4 @@
-//! What a target tells about its namespaces.
+//! Lists a controller's active namespaces with the Identify command.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,8 +14,8 @@ const ACTIVE_NAMESPACES: u32 = 0x02;
 const LIST_BYTES: usize = 4096;
 const LIST_IDS: usize = LIST_BYTES / size_of::<u32>();
 
-/// Asks the target for the IDs of all namespaces that the controller named `controller` (`nvme3`) leads to. Namespaces whose
-/// block devices the kernel has not registered yet are among them.
+/// Asks the target for the IDs of all namespaces of the controller named `controller` (`nvme3`). This includes namespaces for which the
+/// kernel has not registered a block device yet.
 pub fn active_namespaces(
     dev: &Path,
     controller: &str,

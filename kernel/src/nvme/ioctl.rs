@@ -33,8 +33,8 @@ pub(super) struct AdminCommand {
 const NVME_IOCTL_ADMIN_CMD: Ioctl =
     nix::request_code_readwrite!(b'N', 0x41, size_of::<AdminCommand>());
 
-/// Sends a command whose data the target writes to `data`; empty for a command without data. Returns
-/// the NVMe status, 0 for success; `command.result` is then set.
+/// Sends an admin command. The target's reply goes to `data`, which is empty for a command without data. Returns the NVMe status. On
+/// success, that is 0, and `command.result` is set.
 pub(super) fn admin(
     controller: impl AsFd,
     command: &mut AdminCommand,
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     #[cfg(target_arch = "x86_64")]
-    fn number_and_layout_are_those_of_the_header() {
+    fn the_ioctl_number_and_layout_match_the_c_header() {
         assert_eq!(NVME_IOCTL_ADMIN_CMD, 0xc048_4e41);
         assert_eq!(size_of::<AdminCommand>(), 72);
         assert_eq!(offset_of!(AdminCommand, nsid), 4);

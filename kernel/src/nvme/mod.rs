@@ -44,8 +44,8 @@ use crate::error::SysError;
 /// `nvmf_parse_options` one less.
 pub const NQN_MAX_BYTES: usize = 222;
 
-/// The identity of this machine towards a target. Both parts must stay the same: the kernel refuses
-/// a host ID that is in use with another host NQN.
+/// The identity that this machine presents to a target. The NQN and the ID must always be used as a pair: the kernel rejects a host ID that
+/// is in use with another host NQN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostIdentity {
     /// Host NQN, at most [`NQN_MAX_BYTES`].
@@ -174,10 +174,8 @@ impl Controller {
     }
 }
 
-/// Parses the portal out of the address of a controller, `traddr=…,trsvcid=…,…`
-/// (`nvmf_get_address`, `drivers/nvme/host/fabrics.c`). A link-local address is followed by `%` and
-/// the name or the index of its interface, as the connect gave it. `None` when no interface has that
-/// name.
+/// Parses the portal from a controller's address, `traddr=…,trsvcid=…,…` (`nvmf_get_address`, `drivers/nvme/host/fabrics.c`). A link-local
+/// address is followed by `%` and the interface name or index that was passed to the connect. `None` when no interface has that name.
 pub fn portal(address: &str) -> Option<SocketAddr> {
     let value = |option| value_of(address, option);
     let (ip, port) = (value("traddr")?, value("trsvcid")?.parse().ok()?);

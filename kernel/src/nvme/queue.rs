@@ -6,19 +6,19 @@ use super::sysfs::{controller_dir, namespaces_by_nqn, subsystem_of};
 use crate::attr::{self, check_name};
 use crate::error::{Errno, SysError};
 
-/// Limits the size of requests to the namespace `block` (`nvme0n1`) to `kib` KiB, on every
-/// controller that leads to it (`queue/max_sectors_kb`, `Documentation/ABI/stable/sysfs-block`). A
-/// queue with a lower limit is left alone.
+/// Limits the size of requests to the namespace `block` (`nvme0n1`) to `kib` KiB, on each of its
+/// controllers (`queue/max_sectors_kb`, `Documentation/ABI/stable/sysfs-block`). A queue with a lower
+/// limit is left alone.
 ///
-/// `ENODEV` when no controller leads to the namespace. `EAGAIN` when none of the controllers has a
-/// queue for it yet: `nvme_mpath_update` of a new controller may make a head live while the scan
-/// still registers the path (drivers/nvme/host/multipath.c).
+/// `ENODEV` when the namespace has no controller. `EAGAIN` when none of the controllers has a queue for
+/// it yet: `nvme_mpath_update` of a new controller may make a head live while the scan is still
+/// registering the path (drivers/nvme/host/multipath.c).
 ///
-/// nvmet-tcp always refuses a request of more than 4 MiB (`nvmet_tcp_map_data`,
-/// `NVMET_TCP_MAXH2CDATA`), but announces no limit, and the optimal I/O size of a zvol makes the
-/// host merge requests of up to 32 MiB. Without this limit a large write is an I/O error, and the
-/// data is lost. The limit is set on the paths, because their queues merge and split requests for a
-/// multipath head too. It outlives a reconnect.
+/// Without this limit, a large write fails with an I/O error, and its data is lost. nvmet-tcp rejects
+/// requests above 4 MiB (`nvmet_tcp_map_data`, `NVMET_TCP_MAXH2CDATA`), but announces no limit. And the
+/// optimal I/O size of a zvol makes the host merge requests of up to 32 MiB. We set the limit on the
+/// paths, because their queues also merge and split the requests of a multipath head. The limit
+/// survives a reconnect.
 pub fn bound_requests(sys: &Path, block: &str, kib: u32) -> Result<(), SysError> {
     let head = sys.join("block").join(check_name(block)?);
     let nsid = attr::read_if_present(&head.join("nsid"))?.unwrap_or_default();
@@ -44,9 +44,9 @@ pub fn bound_requests(sys: &Path, block: &str, kib: u32) -> Result<(), SysError>
     }
 }
 
-/// Limits the size of requests to all namespaces of the subsystem `nqn` on their multipath heads, like
-/// [`bound_requests`] on their paths. Requests that wait because no path works are split when they are
-/// sent again, so a new path does not get them in a size that the target refuses.
+/// Limits the request size on the multipath heads of all namespaces of the subsystem `nqn`, as [`bound_requests`] does on their paths.
+/// Requests that were queued while no path worked are then split when they are resubmitted, so a new path never gets one that is too large
+/// for the target.
 pub fn bound_heads(sys: &Path, nqn: &str, kib: u32) -> Result<(), SysError> {
     for (found, namespace) in namespaces_by_nqn(sys)? {
         if found == nqn {
@@ -56,8 +56,7 @@ pub fn bound_heads(sys: &Path, nqn: &str, kib: u32) -> Result<(), SysError> {
     Ok(())
 }
 
-/// Limits the size of requests to the namespaces `nsids` on one controller. Returns those for which
-/// the controller has no queue yet.
+/// Limits the size of requests to the namespaces `nsids` on one controller. Returns the IDs for which the controller has no queue yet.
 pub fn bound_paths(
     sys: &Path,
     controller: &str,
@@ -101,11 +100,9 @@ fn limit_queue(disk: &Path, kib: u32) -> Result<bool, SysError> {
     Ok(true)
 }
 
-/// The disks of a controller that lead to the namespace `nsid`, whose block device is `block`. That
-/// is the disk with the name that the kernel derives for the path (`nvme_mpath_set_disk_name`,
-/// drivers/nvme/host/multipath.c) if its nsid matches, and otherwise every disk with this nsid. The
-/// nsid is always checked, because names can mislead: the disk of another namespace must not be
-/// taken for a path that is not registered yet.
+/// The controller's disks that are paths to the namespace `nsid`, whose block device is `block`. We first try the name that the kernel
+/// normally gives the path (`nvme_mpath_set_disk_name`, drivers/nvme/host/multipath.c), and otherwise search all disks. The nsid is checked
+/// in both cases, because names can mislead: while our path is not registered yet, another namespace's disk may have the expected name.
 fn paths_to(
     dir: &Path,
     controller: &str,

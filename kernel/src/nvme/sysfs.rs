@@ -42,7 +42,8 @@ pub fn controller(sys: &Path, name: &str) -> Result<Option<Controller>, SysError
     }))
 }
 
-/// The identity with which a controller has connected, without a key for TLS; `None` when it does not exist.
+/// The host identity that a controller connected with; `None` when the controller does not exist. It includes DH-HMAC-CHAP keys, but never
+/// `Proof::Tls`.
 pub fn host_identity(sys: &Path, name: &str) -> Result<Option<HostIdentity>, SysError> {
     let directory = controller_dir(sys, name)?;
     let get = |attribute: &str| attr::read_if_present(&directory.join(attribute));
@@ -185,8 +186,8 @@ pub(super) fn controller_dir(sys: &Path, name: &str) -> Result<PathBuf, SysError
     Ok(sys.join("class/nvme").join(check_name(name)?))
 }
 
-/// Has the kernel send requests to the subsystem `nqn` over all its working paths in turn, and not only over one
-/// (`iopolicy`). Kernels without native multipath have no such choice.
+/// Sets the `iopolicy` of the subsystem `nqn` to round-robin, so that requests use all working paths and not just one. Does nothing on
+/// kernels without native multipath.
 pub fn use_all_paths(sys: &Path, nqn: &str) -> Result<(), SysError> {
     let subsystems = sys.join("class/nvme-subsystem");
     for name in entries(&subsystems)? {
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_namespace_id_is_one_above_the_signed_range() {
+    fn a_negative_namespace_id_is_read_as_unsigned() {
         for (text, nsid) in [("7", Some(7)), ("-2", Some(u32::MAX - 1)), ("x", None)] {
             assert_eq!(parse_nsid(text), nsid);
         }

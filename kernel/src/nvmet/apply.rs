@@ -1,4 +1,4 @@
-//! Changing the tree. Each call brings one object to the wanted state.
+//! Changes the NVMe target's configfs tree. Each call brings one object to the wanted state.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,8 +18,8 @@ use crate::attr::{self, entries};
 use crate::dhchap::DhchapKeys;
 use crate::error::{Errno, SysError};
 
-/// The ANA group of inaccessible namespaces. There are 128 groups, but the last cannot be set:
-/// `nvmet_ns_ana_grpid_store` takes it for 0.
+/// The ANA group of inaccessible namespaces. There are 128 groups, but we cannot use the last, because `nvmet_ns_ana_grpid_store` treats
+/// 128 as 0.
 pub(super) const INACCESSIBLE_ANA_GROUP: &str = "127";
 
 /// The configfs tree of the NVMe target.
@@ -74,12 +74,12 @@ impl Target {
         Ok(remove_dir(&self.port_dir(id))?)
     }
 
-    /// Creates a subsystem with `attr_allow_any_host` 0, and sets its controller IDs, model and
-    /// serial number. [`Error::Foreign`] when the last two would have to change after a host has
-    /// connected, which the kernel refuses.
+    /// Creates a subsystem with `attr_allow_any_host` 0, and sets its controller IDs, model and serial
+    /// number. [`Error::Foreign`] when the model or serial number differs and a host has already
+    /// connected, because the kernel then refuses to change them.
     ///
-    /// The serial number is written last: a subsystem that has it is complete, and keeps its
-    /// controller IDs.
+    /// The serial number is written last, so it marks the subsystem as complete. The controller IDs of
+    /// a complete subsystem are left alone.
     pub fn converge_subsystem(&self, subsystem: &SubsystemSpec) -> Result<Outcome, Error> {
         let dir = self.subsystem_dir(&subsystem.nqn)?;
         let serial = names::text("serial number", &subsystem.serial, 20)?;
@@ -96,7 +96,7 @@ impl Target {
         Ok(outcome)
     }
 
-    /// Changes the controller IDs that an existing subsystem assigns. Those in use remain.
+    /// Changes the range of controller IDs that an existing subsystem assigns. Connected controllers keep their IDs.
     pub fn set_controller_ids(&self, nqn: &str, ids: &RangeInclusive<u16>) -> Result<(), Error> {
         let dir = self.subsystem_dir(nqn)?;
         if attr::read(&dir.join("attr_cntlid_max"))? == ids.end().to_string() {
@@ -115,8 +115,7 @@ impl Target {
     ) -> Result<Outcome, Error> {
         let dir = self.namespace_dir(nqn, namespace.nsid)?;
         let found = match make_dir(&dir)? {
-            // The attributes of a new namespace are known. Reading them would take as long as the
-            // writes.
+            // Do not read the attributes of a new namespace. We know the defaults, and the reads would take as long as the writes.
             Outcome::Changed => ObservedNamespace::new(namespace.nsid),
             Outcome::Unchanged => observe_namespace(&dir, namespace.nsid)?
                 .ok_or_else(|| SysError::new("open", dir.display(), Errno::ENOENT))?,
@@ -179,9 +178,10 @@ impl Target {
     /// Disables and removes a namespace, and waits until all its requests have ended. Does nothing
     /// when it does not exist.
     ///
-    /// The kernel disables it when it frees it (`nvmet_ns_free`). A write to `enable` would hold the
-    /// global lock of the target during the wait (`nvmet_ns_enable_store`), and so a host that sends
-    /// the data of a write slowly would hold up all others.
+    /// We only remove the directory, and the kernel disables the namespace as it frees it
+    /// (`nvmet_ns_free`). Writing 0 to `enable` would hold the target's global lock during the wait
+    /// (`nvmet_ns_enable_store`). One host that is slow to send the data of a write would then block
+    /// all other hosts.
     pub fn remove_namespace(&self, nqn: &str, nsid: u32) -> Result<Outcome, Error> {
         Ok(remove_dir(&self.namespace_dir(nqn, nsid)?)?)
     }
@@ -192,8 +192,8 @@ impl Target {
         Ok(make_link(&self.subsystem_dir(nqn)?, &link)?)
     }
 
-    /// Unlinks a subsystem from a port, which ends its controllers on that port
-    /// (`nvmet_port_subsys_drop_link`). Does nothing when it is not linked.
+    /// Unlinks a subsystem from a port, which disconnects its controllers on that port (`nvmet_port_subsys_drop_link`). Does nothing when
+    /// it is not linked.
     pub fn unlink_port(&self, nqn: &str, port: u16) -> Result<Outcome, Error> {
         Ok(remove_link(&self.port_link(nqn, port)?)?)
     }
@@ -209,12 +209,12 @@ impl Target {
         Ok(make_link(&host, &link)?)
     }
 
-    /// Has the target ask a host for authentication with these keys, wherever it is allowed. Creates its
-    /// `hosts/` entry if needed, and the keys go with that.
+    /// Makes the target require these DH-HMAC-CHAP keys from a host, in every subsystem that allows the host. Creates the `hosts/` entry if
+    /// needed. Removing that entry also removes the keys.
     pub fn set_host_keys(&self, host_nqn: &str, keys: &DhchapKeys) -> Result<(), Error> {
         let host = self.host_dir(host_nqn)?;
         make_dir(&host)?;
-        // The target sends this one only to hosts that ask for it.
+        // The target uses this key only if the host asks for bidirectional authentication.
         if let Some(target) = &keys.target {
             attr::write_secret(&host.join("dhchap_ctrl_key"), target.text())?;
         }
@@ -224,8 +224,8 @@ impl Target {
         )?)
     }
 
-    /// Removes a host from the allowed ones. Its existing controllers continue; to end them, unlink
-    /// the subsystem from the port and link it again.
+    /// Removes a host from the subsystem's allowed hosts. Its existing controllers stay connected. To disconnect them, unlink the subsystem
+    /// from the port and link it again.
     pub fn disallow_host(&self, nqn: &str, host_nqn: &str) -> Result<Outcome, Error> {
         names::nqn("host NQN", host_nqn)?;
         let link = self.allowed_hosts_dir(nqn)?.join(host_nqn);
@@ -320,7 +320,8 @@ fn port_attributes(port: &PortSpec) -> Result<Vec<(&'static str, String)>, Error
     ])
 }
 
-/// Whether a port asks for TLS. Kernels without it (before 6.7) lack these attributes.
+/// The attributes to write in order to turn TLS on or off for a port. Kernels before 6.7 have no TLS support, so we turn TLS off only if it
+/// is on.
 fn tls_attributes(dir: &Path, has_tls: bool) -> Result<Vec<(&'static str, String)>, Error> {
     if has_tls {
         return Ok(vec![
@@ -336,8 +337,8 @@ fn tls_attributes(dir: &Path, has_tls: bool) -> Result<Vec<(&'static str, String
     })
 }
 
-/// Writes the range of controller IDs. The minimum must never be above the maximum
-/// (`nvmet_subsys_attr_cntlid_max_store`), so it is 1 while the maximum changes.
+/// Writes the range of controller IDs. The minimum must never be above the maximum (`nvmet_subsys_attr_cntlid_max_store`), so we first
+/// lower the minimum to 1.
 fn write_controller_ids(dir: &Path, ids: &RangeInclusive<u16>) -> Result<(), Error> {
     let (min, max) = (dir.join("attr_cntlid_min"), dir.join("attr_cntlid_max"));
     converge_attribute(&min, "1")?;

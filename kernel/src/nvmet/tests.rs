@@ -226,8 +226,7 @@ fn a_link_local_portal_needs_its_interface() {
 #[test]
 fn a_serial_number_that_the_kernel_refuses_to_change_is_a_conflict() {
     let tree = Tree::new().with_subsystem();
-    // Stands in for `attr_serial` after a host has connected: a write of text to this file fails
-    // with EINVAL too.
+    // Simulate `attr_serial` after a host has connected. Writing text to `oom_score_adj` also fails with EINVAL.
     let serial = tree.path().join(format!("subsystems/{NQN}/attr_serial"));
     fs::remove_file(&serial).expect("unlink");
     std::os::unix::fs::symlink("/proc/self/oom_score_adj", &serial).expect("symlink");
@@ -252,8 +251,7 @@ fn rule_08_a_subsystem_is_removed_with_hosts_that_an_administrator_linked() {
     let allowed = tree.path().join(format!("subsystems/{NQN}/allowed_hosts"));
     std::os::unix::fs::symlink(&foreign, allowed.join("by hand")).expect("symlink");
 
-    // The removal fails, because a plain directory keeps the files and groups that configfs removes
-    // with the subsystem.
+    // The final rmdir fails, because a plain directory still contains the files and groups that configfs would remove with the subsystem.
     assert!(target.remove_subsystem(NQN).is_err());
     let left = target.observe(NQN).expect("read").expect("there");
     assert_eq!((left.allowed_hosts, left.ports), (vec![], vec![]));

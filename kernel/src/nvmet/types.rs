@@ -43,8 +43,7 @@ pub enum Error {
         /// What was read back.
         found: String,
     },
-    /// The object exists with other attributes, which cannot be changed at the moment, as those of
-    /// a port that is in use.
+    /// The object exists with different attributes that cannot be changed right now, for example because it is a port in use.
     #[error("{path} is {found:?}, not {wanted:?}: {remedy}")]
     Foreign {
         /// Path of the attribute.
@@ -94,8 +93,8 @@ pub struct SubsystemSpec {
     pub serial: String,
     /// Model, at most 40 printable ASCII characters.
     pub model: String,
-    /// The controller IDs that it assigns. A host refuses a second controller with the same ID, so
-    /// two machines that serve one subsystem in turn need separate ranges.
+    /// The controller IDs that it assigns. A host rejects a second controller with the same ID, so two machines that take turns serving one
+    /// subsystem need separate ranges.
     pub controller_ids: RangeInclusive<u16>,
 }
 
@@ -133,8 +132,7 @@ pub struct ObservedNamespace {
 }
 
 impl ObservedNamespace {
-    /// The state of a new namespace (`nvmet_ns_alloc`). The kernel gives it a random UUID, which
-    /// counts as none here.
+    /// The state of a new namespace (`nvmet_ns_alloc`). The kernel gives it a random UUID, which we represent as nil.
     pub(super) fn new(nsid: u32) -> Self {
         Self {
             nsid,

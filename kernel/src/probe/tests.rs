@@ -119,7 +119,7 @@ fn xfs_is_read_with_uuid_and_size_unless_its_mkfs_did_not_finish() {
 /// `agi_unlinked` is at byte 40 of the header, and holds the numbers of deleted inodes that were
 /// open.
 #[test]
-fn an_inode_number_of_xfs_is_not_taken_for_the_magic_of_ext4() {
+fn an_xfs_inode_number_is_not_mistaken_for_the_ext4_magic() {
     let mut head = xfs_head();
     put(&mut head, 1024, b"XAGI");
     put(&mut head, 1024 + 40, &[0xff; 256]);
@@ -240,7 +240,7 @@ fn a_device_that_cannot_be_read_is_never_blank() {
 }
 
 #[test]
-fn data_behind_a_filesystem_is_found_near_it_and_at_the_end() {
+fn data_is_found_just_after_a_filesystem_and_at_the_end_of_the_device() {
     const MIB: u64 = 1 << 20;
     let (start, end) = (3 * MIB + 512, 300 * MIB);
     let search = |at: u64| {

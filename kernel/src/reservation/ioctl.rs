@@ -63,8 +63,8 @@ pub(super) fn reserve(disk: &File, key: u64) -> Result<c_int, Errno> {
     Errno::result(unsafe { nix::libc::ioctl(disk, IOC_PR_RESERVE, &raw const argument) })
 }
 
-/// Removes the registrations of all other paths. Commands that the disk has accepted from them still end. Aborting these too
-/// (`IOC_PR_PREEMPT_ABORT`) deadlocks the SCSI target of Linux 6.12 where it queues its commands (`core_tmr_lun_reset`).
+/// Removes the registrations of all other paths. Commands that the disk has already accepted from them still complete. We do not abort them
+/// with `IOC_PR_PREEMPT_ABORT`, because that deadlocks Linux 6.12's SCSI target if it queues commands (`core_tmr_lun_reset`).
 pub(super) fn preempt_all(disk: &File, key: u64) -> Result<c_int, Errno> {
     let argument = Preempt {
         own_key: key,
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_are_those_of_the_header() {
+    fn the_ioctl_numbers_match_the_c_header() {
         assert_eq!(IOC_PR_REGISTER, 0x4018_70c8);
         assert_eq!(IOC_PR_RESERVE, 0x4010_70c9);
         assert_eq!(IOC_PR_PREEMPT, 0x4018_70cb);

@@ -2,10 +2,10 @@
 //!
 //! The interface is `Documentation/block/pr.rst` (Linux 4.4). It needs `CAP_SYS_ADMIN`, and works on whole disks only.
 //!
-//! The reservation has the type "write exclusive, all registrants". Every machine can still read, which ZFS needs to check whether a
-//! pool is in use. A machine can have several paths to a disk. And one command removes all other registrants without knowing their
-//! keys, so there is no moment at which the disk is open to everybody. A crash between two steps leaves both the old and the new
-//! machine registered, and the next call finishes the job. The reservation outlives a reboot and a power cut of the disk.
+//! We use the type "write exclusive, all registrants", for three reasons. Every machine can still read, which ZFS needs to check whether a
+//! pool is in use. A machine can have several paths to a disk. And one command removes all other registrants without knowing their keys, so
+//! the disk is never writable by everybody. A crash between two steps leaves both the old and the new machine registered, and the next call
+//! finishes the job. The reservation survives a reboot, and a power loss of the disk.
 
 mod ioctl;
 
@@ -20,17 +20,17 @@ use nix::libc::{O_DIRECT, c_int};
 
 use crate::error::SysError;
 
-/// A SCSI disk refuses one command for each notice that it has for this machine, such as "you were preempted" (a unit attention).
+/// How often we try a command. A SCSI disk fails one command for each pending unit attention, such as "reservations preempted".
 const TRIES: usize = 5;
-/// The low byte of the status of a reservation conflict: `PR_STS_RESERVATION_CONFLICT`, and NVMe's own code, which Linux before 6.2
-/// passes on.
+/// The status codes (low byte) for a reservation conflict: `PR_STS_RESERVATION_CONFLICT`, and the raw NVMe code, which Linux before 6.2
+/// returns.
 const CONFLICTS: [c_int; 2] = [0x18, 0x83];
 
-/// Makes this machine the only one that can write to these disks. Each disk is given by its paths, which are whole devices. `key` is
-/// this machine's, and is not 0.
+/// Makes this machine the only one that can write to these disks. Each disk is a list of its paths, which must be whole devices. `key` is
+/// this machine's reservation key, and must not be 0.
 ///
-/// A path that cannot be read has failed or stands by, and may refuse. Each disk needs one that can. No other machine loses a disk
-/// unless all disks have accepted the key, and none after the deadline.
+/// Each disk needs at least one readable path. An unreadable path has failed or is on standby, so errors on it are ignored. We preempt
+/// other machines only after all disks have accepted our key, and never after the deadline.
 pub fn take(disks: &[Vec<PathBuf>], key: u64, deadline: Instant) -> Result<(), SysError> {
     let (mut active, mut others) = (Vec::new(), Vec::new());
     for paths in disks {
@@ -46,7 +46,7 @@ pub fn take(disks: &[Vec<PathBuf>], key: u64, deadline: Instant) -> Result<(), S
     }
     active.iter().try_for_each(DiskPath::register)?;
     active.iter().try_for_each(DiskPath::preempt)?;
-    // Each path has removed the registrations of all other paths to its disk.
+    // Each preempt also removed the registrations of our own other paths to that disk, so register all paths again.
     for path in others {
         let _ = path.register();
     }
@@ -63,7 +63,7 @@ struct DiskPath<'a> {
 
 impl<'a> DiskPath<'a> {
     fn open(path: &'a Path, key: u64, deadline: Instant) -> io::Result<Self> {
-        // Not for writing: when such a file is closed, udev removes the disk's partitions and adds them again.
+        // Open read-only. When a disk that was open for writing is closed, udev removes its partitions and adds them again.
         let file = File::options()
             .read(true)
             .custom_flags(O_DIRECT)
@@ -88,7 +88,7 @@ impl<'a> DiskPath<'a> {
 
     fn preempt(&self) -> Result<(), SysError> {
         self.register()?;
-        // Where the reservation exists already, SCSI accepts this, and Linux's NVMe target answers with a conflict.
+        // If the reservation already exists, SCSI accepts this, but Linux's NVMe target reports a conflict. So continue after a conflict.
         let reserved = self.send("ioctl(IOC_PR_RESERVE)", ioctl::reserve);
         if reserved
             .as_ref()
@@ -96,7 +96,7 @@ impl<'a> DiskPath<'a> {
         {
             return reserved;
         }
-        // A disk refuses this if its reservation is of another type.
+        // This fails if the disk has a reservation of another type. Report the conflict from above in that case, if there was one.
         let preempted = self.send("ioctl(IOC_PR_PREEMPT)", ioctl::preempt_all);
         preempted.map_err(|error| reserved.err().unwrap_or(error))
     }
@@ -106,7 +106,8 @@ impl<'a> DiskPath<'a> {
         call: &'static str,
         command: fn(&File, u64) -> Result<c_int, Errno>,
     ) -> Result<(), SysError> {
-        // A command before may have hung for so long that another machine has the disk by right.
+        // Check the deadline before each command. An earlier command may have hung for so long that another machine now rightly owns the
+        // disk.
         let command = || match Instant::now() < self.deadline {
             true => command(&self.file, self.key),
             false => Err(Errno::ETIMEDOUT),

@@ -9,13 +9,13 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getppid};
 
-/// Lets the kernel kill the program when this process ends, and already when the thread that starts
-/// the program ends. So that thread must wait for it.
+/// Makes the kernel kill the program when the thread that started it exits, which includes the exit of this process. So that thread must
+/// wait for the program.
 pub(crate) fn kill_with_parent(command: &mut Command) {
     let parent = Pid::this();
     let prepare = move || -> io::Result<()> {
         set_pdeathsig(Signal::SIGKILL)?;
-        // No signal comes for a parent that has ended before the call.
+        // If the parent died before the call above, no signal will come. So do not start.
         if getppid() != parent {
             return Err(Errno::ESRCH.into());
         }

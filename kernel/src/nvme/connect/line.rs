@@ -1,4 +1,4 @@
-//! The options of a connect, as the line that the kernel parses (`nvmf_parse_options`). Pure.
+//! Formats connect options as the line that the kernel parses (`nvmf_parse_options`). Does no I/O.
 
 use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, SocketAddr};

@@ -14,8 +14,8 @@ use super::{ConnectOptions, Connected, Error, Proof, value_of};
 use crate::error::SysError;
 use line::connect_line;
 
-/// Connects like [`connect_once`], and repeats that with [`fewer_queues`] on `EXDEV`: the kernel
-/// cannot give each queue an online CPU when a CPU is offline.
+/// Connects like [`connect_once`], but retries with [`fewer_queues`] on `EXDEV`. That error means that the kernel could not give each queue
+/// an online CPU, because a CPU is offline.
 pub fn connect(dev: &Path, options: &ConnectOptions) -> Result<Connected, Error> {
     retry_with_fewer_queues(options, |options| connect_once(dev, options))
 }
@@ -42,14 +42,14 @@ pub fn connect_duplicate(dev: &Path, options: &ConnectOptions) -> Result<Connect
 }
 
 fn connect_with(dev: &Path, options: &ConnectOptions, line: String) -> Result<Connected, Error> {
-    let mut whole = Zeroizing::new(String::with_capacity(1024));
-    whole.push_str(&line);
+    let mut line_with_keys = Zeroizing::new(String::with_capacity(1024));
+    line_with_keys.push_str(&line);
     if let Some(Proof::Dhchap(keys)) = &options.host.proof {
-        whole.push_str(",dhchap_secret=");
-        whole.push_str(keys.host.text());
+        line_with_keys.push_str(",dhchap_secret=");
+        line_with_keys.push_str(keys.host.text());
         if let Some(target) = &keys.target {
-            whole.push_str(",dhchap_ctrl_secret=");
-            whole.push_str(target.text());
+            line_with_keys.push_str(",dhchap_ctrl_secret=");
+            line_with_keys.push_str(target.text());
         }
     }
     let path = &dev.join("nvme-fabrics");
@@ -58,13 +58,13 @@ fn connect_with(dev: &Path, options: &ConnectOptions, line: String) -> Result<Co
         .write(true)
         .open(path)
         .map_err(|e| SysError::io("open", path, &e))?;
-    if let Err(e) = fabrics.write_all(whole.as_bytes()) {
+    if let Err(e) = fabrics.write_all(line_with_keys.as_bytes()) {
         let error = SysError::io("write", path, &e);
         return Err(match error.errno {
             Errno::EALREADY => Error::Already {
                 nqn: options.subsystem_nqn.clone(),
             },
-            // Without the keys.
+            // Report only `line`, so that the keys stay out of the error.
             _ => error.with_detail(format!("wrote {line}")).into(),
         });
     }

@@ -1,9 +1,9 @@
-//! The discovery controller of a portal (NVMe base specification 3.1.3.3): it lists the subsystems that this host may use
-//! there, and reports changes of the list.
+//! A client for a portal's discovery controller (NVMe base specification 3.1.3.3). The controller lists the subsystems that this host may
+//! use at the portal, and reports changes to that list.
 //!
-//! This module speaks NVMe/TCP itself. The kernel can connect to such a controller as well, but udev's rule of nvme-cli
-//! (`70-nvmf-autoconnect.rules`) would then connect to every subsystem in the list, with settings that fail all I/O after an
-//! outage of ten minutes. Its functions do not block as those of other modules do, since a connection is waited on for days.
+//! This module implements NVMe/TCP in user space. If the kernel made the connection, nvme-cli's udev rule (`70-nvmf-autoconnect.rules`)
+//! would connect to every listed subsystem, with settings that fail all I/O after an outage of ten minutes. Unlike the rest of this crate,
+//! the module is asynchronous, because callers wait on a connection for days.
 
 mod pdu;
 
@@ -24,26 +24,25 @@ use pdu::{Command, Received, size};
 /// The well-known discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
-/// How long the controller keeps a connection without a command. It is long because each command wakes both machines.
+/// How long the controller keeps an idle connection open. It is long because each Keep Alive command costs a wakeup on both machines.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// After how many seconds the kernel asks whether a silent target is still there. That wakes no process.
+/// The idle time before the kernel sends TCP keepalive probes. These detect a dead target without waking any process.
 const TCP_IDLE_SECONDS: u32 = 30;
 
-/// The size of the list's head, and of each entry in it.
+/// The size of the discovery log's header, and of each entry in the log.
 const ENTRY_BYTES: usize = 1024;
 /// How many entries are read by one command.
 const ENTRIES_AT_ONCE: usize = 16;
-/// The most entries that are read. A host has one for 32 pooled volumes, and one for each other volume.
+/// The maximum number of entries that we read. A host has one entry per 32 pooled volumes, and one for each other volume.
 const MAX_ENTRIES: usize = 16_384;
 
-/// The numbers of commands, by which their responses are told apart: the one that ends when the list changes, the one that keeps
-/// the connection, and all others, which run one at a time.
+/// Command identifiers, which match responses to commands. `EVENT` is for the Asynchronous Event Request, `KEEP_ALIVE` for Keep Alive, and
+/// `OTHER` for all other commands, which run one at a time.
 const EVENT: u16 = 0;
 const KEEP_ALIVE: u16 = 1;
 const OTHER: u16 = 2;
 
-/// A connection to the discovery controller of a portal. It cannot be used any more after an error, or when a future of its
-/// methods was dropped before its end.
+/// A connection to the discovery controller of a portal. It is unusable after an error, or after a call to one of its methods is cancelled.
 #[derive(Debug)]
 pub struct Discovery {
     portal: SocketAddr,
@@ -88,7 +87,7 @@ impl Discovery {
         Ok(discovery)
     }
 
-    /// Brings the controller to the state in which it answers and reports changes.
+    /// Initialises the connection, enables the controller, and subscribes to changes of the discovery log.
     async fn begin(&mut self, host: &HostIdentity) -> Result<(), SysError> {
         self.send(&pdu::initialize_request()).await?;
         if self.receive().await? != Received::Initialized {
@@ -107,12 +106,12 @@ impl Discovery {
             .with(48, &timeout.to_le_bytes())
             .sending(identity);
         self.run("Connect", connect).await?;
-        // Controller Configuration: enabled, with entries of 64 and 16 bytes.
+        // Controller Configuration: enabled, with 64-byte submission and 16-byte completion queue entries.
         let enable = Command::fabrics(0x00)
             .with(44, &0x14_u32.to_le_bytes())
             .with(48, &0x0046_0001_u32.to_le_bytes());
         self.run("Property Set", enable).await?;
-        // Asynchronous Event Configuration: changes of the list.
+        // Asynchronous Event Configuration: report changes of the discovery log.
         let events = Command::new(0x09)
             .with(40, &0x0b_u32.to_le_bytes())
             .with(44, &(1_u32 << 31).to_le_bytes());
@@ -138,6 +137,7 @@ impl Discovery {
         while !self.has_changed {
             match timeout(KEEP_ALIVE_TIMEOUT / 2, self.receive()).await {
                 Ok(received) => self.note_event(&received?),
+                // The connection was idle for half the timeout, so send a Keep Alive (0x18).
                 Err(_) => self.send(&Command::new(0x18).message(KEEP_ALIVE)).await?,
             }
         }
@@ -145,17 +145,18 @@ impl Discovery {
         self.request_event().await
     }
 
-    /// Sends the command that ends when the list changes.
+    /// Sends an Asynchronous Event Request, which completes when the discovery log changes.
     async fn request_event(&mut self) -> Result<(), SysError> {
         self.send(&Command::new(0x0c).message(EVENT)).await
     }
 
-    /// Notes a change. The response to a keep-alive needs no attention.
+    /// Sets `has_changed` if the message completes the Asynchronous Event Request. Ignores other messages, such as Keep Alive responses.
     fn note_event(&mut self, received: &Received) {
         self.has_changed |= matches!(received, Received::Response { number: EVENT, .. });
     }
 
-    /// Reads parts of the discovery log page, which has a head and entries of the same size.
+    /// Reads `parts` blocks of the discovery log page, starting at block `first`. Block 0 is the header, and each further block is an
+    /// entry.
     async fn read_log(
         &mut self,
         first: usize,
@@ -176,7 +177,7 @@ impl Discovery {
         self.run("Get Log Page", command).await
     }
 
-    /// Runs a command, and gives the data that it returns.
+    /// Sends a command, waits for its completion, and returns its data.
     async fn run(&mut self, name: &'static str, command: Command) -> Result<Vec<u8>, SysError> {
         self.send(&command.message(OTHER)).await?;
         let mut data = vec![0; command.expected];
@@ -227,7 +228,8 @@ impl Discovery {
     }
 }
 
-/// Whether a change that was reported counts as known after a read of the log. Only then is the next one reported.
+/// Whether a read of the log acknowledges the pending change event (`No` sets Retain Asynchronous Event). The controller reports the next
+/// change only after an acknowledgement.
 #[derive(Debug, Clone, Copy)]
 enum IsRead {
     Yes,
@@ -243,7 +245,7 @@ fn subsystem_in(entry: &[u8]) -> Option<String> {
     (entry[2] == NVM_SUBSYSTEM).then(|| nqn.to_owned())
 }
 
-/// Reads what a controller sends, all at once and in two parts ([`crate::fuzz`]).
+/// For the fuzzer ([`crate::fuzz`]): parses a controller's bytes at once and in two parts, and checks that the results match.
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz(sent: &[u8]) {
     let read = |parts: [&[u8]; 2]| {

@@ -1,5 +1,5 @@
-//! The messages of NVMe/TCP that a discovery needs (NVMe/TCP transport specification 3.6; `include/linux/nvme-tcp.h`), and the
-//! commands in them (NVMe base specification 3.3.3, 5 and 6; `include/linux/nvme.h`). Pure.
+//! Encodes and parses the NVMe/TCP messages (PDUs) for discovery (NVMe/TCP transport specification 3.6; `include/linux/nvme-tcp.h`), and
+//! the commands in them (NVMe base specification 3.3.3, 5 and 6; `include/linux/nvme.h`). Does no I/O.
 
 /// The size of the common header, which every message begins with.
 const HEADER_BYTES: usize = 8;
@@ -14,11 +14,11 @@ const COMMAND: u8 = 0x04;
 const RESPONSE: u8 = 0x05;
 const DATA: u8 = 0x07;
 
-/// A command, without the number that tells its response from others.
+/// An NVMe command, without its command identifier, which `message` adds.
 #[derive(Debug, Clone)]
 pub(super) struct Command {
     entry: [u8; COMMAND_BYTES],
-    /// What goes to the controller with the command.
+    /// The in-capsule data, which is sent with the command.
     data: Vec<u8>,
     /// How many bytes the controller returns.
     pub(super) expected: usize,
@@ -43,13 +43,13 @@ impl Command {
         Self::new(0x7f).with(4, &[kind])
     }
 
-    /// The same with a field at this offset.
+    /// Sets the field at this byte offset of the command.
     pub(super) fn with(mut self, offset: usize, field: &[u8]) -> Self {
         self.entry[offset..offset + field.len()].copy_from_slice(field);
         self
     }
 
-    /// The same with data for the controller, in the same message.
+    /// Attaches in-capsule data, which is sent in the same message as the command.
     pub(super) fn sending(mut self, data: Vec<u8>) -> Self {
         self.entry[39] = 0x01; // the data follows at an offset of 0
         self = self.with_length(data.len());
@@ -57,7 +57,7 @@ impl Command {
         self
     }
 
-    /// The same, which returns this many bytes.
+    /// Sets how many bytes the controller should return.
     pub(super) fn returning(mut self, bytes: usize) -> Self {
         self.expected = bytes;
         self.with_length(bytes)
@@ -68,7 +68,7 @@ impl Command {
         self.with(32, &bytes.to_le_bytes())
     }
 
-    /// The message with the command.
+    /// Encodes the command as a message, with `number` as its command identifier.
     pub(super) fn message(&self, number: u16) -> Vec<u8> {
         let mut body = self.entry.to_vec();
         body[2..4].copy_from_slice(&number.to_le_bytes());
@@ -86,7 +86,7 @@ pub(super) fn initialize_request() -> Vec<u8> {
     message(INITIALIZE_REQUEST, 128, 0, &[0; 120])
 }
 
-/// A message. Its data begins at `data_offset`, or there is none.
+/// Puts the common header in front of `body`. `header` is the length of the message's full header. `data_offset` is 0 if there is no data.
 fn message(kind: u8, header: usize, data_offset: usize, body: &[u8]) -> Vec<u8> {
     let byte = |value: usize| u8::try_from(value).unwrap_or_default();
     let length = u32::try_from(HEADER_BYTES + body.len()).unwrap_or_default();
@@ -101,17 +101,17 @@ fn message(kind: u8, header: usize, data_offset: usize, body: &[u8]) -> Vec<u8> 
 pub(super) enum Received {
     /// The connection may be used.
     Initialized,
-    /// A part of what the command with this number returns.
+    /// A chunk of the data that the command with this identifier returns.
     Data {
         number: u16,
         offset: usize,
         bytes: Vec<u8>,
     },
-    /// The command with this number has ended, with an NVMe status.
+    /// The command with this identifier has completed with an NVMe status.
     Response { number: u16, status: u16 },
 }
 
-/// Takes the first message out of the bytes that have arrived; `None` if it is not complete.
+/// Removes the first message from the receive buffer, and parses it; `None` if it is not complete yet.
 pub(super) fn take(arrived: &mut Vec<u8>) -> Result<Option<Received>, String> {
     if arrived.len() < HEADER_BYTES {
         return Ok(None);
@@ -146,18 +146,18 @@ fn parse(message: &[u8]) -> Result<Received, String> {
         }
         RESPONSE if length >= 24 => Ok(Received::Response {
             number: number(20),
-            status: number(22) >> 1, // the lowest bit belongs to queues in memory
+            status: number(22) >> 1, // the lowest bit is the phase tag, which NVMe/TCP does not use
         }),
         _ => Err(format!("a message of type {kind:#x} and {length} bytes")),
     }
 }
 
-/// The four bytes at `offset` as a size.
+/// The little-endian 32-bit number at `offset`.
 pub(super) fn size(bytes: &[u8], offset: usize) -> usize {
     usize::try_from(u32::from_le_bytes(field(bytes, offset))).unwrap_or(usize::MAX)
 }
 
-/// The field at `offset`; zeros if the bytes end before it does.
+/// The field at `offset`; zeros if `bytes` is too short.
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
     let rest = bytes.get(offset..);
     rest.and_then(<[u8]>::first_chunk)
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_answer_are_refused() {
+    fn malformed_and_unexpected_messages_are_rejected() {
         let refused = |message: &[u8]| take(&mut message.to_vec()).unwrap_err();
         refused(b"HTTP/1.1 400 Bad Request\r\n\r\n");
         refused(&message(DATA, 24, 0, &[]));
