@@ -1,4 +1,4 @@
-//! What the fuzzer calls in the agent (`crate::fuzz`).
+//! The agent's fuzzing entry points, which `crate::fuzz` calls.
 
 use zvolt_kernel::zfs::{PoolState, Properties};
 
@@ -16,7 +16,7 @@ use crate::model::volume::Volume;
 
 const POOL_GUID: u64 = 7;
 
-/// Plans the next steps for a volume, whatever its object contains.
+/// Runs the planner on a volume with arbitrary contents.
 pub fn plan(volume: &Volume, dataset: Option<Dataset>) {
     let pool = PoolState {
         name: volume.spec.pool.clone(),
@@ -37,8 +37,8 @@ fn site(node: &str) -> Site {
     adopt::site(node, None)
 }
 
-/// The properties of a dataset, one a line: a name, `=` and the value. A name that begins with a colon is one of zvolt's own. The
-/// first line is the name of the dataset.
+/// Fuzzes the code that reads a dataset's properties. The first line of `data` is the dataset's name, and each further line is
+/// `name=value`. A name that begins with a colon stands for one of zvolt's user properties.
 pub fn dataset(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let mut lines = text.split('\n');

@@ -1,5 +1,5 @@
-//! Lists all volumes of this storage host, from their zvols to the nodes that are allowed to connect, as the kernel has
-//! them. This needs neither the agent nor libzfs, and opens no device: a device of a suspended pool might never answer.
+//! Lists the volumes of this storage host as the kernel sees them: their zvols, their exports, and the nodes that may connect. This needs
+//! neither the agent nor libzfs. It opens no device, because that could hang on a suspended pool.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -23,16 +23,16 @@ use crate::model::subsystem::Subsystem;
 pub struct Volume {
     /// The volume handle; `None` for a namespace that belongs to no known volume.
     pub volume: Option<String>,
-    /// Its zvol; `None` when udev has linked none.
+    /// Its zvol; `None` if udev has no link for it.
     pub zvol: Option<Zvol>,
     /// Its exports over the network.
     pub exports: Vec<Export>,
-    /// What nodes have of a filesystem volume; `None` when no node has it.
+    /// The NFS export of a filesystem volume; `None` if it is not shared with any node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared: Option<SharedDataset>,
 }
 
-/// A dataset that nodes have over NFS.
+/// A dataset that is shared with nodes over NFS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SharedDataset {
@@ -66,7 +66,7 @@ pub struct Zvol {
 pub struct Export {
     /// Subsystem NQN.
     pub nqn: String,
-    /// Whether a node has several volumes in this subsystem.
+    /// Whether this is a pooled subsystem, which one node uses for several volumes.
     pub pooled: bool,
     /// The namespace; `None` when the subsystem has none.
     pub namespace: Option<Namespace>,
@@ -88,8 +88,8 @@ pub struct Namespace {
     pub enabled: bool,
 }
 
-/// Lists the volumes of this host. A pooled namespace has only a digest of its volume's handle: `known` are further
-/// handles to compare it with, besides those of the zvols.
+/// Lists the volumes of this host. A pooled namespace carries only a digest of its volume's handle. To find the volume, we compare that
+/// digest with the handles found on this host and with those in `known`.
 pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volume>, nvmet::Error> {
     let mut volumes = zvols(roots, proc)?;
     add_shares(proc, &mut volumes)?;
@@ -145,8 +145,8 @@ impl From<&ObservedNamespace> for Namespace {
 }
 
 impl Volume {
-    /// Whether only an unused export is left of the volume: it has no zvol, and no node is allowed to connect. An
-    /// enabled namespace has its zvol open, even when udev has no link to it.
+    /// Whether only an unused export is left of the volume: there is no zvol, no node may connect, and no namespace is enabled. An enabled
+    /// namespace proves that the zvol exists, even if udev has no link to it.
     pub fn is_orphan(&self) -> bool {
         let is_enabled = |export: &Export| export.namespace.as_ref().is_some_and(|n| n.enabled);
         let is_unused = |e: &Export| !e.pooled && e.nodes.is_empty() && !is_enabled(e);
@@ -159,7 +159,7 @@ pub fn withdraw(roots: &Roots, nqn: &str) -> Result<(), nvmet::Error> {
     Target::at(&roots.nvmet).remove_subsystem(nqn).map(drop)
 }
 
-/// Adds the filesystem volumes that nodes have. The agent mounts the dataset once for each node.
+/// Adds the filesystem volumes that are shared with nodes. The agent mounts the dataset once for each node, so we count the mounts.
 fn add_shares(proc: &Path, volumes: &mut BTreeMap<Option<String>, Volume>) -> Result<(), SysError> {
     let folder = Path::new(RUN).join(SHARES);
     for mounted in mount::mounts(&proc.join("self"))? {

@@ -1,4 +1,4 @@
-//! The agent of a storage host: brings the objects of its pools to what their specs ask for.
+//! The agent, which runs on each storage host. It makes the host's volumes, snapshots and pools match their specs.
 //!
 //! The store's watch triggers a reconcile. It observes the host, plans, runs the steps and writes the status. Each object has one
 //! reconcile at a time, and different objects are reconciled in parallel. The agent keeps no state on disk: after a crash it observes

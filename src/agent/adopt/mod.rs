@@ -1,5 +1,5 @@
-//! Rebuilds Volume and Snapshot objects from their datasets, for when the objects are lost and the pool is not. Everything
-//! that a Volume needs was written into the user properties of its dataset. Only [`keep`] and [`claim_pools`] write to ZFS.
+//! Rebuilds lost Volume and Snapshot objects from the datasets of a pool. The agent records everything that a Volume needs in the user
+//! properties of its dataset. Only [`keep`] and [`claim_pools`] write to ZFS.
 
 mod recorded;
 mod snapshots;
@@ -50,7 +50,7 @@ pub struct BackingDataset {
     pub received: Properties,
     /// The Volume as the agent of this host would serve it, or why it cannot be rebuilt.
     pub volume: Result<Volume, String>,
-    /// What the dataset does not say of its Volume, and what was assumed instead.
+    /// Notes for the user: which settings of the Volume were not recorded on the dataset, and what was assumed instead.
     pub notes: Vec<String>,
 }
 
@@ -61,8 +61,8 @@ impl BackingDataset {
     }
 }
 
-/// The datasets of volumes in these pools, sorted by name; in all imported pools when `pools` is empty. Their Volumes will
-/// belong to the agent of `node` in this network domain. Blocks.
+/// Lists the datasets of the volumes in `pools`, or in all imported pools if `pools` is empty. They are sorted by name. The rebuilt Volumes
+/// belong to the agent of `node`, in `network_domain`. Blocks.
 pub fn survey(
     node: &str,
     network_domain: Option<&str>,
@@ -72,7 +72,7 @@ pub fn survey(
     survey_below(&parents, &site(node, network_domain), pools)
 }
 
-/// The same for the datasets that are left of deleted volumes, because they have snapshots. Blocks.
+/// Like `survey`, but lists the datasets of deleted volumes, which are only kept for their snapshots. Blocks.
 pub fn survey_deleted(node: &str, pools: &[String]) -> Result<Vec<BackingDataset>, Failure> {
     survey_below(&[names::deleted_parent], &site(node, None), pools)
 }
@@ -102,8 +102,8 @@ fn survey_below(
     Ok(all)
 }
 
-/// The dataset of the volume with this handle; `None` when no pool of this host has it. A pool that cannot be read is an error
-/// only when no other pool has the dataset. Blocks.
+/// Finds the dataset of the volume with this handle; `None` if it is in no pool of this host. An unreadable pool is an error only if the
+/// dataset is not found in another pool. Blocks.
 pub fn find(node: &str, handle: &str) -> Result<Option<BackingDataset>, Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
     let site = site(node, None);
@@ -134,10 +134,10 @@ fn find_in_pool(
     Ok(None)
 }
 
-/// Sets the received properties of a replica and its snapshots on these themselves, so that the agent accepts them. Blocks.
+/// Turns the received properties of a replica and of its snapshots into local properties, so that the agent accepts them. Blocks.
 pub fn keep(backing: &BackingDataset) -> Result<(), Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
-    // The dataset comes last: as long as it counts as a replica, the next call repeats this.
+    // Write the dataset's properties last. If we are interrupted, it is then still seen as a replica, and the next call starts over.
     for snapshot in &backing.snapshots {
         let properties = snapshot.user_properties.iter();
         for (key, value) in properties.filter(|(key, _)| key.starts_with(PROPERTY_PREFIX)) {
@@ -148,7 +148,7 @@ pub fn keep(backing: &BackingDataset) -> Result<(), Failure> {
     write_user_properties(&zfs, &backing.dataset, backing.received.iter()).map_err(Failure::kernel)
 }
 
-/// For each of these datasets' pools that belongs to another cluster, who has served it, and since when. Blocks.
+/// Finds the pools of these datasets that belong to another cluster. Maps each pool to the host that claimed it, and when. Blocks.
 pub fn foreign_pools(
     datasets: &[BackingDataset],
     store: &str,
@@ -163,7 +163,7 @@ pub fn foreign_pools(
     Ok(foreign)
 }
 
-/// Writes to these datasets' pools that they belong to this store now, and to this host. Blocks.
+/// Claims the pools of these datasets for this store and this host. Blocks.
 pub fn claim_pools(datasets: &[BackingDataset], store: &str, node: &str) -> Result<(), Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
     for pool in pools_of(datasets) {
@@ -177,8 +177,8 @@ fn pools_of(datasets: &[BackingDataset]) -> BTreeSet<String> {
     pools.map(str::to_owned).collect()
 }
 
-/// Whether this host serves the dataset to the nodes of all these admissions, or why that is not known. The kernel keeps it open for
-/// that, so the pool was then never exported since the agent admitted them. Blocks.
+/// Whether this host exports the dataset for all of these admissions; an error if that cannot be determined. The kernel keeps an exported
+/// dataset open, so `true` proves that there was no `zpool export` since the agent admitted the nodes. Blocks.
 pub fn is_served(dataset: &str, admissions: &[Admission]) -> Result<bool, String> {
     let target = Target::at(Roots::default().nvmet);
     let mounts = mount::mounts("/proc/self".as_ref()).map_err(|error| error.to_string())?;
@@ -270,7 +270,7 @@ fn inspect(
     })
 }
 
-/// The name that the dataset had as a volume. That of a deleted volume has been moved since.
+/// The dataset's name while its volume existed. Deleting a volume renames the dataset if it has to be kept for its snapshots.
 fn former_name(pool: &str, name: &str, dataset: &Dataset) -> String {
     match &dataset.handle {
         Some(handle) if is_deleted(name) => dataset.volume_type().dataset(pool, handle),
@@ -340,7 +340,7 @@ pub(crate) fn rebuild_volume(
             .map_or(String::new(), vol_block_size),
         volume_mode,
         encryption_key_ref: ours(KEY).map(|key| reference_in(key).to_owned()),
-        // Versions that did not write this property had only this mode.
+        // Older versions did not write this property, and supported only per-volume attach.
         attach: match ours("attach") {
             None => AttachMode::PerVolume,
             Some(text) => AttachMode::parse(text).ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! Takes into a spec what the record of its dataset says. What the dataset does not say gets the value that can lose nothing.
+//! Fills in a Volume's spec from the record on its dataset. A setting that is not recorded gets a value that cannot cause data loss.
 
 use zvolt_kernel::zfs::Properties;
 
@@ -7,7 +7,7 @@ use crate::agent::volumes::plan::record::{Record, SPEC};
 use crate::agent::volumes::plan::sharing::ACCESS_MODE;
 use crate::model::volume::{DeletionPolicy, VolumeSpec, VolumeType};
 
-/// Completes a spec that has what ZFS itself tells. Returns a note for everything that had to be assumed.
+/// Completes a spec that so far contains only what ZFS itself reports. Returns a note for each assumption that had to be made.
 pub(super) fn complete(spec: &mut VolumeSpec, properties: &Properties) -> Vec<String> {
     let mut notes = Vec::new();
     match Record::read(properties) {
@@ -35,7 +35,8 @@ pub(super) fn complete(spec: &mut VolumeSpec, properties: &Properties) -> Vec<St
     notes
 }
 
-/// The record of a replica is as old as the replica. And its original may still exist, with the same key, which a deletion would destroy.
+/// Gives a replica the deletion policy `Retain`, and returns a note if that is a change. The recorded policy may be out of date. Also, the
+/// original may still exist and use the same key, which deleting the replica would destroy.
 pub(super) fn retain_replica(spec: &mut VolumeSpec) -> Option<String> {
     let recorded = std::mem::replace(&mut spec.deletion_policy, DeletionPolicy::Retain);
     (recorded != DeletionPolicy::Retain).then(|| {

@@ -1,5 +1,5 @@
-//! Rebuilds Snapshot objects from ZFS snapshots: each snapshot has the name and uid of its object in user properties,
-//! and a record of the volume that it was taken of.
+//! Rebuilds Snapshot objects from ZFS snapshots. The user properties of each ZFS snapshot hold the name and uid of its object, and a record
+//! of the volume that it was taken of.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +16,19 @@ use crate::model::snapshot::{
 };
 use crate::model::volume::Volume;
 
-/// A Snapshot object, as the pools have it.
+/// A Snapshot object that was rebuilt from ZFS snapshots.
 #[derive(Debug)]
 pub struct FoundSnapshot {
     /// The object, with the members that were found.
     pub snapshot: Snapshot,
-    /// How many members it had, as far as their records say.
+    /// How many members the object originally had, according to their records.
     pub group_size: usize,
 }
 
-/// The Snapshot objects of all snapshots that these datasets have, sorted by name. A snapshot without a record that a promotion
-/// has moved here from a deleted volume is left out, because nothing says which volume that was.
+/// Rebuilds the Snapshot objects for all snapshots of these datasets, sorted by name. A snapshot is skipped if it has no record and a
+/// promotion moved it here from a deleted volume, because its original volume is unknown.
 pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
-    // Both halves of a split pool have the same snapshots.
+    // The key includes the pool, because both halves of a split pool contain the same snapshots.
     let mut found: BTreeMap<(&str, &str, &str), FoundSnapshot> = BTreeMap::new();
     for backing in datasets {
         let Ok(volume) = &backing.volume else {
@@ -70,7 +70,8 @@ pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
     found.into_values().collect()
 }
 
-/// The member that a snapshot in the dataset of `volume` is; `None` if that is not known.
+/// The record of a snapshot that is in the dataset of `volume`. If it has none, we assume that it was taken of `volume`. But a snapshot
+/// that is older than the dataset was moved here by a promotion, so its volume is unknown and the result is `None`.
 fn record_of(taken: &zfs::Snapshot, backing: &BackingDataset, volume: &Volume) -> Option<Record> {
     let written = Record::read(&taken.user_properties);
     let Some(mut record) = written.filter(|r| names::is_handle(&r.member.volume_id)) else {
@@ -79,7 +80,7 @@ fn record_of(taken: &zfs::Snapshot, backing: &BackingDataset, volume: &Volume) -
             group_size: 1,
         });
     };
-    // The pool may have another name by now.
+    // Rebuild the path, because the pool may have been renamed.
     let (pool, handle) = (&volume.spec.pool, &record.member.volume_id);
     record.member.dataset_path = volume.spec.volume_type.dataset(pool, handle);
     Some(record)
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_has_moved_to_a_clone_is_adopted_as_one_of_its_own_volume() {
+    fn a_snapshot_moved_by_a_promotion_is_adopted_under_its_original_volume() {
         let mut before = full::snapshot("s");
         let mut member = before.spec.members[0].clone();
         member.volume_id = "gone".into();

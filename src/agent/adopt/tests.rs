@@ -1,4 +1,4 @@
-//! Volumes that are rebuilt from the properties of their datasets.
+//! Tests that Volumes are rebuilt correctly from the properties of their datasets.
 
 use uuid::Uuid;
 
@@ -26,6 +26,7 @@ fn site() -> Site {
     adopt::site("s0", Some("rack1"))
 }
 
+/// Rebuilds the Volume of a typical zvol after these changes to its user properties. An empty value removes the property.
 fn adopted(changes: &[(&str, &str)]) -> Result<Volume, String> {
     let mut properties: Properties = [
         ("guid", "9"),
@@ -125,7 +126,7 @@ fn rule_01_a_zvol_that_is_not_known_to_be_complete_is_not_adopted() {
     }
 }
 
-/// A volume of this type with a value in every field that it can have, and the properties of its dataset.
+/// A volume of this type with every applicable field set, and the properties of its dataset.
 fn recorded(volume_type: VolumeType) -> (Volume, Properties) {
     let mut volume = full::volume("pvc-1");
     let spec = &mut volume.spec;
@@ -164,7 +165,7 @@ fn recorded(volume_type: VolumeType) -> (Volume, Properties) {
     (volume, properties)
 }
 
-/// Nothing is set on the dataset itself, as on a replica.
+/// Rebuilds the spec, and returns it with the notes. As on a replica, none of the properties is local.
 fn rebuilt(volume: &Volume, properties: &Properties, site: &Site) -> (VolumeSpec, String) {
     let name = volume.dataset();
     let dataset = Dataset::from_properties(&name, properties, Properties::new(), |_, _| Ok(0));

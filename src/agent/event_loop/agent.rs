@@ -1,4 +1,4 @@
-//! The agent as the command line starts it.
+//! The agent's entry point: checks the configuration, builds the event loop, and runs it until it is asked to stop.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -85,7 +85,7 @@ impl<S: Store, H: Host> Agent<S, H> {
         })
     }
 
-    /// Has the agent report which of its nodes it does not hear from, once it serves.
+    /// Sets where the running agent reports the nodes from which it receives no traffic.
     pub fn with_reporter(self, reporter: Option<Reporter>) -> Self {
         Self { reporter, ..self }
     }
@@ -98,8 +98,8 @@ impl<S: Store, H: Host> Agent<S, H> {
         }
     }
 
-    /// Restores every export, sends `ready`, and serves until `stop` turns true or its sender is gone. Running
-    /// reconciles are finished first.
+    /// Restores every export, sends `ready`, and serves until `stop` becomes true or its sender is dropped. Waits for running reconciles
+    /// before it returns.
     pub async fn run(
         self,
         ready: oneshot::Sender<()>,
@@ -151,7 +151,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             started = agent.start() => started?,
             () = stop_requested(&mut stop) => return agent.finish().await,
         }
-        // The receiver may be gone: nobody has to wait for it.
+        // Ignore the error: the caller may have dropped the receiver because it does not wait for readiness.
         let _ = ready.send(());
         agent.sampler = self.reporter.map(Sampler::start);
         loop {
@@ -163,10 +163,10 @@ impl<S: Store, H: Host> Agent<S, H> {
     }
 }
 
-/// Asks the store for its identity. Without it, as with the rights of an older release, no pool is claimed.
+/// Asks the store for its identity. If that fails, for example under the RBAC rules of an older release, the agent claims no pools.
 async fn identify_store<S: Store, H: Host>(reconciler: &Reconciler<S, H>) {
     match reconciler.store.identity().await {
-        // This is set once.
+        // This is the only place that sets the identity, so `set` cannot fail.
         Ok(identity) => drop(reconciler.store_identity.set(identity)),
         Err(error) => {
             tracing::warn!(%error, "the store does not say which one it is: pools are served, but not marked as belonging to it");
@@ -176,6 +176,6 @@ async fn identify_store<S: Store, H: Host>(reconciler: &Reconciler<S, H>) {
 
 /// Waits until the agent is asked to stop.
 async fn stop_requested(stop: &mut watch::Receiver<bool>) {
-    // An error says that the sender is gone: the agent stops then, too.
+    // An error means that the sender was dropped, which also stops the agent.
     drop(stop.wait_for(|stop| *stop).await);
 }

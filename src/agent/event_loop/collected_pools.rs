@@ -1,24 +1,23 @@
-//! Which pools have to be searched for zvols of deleted volumes.
+//! Decides which pools to search for leftover zvols of deleted volumes.
 //!
-//! Such a zvol is normally collected by whoever deletes the last snapshot that needs it. One that a crash has left is
-//! only found by a search: of each pool when it appears, and of all pools after a collection that could not be
-//! finished.
+//! Such a zvol is normally destroyed together with the last snapshot that needs it. After a crash, only a search can find it. So we search
+//! each pool when it appears, and all pools after a garbage collection that could not be finished.
 
-/// The usable pools at the last look: they have been searched.
+/// The pools that were usable at the last update. They have already been searched.
 #[derive(Debug, Default)]
 pub(crate) struct CollectedPools(Vec<String>);
 
 /// Which pools to search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Search {
-    /// Those that were not usable at the last look.
+    /// Only the pools that were not usable at the last update.
     New,
-    /// All: something was left in one of them.
+    /// All pools, because a collection left something behind.
     All,
 }
 
 impl CollectedPools {
-    /// The pools to search, of those that are `usable` at this look.
+    /// Records which pools are `usable` now, and returns the ones to search.
     pub(crate) fn update(&mut self, usable: Vec<String>, search: Search) -> Vec<String> {
         let mut due = usable.clone();
         if search == Search::New {

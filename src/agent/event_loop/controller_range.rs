@@ -1,13 +1,13 @@
-//! Chooses the range of NVMe controller IDs that this storage host assigns. A pool that moves between two hosts of one
-//! range could be refused by nodes that still know a controller of the old one.
+//! Chooses the range of NVMe controller IDs that this storage host assigns. Hosts need different ranges: after a pool has moved, a node may
+//! reject a controller of the new host if it still has one with the same ID from the old host.
 
 use crate::agent::reconcile::listing::list_when_reachable;
 use crate::model::names;
 use crate::model::storage_node::{CONTROLLER_RANGES, StorageNode};
 use crate::store::{self, Objects};
 
-/// Returns this host's range. The recorded one is kept, since controllers are in use. Otherwise a free one is recorded, and
-/// read back with those of the others: hosts that start together choose again when they have chosen the same.
+/// Returns this host's range. A range that is already recorded is kept, since nodes use controllers from it. Otherwise we record a free
+/// range, and then read all ranges again. If two hosts start together and pick the same range, they choose again.
 pub(crate) async fn choose(
     nodes: &impl Objects<StorageNode>,
     own: &str,
@@ -29,7 +29,7 @@ pub(crate) async fn choose(
         {
             return Ok(range);
         }
-        // Hosts that have collided search from different places the next time.
+        // Hash the attempt into the starting point, so that hosts that have collided search from different places next time.
         let first = u16::from(names::tag(&format!("{own}{attempt}"))[0]);
         let mut ranges = (0..CONTROLLER_RANGES).map(|n| (first + n) % CONTROLLER_RANGES);
         let Some(range) = ranges.find(|range| !is_taken(*range)) else {
@@ -42,7 +42,7 @@ pub(crate) async fn choose(
         match record(nodes, mine, own, range).await {
             Ok(()) | Err(store::Error::Conflict(..) | store::Error::Exists(..)) => attempt += 1,
             Err(error) => {
-                // Exports must be restored even so. The first report records the range.
+                // Continue anyway, because the exports must be restored. The first report will record the range.
                 tracing::warn!(%error, "the range of NVMe controller IDs was not recorded: another host may choose it too");
                 return Ok(range);
             }
@@ -95,7 +95,7 @@ mod tests {
         let host = SimHost::with_pool();
         let store = Arc::new(MemoryStore::on(host.clone()));
         let others = store.clone();
-        // This runs before the host's first write, so after its look at the ranges of the others.
+        // This hook runs before the host's first write, which is after it has read the other hosts' ranges.
         *host.check.lock().unwrap() = Some(Box::new(move || {
             others.nodes.put(storage_node("storage1", range));
         }));

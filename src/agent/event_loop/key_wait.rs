@@ -1,8 +1,9 @@
-//! For how long the ports of encrypted volumes stay silent while keys are missing.
+//! Decides how long to hold the ports of encrypted volumes while keys are missing. A held port does not answer.
 //!
-//! A node that is refused gives up for good, and one that gets no answer waits. But a port is silent for all its volumes or for none.
-//! So it stays silent while that harms nobody, and while OpenBao is away, which passes and concerns all its keys. For a key that is
-//! missing or refused, volumes that have theirs wait only for a limited time.
+//! If the target rejects a node, the node stops reconnecting; if it gets no answer, it keeps trying. But holding a port also blocks the
+//! volumes on it that do have their keys. So a port is held without a time limit in only two cases: no node needs any of its ready volumes,
+//! or OpenBao is unavailable, which is temporary and affects all keys in OpenBao. If a key is missing or access to it is denied, the other
+//! volumes wait only for a limited time.
 
 use std::time::Duration;
 
@@ -16,13 +17,13 @@ use crate::agent::volumes::status;
 use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
-/// When volumes that lack their key are tried again.
+/// How often volumes with a missing key are retried.
 pub(crate) const KEY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How much longer a port stays silent once some of its volumes have their keys: the others may be just about to get theirs.
-const LAST_WAIT: Duration = KEY_RETRY_INTERVAL.saturating_mul(3);
+/// How much longer a port is held once some of its volumes have their keys. The other keys may be just about to arrive.
+const GRACE_PERIOD: Duration = KEY_RETRY_INTERVAL.saturating_mul(3);
 
-/// Whether the volume's last reconcile lacked a key that may come without a change of the volume. A refusal may pass: OpenBao refuses
-/// every login while it cannot reach the API server.
+/// Whether the volume's last reconcile failed for lack of a key, and a plain retry may succeed. Even a denial can be temporary: OpenBao
+/// rejects every login while it cannot reach the API server.
 pub(crate) fn lacks_key(volume: &Volume) -> bool {
     let is_needed = volume.status.was_ready && !volume.is_deleting();
     has_failed(volume, "Ready", reason::KEY_SOURCE)
@@ -36,7 +37,7 @@ fn has_failed(volume: &Volume, condition: &str, reason: &str) -> bool {
         .is_some_and(|found| found.reason == reason)
 }
 
-/// Whether a node waits at the ports for this volume, which lacks its key.
+/// Whether a node is admitted to this volume, but cannot use it because the key is missing.
 fn is_waited_for(volume: &Volume) -> bool {
     lacks_key(volume) && !status::is_ready(volume) && !volume.admissions().is_empty()
 }
@@ -49,12 +50,12 @@ fn waits_for_openbao(volume: &Volume) -> bool {
 }
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
-    /// Whether a volume that keeps these ports held lacks its key.
+    /// Whether these ports are held for a volume whose key is missing.
     pub(crate) fn is_held_for_keys(&mut self, group: &PortGroup) -> bool {
         self.awaits(group, is_waited_for)
     }
 
-    /// Prolongs a hold whose deadline has come, if missing keys call for that. Returns whether they do.
+    /// Extends a hold that has reached its deadline, if it should keep waiting for keys. Returns whether the hold was extended.
     pub(crate) fn prolong_hold_for_keys(&mut self, group: &PortGroup) -> bool {
         if !self.is_held_for_keys(group) {
             return false;
@@ -62,7 +63,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let has_no_limit = self.awaits(group, waits_for_openbao) || !self.serves_others(group);
         let (hold, now) = (self.port_holds.of(group), Instant::now());
         if !has_no_limit {
-            return hold.prolong_once(now + LAST_WAIT.min(self.await_pools));
+            return hold.prolong_once(now + GRACE_PERIOD.min(self.await_pools));
         }
         let volumes = hold.awaited_volumes().to_vec();
         tracing::warn!(
@@ -78,7 +79,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         awaited.any(|name| self.volumes.may_match(name, matches))
     }
 
-    /// Whether a node waits at these ports for a volume that it could have.
+    /// Whether these ports also carry a volume that is Ready and has an admitted node, which the hold therefore blocks.
     fn serves_others(&self, group: &PortGroup) -> bool {
         let site = &self.reconciler.site;
         let is_here = |volume: &Volume| site.ports_in_use(volume) == *group;

@@ -1,4 +1,4 @@
-//! Metrics of this host's pools. They are those of the last report, so that a scrape does not wait for ZFS.
+//! Metrics of this host's pools. The values come from the last report, so that a scrape never waits for ZFS.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,7 @@ pub struct Pools {
     pub(crate) cache_modes: watch::Receiver<CacheModes>,
 }
 
-/// How many volumes have each reason of the condition `Durable`.
+/// The number of volumes for each reason of the `Durable` condition.
 pub(crate) type CacheModes = BTreeMap<String, i64>;
 
 pub(crate) fn count_cache_modes<'a>(volumes: impl Iterator<Item = &'a Volume>) -> CacheModes {

@@ -1,4 +1,4 @@
-//! The running agent: its start, and the loop that turns events of the store and the host into reconciles.
+//! The agent's event loop, which turns events from the store and from the host into reconciles.
 
 pub(super) mod agent;
 mod collected_pools;
@@ -53,15 +53,15 @@ struct AgentLoop<S, H> {
     volumes: Queue<Volume, S, H>,
     snapshots: Queue<Snapshot, S, H>,
     imports: Queue<VolumeImport, S, H>,
-    /// Watches this host's own StorageNode, and all others if a pool can move between them.
+    /// Watches this host's StorageNode. If any pool is movable, it also watches those of the other hosts.
     storage_node_watch: Watch<StorageNode>,
-    /// Watches who should have which pool.
+    /// Watches the Pool objects, which say which host should serve each pool.
     pool_watch: Watch<Pool>,
     movable: MovablePools,
     /// How many volumes of a pool are reconciled at a time.
     parallel: usize,
     host_events: UnboundedReceiver<HostEvent>,
-    /// Reports and collections, which no reconcile waits for.
+    /// Pool reports, pool moves and garbage collections. They run in the background, so that no reconcile waits for them.
     background: JoinSet<BackgroundResult>,
     report_schedule: ReportSchedule,
     /// The pools as they were last reported, for `/metrics`.
@@ -69,9 +69,9 @@ struct AgentLoop<S, H> {
     cache_modes: watch::Sender<CacheModes>,
     collected_pools: CollectedPools,
     port_holds: PortHolds,
-    /// When volumes that lack their key are tried again.
+    /// When to retry the volumes whose key is missing.
     next_key_try: Option<Instant>,
-    /// Looks at the connections of nodes, if they are to be reported.
+    /// Samples the nodes' connections; `None` unless connection reporting is enabled.
     sampler: Option<Sampler>,
     /// How long start-up holds the ports for volumes that it cannot export yet.
     await_pools: Duration,
@@ -81,9 +81,9 @@ struct AgentLoop<S, H> {
 enum BackgroundResult {
     /// The pools that were found and reported.
     Reported(Result<Vec<PoolStatus>, ReconcileError>),
-    /// A pool that can move was looked at.
+    /// The check of a movable pool has finished.
     Pool(PoolOutcome),
-    /// Zvols of deleted volumes were collected; these are the datasets that snapshots were moved from.
+    /// A garbage collection of deleted volumes' zvols has finished. It moved snapshots out of these datasets.
     Collected(Vec<String>),
 }
 
@@ -92,7 +92,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         tokio::select! {
             event = self.volumes.next_event() => {
                 if let Some(name) = event.removed() {
-                    // Its import then says that the volume was given back.
+                    // If the volume was imported, update its VolumeImport to show that the volume is gone.
                     self.imports.reconcile_where(|import| import.status.volume_ref == name);
                 }
                 let effects = self.volumes.handle(event)?;
@@ -135,7 +135,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         Ok(())
     }
 
-    /// Reconciles every object that an event of the host may concern.
+    /// Reconciles every object that a host event may affect.
     async fn handle_host_event(&mut self, event: &HostEvent) -> Result<(), Error> {
         match event {
             HostEvent::ZvolAppeared(dataset) => {
@@ -157,7 +157,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.reconciler.claims.forget();
                 self.look_at_pools();
                 self.report_within(report_schedule::SOON);
-                // A pool that has come or works again may be what failed reconciles need.
+                // A pool may have been imported or have recovered, so retry everything that is not ready.
                 self.volumes
                     .reconcile_where(|volume| volume.why_not_ready().is_some());
                 self.snapshots
@@ -192,7 +192,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
     }
 
-    /// Reacts to what the reconcile of one object has changed for others.
+    /// Handles the side effects of one object's reconcile.
     fn apply_effects(&mut self, effects: &Effects) {
         if effects.has_changed_space {
             self.report_within(report_schedule::SOON);
@@ -208,7 +208,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         self.report_schedule.request(Instant::now(), wait);
     }
 
-    /// Reconciles the snapshots that were in these datasets, so that their status says where they are.
+    /// Reconciles the snapshots that were in these datasets, so that their status shows their new paths.
     fn find_moved_snapshots(&mut self, datasets: &[String]) {
         if datasets.is_empty() {
             return;
@@ -223,8 +223,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             BackgroundResult::Pool(outcome) => self.finish_pool(outcome),
             BackgroundResult::Collected(moved_from) => {
                 self.find_moved_snapshots(&moved_from);
-                // The next collection follows a report. Idle pools are reported rarely, and what has kept a zvol from
-                // being destroyed may end soon.
+                // Collections run after a report, and idle pools are rarely reported. If a zvol could not be destroyed, request an earlier
+                // report, because the obstacle may be gone soon.
                 if self.reconciler.needs_full_collection() {
                     self.report_within(report_schedule::PERIOD);
                 }
@@ -262,7 +262,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
     }
 
-    /// Waits for what is running, and starts nothing more.
+    /// Shuts down: starts no new work, and waits for the running work.
     async fn finish(mut self) -> Result<(), Error> {
         self.volumes.close();
         self.snapshots.close();
@@ -272,7 +272,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             while self.snapshots.next_finished().await?.is_some() {}
             while self.imports.next_finished().await?.is_some() {}
             for group in self.port_holds.groups() {
-                // The next agent goes on waiting for keys: it may have been restarted to get them.
+                // Open the held ports, except those that wait for keys. The agent may be restarting in order to get these keys, so the next
+                // agent continues that wait.
                 if *self.port_holds.of(&group) != PortHold::Open && !self.is_held_for_keys(&group) {
                     self.open_ports(&group).await?;
                 }
@@ -302,7 +303,7 @@ pub(super) fn was_last_seen_in(snapshot: &Snapshot, datasets: &[String]) -> bool
     })
 }
 
-/// Waits until that moment, or for ever without one.
+/// Waits until `at`, or forever if it is `None`.
 pub(super) async fn wait_until(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,

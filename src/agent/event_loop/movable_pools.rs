@@ -1,4 +1,4 @@
-//! Follows who should have the pools that can move, and who has them, and moves them.
+//! Tracks the desired and the actual host of each movable pool, and starts the tasks that move pools.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,32 +18,32 @@ use crate::agent::reconcile::listing::list_when_reachable;
 use crate::model::event;
 use crate::store::{Change, Store};
 
-/// How often to look after a pool that is not here and may have to be taken. No event says that a host has gone.
+/// How often to check the movable pools, in case one has to be taken over. We poll, because a dead host sends no event.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pools with an address of their own, and what the store says of them.
+/// The movable pools, which are those with an address of their own, and their state in the store.
 #[derive(Debug, Default)]
 pub(crate) struct MovablePools {
     /// By name.
     pools: BTreeMap<String, Movable>,
     pub(crate) known: Known,
     takes_over: bool,
-    /// When to look again.
+    /// When to check the pools again.
     pub(crate) next_look: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 struct Movable {
     history: History,
-    /// Whether a task looks after it.
+    /// Whether a task is checking or moving the pool.
     is_busy: bool,
-    /// Whether something has changed meanwhile.
+    /// Whether another check was requested while that task was running.
     is_requested: bool,
     /// The last failure that was reported.
     failure: Option<String>,
 }
 
-/// What a look at one pool has led to.
+/// The result of checking one pool.
 #[derive(Debug)]
 pub(crate) struct PoolOutcome {
     look: Box<Look>,
@@ -70,7 +70,7 @@ impl MovablePools {
 }
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
-    /// At start: serves the pools that can move, as far as they belong here.
+    /// At start-up, serves the movable pools that belong on this host. Waits for them until `limit` at most.
     pub(crate) async fn start_movable_pools(&mut self, limit: Instant) -> Result<(), Error> {
         if self.movable.is_empty() {
             return Ok(());
@@ -95,7 +95,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         Ok(())
     }
 
-    /// Starts a task for each pool that can move and has none.
+    /// Starts a check of each movable pool. If a pool is already being checked, another check is queued.
     pub(crate) fn look_at_pools(&mut self) {
         self.movable.next_look = None;
         for (name, pool) in &mut self.movable.pools {
@@ -128,7 +128,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             return;
         };
         (pool.is_busy, pool.history) = (false, look.history);
-        // Other failures would follow each other without a pause.
+        // Do not check again at once after a failure, or we would retry in a tight loop. Failed imports have their own backoff.
         let may_look_again = result.is_ok() || pool.history.has_failed_import();
         let look_again = std::mem::take(&mut pool.is_requested) && may_look_again;
         match result.map_err(|failure| failure.to_string()) {
@@ -140,7 +140,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 }
                 pool.failure = Some(error);
             }
-            // The pause between two imports that fail in the same way is no success.
+            // A check that only waited for the import backoff also returns `Ok`. Keep the failure then, so that it is not reported twice.
             Ok(()) if !pool.history.has_failed_import() => pool.failure = None,
             _ => {}
         }
@@ -165,7 +165,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
     }
 
-    /// The volumes of a pool that has come: those that belong to this host already are reconciled, the others as soon as they do.
+    /// Starts tracking the volumes of a pool that has just arrived. Volumes whose spec already names this host are reconciled now. The
+    /// others are reconciled when the watch reports their new owner.
     fn add_arrived(&mut self, pool: &str, arrived: Arrived) {
         for (group, awaited) in arrived.held {
             let deadline = Instant::now() + self.await_pools;
@@ -183,7 +184,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         self.resume_pool(pool);
     }
 
-    /// Catches up on what was asked of a pool while its gate was closed.
+    /// Reconciles the pool's volumes and snapshots, which were skipped while its gate was closed.
     fn resume_pool(&mut self, pool: &str) {
         self.volumes.reconcile_where(|v| v.spec.pool == pool);
         self.snapshots.reconcile_where(|s| s.spec.pool == pool);

@@ -1,8 +1,7 @@
-//! Whether the target's ports answer: not before every volume is linked to them.
+//! Tracks which ports of the NVMe target are *held*. A held port drops its replies, so nodes get no answer from it.
 //!
-//! A node that reconnects and does not find its subsystem gives up for good, and its mounts are lost. A node that gets
-//! no answer tries again. So ports are held, which means that they drop their answers, while volumes are being linked
-//! to them.
+//! If a reconnecting node does not find its subsystem, it stops retrying and its mounts are lost. If it gets no answer, it keeps trying. So
+//! we hold a port until every volume is linked to it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,17 +19,17 @@ pub(crate) enum PortHold {
     /// All ports answer.
     #[default]
     Open,
-    /// Some ports are held until no reconcile runs and none of these volumes is awaited any more, or until the deadline.
+    /// The ports are held until all reconciles have finished and none of these volumes is awaited any more, or until the deadline.
     Held {
         deadline: Instant,
         awaited_volumes: Vec<String>,
-        /// Whether the deadline was put off for the last time.
+        /// Whether the deadline has had its final extension.
         is_last: bool,
     },
 }
 
 impl PortHold {
-    /// Start-up has held the ports for attached volumes that it could not export yet.
+    /// Records that the ports are held for attached volumes that could not be exported yet.
     pub(crate) fn hold_for_volumes(&mut self, awaited_volumes: Vec<String>, deadline: Instant) {
         *self = Self::Held {
             deadline,
@@ -39,7 +38,7 @@ impl PortHold {
         };
     }
 
-    /// Puts the deadline off, unless that was done before. Returns whether the ports stay held.
+    /// Extends the deadline, unless it was already extended once. Returns whether the ports stay held.
     pub(crate) fn prolong_once(&mut self, until: Instant) -> bool {
         match self {
             Self::Held {
@@ -52,7 +51,8 @@ impl PortHold {
         }
     }
 
-    /// The address of a port has appeared, and the port is held already. A hold that lasts longer stays as it is.
+    /// Records the hold on a port whose address has just appeared. The host has already put that hold in place. An existing hold is never
+    /// shortened.
     pub(crate) fn hold_for_new_port(&mut self, now: Instant) {
         let limit = now + NEW_PORT_LIMIT;
         match self {
@@ -61,7 +61,7 @@ impl PortHold {
         }
     }
 
-    /// When the ports are opened whatever is missing; `None` when none is held.
+    /// When the ports are opened even if volumes are still missing; `None` if they are not held.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         match self {
             Self::Open => None,
@@ -79,8 +79,8 @@ impl PortHold {
         }
     }
 
-    /// Whether ports are held and need not be any more, once no reconcile runs. Volumes that are not awaited now are not
-    /// waited for again.
+    /// Whether the ports are held and can be opened now. Call this only when no reconcile is running. Volumes that are no longer awaited
+    /// are removed from the hold, so we never wait for them a second time.
     pub(crate) fn is_over(&mut self, is_awaited: impl Fn(&str) -> bool) -> bool {
         match self {
             Self::Open => false,
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_goes_again_is_not_waited_for_twice() {
+    fn a_volume_that_fails_again_is_not_waited_for_twice() {
         let mut hold = PortHold::default();
         hold.hold_for_volumes(vec!["a".into(), "b".into()], Instant::now());
         assert!(!hold.is_over(|name| name == "b"));

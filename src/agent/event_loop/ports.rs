@@ -10,7 +10,7 @@ use crate::agent::reconcile::error::Error;
 use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
-/// Whether the volume's pool, its key or the secret of its nodes was missing at its last reconcile, or the kernel failed.
+/// Whether the volume's last reconcile failed because of a missing pool, key or node secret, or because of a kernel error.
 fn is_awaited(volume: &Volume) -> bool {
     let ready = volume.condition("Ready");
     let awaited = [
@@ -31,7 +31,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
         for group in self.port_holds.groups() {
             let volumes = &self.volumes;
-            // The volumes of a pool that has just come still name its last host.
+            // A volume of a pool that has just arrived is not in the queue yet, because its spec still names the previous host.
             let is_arriving = |name: &str| group.pool.is_some() && volumes.latest(name).is_none();
             let is_awaited = |name: &str| is_arriving(name) || volumes.may_match(name, is_awaited);
             if self.port_holds.of(&group).is_over(is_awaited) {
@@ -41,7 +41,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         Ok(())
     }
 
-    /// Opens held ports at their deadline, whatever is missing, unless they go on waiting for keys.
+    /// Opens the held ports that have reached their deadline, even if volumes are missing. A hold that waits for keys may be extended
+    /// instead.
     pub(super) async fn open_overdue_ports(&mut self) -> Result<(), Error> {
         let now = Instant::now();
         for group in self.port_holds.groups() {

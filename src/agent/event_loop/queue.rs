@@ -1,4 +1,4 @@
-//! The reconciles of all objects of one kind: which wait, which run, and which are retried.
+//! The work queue for one kind of object. It tracks which reconciles are waiting, running, or due for a retry.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -31,13 +31,13 @@ pub(crate) struct Queue<T, S, H> {
     tasks: JoinSet<Outcome<T>>,
 }
 
-/// Reconciles that wait for each other. A pool that hangs does not delay others, and a node is not kept waiting for a
-/// volume that exists by volumes that are still to be made.
+/// A group of reconciles that share one concurrency limit. Each pool has its own lanes, so that a hung pool does not delay the others.
+/// Existing volumes have a separate lane, so that publishing one never waits for volumes that are being created.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Lane {
     /// The name of the pool.
     pool: String,
-    /// Whether the objects exist and stay. The others' data is made or destroyed, which can take much longer.
+    /// Whether the objects exist and are not being deleted. Creating or destroying data can take much longer.
     exists: bool,
 }
 
@@ -75,7 +75,7 @@ pub(crate) enum QueueEvent<T> {
 }
 
 impl<T> QueueEvent<T> {
-    /// The name of the object that is gone, if the event says so.
+    /// The object's name, if this event reports its removal.
     pub(crate) fn removed(&self) -> Option<&str> {
         match self {
             Self::Changed(Some(Change::Removed(name))) => Some(name),
@@ -104,7 +104,8 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         }
     }
 
-    /// Adds an object of the first list and reconciles it. The watch may still deliver these versions of it.
+    /// Adds an object from the initial list, and reconciles it. `versions` are its known resource versions, which the watch may still
+    /// deliver.
     pub(crate) fn add_listed(&mut self, object: &Arc<T>, versions: Vec<String>) {
         self.last_id += 1;
         let mut tracker = Tracker::from_list(self.last_id, object, versions);
@@ -114,7 +115,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.schedule(name, next);
     }
 
-    /// The same for an object that the agent has not written since.
+    /// Like `add_listed`, for an object that the agent has not written since it was listed.
     pub(crate) fn add_as_listed(&mut self, object: T) {
         let versions = vec![object.metadata().resource_version.clone()];
         self.add_listed(&Arc::new(object), versions);
@@ -136,7 +137,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         }
     }
 
-    /// Handles an event. Returns what a finished reconcile has changed for others.
+    /// Handles an event. If a reconcile has finished, returns its side effects.
     pub(crate) fn handle(&mut self, event: QueueEvent<T>) -> Result<Effects, Error> {
         match event {
             QueueEvent::Changed(None) => return Err(Error::WatchEnded),
@@ -189,7 +190,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.trackers.values().filter_map(Tracker::latest)
     }
 
-    /// Whether the object matches, as far as is known: one whose state could not be read may match.
+    /// Whether the object may match. If its state could not be read, we assume that it does.
     pub(crate) fn may_match(&self, name: &str, matches: impl Fn(&T) -> bool) -> bool {
         let tracker = self.trackers.get(name);
         tracker.is_some_and(|tracker| tracker.latest().is_none_or(matches))
@@ -200,7 +201,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         self.tasks.is_empty() && self.lanes.values().all(|lane| lane.waiting.is_empty())
     }
 
-    /// Starts no further reconcile, whatever the running ones lead to.
+    /// Stops starting reconciles, including follow-ups of those that are still running.
     pub(crate) fn close(&mut self) {
         self.parallel = 0;
     }
@@ -232,7 +233,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         let (name, effects) = (outcome.name.clone(), outcome.effects.clone());
         let finished = self.running.remove(&name);
         let id = finished.as_ref().map(|reconcile| reconcile.tracker_id);
-        // The object may have been replaced by another one of its name.
+        // Compare the IDs, because the object may have been replaced by a new one with the same name.
         let tracker = self.trackers.get_mut(&name);
         if let Some(tracker) = tracker.filter(|tracker| Some(tracker.id) == id) {
             let next = tracker.on_finished(outcome);
@@ -274,7 +275,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         }
     }
 
-    /// Starts waiting reconciles of a lane up to the limit. An object never has two at a time.
+    /// Starts the waiting reconciles of a lane, up to the limit. Skips objects that are already being reconciled.
     fn start_waiting(&mut self, lane: &Lane) {
         let Some(queue) = self.lanes.get_mut(lane) else {
             return;
@@ -308,7 +309,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
     }
 }
 
-/// The lane of an object. Objects whose state could not be read share one without a pool.
+/// The lane of an object. All objects whose state could not be read share the default lane.
 fn lane_of<T: Reconciled>(tracker: &Tracker<T>) -> Lane {
     tracker.latest().map_or_else(Lane::default, |object| Lane {
         pool: object.pool().to_owned(),
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_volume_that_exists_waits_for_none_that_is_made_or_destroyed() {
+    async fn an_existing_volume_does_not_wait_for_creations_or_deletions() {
         let (mut queue, _store) = queue(&SimHost::default());
         let named = |name: &str, was_ready, deletion: Option<&str>| {
             let mut volume = volume(name);
@@ -382,7 +383,7 @@ mod tests {
         assert_eq!(running, ["new", "used"]);
     }
 
-    /// While the store does not answer, ports must stay held for volumes that have lacked their pool.
+    /// While the store is unreachable, the ports must stay held for volumes whose pool was missing.
     #[tokio::test]
     async fn an_object_that_could_not_be_written_may_match_anything() {
         let host = SimHost::default();

@@ -1,8 +1,7 @@
-//! When the pools are looked at and reported again.
+//! Schedules the reports of this host's pools.
 //!
-//! ZFS sends no event for data that is written, so the pools are looked at periodically: often while they change, and
-//! ever more rarely while they do not, so that disks of an idle host can sleep. A known change brings the next report
-//! forward.
+//! ZFS sends no event when data is written, so we poll the pools. We poll often while they change, and back off while they do not, so that
+//! the disks of an idle host can spin down. A known change triggers an earlier report.
 
 use std::time::Duration;
 
@@ -11,14 +10,14 @@ use tokio::time::Instant;
 use crate::agent::pools::report::has_changed;
 use crate::model::storage_node::PoolStatus;
 
-/// How often pools are looked at while they change.
+/// The polling interval while the pools are changing.
 pub(crate) const PERIOD: Duration = Duration::from_secs(30);
-/// How often pools are looked at that have not changed for long.
+/// The longest polling interval, which is reached after the pools have been idle for a while.
 const LONGEST_PERIOD: Duration = Duration::from_secs(480);
 /// How soon a change is reported. Changes within this time share one report.
 pub(crate) const SOON: Duration = Duration::from_millis(200);
-/// Space changes by up to one part in so many where nobody writes: ZFS has its own records, and mounted filesystems
-/// their journals.
+/// A pool is considered idle if its space changed by at most 1/`IDLE_FRACTION`. Even without writers, ZFS updates its metadata and mounted
+/// filesystems write their journals.
 const IDLE_FRACTION: u64 = 1000;
 
 /// The schedule: either a report is due at some time, or one is being made.
@@ -26,12 +25,11 @@ const IDLE_FRACTION: u64 = 1000;
 pub(crate) struct ReportSchedule {
     /// When the next report is due; `None` while one is being made.
     due: Option<Instant>,
-    /// Set by a change since the last report began, which that report may have missed: how soon the next one has to
-    /// follow it.
+    /// How soon the next report has to follow the running one. This is set by a change that the running report may have missed.
     follow_up: Option<Duration>,
     /// The time between two reports when no change is known.
     period: Duration,
-    /// The pools at the last look; `None` after one that failed.
+    /// The pools in the last report; `None` if that report failed.
     pools: Option<Vec<PoolStatus>>,
 }
 
@@ -50,25 +48,25 @@ impl ReportSchedule {
         self.due
     }
 
-    /// A report begins: it includes every change up to here.
+    /// Marks the start of a report. It covers all changes so far.
     pub(crate) fn begin(&mut self) {
         (self.due, self.follow_up) = (None, None);
     }
 
-    /// Something has changed that is to be reported within `wait`.
+    /// Requests a report within `wait`, because something has changed.
     pub(crate) fn request(&mut self, now: Instant, wait: Duration) {
         self.due = self.due.map(|due| due.min(now + wait));
         self.follow_up = Some(self.follow_up.map_or(wait, |earlier| earlier.min(wait)));
     }
 
-    /// A report has ended, with these pools; `None` when it failed.
+    /// Marks the end of a report, and schedules the next one. `pools` is `None` if the report failed.
     pub(crate) fn finish(&mut self, now: Instant, pools: Option<&[PoolStatus]>) {
         let period = self.next_period(pools);
         let wait = self.follow_up.map_or(period, |wait| wait.min(period));
         self.due = Some(now + wait);
     }
 
-    /// Twice the last period when the pools have hardly changed since the last look.
+    /// Doubles the period if the pools have hardly changed since the last report, and resets it otherwise.
     fn next_period(&mut self, pools: Option<&[PoolStatus]>) -> Duration {
         self.period = match (pools, &self.pools) {
             (Some(new), Some(old)) if !has_changed(old, new, IDLE_FRACTION) => {
@@ -94,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn pools_that_do_not_change_are_looked_at_ever_more_rarely() {
+    fn polling_backs_off_while_pools_are_idle() {
         let mut schedule = ReportSchedule::new(Instant::now());
         let (old, idle, new) = ([pool(100_000)], [pool(99_950)], [pool(99_800)]);
         let mut period = |pools: Option<&[PoolStatus]>| schedule.next_period(pools).as_secs();

@@ -22,11 +22,11 @@ use crate::store::{ObjectList, Objects, Store};
 const FIRST_RECONCILES_LIMIT: Duration = Duration::from_secs(20);
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
-    /// Makes the ports and every export, reconciles every volume once, and makes the first report.
+    /// Creates the ports, restores every export, reconciles every volume once, and sends the first report.
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         let listed = list_when_reachable(self.reconciler.store.volumes()).await?;
         let node = &self.reconciler.site.node;
-        // A pool that has just come may have volumes that still name its last host.
+        // The volumes of a pool that has just moved here may still name the previous host.
         let may_be_here = |v: &Volume| v.spec.owner_node == *node || self.movable.has(&v.spec.pool);
         let mut volumes: Vec<Arc<Volume>> = listed
             .objects
@@ -36,18 +36,18 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             .collect();
         let (reconciler, portals) = (self.reconciler.clone(), portals_in_use(&volumes));
         tokio::task::spawn_blocking(move || reconciler.host.converge_ports(&portals)).await??;
-        // A zvol without a link is searched for among all devices. That is fast once the others are open, so these come
-        // last.
+        // Put zvols without a udev link last. Finding one means scanning all devices, which is fast once the other zvols are open.
         volumes.sort_by_cached_key(|v| !self.reconciler.host.is_linked(&v.dataset()));
         let (reconciler, all) = (self.reconciler.clone(), volumes.clone());
         tokio::task::spawn_blocking(move || reconciler.load_exports(&all, &listed.unreadable))
             .await??;
         let site = &self.reconciler.site;
+        // The exports of movable pools are restored when the pool is served, unless nodes still use an address of this host.
         volumes.retain(|v| !self.movable.has(&v.spec.pool) || site.has_former_portal(v));
         let shared = site.port_groups().filter(|group| group.pool.is_none());
         let mut by_group: BTreeMap<_, _> =
             shared.map(|group| (group.clone(), Vec::new())).collect();
-        // This also adds the groups for which volumes exist, but no port any more.
+        // This also adds port groups that volumes still use but that are no longer configured.
         for volume in volumes {
             let group = site.ports_in_use(&volume);
             by_group.entry(group).or_default().push(volume);
@@ -61,7 +61,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
         let limit = Instant::now() + FIRST_RECONCILES_LIMIT;
         self.start_movable_pools(limit).await?;
-        // Held ports are opened at their deadline, after this.
+        // Stop waiting at the first hold deadline, so that the main loop can open those ports on time.
         let limit = self.port_holds.deadline().map_or(limit, |d| d.min(limit));
         while let Ok(finished) = timeout_at(limit, self.volumes.next_finished()).await {
             match finished? {
@@ -80,7 +80,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         Ok(())
     }
 
-    /// Adds the imports. Without their definition, as while a cluster is upgraded, there are none.
+    /// Queues the existing VolumeImports. A failure is not fatal, because their CRD may be missing during a cluster upgrade.
     async fn list_imports(&mut self) {
         match self.reconciler.store.imports().list().await {
             Ok(listed) => {
@@ -94,7 +94,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
     }
 
-    /// Lists the snapshots, and meanwhile opens held ports at their deadline: the store may not answer for long.
+    /// Lists the snapshots. The store may be unreachable for a long time, so we keep opening held ports at their deadlines meanwhile.
     async fn list_snapshots(&mut self) -> Result<ObjectList<Snapshot>, Error> {
         let reconciler = self.reconciler.clone();
         let mut listed = pin!(list_when_reachable(reconciler.store.snapshots()));

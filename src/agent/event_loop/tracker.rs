@@ -1,10 +1,8 @@
-//! What the agent knows of one object between its reconciles: whether an event of the watch is new, and when to try
-//! again.
+//! Tracks one object between its reconciles. Decides whether a watch event is new, and when to retry after a failure.
 //!
-//! The watch lags behind the agent's own writes. It would be wrong to act on a state older than the agent's last write:
-//! a node that was fenced would be admitted again. Resource versions are opaque and cannot be compared. So the tracker
-//! keeps the versions that were read or written until the watch has delivered the last of them. An event with any other
-//! version makes the reconcile read the object from the store.
+//! The watch lags behind the agent's own writes. Acting on a state from before our last write could admit a fenced node again. Resource
+//! versions are opaque, so we cannot tell which of two is newer. Instead, the tracker remembers the versions that we read or wrote until
+//! the watch has delivered them all. If any other version arrives in the meantime, the reconcile reads the object from the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,21 +19,21 @@ const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// Tracks one object.
 #[derive(Debug)]
 pub(crate) struct Tracker<T> {
-    /// Distinguishes trackers of objects that have the same name one after the other.
+    /// Distinguishes this tracker from those of earlier objects with the same name.
     pub(crate) id: u64,
     uid: String,
     /// The newest known state; `None` when it could not be read.
     object: Option<Arc<T>>,
     /// Versions that were read or written and that the watch has not delivered yet, oldest first.
     undelivered: Vec<String>,
-    /// The version of an event that is not known to be newer than `object`: the next reconcile reads the object.
+    /// The version of an event that may be older or newer than `object`. If set, the next reconcile reads the object from the store.
     unordered: Option<String>,
     is_running: bool,
     /// Events that came during the running reconcile.
     queued: Vec<Arc<T>>,
     /// Another reconcile was requested during the running one.
     is_requested: bool,
-    /// The object is gone, and further events of it are old.
+    /// The object no longer exists, so any further events for it are stale.
     is_gone: bool,
     /// Failures since the last success or new event.
     failures: u32,
@@ -51,7 +49,7 @@ pub(crate) enum Next<T> {
 }
 
 impl<T: Object> Tracker<T> {
-    /// Tracks an object of the first list. The watch may still deliver `versions` of it, and older ones.
+    /// Tracks an object from the initial list. The watch may still deliver `versions` of it, and older ones.
     pub(crate) fn from_list(id: u64, object: &Arc<T>, versions: Vec<String>) -> Self {
         Self {
             undelivered: versions,
@@ -85,7 +83,7 @@ impl<T: Object> Tracker<T> {
         self.object.as_deref()
     }
 
-    /// The watch has delivered a state.
+    /// Handles a state that the watch has delivered.
     pub(crate) fn on_event(&mut self, object: Arc<T>) -> Next<T> {
         if self.is_gone {
             return Next::Nothing;
@@ -118,13 +116,14 @@ impl<T: Object> Tracker<T> {
         Next::Reconcile(known.map_or(StartFrom::Read, StartFrom::Known))
     }
 
-    /// Starts a reconcile for a change that is not in the object, or another one after the running one.
+    /// Requests a reconcile because something outside the object has changed. If one is running, another one follows it.
     pub(crate) fn request(&mut self) -> Next<T> {
         self.is_requested = self.is_running;
         self.start()
     }
 
-    /// What a reconcile starts from that had to wait: the state that it was queued with may be old by then.
+    /// The state that a queued reconcile should start from. If events arrived while it waited, `from` may be stale, so it reads the object
+    /// from the store.
     pub(crate) fn refresh(&self, from: StartFrom<T>) -> StartFrom<T> {
         if self.queued.is_empty() {
             from
@@ -133,7 +132,7 @@ impl<T: Object> Tracker<T> {
         }
     }
 
-    /// The running reconcile has ended.
+    /// Handles the end of the running reconcile, and then the events that arrived during it.
     pub(crate) fn on_finished(&mut self, outcome: Outcome<T>) -> Next<T> {
         self.is_running = false;
         let unordered = self.unordered.take();

@@ -1,5 +1,5 @@
-//! Imports: makes a Volume of a zvol or dataset that exists already. Nothing is written to it. It is never formatted or destroyed, and
-//! its properties stay as they are.
+//! Reconciles VolumeImport objects, which turn an existing zvol or dataset (the *backend*) into a Volume. The import writes nothing to the
+//! backend and leaves its properties unchanged. zvolt never formats or destroys it.
 
 mod plan;
 
@@ -31,7 +31,7 @@ use crate::store::{Objects, Store, time};
 impl Reconciled for VolumeImport {
     type Status = VolumeImportStatus;
     type Act = VolumeAct;
-    /// An import has none: what it has made outlives it.
+    /// An import needs no finalizer, because the Volume that it creates outlives it.
     const FINALIZER: &'static str = "";
 
     fn objects<S: Store>(store: &S) -> &impl Objects<Self> {
@@ -55,9 +55,9 @@ impl Reconciled for VolumeImport {
     }
 
     fn failed_status(&self, failure: &Failure, now: &str) -> VolumeImportStatus {
-        let may_pass =
+        let is_temporary =
             failure.class == Class::Transient || failure.reason == volume::reason::POOL_NOT_FOUND;
-        let state = match may_pass {
+        let state = match is_temporary {
             true => ImportState::Pending,
             false => ImportState::Failed,
         };
@@ -114,7 +114,7 @@ fn status(
 }
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
-    /// The Volume of an import. If it does not exist yet, the backend is checked, and the Volume made.
+    /// Returns the Volume of an import. If there is none yet, checks the backend and creates the Volume.
     fn import(&mut self, import: &VolumeImport) -> Result<Volume, ReconcileError> {
         let (reconciler, path) = (self.reconciler, &import.spec.backend_path);
         let (store, runtime) = (&reconciler.store, &reconciler.runtime);
@@ -181,7 +181,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             admissions: Vec::new(),
             changes: Changes::Applied,
         };
-        // Two writes, since a store keeps the status apart. Until the second, the agent leaves the Volume alone.
+        // This takes two writes, because the store writes the status separately. The agent ignores the Volume until it has its status.
         let written = timeline.step("store.volume", || {
             let mut written = match existing {
                 Some(unfinished) => unfinished,
@@ -194,7 +194,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 }
 
-/// The filesystem on a zvol. It must be one that nodes can mount.
+/// Probes the filesystem on a zvol. Fails unless nodes can mount it.
 fn find_filesystem(host: &impl Host, spec: &VolumeImportSpec) -> Result<Superblock, Failure> {
     let path = &spec.backend_path;
     let refuse = |why: String| {
@@ -210,7 +210,7 @@ fn find_filesystem(host: &impl Host, spec: &VolumeImportSpec) -> Result<Superblo
     let read = File::open(&zvol.device)
         .map_err(|error| error.to_string())
         .and_then(|file| {
-            // A target of another driver may have written behind the page cache.
+            // Drop the page cache first. Another driver's target may have bypassed it when writing.
             block::flush(&file, &zvol.device).map_err(|error| error.to_string())?;
             probe::superblock(&file, &zvol.device).map_err(|error| error.to_string())
         });

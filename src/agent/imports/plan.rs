@@ -16,7 +16,7 @@ use crate::model::volume::{
 };
 use crate::model::volume_import::{VolumeImport, reason};
 
-/// Of several imports of one backend, only the oldest gets it.
+/// Fails unless this is the oldest import of its backend.
 pub(super) fn check_is_first(import: &VolumeImport, all: &[VolumeImport]) -> Result<(), Failure> {
     let age = |import: &VolumeImport| {
         let metadata = &import.metadata;
@@ -37,7 +37,7 @@ pub(super) fn check_is_first(import: &VolumeImport, all: &[VolumeImport]) -> Res
     }
 }
 
-/// Checks that the backend is what the import says.
+/// Checks that the backend exists and matches the import's spec.
 pub(super) fn check_backend<'a>(
     import: &VolumeImport,
     storage: &'a Storage,

@@ -1,31 +1,31 @@
-//! Decides what to do next with a pool that can move. Pure.
+//! Decides what to do next with a movable pool. Pure.
 
 use crate::model::pool::Pool;
 
-/// What is known of a pool with an address of its own.
+/// The facts about one movable pool on which the decision is based.
 #[derive(Debug, Clone, Default)]
 pub(super) struct View<'a> {
     /// This host's node ID.
     pub(super) node: &'a str,
     /// Whether the pool is imported here.
     pub(super) is_here: bool,
-    /// Whether it is imported here and must not be served: ZFS has stopped all its I/O, or another host may have taken it.
+    /// Whether the pool is imported here but must not be served, because it is suspended or another host may have taken it over.
     pub(super) is_unusable: bool,
-    /// Whether this host has its address, and its exports are linked.
+    /// Whether the pool's address is configured on this host, and its exports are linked.
     pub(super) is_served: bool,
-    /// Its object; `None` if no host has ever reported it.
+    /// The Pool object; `None` if no host has ever reported the pool.
     pub(super) pool: Option<&'a Pool>,
-    /// Whether the host that should have it could take it over.
+    /// Whether the host in `spec.ownerNode` reports that it could take over the pool.
     pub(super) is_awaited: bool,
-    /// Whether the move that its object asks for has failed in a way that nodes have noticed.
+    /// Whether we gave up on the requested move, because an attempt failed in a way that disturbed nodes.
     pub(super) is_given_up: bool,
-    /// Whether another host says that it has the pool. That host may have gone since.
+    /// Whether another host reports the pool as imported. That host may have died since.
     pub(super) is_reported: bool,
-    /// Whether it has left this host some time ago, and has not arrived anywhere.
+    /// Whether the pool left this host some time ago, and no other host has claimed it.
     pub(super) is_abandoned: bool,
-    /// Whether an import has to wait: another host is at it, or the last one here has just failed.
+    /// Whether an import has to wait, because another host is importing the pool or our last attempt has just failed.
     pub(super) must_wait: bool,
-    /// Whether somebody answers at the pool's address.
+    /// Whether any host answers at the pool's address.
     pub(super) is_answering: bool,
     /// Whether this host takes over pools without being asked.
     pub(super) takes_over: bool,
@@ -36,19 +36,19 @@ pub(super) struct View<'a> {
 pub(super) enum Next {
     /// Nothing, until something changes.
     Nothing,
-    /// Take its address, and export its volumes.
+    /// Add the pool's address to this host, and export its volumes.
     Serve,
-    /// Let it go to the host that should have it.
+    /// Hand the pool over to the host in `spec.ownerNode`.
     Leave,
-    /// Make sure that this host does not have its address.
+    /// Make sure that the pool's address is not configured on this host.
     Silence,
-    /// Import it, if no other host does and ZFS finds that none uses it, and then serve it.
+    /// Import the pool and serve it, unless another host is importing it or ZFS finds it in use.
     Import,
 }
 
 pub(super) fn decide(view: &View<'_>) -> Next {
     if view.is_here {
-        // A pool that has just come may still be meant for its last host, until the controller has taken note.
+        // Check the status too. Right after a takeover, the spec still names the previous host until the controller updates it.
         let is_asked_to_leave = view
             .pool
             .is_some_and(|pool| pool.status.node == view.node && pool.spec.owner_node != view.node);
@@ -57,7 +57,7 @@ pub(super) fn decide(view: &View<'_>) -> Next {
         } else if !view.is_served {
             Next::Serve
         } else if is_asked_to_leave && view.is_awaited && !view.is_given_up {
-            // Without a host that takes it, nobody would serve it.
+            // We only get here if the new host is ready. Otherwise nobody would serve the pool.
             Next::Leave
         } else {
             Next::Nothing

@@ -1,4 +1,4 @@
-//! What an agent remembers of its own attempts to move a pool. Pure.
+//! Remembers this agent's attempts to move a pool, so that it can back off or take the pool back. Pure.
 
 use std::time::Duration;
 
@@ -7,28 +7,28 @@ use tokio::time::Instant;
 use super::known::Known;
 use crate::model::pool::Pool;
 
-/// The pause after an import that has failed. Another host that waits for its turn gets it then.
+/// The pause after a failed import. It gives another waiting host its turn.
 const IMPORT_PAUSE: Duration = Duration::from_secs(4);
-/// How long a pool that has left may stay without a host before it is taken back. A host that imports it can take longer.
+/// How long after a handover we take the pool back if no host has claimed it. A host that is still importing it gets more time.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(60);
 
-/// What has happened to one pool on this host. An agent that starts knows nothing of it, and needs nothing of it to be safe.
+/// What has happened to one pool on this host. This is lost when the agent restarts, and safety does not depend on it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct History {
-    /// Whether its exports are whole, and its address answers.
+    /// Whether all of the pool's exports are in place, and its address answers.
     pub(super) is_served: bool,
-    /// Whether a move has failed after taking down exports, and these are not whole again.
+    /// Whether a move failed after it had removed exports, and they are not restored yet.
     pub(super) is_returning: bool,
-    /// The uid and the generation of the object whose move is not tried again.
+    /// The uid and generation of the Pool object whose move we have given up.
     given_up: Option<(String, i64)>,
-    /// When it has left for another host, and with which tenure.
+    /// When the pool left for another host, and its tenure (the counter in its claim) at that time.
     left: Option<(Instant, u64)>,
     /// When an import has failed, and whether another host reported the pool then.
     failed_import: Option<(Instant, bool)>,
 }
 
 impl History {
-    /// The move that this object asks for is not tried again: nodes would wait each time.
+    /// Gives up on the move that this object requests, because each retry would stall the nodes again.
     pub(super) fn give_up(&mut self, pool: &Pool) {
         self.given_up = Some((pool.metadata.uid.clone(), pool.metadata.generation));
     }
@@ -70,7 +70,8 @@ impl History {
         self.failed_import.is_some()
     }
 
-    /// Whether an import has just failed, and its host has not let the pool go since.
+    /// Whether we are backing off after a failed import. The backoff ends early if `is_reported` changes, for example because the other
+    /// host has released the pool.
     pub(super) fn pauses_imports(&self, is_reported: bool, now: Instant) -> bool {
         self.failed_import.is_some_and(|(failed, was_reported)| {
             now < failed + IMPORT_PAUSE && was_reported == is_reported
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_import_is_repeated_after_a_pause_or_when_the_pool_was_let_go() {
+    fn a_failed_import_is_retried_after_a_pause_or_when_the_pool_is_released() {
         let (mut history, begin) = (History::default(), Instant::now());
         history.note_failed_import(true, begin);
         assert!(history.pauses_imports(true, begin));

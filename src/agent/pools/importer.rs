@@ -1,7 +1,9 @@
-//! One import at a time: a host first writes itself into the Pool object, by compare-and-swap.
+//! A lock that lets only one host import a pool at a time. To take it, a host writes itself into the Pool object as the importer, by
+//! compare-and-swap.
 //!
-//! ZFS cannot keep two hosts apart that import at the same time. Before 2.3.6 and 2.4.1 its check only reads, and it is skipped for
-//! the host that had the pool last. Once one import has ended, the labels name its host, and ZFS checks all others.
+//! ZFS does not protect against two simultaneous imports. Before 2.3.6 and 2.4.1 its activity check only reads the disks, and the check is
+//! skipped on the host that imported the pool last. Once an import has finished, the labels name that host, and ZFS runs the check on all
+//! other hosts.
 
 use std::time::Duration;
 
@@ -10,9 +12,10 @@ use crate::agent::host::failure::Failure;
 use crate::model::pool::{IMPORTER, Importer, Pool};
 use crate::store::{Error, Objects, time};
 
-/// How long other hosts leave a pool to an importer that they hear nothing of, by their own clocks. It cannot begin an import later.
+/// How long other hosts respect a lock that is not released, measured on their own clocks. The importer cannot start an import after this
+/// time.
 pub(super) const IMPORTER_LIMIT: Duration = IMPORT_LIMIT.saturating_add(Duration::from_secs(30));
-/// How many times a release is written before it is left to [`IMPORTER_LIMIT`].
+/// How many times we try to release the lock. After that, it expires after [`IMPORTER_LIMIT`].
 const MAX_TRIES: usize = 8;
 
 /// The result of [`win`].
@@ -20,13 +23,14 @@ const MAX_TRIES: usize = 8;
 pub(super) enum Turn {
     /// No other host begins an import until [`release`].
     Won,
-    /// The object has changed. The watch tells how.
+    /// The object has changed in the meantime. The watch will deliver the new version.
     Missed,
-    /// The chart is of a release that has no importers: only ZFS keeps hosts apart.
+    /// The installed chart is too old to have the importer field, so only ZFS protects against a double import.
     Unguarded,
 }
 
-/// Makes `node` the importer, unless the object has changed since this state, on which the decision to import rests.
+/// Tries to take the lock for `node`. `seen` is the state on which the decision to import was based, so the lock is taken only if the
+/// object has not changed since.
 pub(super) async fn win(
     pools: &impl Objects<Pool>,
     seen: &Pool,
@@ -48,7 +52,7 @@ pub(super) async fn win(
     }
 }
 
-/// Lets other hosts import the pool again, if `node` is its importer.
+/// Releases the lock, if `node` holds it.
 pub(super) async fn release(pools: &impl Objects<Pool>, name: &str, node: &str) {
     for _ in 0..MAX_TRIES {
         match remove_importer(pools, name, node).await {
@@ -83,7 +87,7 @@ mod tests {
     use crate::store::dir::DirStore;
 
     #[tokio::test]
-    async fn rule_04_of_two_hosts_that_decide_to_import_a_pool_one_may() {
+    async fn rule_04_only_one_of_two_hosts_may_import_a_pool() {
         let dir = tempfile::tempdir().unwrap();
         let store = DirStore::open(dir.path()).unwrap();
         let pools = store.pools();

@@ -1,4 +1,4 @@
-//! What the store says of the pools that can move. Pure.
+//! A cache of the Pool and StorageNode objects, with the queries that pool moves need. Pure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,12 +19,13 @@ pub(crate) struct Known {
     hosts: HashMap<String, Arc<StorageNode>>,
 }
 
-/// The highest claims of other hosts on a pool: their tenures, or 0.
+/// The highest tenures that other hosts claim for a pool; 0 if there is no such claim. The tenure is the counter in a pool's claim, and
+/// rises with each move.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Rivals {
-    /// The one that the controller has accepted.
+    /// The tenure that the controller has accepted.
     pub(super) accepted: u64,
-    /// The one that any agent reports.
+    /// The highest tenure that another agent reports.
     pub(super) reported: u64,
 }
 
@@ -51,8 +52,8 @@ impl Known {
         }
     }
 
-    /// The object of a pool. Other hosts may have other pools of its name: it is the one with this GUID if it is imported here, and
-    /// otherwise the one whose disks `node` sees.
+    /// Finds the Pool object of a pool. Other hosts may have different pools with the same name. So we match by `guid` if the pool is
+    /// imported here, and otherwise prefer the pool whose disks `node` can see.
     pub(super) fn pool(&self, name: &str, guid: Option<u64>, node: &str) -> Option<&Pool> {
         let mut all = self.pools.values().map(|(pool, _)| &**pool);
         if let Some(guid) = guid {
@@ -62,18 +63,18 @@ impl Known {
             .max_by_key(|pool| (self.stands_by(node, pool), !pool.status.address.is_empty()))
     }
 
-    /// Whether this host says that it could take over the pool.
+    /// Whether `node` reports that it could take over the pool.
     pub(super) fn stands_by(&self, node: &str, pool: &Pool) -> bool {
         let mut hosts = self.hosts.values();
         hosts.any(|h| h.spec.node_name == node && h.status.standby.contains(&pool.spec.pool_guid))
     }
 
-    /// Whether another host than `node` says that it has the pool.
+    /// Whether a host other than `node` reports the pool as imported.
     pub(super) fn is_reported(&self, pool: &Pool, node: &str) -> bool {
         self.other_reports(pool, node).next().is_some()
     }
 
-    /// Whether another host than `node` may be importing the pool.
+    /// Whether a host other than `node` may be importing the pool.
     pub(super) fn has_other_importer(&self, pool: &Pool, node: &str, now: Instant) -> bool {
         let importer = pool.status.importer.as_ref();
         importer.is_some_and(|importer| importer.node != node) && !self.is_import_over(pool, now)
@@ -85,16 +86,16 @@ impl Known {
         seen.is_some_and(|(_, since)| now >= *since + IMPORTER_LIMIT)
     }
 
-    /// The claims of other hosts than `node` that may be as new as its own.
+    /// The claims of hosts other than `node` that may be at least as new as the claim of `node`.
     pub(super) fn rivals(&self, pool: &Pool, node: &str) -> Rivals {
         let status = &pool.status;
-        // Hosts that are down still report the pools that they once had.
+        // Ignore old tenures: the StorageNode of a host that is down still lists the pools that it once served.
         let reported = self.other_reports(pool, node).map(|report| report.tenure);
         let reported = reported.filter(|tenure| *tenure > status.tenure);
         Rivals {
             accepted: match status.node.as_str() {
                 last if last == node => 0,
-                // The last host is not recorded any more, and may have been this one.
+                // The last host is no longer recorded. It may have been this one, so only earlier tenures are surely those of others.
                 "" => status.tenure.saturating_sub(1),
                 _ => status.tenure,
             },
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_importer_counts_until_its_import_cannot_begin_any_more() {
+    fn an_import_lock_expires_once_its_import_can_no_longer_start() {
         let (mut known, begin) = (Known::default(), Instant::now());
         let mut see = |since: &str, now: Instant| {
             let mut pool = tank("7");

@@ -1,9 +1,10 @@
-//! Pools that move between storage hosts. A pool with an address of its own (`--pool-address`) can be served by any host that sees its
-//! disks: under the same address, subsystems, namespaces and file handles, so that nodes write on. To them, a move is a connection
-//! that was lost and came back.
+//! Moves pools between storage hosts. A pool with an address of its own (`--pool-address`) is *movable*: any host that sees its disks can
+//! serve it. The address, subsystems, namespaces and file handles stay the same, so nodes only see a dropped connection, reconnect, and
+//! continue writing.
 //!
-//! Who should have a pool is in its Pool object. A host imports a pool only after it has won that object, so that no two hosts try at
-//! the same time, and only if ZFS finds that no other host uses it. A host that finds a higher claim gives the address away.
+//! The Pool object says which host should serve the pool. Before a host imports the pool, it takes a lock in that object, so that no two
+//! hosts try at the same time. ZFS must also find that no other host uses the pool. A host that sees a newer claim by another host removes
+//! the pool's address.
 
 mod decide;
 pub(crate) mod history;

@@ -1,4 +1,4 @@
-//! The two halves of a move: a pool leaves one host, and is served by another one.
+//! Carries out the two halves of a pool move: the old host releases the pool, and the new host imports and serves it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,9 +19,9 @@ use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume, reason};
 use crate::store::{Objects as _, Store};
 
-/// How long a pool may take to leave. It is then served here again.
+/// How long releasing a pool may take. After that, this host serves the pool again.
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
-/// How long an import may take. The check whether another host uses the pool takes some 30 s of this.
+/// How long an import may take. About 30 s of this go to ZFS's check that no other host uses the pool.
 pub(super) const IMPORT_LIMIT: Duration = Duration::from_secs(180);
 
 /// How a pool comes to be served here.
@@ -31,7 +31,7 @@ pub(super) enum Arrival {
     Import(u64, Instant),
     /// It is imported already.
     Found,
-    /// It has failed to leave. Every volume that nodes had before has to be there again, however long that takes.
+    /// Releasing the pool has failed. Every volume that nodes were using must be exported again, however long that takes.
     Return,
 }
 
@@ -39,13 +39,13 @@ pub(super) enum Arrival {
 #[derive(Debug)]
 pub(crate) struct Arrived {
     pub(crate) prepared: Vec<Prepared>,
-    /// The ports that stay silent, and the volumes that keep them so.
+    /// The ports that are still held, each with the volumes that it waits for.
     pub(crate) held: Vec<(PortGroup, Vec<String>)>,
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Lets a pool go: no node reaches it here any more, all that nodes have written is on the disks, and the pool is exported. Nodes
-    /// are refused nothing. They get no answer, and try again until the next host answers. Blocks.
+    /// Releases a pool: cuts off the nodes, flushes their writes to disk, and runs `zpool export`. Nodes are never rejected. They get no
+    /// answer, and so keep retrying until the next host answers. Blocks.
     pub(super) fn let_go(&self, pool: &str, guid: u64) -> Result<(), Failure> {
         let deadline = Instant::now() + LEAVE_LIMIT;
         let mut leaving = RunningOperation::start(pool);
@@ -78,8 +78,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         outcome
     }
 
-    /// Waits until the pool has written what it has in memory, by writing its claim again. So a pool that hangs is found while nodes
-    /// still have their connections, and little is left to write once they wait.
+    /// Makes the pool write out its dirty data, by rewriting its claim. This detects a hung pool while the nodes are still connected, and
+    /// leaves little to write once they are cut off.
     fn sync_pool(&self, pool: &str) -> Result<(), Failure> {
         match self.host.read_claim(pool)? {
             Some(claim) => self.host.write_claim(pool, &claim),
@@ -94,7 +94,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 || volume.status.pool_guid == Some(guid.to_string()))
     }
 
-    /// Fails while a node has a volume of the pool in a way that does not move with it.
+    /// Fails if a node uses one of the pool's volumes in a way that cannot follow the pool to another host.
     fn check_nodes(&self, pool: &str, guid: u64) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let volumes = listed.map_err(Failure::kernel)?.objects;
@@ -151,7 +151,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             let import = self.blocking(move |this| this.host.import_pool(&name, guid, deadline));
             timeline.wait("zpool.import", import).await?;
         }
-        // Only now: a list from before the import would admit a node again that was fenced meanwhile.
+        // List the volumes only after the import. An older list could admit a node that was fenced in the meantime.
         let listing = list_when_reachable(self.store.volumes());
         let listed = timeline.wait("volumes.list", listing).await;
         let mut volumes = listed.map_err(Failure::kernel)?.objects;
@@ -206,7 +206,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(arrived)
     }
 
-    /// Fails if nodes would be refused at the pool's address. They would never ask again.
+    /// Fails if nodes would be rejected at the pool's address, because a rejected node stops reconnecting.
     fn check_exports(
         &self,
         pool: &str,
@@ -218,7 +218,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 "the address of pool {pool} does not answer yet, and its nodes wait: {why}; see zpool status {pool}"
             )))
         };
-        // No volume of such a pool counts as awaited.
+        // Check the pool itself, because the ports are not held for the volumes of a suspended pool.
         let found = self.host.pool(pool)?;
         if found.is_none_or(|found| found.health == SUSPENDED) {
             return not_yet("the pool is suspended, or not imported any more".into());
@@ -244,13 +244,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(())
     }
 
-    /// The admissions that a store from a backup has brought back. They are not exported: a reconcile replaces them.
+    /// The admissions that have ended, but are back in the status because the store was restored from a backup. They are not exported, and
+    /// a reconcile replaces them.
     fn revived_admissions(&self, volume: &Volume) -> Result<Vec<Admission>, Failure> {
         let dataset = self.host.dataset(&volume.dataset())?;
         Ok(dataset.map_or_else(Vec::new, |dataset| ended::revived(volume, &dataset)))
     }
 
-    /// Exports the filesystem volumes among these to the nodes that have them.
+    /// Exports the filesystem volumes in `volumes` to their admitted nodes.
     fn export_shares(&self, volumes: &[Arc<Volume>]) -> Result<(), Failure> {
         let has_nodes = |v: &&Arc<Volume>| !v.is_deleting() && v.shares().next().is_some();
         for volume in volumes.iter().filter(has_nodes) {

@@ -21,7 +21,7 @@ const FOREIGN: &str = "FOREIGN";
 /// Space is reported when it has changed by more than 1/`REPORTED_FRACTION`.
 const REPORTED_FRACTION: u64 = 100;
 
-/// Whether another pool, a pool's health or its costs have changed, or its space by more than one part in `fraction`.
+/// Whether the pools differ: in their space by more than 1/`fraction`, or in anything else at all.
 pub(crate) fn has_changed(old: &[PoolStatus], new: &[PoolStatus], fraction: u64) -> bool {
     let differs = |old: u64, new: u64| old.abs_diff(new) > old.max(new) / fraction;
     old.len() != new.len()
@@ -46,7 +46,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             pools,
             network_domain: self.site.network_domain.clone(),
             controller_range: Some(self.site.controller_range),
-            // Nodes ask these portals what is there for them. Those with TLS have nothing that could be connected ahead.
+            // Nodes run NVMe discovery on these portals. TLS portals are left out, because nothing on them can be connected in advance.
             portals: self
                 .site
                 .portals
@@ -66,7 +66,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Err(ReconcileError::Conflict)
     }
 
-    /// The pools of this host, with whom they belong to, and the GUIDs of those that it could take over.
+    /// Returns the imported pools with their claims, and the GUIDs of the pools that this host could take over.
     fn observe_pools(&self) -> Result<(Vec<PoolStatus>, Vec<String>), Failure> {
         let mut pools = self.host.pools()?;
         pools.sort_by(|one, other| one.name.cmp(&other.name));
@@ -83,7 +83,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut standby = Vec::new();
         for pool in self.site.port_groups().filter_map(|g| g.pool.as_ref()) {
             if pools.iter().all(|here| here.name != *pool) {
-                // A host whose disks hang must still report that its own pools do.
+                // Only log an error. A host whose disks hang must still be able to report the state of its own pools.
                 match self.host.pools_on_disks(pool) {
                     Ok(found) => standby.extend(found.iter().map(ToString::to_string)),
                     Err(error) => {
@@ -97,7 +97,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok((pools, standby))
     }
 
-    /// Claims a pool with volumes for this host, and adds since when it has it.
+    /// Claims the pool for this host if it contains volumes, and adds the pool's address and claim to the report.
     fn add_claim(&self, pool: &mut PoolStatus) -> Result<(), Failure> {
         if let Some(addresses) = self.site.pool_addresses.get(&pool.name) {
             pool.address = addresses.join(", ");
@@ -105,7 +105,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let (Some(store), Ok(guid)) = (self.store_identity.get(), pool.guid.parse()) else {
             return Ok(());
         };
-        // A pool that has just been imported is this host's when its volumes are served. One that is about to leave still is.
+        // While the gate is closed, report the known claim and write none. A newly imported pool is claimed only once its volumes are
+        // served, and a pool that is about to leave still belongs to this host.
         if self.pool_gates.is_closed(&pool.name) {
             if let Some(claim) = self.claims.known(guid) {
                 (pool.tenure, pool.since) = (claim.tenure, claim.since);
@@ -145,7 +146,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             || node.status.standby != status.standby;
         let have_pools_changed = has_changed(&node.status.pools, &status.pools, REPORTED_FRACTION);
         if is_first || has_new_settings || have_pools_changed {
-            // Before the write: when it fails, nobody knows whether the store has it.
+            // Clear the cached object first. If the write fails, we do not know whether the store has applied it.
             *self.last_report.locked() = None;
             let before = (!is_first).then(|| node.status.pools.clone());
             let written = nodes.update_status(StorageNode { status, ..node }).await?;

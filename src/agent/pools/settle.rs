@@ -1,4 +1,4 @@
-//! One look at a pool that can move: observes it, decides, and carries that out.
+//! Checks one movable pool: observes its state, lets `decide` choose the next action, and carries that out.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::model::pool::Pool;
 use crate::model::volume::reason;
 use crate::store::Store;
 
-/// One look at a pool.
+/// The inputs and results of one check of a pool.
 #[derive(Debug)]
 pub(crate) struct Look {
     /// The pool's name.
@@ -31,20 +31,20 @@ pub(crate) struct Look {
     pub(crate) takes_over: bool,
     /// How many volumes are exported at a time.
     pub(crate) parallel: usize,
-    /// The pool's object, once the look has found it.
+    /// The Pool object, once the check has found it.
     pub(crate) object: Option<Pool>,
-    /// What has changed for the pool's volumes. A look that fails may have changed something, too.
+    /// What the check has changed for the pool's volumes. This may be set even if the check fails.
     pub(crate) done: Done,
 }
 
-/// What a look has changed.
+/// What a check has changed.
 #[derive(Debug, Default)]
 pub(crate) enum Done {
     #[default]
     Nothing,
     /// The pool is not served here any more.
     Left,
-    /// Work on its volumes was held up for a move that has not begun.
+    /// The pool stays here. Work on its volumes was paused for a move that then did not start.
     Stayed,
     /// It is served here now.
     Served(Arrived),
@@ -60,7 +60,7 @@ enum Standing {
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Looks at a pool, and does what is next for it.
+    /// Checks a pool, and carries out the next action for it.
     pub(crate) async fn settle(self: &Arc<Self>, look: &mut Look) -> Result<(), Failure> {
         let (node, name) = (self.site.node.as_str(), look.pool.clone());
         let here = self.blocking(move |this| this.host.pool(&name)).await?;
@@ -95,14 +95,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             is_answering: false,
             takes_over: look.takes_over,
         };
-        // Also before an import: an address that an earlier agent has left here would answer in the place of the pool's host.
+        // Remove the address before an import too. If an earlier agent left it here, the probe below would reach this host instead of the
+        // pool's current host.
         if !view.is_here || decide(&view) == Next::Silence {
             self.silence(look, standing).await?;
         }
         if decide(&view) == Next::Import && (view.is_reported || view.is_abandoned) {
             view.is_answering = self.answers(&look.pool).await;
         }
-        // An agent has died during its import, or could not write that it had ended.
+        // Release our own stale import lock. It remains if an agent died during an import, or failed to release the lock.
         let is_importer = |p: &&Pool| p.status.importer.as_ref().is_some_and(|i| i.node == node);
         let is_over = |p: &&Pool| view.is_here || look.known.is_import_over(p, now);
         if let Some(pool) = pool.filter(is_importer).filter(is_over) {
@@ -125,7 +126,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Compares this host's claim on a pool with those of others. Blocks.
     fn standing(&self, here: &PoolState, rivals: Rivals) -> Standing {
-        // What this host has in memory of such a pool is out of date for good.
+        // A lost pool stays lost, because this host's in-memory state of it is permanently out of date.
         if self.pool_gates.is_lost(&here.name) {
             return Standing::Lost;
         }
@@ -137,7 +138,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             return Standing::InDoubt;
         };
         let own = Claim::tenure_of(claim.as_ref(), &self.site.node);
-        // Any agent can report any tenure. If the report is true, that host's import has written its name to the disks.
+        // Any agent can report any tenure, so check the disks. If the report is true, that host's import has rewritten the labels.
         let is_reported_truly = || !self.host.has_own_labels(&here.name, here.guid);
         match rivals.accepted >= own || (rivals.reported >= own && is_reported_truly()) {
             true => Standing::Lost,
@@ -145,8 +146,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Removes the pool's address if the kernel has it, whoever has added it, and leaves the pool's volumes alone. A fence that this
-    /// host confirmed now would not hold on the next one.
+    /// Stops serving the pool: removes its address, no matter who added it, and stops reconciling its volumes. A fence that this host
+    /// confirmed now would not be in effect on the next host.
     async fn silence(self: &Arc<Self>, look: &mut Look, standing: Standing) -> Result<(), Failure> {
         let (name, is_lost) = (look.pool.clone(), standing == Standing::Lost);
         let is_newly_lost = is_lost && !self.pool_gates.is_lost(&name);
@@ -169,7 +170,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         .await
     }
 
-    /// Serves a pool, after importing it if `import` has its GUID and the deadline.
+    /// Serves a pool. If `import` gives a GUID and a deadline, imports the pool first.
     async fn serve(
         self: &Arc<Self>,
         look: &mut Look,
@@ -185,7 +186,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(())
     }
 
-    /// Imports and serves a pool, if this host gets its turn.
+    /// Imports and serves a pool, if this host gets the import lock.
     async fn import(
         self: &Arc<Self>,
         look: &mut Look,
@@ -194,13 +195,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     ) -> Result<(), Failure> {
         let (node, name) = (&self.site.node, look.pool.clone());
         let guid: u64 = pool.spec.pool_guid.parse().map_err(Failure::kernel)?;
-        // A host that could not serve the pool must keep no other one from it.
+        // Check before taking the lock, so that a host that cannot serve the pool does not block the others.
         self.blocking(move |this| this.host.check_importable(&name, guid))
             .await?;
-        // Other hosts count from when they see the importer, which is later.
+        // Start the deadline before taking the lock. Other hosts start their timers when they see the lock, so ours expires first.
         let deadline = Instant::now() + IMPORT_LIMIT;
         let turn = importer::win(self.store.pools(), pool, node).await?;
-        // Nothing would tell whether the other host is still at its check, which ZFS skips for this one.
+        // Without the lock, never take a pool back. The other host may still be in ZFS's activity check, and ZFS skips that check on this
+        // host.
         if turn == Turn::Missed || (turn == Turn::Unguarded && is_taken_back) {
             return Ok(());
         }
@@ -208,7 +210,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             look.history.give_up(pool);
         }
         let served = self.serve(look, Some((guid, deadline))).await;
-        // An import that has not ended by its deadline may still be running.
+        // Keep the lock after a timeout, because the import may still be running.
         if turn == Turn::Won && (served.is_ok() || Instant::now() < deadline) {
             importer::release(self.store.pools(), &pool.metadata.name, node).await;
         }
@@ -223,7 +225,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         ))))
     }
 
-    /// Lets a pool go, or else serves it as before.
+    /// Releases a pool for another host. If that fails, this host continues to serve it.
     async fn leave(
         self: &Arc<Self>,
         look: &mut Look,
@@ -248,7 +250,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             look.history.give_up(pool);
             return Err(not_tried_again(failure));
         }
-        // It may be half gone. Whatever is left here is served again.
+        // The address is gone, and some exports may be too. Serve the pool again, which restores them.
         look.history.give_up(pool);
         look.history.note_departure(pool, Instant::now());
         look.history.is_returning = true;
@@ -270,7 +272,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         };
         let portals = self.site.portals.get(&group).into_iter().flatten();
         let portals: Vec<SocketAddr> = portals.filter_map(|p| p.parse().ok()).collect();
-        // All at once: the decision to import is void when the object changes before this ends.
+        // Probe all portals in parallel. If the Pool object changes before we finish, the decision to import is no longer valid.
         let mut probes = JoinSet::new();
         for portal in portals {
             let this = self.clone();

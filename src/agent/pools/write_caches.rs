@@ -13,7 +13,7 @@ use crate::store::{Objects as _, Store};
 const PARALLEL: usize = 16;
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Flushes the write-back volumes of a pool that no node can reach any more. Its next host then lets the nodes go on.
+    /// Flushes the write-back volumes of a pool that nodes can no longer reach. The next host can then keep their admissions.
     pub(crate) fn flush_write_caches(&self, pool: &str, deadline: Instant) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let mut cached = listed.map_err(Failure::kernel)?.objects;

@@ -1,4 +1,4 @@
-//! Why a reconcile, or the whole agent, has failed.
+//! The errors of a reconcile, and those of the whole agent.
 
 use std::fmt;
 

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep_until};
 use crate::model::object::Object;
 use crate::store::{self, ObjectList, Objects};
 
-/// The first pause before a store that does not answer is asked again; each further one is twice as long. No event says when
-/// the store is back.
+/// The first pause before we retry an unreachable store. It doubles with each retry. We poll, because no event announces that the store is
+/// back.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 

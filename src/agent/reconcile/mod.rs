@@ -1,4 +1,4 @@
-//! What the reconciles of all kinds of objects share. A kind implements [`object::Reconciled`].
+//! The reconcile machinery that all kinds of objects share. Each kind implements [`object::Reconciled`].
 
 pub(crate) mod error;
 pub(crate) mod listing;
@@ -37,7 +37,7 @@ use crate::model::storage_node::StorageNode;
 use crate::ops::{Journal, Step as _};
 use crate::store::Store;
 
-/// The time that one reconcile has. The rest is left to the next one.
+/// The time limit of one reconcile. Unfinished work is left to the next one.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The state that a reconcile starts from.
@@ -45,7 +45,7 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) enum StartFrom<T> {
     /// This state, which is the newest that the agent knows.
     Known(Arc<T>),
-    /// The state in the store, since what the watch has delivered may be older than the agent's own last write.
+    /// Read the object from the store, because the watch's version may be older than the agent's own last write.
     Read,
 }
 
@@ -63,14 +63,14 @@ pub(crate) struct Outcome<T> {
     pub(crate) effects: Effects,
 }
 
-/// What a reconcile has changed for other objects.
+/// The side effects of a reconcile that the event loop has to handle.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Effects {
     /// The datasets from which snapshots were moved.
     pub(crate) moved_from: Vec<String>,
     /// Whether the space of a pool may have changed.
     pub(crate) has_changed_space: bool,
-    /// Whether a source of keys does not answer, or refuses.
+    /// Whether a key source was unreachable or denied access.
     pub(crate) lacks_key: bool,
 }
 
@@ -85,17 +85,17 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) pool_locks: PoolLocks,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
-    /// What tells the store from others; empty until it is known.
+    /// The identity that distinguishes this store from those of other clusters; unset until it is known.
     pub(crate) store_identity: OnceLock<String>,
     pub(crate) snapshot_moves: SnapshotMoves,
     pub(crate) namespaces: Namespaces,
-    /// The volumes whose record of the write cache may be from before the agent's start or their pool's arrival, by name. It is
-    /// brought up to date at once, so that no publish has to wait for that write (rule 14).
+    /// The names of the volumes whose write-cache record may predate the agent's start or their pool's arrival. These records are updated
+    /// right away, so that no publish has to wait for that write (rule 14).
     pub(crate) unchecked_records: Mutex<HashSet<String>>,
     /// The StorageNode as this agent last wrote it, so that it need not be read for each report. When somebody else has written it
     /// since, the next write ends with a conflict.
     pub(crate) last_report: Mutex<Option<StorageNode>>,
-    /// Whether the zvol of a deleted volume was left that has to be collected later.
+    /// Whether a zvol or key of a deleted volume was left behind, and has to be garbage-collected later.
     pub(crate) full_collection_requested: AtomicBool,
 }
 
@@ -147,14 +147,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Sends the events about a change of an object's status.
+    /// Publishes the events for a change of an object's status.
     fn send_events<T: Reconciled>(&self, before: &T, after: &T) {
         for event in after.events(before) {
             self.store.publish_event(event);
         }
     }
 
-    /// Carries out an act, and records what it has changed for other objects.
+    /// Carries out an act, and records its side effects.
     pub(crate) fn act(
         &self,
         act: &VolumeAct,
@@ -190,7 +190,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Has all pools searched after the next report: a zvol or a key was left that has to be collected later.
+    /// Requests a search of all pools after the next report, because a zvol or a key was left behind.
     pub(crate) fn request_full_collection(&self) {
         self.full_collection_requested
             .store(true, Ordering::Relaxed);
@@ -201,7 +201,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         self.full_collection_requested.load(Ordering::Relaxed)
     }
 
-    /// Whether all pools have to be searched, which the caller does now.
+    /// Whether all pools have to be searched. This clears the request, so the caller must do the search.
     pub(crate) fn take_full_collection(&self) -> bool {
         self.full_collection_requested
             .swap(false, Ordering::Relaxed)
@@ -236,7 +236,7 @@ mod tests {
     use crate::store;
 
     #[tokio::test]
-    async fn an_operation_that_the_store_refuses_has_the_stores_reason() {
+    async fn a_write_rejected_by_the_store_is_journaled_with_the_reason() {
         let host = SimHost::with_pool();
         let store = Arc::new(MemoryStore::on(host.clone()));
         let journal = Journal::new(1);

@@ -1,4 +1,4 @@
-//! What a kind of object has to provide to be reconciled.
+//! The trait that each kind of object implements so that the agent can reconcile it.
 
 use std::fmt;
 
@@ -18,9 +18,9 @@ pub(crate) type Planned<T> = Option<Work<<T as Reconciled>::Status, <T as Reconc
 /// A kind of object that the agent reconciles.
 pub(crate) trait Reconciled: Object {
     type Status: Clone + PartialEq + fmt::Debug;
-    /// What its plans can change in the kernel. A volume's plan can do all that there is.
+    /// The kernel changes that its plans can make. Each converts to a `VolumeAct`, which covers all possible changes.
     type Act: ops::Step + Clone + Into<VolumeAct>;
-    /// The agent's finalizer: it keeps a deleted object until everything that the object stands for is gone.
+    /// The agent's finalizer. It keeps a deleted object in the store until the agent has cleaned up after it.
     const FINALIZER: &'static str;
 
     /// The objects of this kind in the store.
@@ -30,11 +30,11 @@ pub(crate) trait Reconciled: Object {
     /// The name of the object's pool.
     fn pool(&self) -> &str;
     fn status_mut(&mut self) -> &mut Self::Status;
-    /// Whether the object was Ready once. Such an object is retried after any failure.
+    /// Whether the object has ever been Ready. Such an object is retried after any failure, even a permanent one.
     fn was_ready(&self) -> bool;
     /// The status after a failure.
     fn failed_status(&self, failure: &Failure, now: &str) -> Self::Status;
-    /// The status after a change of the spec was refused. The object goes on as it was.
+    /// The status after a spec change was refused. The object remains usable as it was.
     fn refused_status(&self, failure: &Failure, now: &str) -> Self::Status {
         self.failed_status(failure, now)
     }
@@ -42,15 +42,15 @@ pub(crate) trait Reconciled: Object {
     fn is_modification(_operation: &str) -> bool {
         false
     }
-    /// The events for people, about what differs from the state `before`.
+    /// The Kubernetes events that describe the changes since `before`.
     fn events(&self, before: &Self) -> Vec<Event>;
-    /// Tells the host what it has to keep of a change of the status, once that is stored.
+    /// Called after a status change was stored, so that the host can record what it needs of that change.
     fn note_stored(&self, _before: &Self, _host: &impl Host) {}
-    /// The same for an act that was carried out.
+    /// Called after an act was carried out, so that the host can record what it needs of that act.
     fn note_done(&self, _act: &VolumeAct, _host: &impl Host) {}
-    /// Cleans up what was kept for a deleted object. Once the object is gone, no reconcile comes back for that.
+    /// Cleans up what was kept only for this deleted object. This is the last chance, since an object that is gone is not reconciled.
     fn before_finalize<S: Store, H: Host>(_pass: &mut Pass<'_, S, H>) {}
-    /// The operation to name when a reconcile fails before it has a plan.
+    /// The operation under which a failure is reported if the reconcile has no plan yet.
     fn likely_operation(&self) -> &'static str;
     /// Observes and plans.
     fn plan<S: Store, H: Host>(

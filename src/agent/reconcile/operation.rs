@@ -1,10 +1,10 @@
-//! The operations that plans belong to. Their names are public.
+//! The names of the agent's operations. Each plan belongs to one. The names are part of zvolt's public interface.
 
 /// A volume is created.
 pub(crate) const CREATE: &str = "agent.create";
-/// Hosts are admitted.
+/// Nodes are admitted to a volume.
 pub(crate) const PUBLISH: &str = "agent.publish";
-/// Hosts lose their access.
+/// Nodes lose their access to a volume.
 pub(crate) const FENCE: &str = "agent.fence";
 /// A volume is deleted.
 pub(crate) const DELETE: &str = "agent.delete";
@@ -16,15 +16,15 @@ pub(crate) const OPEN: &str = "agent.open";
 pub(crate) const ARRIVE: &str = "agent.pool-arrive";
 /// A pool leaves this host for another one.
 pub(crate) const LEAVE: &str = "agent.pool-leave";
-/// A Volume is made of a zvol or dataset that exists.
+/// A Volume is created for an existing zvol or dataset.
 pub(crate) const IMPORT: &str = "agent.import";
-/// A Ready volume gets other properties or another size.
+/// The properties or the size of a Ready volume are changed.
 pub(crate) const MODIFY: &str = "agent.modify";
 /// A snapshot, or a group of them, is taken.
 pub(crate) const SNAPSHOT: &str = "agent.snapshot";
 /// A snapshot, or a group of them, is deleted.
 pub(crate) const DELETE_SNAPSHOT: &str = "agent.delete-snapshot";
-/// The status of a snapshot gets the path that a promotion or a rename has given it, or the snapshot its record.
+/// A Snapshot's status is updated after a promotion or a rename has moved it, or its missing record is written.
 pub(crate) const FOLLOW_SNAPSHOT: &str = "agent.follow-snapshot";
 /// The zvols of deleted volumes are destroyed once no snapshot needs them.
 pub(crate) const COLLECT: &str = "agent.collect";

@@ -21,17 +21,17 @@ use crate::ops;
 use crate::store::{Objects, Store, time};
 use crate::zvols::Opened;
 
-/// How many plans one reconcile carries out. The rest is left to the next one, so that others have their turn.
+/// The most plans that one reconcile carries out. The rest is left to the next reconcile, so that other objects get their turn.
 const MAX_PLANS: usize = 32;
 
-/// One reconcile that runs.
+/// The state of one running reconcile.
 pub(crate) struct Pass<'a, S, H> {
     pub(crate) reconciler: &'a Reconciler<S, H>,
     pub(crate) operation: RunningOperation,
     pub(crate) deadline: Instant,
     /// The lock of the object's pool. It is taken when it is first needed, and kept to the end.
     pool_lock: Option<PoolLock>,
-    /// Zvols of deleted volumes that this pass may have made unnecessary.
+    /// Zvols of deleted volumes that may no longer be needed after this pass.
     pub(crate) to_collect: Vec<String>,
     /// Keeps the zvol of a volume open while it is formatted or a node is admitted to it: a first open and a last close are slow.
     pub(crate) held_zvol: Option<Opened>,
@@ -73,7 +73,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         &mut self,
         mut object: Arc<T>,
     ) -> Result<(Arc<T>, bool), ReconcileError> {
-        // A pool that comes has all its volumes reconciled.
+        // Skip the object while its pool's gate is closed. No retry is needed: all volumes are reconciled when the gate opens.
         let Some(_entered) = self.reconciler.pool_gates.enter(object.pool()) else {
             return Ok((object, false));
         };
@@ -102,7 +102,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
     /// Carries out one plan. Returns whether there was nothing left to do.
     fn plan_and_run<T: Reconciled>(&mut self, object: &mut Arc<T>) -> Result<bool, ReconcileError> {
         let journal = &self.reconciler.journal;
-        // An open zvol could not be destroyed.
+        // Close the zvol, because the next plan may have to destroy it.
         self.held_zvol = None;
         match object.plan(self)? {
             None => return Ok(true),
@@ -129,7 +129,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         Ok(false)
     }
 
-    /// Runs steps in order. `object` becomes its newest state, also when a step fails.
+    /// Runs the steps in order. Updates `object` after each write, so it is current even if a later step fails.
     fn run<T: Reconciled>(
         &mut self,
         object: &mut Arc<T>,
@@ -141,8 +141,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         let run = |step: &Step<T::Status, T::Act>| match step {
             Step::Act(act) => {
                 let act: VolumeAct = act.clone().into();
-                // The last close of a zvol that was written to waits for a transaction group. After the record of the format, which
-                // waits for one anyway, it finds nothing left to write.
+                // Keep the zvol open until its format is recorded. The last close of a written zvol waits for a transaction group.
+                // Recording the format waits for one anyway, so a close after that has nothing left to write.
                 if let VolumeAct::Dataset(DatasetAct::Format { dataset, .. }) = &act {
                     *held_zvol = reconciler.host.hold_zvol(dataset);
                 }
@@ -184,7 +184,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         Ok(ops::run(timeline, self.deadline, &[Finalize], finalize)?)
     }
 
-    /// Writes a failure into the object's status, unless the status has it already.
+    /// Writes a failure into the object's status, unless the status already shows it.
     fn record_failure<T: Reconciled>(
         &mut self,
         object: &Arc<T>,
@@ -235,8 +235,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         Ok(Arc::new(object))
     }
 
-    /// Ends a reconcile that does not know the object's state, because the store could not read or write it. The next
-    /// one reads it.
+    /// Ends a reconcile after the store failed to read or write the object. Its state is now unknown, so the next reconcile reads it from
+    /// the store.
     pub(super) fn finish_unread<T>(self, name: String, error: &ReconcileError) -> Outcome<T> {
         tracing::warn!(object = name, %error, "the object could not be read or written, and is tried again");
         let journal = &self.reconciler.journal;
@@ -251,7 +251,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
     }
 }
 
-/// Replaces an object by its newest state, and keeps the version.
+/// Replaces `object` with the state that was just written, and records the new resource version.
 fn replace<T: Object>(object: &mut Arc<T>, written: T, versions: &mut Vec<String>) {
     versions.push(written.metadata().resource_version.clone());
     *object = Arc::new(written);

@@ -1,5 +1,5 @@
-//! Which pools may be worked on. A pool that is about to leave this host, or is not here, has a closed gate: its volumes are left
-//! alone, and no failure is reported for them.
+//! A gate for each pool, which lets reconciles run only while it is open. The gate is closed while the pool is not served here or is about
+//! to leave. Its volumes are then skipped, and no failure is reported for them.
 
 use std::collections::HashMap;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -23,7 +23,7 @@ struct Gate {
     is_lost: bool,
 }
 
-/// Work on a pool, which cannot leave before this is dropped.
+/// A guard for work on a pool. The pool cannot leave this host until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct Entered<'a> {
     gates: &'a PoolGates,
@@ -61,7 +61,7 @@ impl PoolGates {
             .is_some_and(|gate| gate.is_lost)
     }
 
-    /// Closes the gate of a pool that is not served here, without waiting for what runs: that may hang with the pool.
+    /// Closes the gate of a pool that is not served here. Does not wait for running work, which may be stuck on a hung pool.
     pub(crate) fn shut(&self, pool: &str, is_lost: bool) {
         let mut gates = self.gates.locked();
         let gate = gates.entry(pool.to_owned()).or_default();
@@ -76,7 +76,7 @@ impl PoolGates {
             .is_closed = false;
     }
 
-    /// Lets no further work begin, and waits for what runs. Returns whether all has ended by the deadline.
+    /// Closes the gate, and waits for running work. Returns whether all of it finished by the deadline.
     pub(crate) fn close(&self, pool: &str, deadline: Instant) -> bool {
         let mut gates = self.gates.locked();
         gates.entry(pool.to_owned()).or_default().is_closed = true;
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_gate_lets_nothing_in_and_waits_for_what_is_inside() {
+    fn closing_a_gate_blocks_new_work_and_waits_for_running_work() {
         let gates = PoolGates::default();
         let working = gates.enter("tank").unwrap();
         assert!(!gates.close("tank", Instant::now()), "something runs");

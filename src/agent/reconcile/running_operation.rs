@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::ops::{Journal, Timeline};
 use crate::telemetry;
 
-/// An operation that runs. It has no name, and reaches no journal, until a plan has something to do.
+/// A running operation. It gets a name only when a plan has something to do, and is not written to the journal without one.
 #[derive(Debug)]
 pub(crate) struct RunningOperation {
     /// The object's name.
@@ -23,7 +23,7 @@ impl RunningOperation {
         }
     }
 
-    /// Names the operation. One that runs under another name ends here, and a new one starts.
+    /// Names the operation. If it already has a different name, finishes it and starts a new one.
     pub(crate) fn switch_to(&mut self, name: &'static str, journal: &Journal) {
         if self.name.is_some_and(|running| running != name) {
             self.finish_and_restart(Ok(()), journal);
@@ -47,7 +47,7 @@ impl RunningOperation {
         let Some(name) = self.name else { return };
         let mut operation = self.timeline.end(outcome);
         operation.name = Cow::Borrowed(name);
-        // The last observation, which finds nothing left to do, is not counted: the operation ended with its last change.
+        // Drop the final observations, which found nothing left to do. The operation ended with its last change.
         while operation
             .steps
             .pop_if(|s| s.error.is_none() && s.name.ends_with(".observe"))

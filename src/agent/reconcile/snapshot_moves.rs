@@ -1,4 +1,4 @@
-//! Finds snapshots that a promotion or a rename has taken to another dataset.
+//! Finds snapshots that a promotion or a rename has moved to another dataset.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -15,7 +15,7 @@ use crate::store::Store;
 /// How many moves are remembered. A snapshot that was moved earlier is found by a search through the pool.
 const REMEMBERED: usize = 256;
 
-/// The last moves, oldest first: from which dataset, and to which.
+/// The most recent moves as (from, to) pairs of datasets, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotMoves(Mutex<VecDeque<(String, String)>>);
 
@@ -42,20 +42,20 @@ impl SnapshotMoves {
 }
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
-    /// Finds a snapshot at its last known path, or wherever a promotion or a rename has taken it. `is_it` recognises it
-    /// among snapshots of the same name.
+    /// Finds a snapshot at its last known path, or wherever a promotion or a rename has moved it. `is_wanted` distinguishes it from other
+    /// snapshots with the same name.
     pub(crate) fn find_snapshot(
         &mut self,
         pool: &str,
         path: &str,
-        is_it: impl Fn(&zfs::Snapshot) -> bool,
+        is_wanted: impl Fn(&zfs::Snapshot) -> bool,
     ) -> Result<Option<zfs::Snapshot>, Failure> {
         let reconciler = self.reconciler;
-        let at = |path: &str| Ok::<_, Failure>(reconciler.host.snapshot(path)?.filter(&is_it));
+        let at = |path: &str| Ok::<_, Failure>(reconciler.host.snapshot(path)?.filter(&is_wanted));
         if let Some(found) = self.operation.timeline.step("zfs.observe", || at(path))? {
             return Ok(Some(found));
         }
-        // Nobody may move it during the search.
+        // Lock the pool so that the snapshot cannot move during the search.
         self.lock_pool(pool)?;
         let (dataset, component) = names::split_snapshot(path);
         self.operation.timeline.step("zfs.observe", || {
@@ -67,7 +67,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 }
             }
             let everywhere = reconciler.host.snapshots_named(pool, component)?;
-            Ok(everywhere.into_iter().find(&is_it))
+            Ok(everywhere.into_iter().find(&is_wanted))
         })
     }
 }

@@ -9,12 +9,12 @@ use crate::model::snapshot::SnapshotStatus;
 use crate::model::volume::VolumeStatus;
 use crate::ops;
 
-/// What to do for an object with the status `S`, in whose plans the acts `A` are possible.
+/// The work to do for an object. `S` is the type of its status, and `A` is the type of the acts in its plans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Work<S, A> {
     /// Run these steps, which belong to this operation.
     Run(&'static str, Vec<Step<S, A>>),
-    /// Carry out the last acts of this deletion, and then remove the agent's finalizer, so that the object can go.
+    /// Carry out the last acts of this deletion. Then remove the agent's finalizer, so that the store can delete the object.
     Finish(&'static str, Vec<A>),
 }
 
@@ -46,7 +46,7 @@ pub enum VolumeAct {
     Nfs(NfsAct),
     /// Change a zvol or a filesystem.
     Dataset(DatasetAct),
-    /// Take or destroy snapshots: a volume is cloned by way of one.
+    /// Take or destroy snapshots. Cloning a volume needs one.
     Snapshot(SnapshotAct),
     /// Change or delete a key.
     Key(KeyAct),

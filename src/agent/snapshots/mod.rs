@@ -1,4 +1,4 @@
-//! Snapshots: what the reconcile of a Snapshot object observes.
+//! Reconciles Snapshot objects. This file reads the ZFS state, and `plan` decides what to do.
 
 mod plan;
 pub(crate) mod record;
@@ -49,7 +49,7 @@ impl Reconciled for Snapshot {
         plan::failed_status(self, failure, now)
     }
 
-    /// A snapshot whose record cannot be written, in a full pool for example, can still be restored.
+    /// Leaves the status unchanged. A snapshot can be restored even if its record cannot be written, for example in a full pool.
     fn refused_status(&self, _: &Failure, _: &str) -> SnapshotStatus {
         self.status.clone()
     }
@@ -95,8 +95,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             strays: Vec::new(),
             now: time::now(),
         };
-        // Any further question to a suspended pool would hang, and another pool of this name does not have the
-        // snapshots.
+        // Stop if the pool is suspended, because ZFS calls would hang. Also stop if it is a different pool with the same name, which does
+        // not contain our snapshots.
         let is_usable = seen.pool.as_ref().is_some_and(|p| {
             p.health != zvolt_kernel::zfs::SUSPENDED && p.guid.to_string() == spec.pool_guid
         });
@@ -104,8 +104,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             return Ok(seen);
         }
         if snapshot.is_deleting() {
-            // The deletion of a volume moves its snapshots to another dataset. One that was moved after this look would be
-            // missing at its old path, be taken for destroyed, and stay for good.
+            // Deleting a volume moves its snapshots to another dataset. Lock the pool so that no snapshot moves while we look for it.
+            // Otherwise we would think it was already destroyed, and leak it.
             self.lock_pool(&spec.pool)?;
         }
         for (member, source) in seen.members.iter_mut().zip(&spec.members) {
@@ -115,7 +115,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             if snapshot.is_deleting() && !snapshot.status.was_ready {
                 seen.strays = self.find_strays(snapshot)?;
             }
-            self.check_pool_stays(&spec.pool, &spec.pool_guid)?;
+            self.check_pool_still_imported(&spec.pool, &spec.pool_guid)?;
         }
         Ok(seen)
     }
@@ -126,10 +126,10 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         source: &MemberSpec,
     ) -> Result<Member, Failure> {
         let (pool, volume) = (&snapshot.spec.pool, &source.volume_id);
-        let is_it = |found: &_| plan::is_member(snapshot, volume, found);
+        let is_wanted = |found: &_| plan::is_member(snapshot, volume, found);
         if let Some((_, Some(taken))) = snapshot.member(volume) {
             return Ok(Member {
-                found: self.find_snapshot(pool, &taken.snapshot_path, is_it)?,
+                found: self.find_snapshot(pool, &taken.snapshot_path, is_wanted)?,
                 source: None,
             });
         }
@@ -144,13 +144,13 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 None => None,
             };
             Ok(Member {
-                found: found.filter(is_it),
+                found: found.filter(is_wanted),
                 source: dataset,
             })
         })
     }
 
-    /// Finds snapshots that were taken for the object, and moved to another dataset before its status had them.
+    /// Finds the object's ZFS snapshots that were moved to another dataset before they were recorded in its status.
     fn find_strays(
         &mut self,
         snapshot: &Snapshot,
@@ -165,8 +165,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         Ok(found)
     }
 
-    /// Fails when the pool was exported or replaced meanwhile: then a snapshot that was not found may still exist.
-    fn check_pool_stays(&mut self, pool: &str, guid: &str) -> Result<(), Failure> {
+    /// Fails if the pool was exported or replaced while we were searching it. A snapshot that we did not find may then still exist.
+    fn check_pool_still_imported(&mut self, pool: &str, guid: &str) -> Result<(), Failure> {
         let host = &self.reconciler.host;
         let timeline = &mut self.operation.timeline;
         let now = timeline.step("zfs.observe", || host.pool(pool))?;

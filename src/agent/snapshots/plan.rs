@@ -1,4 +1,4 @@
-//! Plans for Snapshot objects: from the object and the observation to steps. Pure.
+//! Plans the steps for a Snapshot object from its spec and the observed ZFS state. Pure.
 
 use zvolt_kernel::zfs::{self, Destroy, PoolState};
 
@@ -19,14 +19,14 @@ use crate::model::snapshot::{
 };
 use crate::model::volume::reason;
 
-/// What was observed: together with the Snapshot, all that a plan depends on.
+/// The observed ZFS state. A plan depends only on this and on the Snapshot.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedSnapshot {
     /// The pool; `None` when no pool of its name is imported.
     pub pool: Option<PoolState>,
     /// The members, in the order of the spec.
     pub members: Vec<Member>,
-    /// Snapshots of this object in other datasets. Only looked for when it is deleted and was never Ready.
+    /// The object's ZFS snapshots in any dataset. We search for these only if the object is being deleted and was never Ready.
     pub strays: Vec<zfs::Snapshot>,
     /// The time of the observation, RFC 3339.
     pub now: String,
@@ -37,7 +37,7 @@ pub struct ObservedSnapshot {
 pub struct Member {
     /// Its ZFS snapshot, in whatever dataset it is.
     pub found: Option<zfs::Snapshot>,
-    /// The zvol of which it is to be taken. Only observed while it is not taken.
+    /// The dataset to take the snapshot of. Only observed until the member is recorded in the status.
     pub source: Option<Dataset>,
 }
 
@@ -87,8 +87,8 @@ fn usable_pool<'a>(
     preconditions::usable(&spec.pool, Some(&spec.pool_guid), seen.pool.as_ref(), site)
 }
 
-/// Takes all members in one transaction group. If only some of them exist, no status has them, and they are
-/// destroyed first.
+/// Takes all members in one transaction group. If only some members exist, they are destroyed first. That is safe because they were never
+/// recorded in the status.
 fn take_snapshots(
     snapshot: &Snapshot,
     seen: &ObservedSnapshot,
@@ -133,7 +133,7 @@ pub fn initial_path(snapshot: &Snapshot, source: &MemberSpec) -> String {
     format!("{}@{}", source.dataset_path, snapshot.zfs_name())
 }
 
-/// Fails unless `found` is the zvol of the volume that the member names.
+/// Fails unless `found` is the dataset of the member's source volume.
 fn check_source(
     snapshot: &Snapshot,
     source: &MemberSpec,
@@ -150,13 +150,13 @@ fn check_source(
             ),
         ));
     }
-    let is_it = |found: &&Dataset| {
+    let is_source = |found: &&Dataset| {
         found.volsize.is_none() == names::is_filesystem(path)
             && found.handle.as_ref() == Some(volume)
             && found.uid.as_ref() == Some(&source.volume_uid)
     };
     match found {
-        Some(found) if is_it(&found) => Ok(()),
+        Some(found) if is_source(&found) => Ok(()),
         found => Err(Failure::permanent(
             reason::SOURCE_MISSING,
             format!(
@@ -170,8 +170,7 @@ fn check_source(
     }
 }
 
-/// The failure of a snapshot that was Ready and has lost members. It is not taken again, since it would have other
-/// content.
+/// The failure for a snapshot that was Ready and has lost members. They are not taken again, because their content would differ.
 fn missing_members(
     snapshot: &Snapshot,
     found: &[Option<&zfs::Snapshot>],
@@ -239,13 +238,13 @@ pub fn failed_status(snapshot: &Snapshot, failure: &Failure, now: &str) -> Snaps
     status
 }
 
-/// Destroys each member. ZFS keeps one that has clones, and destroys it with the last of them.
+/// Destroys each member with a deferred destroy. If a member has clones, ZFS keeps it until the last clone is destroyed.
 fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<Plan, Failure> {
     if !snapshot.metadata.finalizers.iter().any(|f| f == FINALIZER) {
         return Ok(None);
     }
-    // Without the right pool, a snapshot only seems to be missing, and would be left behind. One that is still pending may
-    // have been taken all the same. One that has failed goes at once, since its caller waits for that.
+    // Require the right pool, or we would leak a snapshot that only seems to be missing. This includes pending snapshots, which may already
+    // have been taken. A snapshot whose creation failed does not wait for a missing pool, because its caller is waiting for the deletion.
     let has_failed = !snapshot.status.was_ready && snapshot.status.state == SnapshotState::Error;
     if seen.pool.is_some() || !has_failed {
         usable_pool(snapshot, seen, site)?;
@@ -266,7 +265,7 @@ fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<P
     Ok(Some(Work::Finish(operation::DELETE_SNAPSHOT, acts)))
 }
 
-/// Whether `found` is the snapshot of `volume`: by its GUID once the status has that, and before by the object's uid.
+/// Whether `found` is this object's snapshot of `volume`. Matches by GUID once the status records one, and by the object's uid until then.
 pub fn is_member(snapshot: &Snapshot, volume: &str, found: &zfs::Snapshot) -> bool {
     match snapshot.member(volume) {
         Some((_, Some(taken))) => taken.guid == found.guid.to_string(),

@@ -1,5 +1,5 @@
-//! What a Snapshot says of a member, as a user property of that member's ZFS snapshot. A promotion moves a snapshot to the
-//! dataset of another volume, and then nothing else tells `zvolt adopt` of which volume it was taken.
+//! Records the spec of each Snapshot member in a user property of its ZFS snapshot. A promotion can move the snapshot to another volume's
+//! dataset. After that, only this record tells `zvolt adopt` which volume the snapshot was taken of.
 
 use serde::{Deserialize, Serialize};
 use zvolt_kernel::zfs;
@@ -8,7 +8,7 @@ use crate::agent::host::properties::property_name;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::model::snapshot::{MemberSpec, Snapshot};
 
-/// The property that has a [`Record`], as JSON.
+/// The property that holds a [`Record`], as JSON.
 const MEMBER: &str = "member";
 
 /// One member of a Snapshot.
@@ -28,19 +28,19 @@ impl Record {
     }
 }
 
-/// The property for this member, with its full name.
+/// The full name and the value of the property that records this member.
 pub fn property(snapshot: &Snapshot, member: &MemberSpec) -> (String, String) {
     let record = Record {
         member: member.clone(),
         group_size: snapshot.spec.members.len(),
     };
-    // Texts and numbers always have a form in JSON.
+    // Serializing strings and numbers cannot fail.
     let text = serde_json::to_string(&record).unwrap_or_default();
     (property_name(MEMBER), text)
 }
 
-/// The property that a snapshot can be taken with. ZFS gives all snapshots of a group the same properties, so those get theirs
-/// afterwards.
+/// The record to set while taking the snapshot; `None` for a group of several members. ZFS gives all snapshots that are taken together the
+/// same properties, so the members of a group get their records afterwards.
 pub fn initial_property(snapshot: &Snapshot) -> Option<(String, String)> {
     match snapshot.spec.members.as_slice() {
         [only] => Some(property(snapshot, only)),
@@ -48,7 +48,7 @@ pub fn initial_property(snapshot: &Snapshot) -> Option<(String, String)> {
     }
 }
 
-/// The acts that record the members that have no record yet. `found` has their snapshots, in the order of the spec.
+/// The acts that write the missing records. `found` lists the members' ZFS snapshots, in the order of the spec.
 pub fn acts(snapshot: &Snapshot, found: &[&zfs::Snapshot]) -> Vec<SnapshotAct> {
     let members = snapshot.spec.members.iter().zip(found);
     members

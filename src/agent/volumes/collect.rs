@@ -1,9 +1,8 @@
-//! Destroys the zvols of deleted volumes that were kept for their snapshots, as soon as no snapshot of theirs is
-//! needed.
+//! Garbage collection of deleted volumes. Their zvols are kept for their snapshots, and destroyed once no snapshot needs them.
 //!
-//! Whoever deletes a snapshot, or a volume that was made from one, also collects the zvol that was kept for it. A crash
-//! in between leaves the zvol. So the agent searches each pool once when it starts, and again after a collection that
-//! was not finished. The same search finishes what is left to do about keys.
+//! The reconcile that deletes a snapshot, or a volume made from one, also collects the zvol that was kept for it. A crash between the two
+//! steps leaks the zvol. So the agent searches each pool once at start-up, and again after an unfinished collection. The same search also
+//! finishes pending work on keys.
 
 use zvolt_kernel::zfs::PoolState;
 
@@ -21,12 +20,11 @@ use crate::model::names;
 use crate::ops::Step as _;
 use crate::store::Store;
 
-/// The most acts for one zvol: each of its snapshots is moved or destroyed once.
+/// The limit on acts for one zvol. Each of its snapshots needs at most one act, which moves or destroys it.
 const MAX_ACTS: usize = 4096;
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
-    /// Collects the zvols that the steps of this pass may have made unnecessary. What fails here does not fail the
-    /// pass: it is tried again by a search.
+    /// Collects the zvols that this pass may have made unnecessary. A failure does not fail the pass: a later search retries the zvol.
     pub(crate) fn collect(&mut self) {
         while let Some(dataset) = self.to_collect.pop() {
             if let Err(error) = self.collect_zvol(&dataset) {
@@ -45,7 +43,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             return Ok(());
         };
         for _ in 0..MAX_ACTS {
-            let look = || {
+            let read_state = || {
                 let found = host.dataset(dataset)?;
                 match found.filter(|found| was_kept(dataset, found)) {
                     Some(found) => Dependents::observe(host, dataset).map(|all| Some((found, all))),
@@ -53,7 +51,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 }
             };
             let timeline = &mut self.operation.timeline;
-            let Some((found, dependents)) = timeline.step("zfs.observe", look)? else {
+            let Some((found, dependents)) = timeline.step("zfs.observe", read_state)? else {
                 return Ok(());
             };
             match delete::next(dataset, &dependents) {
@@ -86,7 +84,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 }
 
-/// Whether the dataset has the name that the deletion of its volume gives it (rule 15). Somebody may have put another one there.
+/// Whether the dataset's name is the one that deleting its volume would have given it. We check this because someone may have put an
+/// unrelated dataset there (rule 15).
 fn was_kept(dataset: &str, found: &Dataset) -> bool {
     let pool = pool_of(dataset);
     let uid = dataset.rsplit_once('.').map_or("", |(_, uid)| uid);

@@ -1,4 +1,4 @@
-//! The Volume of a dataset that exists already. An import and `zvolt adopt` both start from it.
+//! Builds a Volume for an existing dataset. Both volume import and `zvolt adopt` start from it.
 
 use zvolt_kernel::zfs::PoolState;
 
@@ -9,7 +9,7 @@ use crate::model::object::Metadata;
 use crate::model::parameters::vol_block_size;
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeSpec, VolumeStatus};
 
-/// A Volume of this host with what ZFS itself tells of the dataset, and with defaults for the rest.
+/// A Volume owned by this host. Its spec contains what ZFS reports about the dataset, and defaults for the rest.
 pub fn volume(handle: &str, pool: &PoolState, dataset: &Dataset, site: &Site) -> Volume {
     Volume {
         metadata: Metadata {

@@ -1,4 +1,4 @@
-//! Volumes: their reconcile asks [`plan`] what to do, and observes what the plan asks for.
+//! Reconciles Volume objects. [`plan`] decides what to do, and this module makes the observations that it asks for.
 
 mod collect;
 pub(crate) mod existing;
@@ -21,8 +21,7 @@ use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus};
 use crate::ops::Locked as _;
 use crate::store::{Objects, Store};
 
-/// How many plans are made in a row: three may each ask for another observation, the next says what to do, and one is
-/// to spare.
+/// The limit on planning rounds. Up to three rounds ask for another observation, the fourth returns the steps, and one is spare.
 const MAX_OBSERVATIONS: usize = 5;
 
 impl Reconciled for Volume {
@@ -113,8 +112,8 @@ impl Reconciled for Volume {
                 Plan::ObserveStorage => {
                     let timeline = &mut pass.operation.timeline;
                     seen = reconciler.observe_for_admission(self, seen, timeline)?;
-                    // Only now: a first open keeps all pools waiting if its own does not answer. For a raw volume, the check that
-                    // nobody uses it on this host would find the agent itself.
+                    // Open the zvol only after observing its pool: if that pool hangs, the first open of a zvol blocks all pools. Skip raw
+                    // volumes, because the check that nobody on this host uses the zvol would find the agent itself.
                     if !seen.export.pending.is_empty()
                         && self.spec.volume_mode == VolumeMode::Filesystem
                     {

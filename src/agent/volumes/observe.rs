@@ -30,23 +30,23 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut seen = ObservedVolume::default();
         match volume.spec.volume_type {
             VolumeType::Filesystem => {
-                let look = || Ok::<_, Failure>(self.host.shares(volume));
-                seen.shares = timeline.step("nfs.observe", look)?;
+                let read_state = || Ok::<_, Failure>(self.host.shares(volume));
+                seen.shares = timeline.step("nfs.observe", read_state)?;
             }
             VolumeType::Block => {
                 let mut ports = vec![self.site.port_group(volume)];
                 if self.site.has_former_portal(volume) {
                     ports.push(PortGroup::shared(PortKind::of(volume)));
                 }
-                let look = || self.namespaces.observe(&self.host, volume, &ports);
-                seen.export = timeline.step("nvmet.observe", look)?;
+                let read_state = || self.namespaces.observe(&self.host, volume, &ports);
+                seen.export = timeline.step("nvmet.observe", read_state)?;
             }
         }
         let is_unchecked = self
             .unchecked_records
             .locked()
             .contains(&volume.metadata.name);
-        // A volume without the condition is from a release that left `sync` to the pool.
+        // A volume without the `Durable` condition comes from an older release, in which `sync` was inherited from the pool.
         seen.must_check_write_cache =
             is_unchecked || volume.condition(write_cache::CONDITION).is_none();
         seen.now = time::now();
@@ -80,7 +80,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(seen)
     }
 
-    /// Observes the storage, and replaces pending admissions whose namespace IDs the dataset has had before.
+    /// Observes the storage. If a pending admission would reuse a namespace ID from the dataset's past, it is given a new one.
     pub(super) fn observe_for_admission(
         &self,
         volume: &Volume,
@@ -102,7 +102,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 }
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
-    /// Observes the zvol's snapshots. If there are any, the pool stays locked, so that nobody else moves them.
+    /// Observes the zvol's snapshots. If there are any, locks the pool for the rest of the pass, so that nobody else moves them.
     pub(super) fn observe_snapshots(
         &mut self,
         volume: &Volume,
@@ -127,7 +127,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         timeline.step("zfs.observe", || Dependents::observe(host, dataset))
     }
 
-    /// Observes what the volume is made from.
+    /// Observes the snapshot or volume that this volume is cloned from.
     pub(super) fn observe_source(
         &mut self,
         volume: &Volume,
@@ -186,7 +186,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         let get = self.reconciler.store.volumes().get(id);
         let object = self.reconciler.runtime.block_on(get)?;
         let (host, pool) = (&self.reconciler.host, &volume.spec.pool);
-        // A source that is gone was of the same type.
+        // If the source's object is gone, assume that it had the same type as this volume.
         let volume_type = object.as_ref().unwrap_or(volume).spec.volume_type;
         let source = volume_type.dataset(pool, id);
         let uid = &volume.metadata.uid;
@@ -211,7 +211,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             };
             Ok::<_, Failure>(found)
         })?;
-        // Deleting the source may have moved the snapshot, and it must not be left behind: the clone would keep its space.
+        // Deleting the source may have moved the internal snapshot, so search the pool. If we leaked the snapshot, the clone would never
+        // free its space.
         let source_stays = object.as_ref().is_some_and(|o| !o.is_deleting());
         let may_be_left = own.is_some() || volume.is_deleting() || !source_stays;
         if internal.is_none() && may_be_left {

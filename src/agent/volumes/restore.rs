@@ -22,7 +22,7 @@ use crate::ops::Locked as _;
 use crate::ops::{self, Step as _};
 use crate::store::Store;
 
-/// How long start-up waits for keys. Volumes without keys are served already.
+/// How long start-up waits for encryption keys. Unencrypted volumes are already being served by then.
 const KEYS_LIMIT: Duration = Duration::from_secs(10);
 
 /// The exports of a group of ports, as far as they could be restored.
@@ -34,8 +34,8 @@ pub(crate) struct Restored {
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Builds every export of a group of ports, then links them all. When an attached volume cannot be exported yet, the ports stay
-    /// held, if `waits` says so.
+    /// Builds every export of a group of ports, then links them all. If `waits` is set and an attached volume cannot be exported yet, the
+    /// ports stay held.
     pub(crate) async fn restore_exports(
         self: &Arc<Self>,
         volumes: Vec<Arc<Volume>>,
@@ -72,7 +72,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(Restored { prepared, awaited })
     }
 
-    /// Loads the keys of these volumes. What fails is tried again by their reconciles.
+    /// Loads the keys of these volumes. If a key fails to load, the volume's reconcile retries it.
     async fn load_keys(self: &Arc<Self>, volumes: &[Arc<Volume>]) -> Result<(), Error> {
         let datasets = volumes.iter().map(|volume| volume.dataset()).collect();
         let (reconciler, deadline) = (self.clone(), Instant::now() + KEYS_LIMIT);
@@ -117,7 +117,7 @@ pub(crate) struct Prepared {
     pub(crate) versions: Vec<String>,
     /// The export to link; `None` when there is nothing to link.
     pub(crate) built: Option<Built>,
-    /// Whether nodes have the volume attached, and it cannot be exported yet, but may be soon.
+    /// Whether nodes are attached to the volume, and its export has failed for a reason that is probably temporary.
     pub(crate) is_awaited: bool,
     /// Whether its key must be loaded first.
     pub(crate) is_locked: bool,
@@ -145,7 +145,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             match restoration::plan_restoration(volume, &seen, &reconciler.site)? {
                 Some(prepared) => break prepared,
                 None if seen.storage.is_none() => {
-                    // ZFS reads the metadata of a closed zvol again for each question about it.
+                    // Open the zvol first. While it is closed, ZFS rereads its metadata for every call.
                     opened = pools.open_zvol(&reconciler.host, &volume.dataset());
                     let timeline = &mut self.operation.timeline;
                     seen = reconciler.observe_storage(volume, seen, pools, timeline)?;
@@ -218,12 +218,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.unchecked_records.locked().insert(name);
         }
         let links = pass.build_export(&volume, pools);
-        let may_pass =
-            matches!(&links, Err(ReconcileError::Failure(f)) if self.may_pass_soon(&volume, f));
+        let is_temporary =
+            matches!(&links, Err(ReconcileError::Failure(f)) if self.is_temporary_after_boot(&volume, f));
         let lacks_key = |f: &Failure| f.reason == reason::KEY_NOT_LOADED && volume.is_encrypted();
         Prepared {
             is_locked: matches!(&links, Err(ReconcileError::Failure(f)) if lacks_key(f)),
-            is_awaited: may_pass && !volume.status.published_initiators.is_empty(),
+            is_awaited: is_temporary && !volume.status.published_initiators.is_empty(),
             volume,
             versions: pass.versions,
             built: links.ok().flatten().map(|links| Built {
@@ -233,9 +233,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// Whether what has kept the export from being built passes by itself soon after a boot: the pool is not imported yet,
-    /// or it is, and the device of the zvol is late, say; or a Secret is not mounted.
-    fn may_pass_soon(&self, volume: &Volume, failure: &Failure) -> bool {
+    /// Whether this failure to build an export usually resolves itself soon after a boot. For example, the pool is not imported yet, the
+    /// zvol's device has not appeared yet, or a Secret is not mounted yet.
+    fn is_temporary_after_boot(&self, volume: &Volume, failure: &Failure) -> bool {
         let (name, guid) = (&volume.spec.pool, volume.status.pool_guid.as_deref());
         let is_usable = || {
             let pool = self.host.pool(name).ok().flatten();
@@ -249,8 +249,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
     }
 
-    /// The second half of start-up: links all exports that were built, in one go, and lets the ports of this group answer only then.
-    /// When other volumes are awaited, the ports stay held. Returns whether they do.
+    /// The second half of start-up: links all exports that were built, and only then opens the ports of this group. If other volumes are
+    /// still awaited, the ports stay held. Returns whether they are still held.
     pub(crate) fn link_all(
         &self,
         exports: Vec<Built>,
@@ -267,7 +267,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
         self.link_each(exports);
         let stays_held = awaits_others && is_held;
-        // Also when there was nothing to link: an agent that was killed may have left the ports held.
+        // Open the ports even if there was nothing to link, because a killed agent may have left them held.
         if !stays_held {
             opening
                 .timeline
@@ -289,7 +289,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 (export.operation, outcome)
             })
             .collect();
-        // The journal and the log come after the last link, so that they delay none.
+        // Write the journal and the log only after the last link, so that they do not delay any link.
         for (operation, outcome) in linked {
             operation.finish(outcome.map_err(|e| e.to_string()), &self.journal);
         }

@@ -1,5 +1,5 @@
-//! The pools as an agent finds them when it starts. Each is looked up once for all its volumes: ZFS takes longer to say
-//! whether a pool is imported than to describe a dataset.
+//! Caches the state of the pools while exports are restored. Each pool is looked up once for all its volumes, because checking that a pool
+//! is imported takes ZFS longer than reading a dataset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,8 +12,7 @@ use crate::agent::host::failure::Failure;
 use crate::model::volume::{Volume, reason};
 use crate::zvols::Opened;
 
-/// The pools that are imported and not suspended, by name. A pool that is not here is looked up again by each of its
-/// volumes.
+/// The pools that are imported and not suspended, by name. A pool that is not in this cache is looked up again for each volume.
 #[derive(Debug, Default)]
 pub(crate) struct StartupPools(BTreeMap<String, PoolState>);
 
@@ -47,8 +46,8 @@ impl StartupPools {
         })
     }
 
-    /// Refuses to go on when a pool was replaced by another one of its name. The identifiers of namespaces are derived
-    /// from the pool that was found, and no node may reach a zvol of the new pool by the identifiers of the old one.
+    /// Fails if a pool was replaced by another one with the same name. Namespace identifiers are derived from the cached pool, and no node
+    /// may reach a zvol of the new pool under the identifiers of the old one.
     pub(crate) fn check_unchanged(&self, host: &impl Host) -> Result<(), Failure> {
         for (name, pool) in &self.0 {
             if host.pool(name)?.is_some_and(|now| now.guid != pool.guid) {

@@ -1,4 +1,4 @@
-//! The statuses that the agent writes into Volumes. Pure.
+//! Builds the statuses that the agent writes to Volumes. Pure.
 
 use uuid::Uuid;
 use zvolt_kernel::zfs::PoolState;
@@ -11,15 +11,15 @@ use crate::model::object::{Condition, Verdict, set_condition};
 use crate::model::volume::{Admission, State, Volume, VolumeStatus, WriteProtect, reason};
 use crate::model::write_cache::{CONDITION as DURABLE, CacheMode, LOST_CONDITION};
 
-/// The condition that says whether an object is what its spec asks for.
+/// The condition that says whether an object matches its spec.
 pub const READY: &str = "Ready";
 const APPLIED: &str = "Applied";
 const ENCRYPTED: &str = "Encrypted";
 
-/// Whether ZFS has every change of the spec.
+/// Whether all changes of the spec are applied in ZFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Changes {
-    /// ZFS has all of them.
+    /// All of them are applied.
     Applied,
     /// Some still have to be applied.
     Pending,
@@ -36,9 +36,9 @@ pub struct Exported<'a> {
     pub filesystem: Option<Uuid>,
     /// The host NQNs of all consumers that are admitted.
     pub published: Vec<String>,
-    /// The namespaces of those consumers that come over the network.
+    /// The admissions of the consumers that connect over the network.
     pub admissions: Vec<Admission>,
-    /// Whether the status may say that the spec's generation is reached.
+    /// Whether the status may report the spec's current generation as observed.
     pub changes: Changes,
 }
 
@@ -100,7 +100,7 @@ pub fn cache_lost(volume: &Volume, admissions: Vec<Admission>, now: &str) -> Vol
         "the storage host stopped without flushing this write-back volume, which was found at {now}: pods that had it then \
          get I/O errors; delete them, so that they start again"
     );
-    // Its time is that of the last loss: failover restarts the pods that are older.
+    // Replace the condition, so that its timestamp is that of the latest loss. Failover restarts the pods that are older than this.
     let conditions = &mut status.conditions;
     conditions.retain(|c| c.kind != LOST_CONDITION);
     let verdict = ("True", reason::WRITE_CACHE_LOST, message.as_str());
@@ -109,7 +109,7 @@ pub fn cache_lost(volume: &Volume, admissions: Vec<Admission>, now: &str) -> Vol
     status
 }
 
-/// The status with these consumers, of which `admissions` has those that come over the network.
+/// The status with these consumers published. `admissions` covers only those that connect over the network.
 pub fn admitted(
     volume: &Volume,
     published: Vec<String>,
@@ -145,7 +145,7 @@ pub fn admitted(
     }
 }
 
-/// The status after a failure. It keeps the observed generation, so that whoever waits for a change goes on waiting.
+/// The status after a failure. The observed generation stays unchanged, so that callers keep waiting for their change.
 pub fn failed(volume: &Volume, failure: &Failure, now: &str) -> VolumeStatus {
     let mut status = volume.status.clone();
     if volume.is_deleting() {
@@ -168,7 +168,7 @@ pub fn failed(volume: &Volume, failure: &Failure, now: &str) -> VolumeStatus {
     status
 }
 
-/// The status after ZFS has refused a change. The volume goes on as it was.
+/// The status after ZFS has refused a change. The volume remains usable as it was.
 pub fn refused(volume: &Volume, failure: &Failure, now: &str) -> VolumeStatus {
     let generation = volume.metadata.generation;
     let mut status = VolumeStatus {

@@ -1,8 +1,8 @@
-//! Finds out which admitted nodes this host does not hear from, for failover (`--report-connections`).
+//! Detects admitted nodes that have stopped sending traffic to this host. Failover relies on this (`--report-connections`).
 //!
-//! The NVMe target lists its controllers only in debugfs, since Linux 6.11 and if the kernel is built with that. The NFS server
-//! knows a client by a name that the node cannot always set. But every kernel tells of each TCP connection when it has last
-//! received data, and a node that lives keeps sending: keep-alives for NVMe, renewals of its lease for NFS.
+//! We watch TCP connections, because the servers offer nothing reliable. The NVMe target lists its controllers only in debugfs, and only
+//! since Linux 6.11 if the kernel is built with that option. The NFS server identifies a client by a name that the node cannot always set.
+//! But every kernel reports when a TCP connection last received data, and a live node keeps sending NVMe keep-alives or NFS lease renewals.
 
 mod silence;
 #[cfg(test)]
@@ -20,16 +20,16 @@ use self::silence::{AdmittedNode, Listener};
 use crate::model::volume::{Admission, Volume, VolumeType};
 use crate::store::connections::{Findings, Reporter, SAMPLE_PERIOD};
 
-/// What the agent serves at one moment.
+/// The nodes that are admitted to this host's volumes at one moment.
 #[derive(Debug, Default)]
 pub(crate) struct Admitted {
     nodes: BTreeMap<String, AdmittedNode>,
-    /// The TCP ports at which they connect.
+    /// The TCP ports to which these nodes connect.
     ports: BTreeSet<u16>,
 }
 
 impl Admitted {
-    /// Adds the nodes of a volume of this host. `is_reachable` says whether its pool works and its ports answer.
+    /// Adds the nodes that are admitted to a volume of this host. `is_reachable` means that its pool is usable and its ports are open.
     pub(crate) fn add(&mut self, volume: &Volume, is_reachable: bool) {
         let status = &volume.status;
         let of_admissions = status.admissions.iter().filter_map(Admission::portal);
@@ -40,9 +40,9 @@ impl Admitted {
         let mapped = status.mapped_initiators.iter();
         for mapping in mapped.filter(|m| m.node_name != volume.spec.owner_node) {
             let node = self.nodes.entry(mapping.node_name.clone()).or_default();
-            let told = mapping.direct.iter().flat_map(|direct| &direct.addresses);
+            let reported = mapping.direct.iter().flat_map(|direct| &direct.addresses);
             node.addresses
-                .extend(told.filter_map(|a| a.parse::<IpAddr>().ok()));
+                .extend(reported.filter_map(|a| a.parse::<IpAddr>().ok()));
             node.portals.extend(portals.iter().map(SocketAddr::ip));
             self.ports.extend(portals.iter().map(SocketAddr::port));
             if volume.spec.volume_type == VolumeType::Filesystem {
@@ -53,8 +53,8 @@ impl Admitted {
     }
 }
 
-/// Asks the agent's loop for [`Admitted`], and passes that on. So a loop that hangs reports nothing, and no reconcile waits for
-/// the list of connections.
+/// Periodically passes [`Admitted`] from the agent's event loop to a task that lists the connections. With this split, a hung event loop
+/// stops the reports, and no reconcile has to wait for the list of connections.
 #[derive(Debug)]
 pub(crate) struct Sampler {
     pub(crate) next_sample: tokio::time::Instant,
@@ -62,7 +62,7 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Starts the task that looks at the connections. It ends when this is dropped.
+    /// Starts the task that lists the connections. The task ends when the sampler is dropped.
     pub(crate) fn start(reporter: Reporter) -> Self {
         let (admitted, samples) = mpsc::channel(1);
         tokio::spawn(report(samples, reporter));
@@ -74,7 +74,7 @@ impl Sampler {
 
     pub(crate) fn sample(&mut self, admitted: Admitted) {
         self.next_sample = tokio::time::Instant::now() + SAMPLE_PERIOD;
-        // If the task is still busy, it misses this look.
+        // If the task is still busy, skip this sample.
         drop(self.admitted.try_send(admitted));
     }
 }
@@ -83,7 +83,7 @@ async fn report(mut samples: mpsc::Receiver<Admitted>, reporter: Reporter) {
     let Ok(inherited) = reporter.inherited.await else {
         return;
     };
-    // This one has waited for the Lease, and may be old.
+    // Discard the sample that was queued while we waited for the Lease. It may be out of date.
     drop(samples.try_recv());
     let (mut listener, mut has_warned) = (Listener::new(inherited), false);
     let mut strangers = BTreeSet::new();

@@ -1,7 +1,8 @@
-//! For how long each admitted node has been silent, from one list of connections after another. Pure.
+//! Computes each admitted node's *silence*: for how long this host has received no data from it. The input is a series of samples of the
+//! host's TCP connections. Pure.
 //!
-//! A connection tells only its peer's address, and a node has told which addresses it has. Between the two there may be NAT, and
-//! the node may have got another address since. Whatever cannot be told counts as connected.
+//! Connections are matched to nodes by the addresses that each node has reported. The match can fail, because there may be NAT in between,
+//! or the node's address may have changed. When in doubt, a node is treated as connected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,45 +14,48 @@ use zvolt_kernel::nfsd;
 
 use crate::store::connections::{Findings, SAMPLE_LIFETIME, SAMPLE_PERIOD};
 
-/// A shorter silence is not reported. An idle NFS client renews its lease after two thirds of it, which is every 10 s.
+/// Shorter silences are not reported. An idle NFS client sends a renewal only after two thirds of its lease, which is every 10 s.
 pub(super) const USUAL_SILENCE: Duration = Duration::from_secs(12);
 
-/// A node that has volumes of this host over the network.
+/// A node that uses volumes of this host over the network.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AdmittedNode {
-    /// The addresses that it has told.
+    /// The addresses that the node has reported as its own.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// The addresses of this host at which it has its volumes.
+    /// The addresses of this host through which the node reaches its volumes.
     pub(super) portals: BTreeSet<IpAddr>,
-    /// Whether this host does not serve one of its volumes. Its silence then says nothing about it.
+    /// Whether this host is failing to serve one of the node's volumes. Silence is then no sign that the node is dead.
     pub(super) is_kept_waiting: bool,
 }
 
-/// The address of a peer, and the address of this host that it is connected to.
+/// A peer's address, and the local address that it is connected to.
 type Path = (IpAddr, IpAddr);
 
 /// All connections on one path.
 #[derive(Debug)]
 struct Peer {
-    /// When they were first listed.
+    /// When this path first appeared in a sample.
     since: Instant,
-    /// When one has last received data; `None` if that is too long ago to be told.
+    /// When any of the connections last received data; `None` if that is too long ago for an `Instant`.
     heard: Option<Instant>,
-    /// Whether they can be those of volumes. A controller has one for each queue, and discovery has only one.
+    /// Whether the connections may be used for volumes: they go to the NFS port, or there are several of them. An NVMe controller has one
+    /// connection per queue, while discovery uses a single one.
     has_volumes: bool,
-    /// Whether an admitted node has told the address. A node keeps its connections after its last volume has left.
+    /// Whether an admitted node has reported the peer's address. This stays set, because a node keeps its connections after its last volume
+    /// is detached.
     is_known: bool,
 }
 
 #[derive(Debug)]
 struct Node {
-    /// Since when it has been served, and nothing was heard that may come from it.
+    /// When the silence began: the last data that may have come from this node, or the moment since which we have served it without
+    /// interruption, whichever is later.
     silent_since: Instant,
-    /// When it was last heard from one of its own addresses, by the address of this host.
+    /// For each local address, when it last received data from one of the node's reported addresses.
     heard_at: BTreeMap<IpAddr, Instant>,
 }
 
-/// What this agent has heard of its nodes.
+/// Tracks the traffic from the admitted nodes across samples.
 #[derive(Debug)]
 pub(super) struct Listener {
     last_look: Option<Instant>,
@@ -61,8 +65,8 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// `seen` is [`Findings::seen`] of the last agent. Without it, a node that died before this agent started could not be told
-    /// from one behind NAT.
+    /// `seen` is [`Findings::seen`] of the previous agent. Without it, a node that died before this agent started would look the same as a
+    /// node behind NAT.
     pub(super) fn new(seen: BTreeSet<String>) -> Self {
         Self {
             last_look: None,
@@ -72,7 +76,7 @@ impl Listener {
         }
     }
 
-    /// Takes note of the connections that this host has now.
+    /// Processes one sample of this host's connections, and returns the silent nodes.
     pub(super) fn observe(
         &mut self,
         admitted: &BTreeMap<String, AdmittedNode>,
@@ -81,39 +85,41 @@ impl Listener {
     ) -> Findings {
         let last_look = self.last_look.replace(now);
         let has_gap = last_look.is_none_or(|last| now.duration_since(last) > SAMPLE_LIFETIME);
-        let mut tellers = BTreeMap::<IpAddr, usize>::new();
+        // How many nodes have reported each address.
+        let mut nodes_per_address = BTreeMap::<IpAddr, usize>::new();
         for address in admitted.values().flat_map(|node| &node.addresses) {
-            *tellers.entry(*address).or_default() += 1;
+            *nodes_per_address.entry(*address).or_default() += 1;
         }
-        self.update_peers(connections, &tellers, now);
+        self.update_peers(connections, &nodes_per_address, now);
         let strangers = self.peers.iter();
         let strangers: Vec<_> = strangers.filter(|(_, peer)| peer.is_stranger()).collect();
         self.nodes.retain(|name, _| admitted.contains_key(name));
         let (mut seen, mut silences) = (BTreeSet::new(), Vec::new());
-        for (name, told) in admitted {
+        for (name, admitted_node) in admitted {
             let node = self.nodes.entry(name.clone()).or_insert(Node {
                 silent_since: now,
                 heard_at: BTreeMap::new(),
             });
-            if has_gap || told.is_kept_waiting {
+            if has_gap || admitted_node.is_kept_waiting {
                 node.silent_since = now;
             }
             let mut was_seen = false;
-            for address in &told.addresses {
+            for address in &admitted_node.addresses {
                 let is_connected = node.hear_own(&self.peers, *address);
                 let digest = digest(name, *address);
-                // Several nodes have the same address on a bridge for containers.
-                if (is_connected && tellers[address] == 1) || self.seen.contains(&digest) {
+                // A connection identifies the node only if no other node has the address. Addresses of container bridges are often the
+                // same.
+                if (is_connected && nodes_per_address[address] == 1) || self.seen.contains(&digest) {
                     seen.insert(digest);
                     was_seen = true;
                 }
             }
             for ((_, local), stranger) in &strangers {
-                if told.portals.contains(local) {
+                if admitted_node.portals.contains(local) {
                     node.hear_stranger(*local, stranger);
                 }
             }
-            // A connection that has ended between two looks may have received data until then.
+            // Subtract one sample period: a connection that closed between two samples may have received data until it closed.
             let silence = now.duration_since(node.silent_since + SAMPLE_PERIOD);
             if was_seen && silence >= USUAL_SILENCE {
                 silences.push((name.as_str(), silence));
@@ -127,7 +133,7 @@ impl Listener {
         }
     }
 
-    /// The addresses that use volumes, and that no node has told.
+    /// The peer addresses that seem to use volumes, but that no node has reported.
     pub(super) fn strangers(&self) -> BTreeSet<IpAddr> {
         let found = self.peers.iter().filter(|(_, peer)| peer.is_stranger());
         found.map(|((address, _), _)| *address).collect()
@@ -136,25 +142,26 @@ impl Listener {
     fn update_peers(
         &mut self,
         connections: &[Connection],
-        tellers: &BTreeMap<IpAddr, usize>,
+        nodes_per_address: &BTreeMap<IpAddr, usize>,
         now: Instant,
     ) {
         let before = std::mem::take(&mut self.peers);
         for connection in connections {
             let path = (connection.peer, connection.local.ip());
             let heard = match connection.has_unread_data {
-                // The peer waits for this host.
+                // The peer is waiting for this host to read, so treat it as active.
                 true => Some(now),
                 false => now.checked_sub(connection.idle),
             };
             let known = before.get(&path);
             let peer = self.peers.entry(path);
+            // A second connection on the same path means that this is more than NVMe discovery.
             let peer = peer.and_modify(|peer| peer.has_volumes = true);
             let peer = peer.or_insert_with(|| Peer {
                 since: known.map_or(now, |peer| peer.since),
                 heard,
                 has_volumes: connection.local.port() == nfsd::PORT,
-                is_known: tellers.contains_key(&path.0) || known.is_some_and(|peer| peer.is_known),
+                is_known: nodes_per_address.contains_key(&path.0) || known.is_some_and(|peer| peer.is_known),
             });
             peer.heard = peer.heard.max(heard);
         }
@@ -168,7 +175,7 @@ impl Peer {
 }
 
 impl Node {
-    /// Takes note of what has come from one of its addresses. Returns whether that has a connection.
+    /// Records the traffic from one of the node's reported addresses. Returns whether that address has a connection.
     fn hear_own(&mut self, peers: &BTreeMap<Path, Peer>, address: IpAddr) -> bool {
         let paths = peers.range((address, IpAddr::from([0; 4]))..);
         let mut is_connected = false;
@@ -183,7 +190,8 @@ impl Node {
         is_connected
     }
 
-    /// A peer whose address no node has told may be this node, unless both were connected side by side.
+    /// Credits the traffic of an unknown peer to this node, because the peer may be the node under another address. That is ruled out if
+    /// the node has sent data from a reported address to `local` since the peer appeared.
     fn hear_stranger(&mut self, local: IpAddr, stranger: &Peer) {
         let own = self.heard_at.get(&local);
         if own.is_none_or(|heard| *heard < stranger.since)

@@ -38,21 +38,21 @@ impl Host {
         }
     }
 
-    /// One on which both have been connected for a while.
+    /// A host to which both nodes have been connected for a while.
     fn connected() -> Self {
         let mut host = Self::new();
         assert_eq!(host.run(30, &["192.0.2.1", "192.0.2.2"]), None);
         host
     }
 
-    /// Lets time pass in which these addresses have a controller. Returns the silence of `a` in seconds.
+    /// Advances the time while each of `peers` has an active NVMe controller. Returns the silence of node `a` in seconds.
     fn run(&mut self, seconds: u64, peers: &[&str]) -> Option<u64> {
         let queues = peers.iter().flat_map(|peer| [connection(PORTAL, peer); 2]);
         let connections: Vec<_> = queues.collect();
         self.run_with(seconds, |_| connections.clone())
     }
 
-    /// `list` gets the time since the call.
+    /// Like `run`, but `list` supplies the connections of each sample. Its argument is the time since the start of this call.
     fn run_with(
         &mut self,
         seconds: u64,
@@ -92,7 +92,7 @@ fn a_node_is_silent_from_its_last_data_until_it_is_heard_again() {
 }
 
 #[test]
-fn an_nfs_connection_counts_by_its_data_and_while_the_server_does_not_read_it() {
+fn an_nfs_client_is_alive_while_it_sends_data_or_has_unread_data() {
     let nfs = connection("192.0.2.10:2049", "192.0.2.1");
     let mut host = Host::new();
     for _ in 0..5 {
@@ -110,7 +110,7 @@ fn an_nfs_connection_counts_by_its_data_and_while_the_server_does_not_read_it() 
 }
 
 #[test]
-fn only_time_counts_in_which_this_agent_has_served_the_node_throughout() {
+fn silence_restarts_after_an_agent_restart_a_pause_or_an_unserved_volume() {
     let mut host = Host::connected();
     assert_eq!(host.run(60, &[]), Some(58));
     host.restart_agent();
@@ -139,7 +139,7 @@ fn a_node_that_was_never_seen_at_an_address_of_its_own_counts_as_connected() {
 }
 
 #[test]
-fn an_unknown_address_may_be_the_node_unless_both_were_connected_side_by_side() {
+fn an_unknown_address_may_be_the_node_unless_both_were_active_at_once() {
     let mut host = Host::connected();
     assert_eq!(host.run(60, &["192.0.2.77"]), None, "it has a new address");
     assert_eq!(host.run(10, &["192.0.2.1", "192.0.2.77"]), None);
@@ -147,7 +147,7 @@ fn an_unknown_address_may_be_the_node_unless_both_were_connected_side_by_side() 
 }
 
 #[test]
-fn a_second_path_through_nat_counts() {
+fn traffic_on_a_second_path_through_nat_keeps_a_node_alive() {
     let translated = [connection("198.51.100.10:4420", "198.51.100.1"); 2];
     let both = [translated, [connection(PORTAL, "192.0.2.1"); 2]].concat();
     let mut host = Host::new();
@@ -157,7 +157,7 @@ fn a_second_path_through_nat_counts() {
 }
 
 #[test]
-fn neither_discovery_nor_a_node_whose_volumes_have_left_hides_a_silence() {
+fn traffic_from_discovery_or_a_detached_node_does_not_hide_a_silent_node() {
     let mut host = Host::connected();
     let discovery = host.run_with(20, |_| vec![connection(PORTAL, "192.0.2.77")]);
     assert_eq!(discovery, Some(18));
@@ -170,7 +170,7 @@ fn neither_discovery_nor_a_node_whose_volumes_have_left_hides_a_silence() {
 }
 
 #[test]
-fn a_node_is_kept_waiting_by_any_volume_that_is_not_served_and_the_host_is_no_node() {
+fn any_unserved_volume_keeps_a_node_waiting_and_the_storage_host_is_ignored() {
     let volume = |published: &[&str], ready: &str| -> Volume {
         let direct = json!({"id": "1", "pod": {"namespace": "n", "name": "p", "uid": "u"},
             "ending": false, "addresses": ["192.0.2.1"]});

@@ -1,4 +1,4 @@
-//! What keeps reconciles that run at the same time apart.
+//! Tests of races between concurrent reconciles.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
 use crate::store::conformance::volume;
 
-/// Whoever deletes a namespace deletes volumes and their snapshots at the same time.
+/// Deleting a Kubernetes namespace deletes volumes and their snapshots at the same time.
 #[test]
 fn rule_06_a_snapshot_is_not_moved_while_it_is_being_deleted() {
     let agent = SimAgent::on(SimHost::with_pool());
@@ -30,7 +30,7 @@ fn rule_06_a_snapshot_is_not_moved_while_it_is_being_deleted() {
     assert!(agent.store.snapshots.find("s").is_none());
 }
 
-/// A deletion of the source gives its snapshots to the clone.
+/// Deleting the source promotes the clone, which moves the source's snapshots to the clone.
 #[test]
 fn an_internal_snapshot_that_moves_just_before_its_release_is_released() {
     const CLONE: &str = "tank/csi/block/w";

@@ -1,12 +1,11 @@
-//! Rule 6, tested exhaustively: a few volumes and snapshots are made from each other and deleted in every possible
-//! order, with the agent killed before every act. After each request, the scene checks that nothing is lost and that
-//! nothing is left behind.
+//! Exhaustive test of rule 6. A few volumes and snapshots are created from each other and deleted in every possible order, and the agent is
+//! killed before each act in turn. After each request, the scene checks that nothing is lost or leaked.
 
 use std::collections::BTreeSet;
 
 use super::scene::{Life, Order, Request, Scene};
 
-/// Every scene that can be reached when at most so many volumes and snapshots are ever created.
+/// Every scene that can be reached by creating at most `volumes` volumes and `snapshots` snapshots in total.
 fn reachable(volumes: usize, snapshots: usize) -> Vec<Scene> {
     let mut seen = BTreeSet::new();
     let mut all = Vec::new();
@@ -58,8 +57,7 @@ fn crash_rule_06_a_kill_before_any_act_loses_nothing_and_leaves_nothing() {
     assert!(kills > 1000, "{kills}");
 }
 
-/// While no agent runs, a volume or snapshot is deleted whose creation was interrupted, or the source that it was being
-/// made from.
+/// The agent is killed while it creates a volume or snapshot. Before it restarts, a client deletes the new object or its source.
 #[test]
 fn crash_rule_06_a_deletion_during_an_interrupted_creation_leaves_nothing() {
     let mut kills = 0;

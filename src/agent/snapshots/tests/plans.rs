@@ -1,4 +1,4 @@
-//! Plans for Snapshot objects, one rule at a time.
+//! Tests of the plans for Snapshot objects.
 
 use zvolt_kernel::zfs::{self, PoolState};
 
@@ -280,7 +280,7 @@ fn a_deletion_leaves_clones_alone_and_does_not_wait_for_them() {
 }
 
 #[test]
-fn a_deletion_destroys_snapshots_that_no_status_has() {
+fn a_deletion_destroys_snapshots_that_the_status_does_not_list() {
     let mut now = seen(vec![Member::default()]);
     now.strays = vec![taken("tank/csi/block/c", 5)];
     let Some(Work::Finish(_, acts)) = plan(&deleting(wanted(&["v"])), &now, &site()).unwrap()

@@ -1,4 +1,4 @@
-//! The state of a simulated host and its store, as a value that tests can continue from in several ways.
+//! A scene is the state of a simulated host and its store. Tests clone it to explore several continuations from the same state.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub(super) enum Request {
     DeleteSnapshot(String),
 }
 
-/// Everything that survives the agent, and what the clients expect.
+/// The state that survives a restart of the agent, and the content that the clients expect.
 #[derive(Debug, Clone)]
 pub(super) struct Scene {
     pub(super) world: World,
@@ -49,8 +49,8 @@ pub(super) struct Scene {
 pub(super) enum Life<'a> {
     /// It is not killed.
     Uninterrupted,
-    /// It is killed before this elementary act. The next agent reconciles the volumes in this order. Before it starts,
-    /// a client may have requested a deletion.
+    /// It is killed before the act with this index. The next agent reconciles the volumes in the given order. The optional request is a
+    /// deletion that a client makes while no agent is running.
     Killed(usize, Order, Option<&'a Request>),
 }
 
@@ -82,7 +82,7 @@ impl Scene {
         }
     }
 
-    /// All requests that are possible, when at most so many volumes and snapshots are ever created.
+    /// All requests that are possible now, if at most `volumes` volumes and `snapshots` snapshots may be created in total.
     pub(super) fn requests(&self, volumes: usize, snapshots: usize) -> Vec<Request> {
         let mut requests = Vec::new();
         let names: Vec<&String> = self.volumes.keys().collect();
@@ -276,7 +276,7 @@ impl Scene {
         );
     }
 
-    /// Everything on which the outcome of further requests depends.
+    /// The parts of the state that affect later requests. Scenes with equal summaries are equivalent.
     pub(super) fn summary(&self) -> impl Ord + std::fmt::Debug + use<> {
         let zvols: Vec<_> = self
             .world
@@ -350,7 +350,7 @@ impl SimAgent {
         }
     }
 
-    /// Reconciles an object. Returns whether to try again, and what has changed for others.
+    /// Reconciles an object. Returns whether to retry, and the side effects.
     fn effects_of<T: Reconciled>(&self, name: &str) -> (bool, Effects) {
         let outcome = self.reconcile::<T>(name);
         (outcome.retry, outcome.effects)

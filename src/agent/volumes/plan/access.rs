@@ -1,4 +1,5 @@
-//! Plans the end of a host's access, and the access of the storage host itself (rule 4).
+//! Plans fences, and the access of pods on the storage host itself, the *local consumer* (rule 4). As in NVMe, a *host* here is a machine
+//! that uses the volume.
 
 use std::collections::BTreeSet;
 
@@ -10,9 +11,8 @@ use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
 use crate::model::volume::{FsType, State, Volume};
 
-/// Ends the access of hosts that must not have the volume any more; `None` when there are none. The consumer on the storage
-/// host itself is removed last, in a plan of its own: the agent cannot cut it off, only wait until it has let go of the zvol,
-/// and the fence of other hosts must not wait for that.
+/// Fences the hosts that must no longer access the volume; `None` if there are none. The local consumer is removed last, in a separate
+/// plan. The agent cannot cut it off and has to wait until it closes the zvol, which must not delay fencing other hosts.
 pub(super) fn fence(
     volume: &Volume,
     export: &impl Export<Act: Into<VolumeAct>>,
@@ -49,9 +49,9 @@ pub(super) fn fence(
     Some(steps)
 }
 
-/// Repairs an ext4 filesystem that has recorded errors, once no host has the volume: the cause, such as a full pool, may be
-/// gone, and the next user should find it intact. It runs after the status is written, so that the fence does not wait for it.
-/// An import is left as it is.
+/// Repairs an ext4 filesystem that has recorded errors, once no host uses the volume. The cause, such as a full pool, may be gone, and the
+/// next user should get a clean filesystem. The repair runs after the status is written, so that the fence does not wait for it. Imported
+/// volumes are never repaired.
 pub(super) fn repair_filesystem(volume: &Volume) -> Option<VolumeStep> {
     let is_ext4 = volume.filesystem_on_zvol() == Some(FsType::Ext4);
     let is_unused = volume.status.mapped_initiators.is_empty() && !volume.is_deleting();
@@ -80,9 +80,9 @@ pub(super) fn admit_local_consumer(volume: &Volume) -> Plan {
     Plan::Run(operation::PUBLISH, vec![VolumeStep::status(status)])
 }
 
-/// Checks, before the first host is admitted, that the zvol is not mounted on the storage host. Someone may have mounted it by
-/// hand, to rescue files, say, and would be a second writer (rule 4). A raw volume is not checked: LVM and the like open a zvol
-/// on which they recognise their data, without writing to it.
+/// Before the first host is admitted, checks that the zvol is not mounted on the storage host. Someone may have mounted it by hand, for
+/// example to rescue files, and would be a second writer (rule 4). Raw volumes are not checked, because tools such as LVM open any zvol on
+/// which they recognise their data, without writing to it.
 pub(super) fn check_not_mounted_here(volume: &Volume) -> Option<VolumeStep> {
     let is_first = volume.status.published_initiators.is_empty();
     let is_mountable = volume.filesystem_on_zvol().is_some();
@@ -97,7 +97,7 @@ fn check_unused_here(volume: &Volume) -> VolumeStep {
     })
 }
 
-/// The hosts that should have the volume, by host NQN; the storage host itself may be one of them.
+/// The NQNs of the hosts that should have access to the volume. The storage host itself may be one of them.
 pub(super) fn mapped_hosts(volume: &Volume) -> impl Iterator<Item = String> {
     let mapped = volume.status.mapped_initiators.iter();
     mapped

@@ -1,4 +1,4 @@
-//! What can be changed after a volume's creation: compares the spec with ZFS, property by property.
+//! Plans changes to an existing volume, by comparing its spec with its ZFS properties.
 
 use super::{bad_property, kind, record};
 use crate::agent::host::dataset::{Dataset, Reserved};
@@ -18,7 +18,7 @@ fn sync(volume: &Volume) -> &str {
     }
 }
 
-/// Whether the volume is to be write-through. An import keeps the mode that it has.
+/// Whether the volume should be made write-through. Always false for an imported volume, which keeps its existing mode.
 pub(super) fn wants_write_through(volume: &Volume) -> bool {
     !volume.is_imported() && sync(volume) == "always"
 }
@@ -34,7 +34,7 @@ pub(super) fn zfs_properties(volume: &Volume) -> [(&'static str, String); 4] {
     ]
 }
 
-/// The reverse of [`zfs_properties`]: the tuning that a zvol has.
+/// The inverse of [`zfs_properties`]: reads the tuning from a dataset's properties.
 pub(crate) fn tuning(dataset: &Dataset) -> Tuning {
     let own = |property: &str| dataset.own.get(property).cloned().unwrap_or_default();
     Tuning {
@@ -55,17 +55,17 @@ pub(crate) fn tuning(dataset: &Dataset) -> Tuning {
     }
 }
 
-/// The steps that bring ZFS to what the spec asks for; none when nothing differs.
+/// The steps that make the dataset match the spec; empty if it already does.
 ///
-/// What needs space comes last, so that a full pool refuses nothing else. The reservation is set before the size, because ZFS
-/// then changes both together or refuses both (`zfs_add_synthetic_resv`). In the other order the reservation could be refused
-/// after the volume has grown. A volume never shrinks.
+/// Changes that need space come last, so that a full pool does not block the others. The reservation is set before the size, because ZFS
+/// then changes both together or refuses both (`zfs_add_synthetic_resv`). In the other order, the reservation could be refused after the
+/// volume has grown. A volume never shrinks.
 pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep>, Failure> {
     if volume.is_imported() {
         return grow_import(volume, dataset);
     }
     let set = |property: &str, value: &str| VolumeStep::of(set(volume, dataset, property, value));
-    // First, so that a change that ZFS refuses does not keep a new deletion policy from being recorded.
+    // Update the record first, so that a new deletion policy is recorded even if ZFS refuses another change.
     let mut steps = record::steps(volume, dataset);
     let mut set_if_different = |property: &str, wanted: &str| {
         if dataset.own.get(property).map_or("", String::as_str) != wanted {
@@ -86,7 +86,7 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep
                 reference: reference.clone(),
                 label: wanted.clone(),
             }),
-            // A VolumeAttributesClass may be for volumes of both kinds.
+            // There is no key to rotate, so only record the label. One VolumeAttributesClass may cover encrypted and unencrypted volumes.
             None => set(&label, wanted),
         });
     }
@@ -117,13 +117,13 @@ pub(super) fn set(volume: &Volume, dataset: &Dataset, property: &str, value: &st
     }
 }
 
-/// An import grows only when somebody has asked for it, and not when its zvol ends with the metadata of something else. One that its
-/// owner has made smaller stays so: only a spec that the agent has not answered yet asks for something.
+/// Grows an imported volume, but only if its spec has a change that is not applied yet. So a volume that its owner has shrunk by hand keeps
+/// that size. The resize fails if the zvol ends with metadata that does not belong to its filesystem.
 fn grow_import(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep>, Failure> {
     let Some(resize) = growth(volume, dataset)?.filter(|_| !status::is_current(volume)) else {
         return Ok(Vec::new());
     };
-    // What is at the end of a raw device is its workload's, and so is moving it.
+    // Skip the check for datasets and raw devices. Metadata at the end of a raw device belongs to the workload, which must move it.
     if dataset.volsize.is_none() || volume.spec.volume_mode == VolumeMode::Block {
         return Ok(vec![resize]);
     }
@@ -134,7 +134,7 @@ fn grow_import(volume: &Volume, dataset: &Dataset) -> Result<Vec<VolumeStep>, Fa
     ])
 }
 
-/// The step that gives the dataset the size that the spec asks for, unless it has at least that.
+/// The step that grows the dataset to the size in the spec; `None` if it is large enough.
 fn growth(volume: &Volume, dataset: &Dataset) -> Result<Option<VolumeStep>, Failure> {
     let (property, wanted) = match (dataset.volsize, dataset.volblocksize) {
         (Some(_), Some(block)) => ("volsize", volsize(volume.spec.capacity, block)?),

@@ -1,12 +1,11 @@
-//! The properties that every new dataset gets. They are written with a single `lzc_create`, also those that say which volume it
-//! belongs to.
+//! The properties of a new dataset. A single `lzc_create` writes them all, including those that identify its volume.
 
 use super::{changes, record};
 use crate::agent::host::properties::{KEY_ROTATION, PropertyList, property_name};
 use crate::model::volume::Volume;
 
-/// The native ZFS properties, without sizes and reservation. `volmode` and `snapdev` are inherited from the parent dataset: set
-/// on the zvol, each would wait for a transaction group of its own.
+/// The native ZFS properties, without sizes and reservation. `volmode` and `snapdev` are inherited from the parent dataset, because setting
+/// each on the zvol would cost another transaction group.
 pub(super) fn native_properties(volume: &Volume) -> PropertyList {
     changes::zfs_properties(volume)
         .into_iter()

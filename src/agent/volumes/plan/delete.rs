@@ -1,9 +1,8 @@
-//! What happens to the zvol of a deleted volume (rules 6 and 15).
+//! Plans the deletion of a volume (rules 6 and 15).
 //!
-//! A zvol is never destroyed together with its snapshots or clones. A snapshot that has clones is given to one of them by
-//! promotion, with all older snapshots; the internal snapshots that remain are destroyed. When only the snapshots of Snapshot
-//! objects are left, the zvol is moved to the place for deleted volumes until they are deleted too. The zvol is observed again
-//! after every act, so a crash anywhere leaves nothing that the next plan does not see.
+//! A zvol is never destroyed recursively. If a snapshot has clones, one clone is promoted, and takes over that snapshot and all older ones.
+//! The remaining internal snapshots are destroyed. If only snapshots of Snapshot objects are left, the zvol is moved under `deleted/` until
+//! they are deleted too. We observe the zvol again after every act, so the next plan can continue after a crash at any point.
 
 use zvolt_kernel::zfs::{self, Destroy, PoolState, SnapshotAndClones};
 
@@ -29,7 +28,7 @@ pub(crate) enum Next<'a> {
     Destroy,
     /// Keep the zvol for snapshots that are still wanted; this is the newest of them.
     Keep(&'a zfs::Snapshot),
-    /// Wait until somebody has removed a dependency that is not zvolt's. The text says which, and how.
+    /// Wait until someone removes a dependency that zvolt did not create. The message names it, and says how to remove it.
     Wait(String),
 }
 
@@ -81,7 +80,7 @@ pub(crate) fn next<'a>(dataset: &str, dependents: &'a Dependents) -> Next<'a> {
     }
 }
 
-/// Moves a zvol to the place for deleted volumes. It then takes only the space that its snapshots need.
+/// Moves a zvol under `deleted/`. It is first unreserved and rolled back, so that it uses only the space that its snapshots need.
 fn keep_for_snapshots(volume: &Volume, newest: &zfs::Snapshot) -> [DatasetAct; 3] {
     let (pool, handle) = (&volume.spec.pool, &volume.metadata.name);
     let dataset = volume.dataset();
@@ -99,13 +98,13 @@ fn keep_for_snapshots(volume: &Volume, newest: &zfs::Snapshot) -> [DatasetAct; 3
     ]
 }
 
-/// Whether the agent still has work for a volume. From a deleted one it may have removed its finalizer already.
+/// Whether the agent is still responsible for the volume. It is not once it has removed its finalizer from a deleted volume.
 pub(super) fn needs_agent(volume: &Volume) -> bool {
     !volume.is_deleting() || volume.metadata.finalizers.iter().any(|f| f == FINALIZER)
 }
 
-/// Records in which pool a volume is made, before anything is made. Its deletion then waits for that pool, also if it never becomes
-/// Ready. One without this record has nothing in any pool, and can go at once.
+/// Records the pool's GUID in the status before anything is created. Deleting the volume then waits for that pool, even if the volume never
+/// became Ready. A volume without this GUID has no data in any pool, so it can be deleted at once.
 pub(super) fn record_pool(volume: &Volume, pool: &PoolState) -> Option<VolumeStep> {
     volume.status.pool_guid.is_none().then(|| {
         VolumeStep::status(VolumeStatus {
@@ -115,7 +114,7 @@ pub(super) fn record_pool(volume: &Volume, pool: &PoolState) -> Option<VolumeSte
     })
 }
 
-/// Plans the deletion of a volume that no host has any more: removes its zvol, then the agent's finalizer.
+/// Plans the deletion of a volume whose nodes are all fenced: removes its zvol, and then the agent's finalizer.
 pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Result<Plan, Failure> {
     let is_retained = volume.spec.deletion_policy == DeletionPolicy::Retain;
     let may_leave_snapshot = source::may_have_internal_snapshot(volume);
@@ -135,7 +134,7 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
             return Ok(Plan::ObserveSource);
         };
         if let Some(release) = source::release_internal_snapshot(source) {
-            return Ok(go_on_after(release.into()));
+            return Ok(run_and_replan(release.into()));
         }
     }
     if is_retained {
@@ -155,11 +154,11 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         Failure::transient(reason::BUSY, message)
     };
     Ok(match next(&dataset, dependents) {
-        Next::Act(act) => go_on_after(act),
+        Next::Act(act) => run_and_replan(act),
         Next::Wait(why) => return Err(not_yet(&why)),
-        // ZFS does not rename a clone that has the key of another volume. As the origin, it has the key itself.
+        // ZFS cannot rename a clone that uses another volume's key. So promote the clone first, which makes it the encryption root.
         Next::Keep(_) if let Some(origin) = origin_with_key(&dataset, found) => {
-            // The promotion would take that dataset's snapshots, and make it depend on this one.
+            // Never promote over a foreign dataset. That would take away its snapshots, and make it depend on our zvol.
             if !is_ours(&origin, None) {
                 return Err(not_yet(&format!(
                     "it has the key of {origin}, which zvolt has not made, and so stays until its own snapshots are deleted"
@@ -169,7 +168,7 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
                 from: origin,
                 clone: dataset,
             };
-            go_on_after(promotion.into())
+            run_and_replan(promotion.into())
         }
         Next::Keep(newest) => Plan::Finish(
             keep_for_snapshots(volume, newest)
@@ -185,7 +184,8 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
     })
 }
 
-/// The dataset that this one is a clone of, if that or a further origin has the key of both.
+/// The dataset that this one was cloned from, if it gets its key through that origin; `None` if the encryption root is the dataset itself
+/// or a parent.
 fn origin_with_key(dataset: &str, found: &Dataset) -> Option<String> {
     let root = found.encryption_root.as_deref()?;
     let has_own_key = dataset == root || dataset.starts_with(&format!("{root}/"));
@@ -193,7 +193,8 @@ fn origin_with_key(dataset: &str, found: &Dataset) -> Option<String> {
     Some(names::split_snapshot(origin).0.to_owned())
 }
 
-/// Destroys a dataset, and then the key that was made for it. The note in the pool says that there is one, once the dataset does not.
+/// Destroys a dataset, and then its own key. The key is first noted on the pool, so that it can still be found if we crash after destroying
+/// the dataset.
 pub(crate) fn destroy(name: &str, found: &Dataset, key: Option<OwnKey>) -> Vec<VolumeAct> {
     let (dataset, guid) = (name.to_owned(), found.guid);
     let destruction = DatasetAct::Destroy { dataset, guid }.into();
@@ -217,7 +218,8 @@ pub(crate) fn destroy(name: &str, found: &Dataset, key: Option<OwnKey>) -> Vec<V
     }
 }
 
-/// What is left to do for a volume whose dataset is not there. That alone does not show that its key may go.
+/// The remaining acts for a volume whose dataset is missing. A missing dataset alone does not prove that the key can be deleted, so the act
+/// says what else is known.
 fn finish_without_dataset(volume: &Volume, key: Option<OwnKey>) -> Vec<VolumeAct> {
     let status = &volume.status;
     let proof = match (status.was_ready, &status.pool_guid) {
@@ -235,12 +237,12 @@ fn own_key(volume: &Volume, pool: &PoolState) -> Option<OwnKey> {
     OwnKey::new(pool, reference, &volume.metadata.uid)
 }
 
-/// Whether the key was made for this volume, and nobody has had the volume. A copy has the key of its source.
+/// Whether the key was created for this volume and no node has ever used the volume. A clone shares the key of its source.
 fn is_key_unused(volume: &Volume) -> bool {
     !volume.status.was_ready && !source::has_source(volume)
 }
 
 /// Carries out one act of the deletion. The rest is planned after another observation.
-fn go_on_after(act: VolumeAct) -> Plan {
+fn run_and_replan(act: VolumeAct) -> Plan {
     Plan::Run(operation::DELETE, vec![VolumeStep::Act(act)])
 }

@@ -1,8 +1,8 @@
-//! An admission that has ended never comes back, also not with a store that is restored from a backup (rule 4).
+//! Makes sure that an admission that has ended never comes back, even if the store is restored from a backup (rule 4).
 //!
-//! Such a store has the admissions of its time again. A node that was fenced since then may still hold writes, and would send
-//! them as soon as its old namespace or share was back. So each dataset has a record of its admissions that have ended, and the
-//! agent replaces those before it exports anything.
+//! A restored store contains the admissions from the time of the backup. A node that was fenced since then may still hold writes, and would
+//! send them as soon as its old namespace or share was back. So each dataset records which of its admissions have ended, and the agent
+//! replaces those admissions before it exports anything.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::agent::volumes::status;
 use crate::model::share::Share;
 use crate::model::volume::{Admission, ShareAdmission, Volume};
 
-/// What the record has for a namespace or a share.
+/// The entry that stands for a namespace or a share in the record.
 fn digest(target: &str, nsid: u32) -> String {
     let digest = Sha256::digest(format!("{target} {nsid}"));
     let bytes = digest.iter().take(ENDED_DIGITS / 2);
@@ -48,8 +48,8 @@ pub fn by_status(before: &Volume, after: &Volume) -> Vec<String> {
     ended
 }
 
-/// The entry for what an act has ended. No change of the status shows that if the store's answer is lost, or if the store is
-/// older than the admission.
+/// The entry for the admission that an act has ended. `by_status` alone would miss it if the store's reply is lost, or if the store was
+/// restored to a time before the admission.
 pub fn by_act(act: &VolumeAct) -> Option<String> {
     match act {
         VolumeAct::Nvme(NvmeAct::MakeInaccessible { nqn, nsid }) => Some(digest(nqn, *nsid)),
@@ -58,7 +58,7 @@ pub fn by_act(act: &VolumeAct) -> Option<String> {
     }
 }
 
-/// The admissions that the status has although they have ended.
+/// The admissions that are listed in the status although they have ended.
 pub fn revived(volume: &Volume, dataset: &Dataset) -> Vec<Admission> {
     let Some(record) = dataset.property(ENDED) else {
         return Vec::new();
@@ -78,8 +78,8 @@ pub fn exports_any(act: &NfsAct, admissions: &[Admission]) -> bool {
     matches!(act, NfsAct::Export(wanted) if has(&wanted.share))
 }
 
-/// Whether a new admission of a writer has the namespace of one that has ended. The pool's counter gives an ID again if it was
-/// destroyed while an imported zvol kept its record.
+/// Whether a writer's pending admission reuses the namespace of an admission that has ended. The pool can hand out an ID twice if its
+/// counter was destroyed while an imported zvol kept its record.
 pub fn is_reused(seen: &ObservedVolume) -> bool {
     let dataset = seen.storage.as_ref().and_then(|s| s.dataset.as_ref());
     let record = dataset.and_then(|dataset| dataset.property(ENDED));
@@ -87,7 +87,7 @@ pub fn is_reused(seen: &ObservedVolume) -> bool {
     record.is_some_and(|record| writers.any(|a| record.contains(&digest(&a.target_nqn, a.nsid))))
 }
 
-/// The namespaces that must not come back. A reader's may, since it refuses writes.
+/// The namespaces that must not be exported again. Read-only namespaces are exempt, because they reject writes.
 pub(super) fn namespaces(
     volume: &Volume,
     dataset: &Dataset,
@@ -103,7 +103,7 @@ pub(super) fn namespaces(
     missing
 }
 
-/// Removes the shares that must not come back from the status; `None` if there are none. Their nodes are then admitted anew.
+/// Removes the shares of ended admissions from the status; `None` if there are none. Their nodes then get new admissions.
 pub(super) fn drop_shares(volume: &Volume, dataset: &Dataset) -> Option<Plan> {
     let revived = revived(volume, dataset);
     if revived.is_empty() {

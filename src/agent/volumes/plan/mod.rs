@@ -1,7 +1,7 @@
 //! Plans the steps that bring a volume from its observed state to its spec. Does no I/O.
 //!
-//! A plan may end before all is done (a fence ends when the status records it): the caller observes and plans again until
-//! nothing is left to do.
+//! A plan may cover only part of the work. For example, the plan of a fence ends once the status records the fence. The caller observes and
+//! plans again until nothing is left to do.
 
 mod access;
 pub(crate) mod changes;
@@ -40,7 +40,6 @@ use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::model::volume::{Volume, VolumeType, reason};
 
-/// Acts as steps.
 fn steps_of(acts: Vec<impl Into<VolumeAct>>) -> impl Iterator<Item = VolumeStep> {
     acts.into_iter().map(VolumeStep::of)
 }
@@ -56,13 +55,13 @@ pub enum Plan {
     ObserveSource,
     /// Observe the dataset's snapshots, and plan again: clones may depend on them.
     ObserveSnapshots,
-    /// Get so many namespace IDs that were never used, and plan again.
+    /// Allocate this many namespace IDs that were never used, and plan again.
     AllocateNamespaceIds(usize),
     /// Run these steps, which belong to this [`operation`].
     Run(&'static str, Vec<VolumeStep>),
     /// Carry out these last acts for a deleted volume, and remove the finalizer of its object.
     Finish(Vec<VolumeAct>),
-    /// Report that a change of the spec is impossible. The volume goes on as it is.
+    /// Report that a spec change is impossible. The volume remains usable as it is.
     Refuse(Failure),
 }
 
@@ -100,7 +99,7 @@ fn plan_with(
     if !delete::needs_agent(volume) {
         return Ok(Plan::Nothing);
     }
-    // First, and without observing the storage: a node must be cut off also when the pool has failed.
+    // Fence first, and without observing the storage, because a node must be cut off even if the pool has failed.
     if let Some(steps) = fence(volume, export) {
         return Ok(Plan::Run(operation::FENCE, steps));
     }
@@ -117,7 +116,7 @@ fn plan_with(
         return delete::plan(volume, seen, site);
     }
     preconditions::check_supported(volume)?;
-    // Its import has not written yet what it has found. Without that, the zvol would pass for one that must still be made.
+    // Wait until the import has written the status. Until then, the zvol would look like one that still has to be created.
     if volume.is_imported() && !volume.status.was_ready {
         return Ok(Plan::Nothing);
     }
@@ -143,7 +142,7 @@ fn plan_with(
     }
 }
 
-/// The volume has no dataset yet.
+/// Plans the creation of the volume's dataset.
 fn plan_creation(
     volume: &Volume,
     pool: &PoolState,

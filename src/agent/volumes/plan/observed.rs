@@ -1,4 +1,4 @@
-//! What a plan knows of a volume.
+//! The observed state of a volume, which is the input of its plan.
 
 use super::source::Source;
 use crate::agent::export::nvme::namespaces::ObservedExport;
@@ -6,7 +6,7 @@ use crate::agent::host::dataset::Storage;
 use crate::agent::host::nfs::ObservedShares;
 use crate::agent::host::snapshots::Dependents;
 
-/// What was observed of a volume: together with the Volume, all that a plan depends on.
+/// The observed state of a volume. A plan depends only on this and on the Volume.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedVolume {
     /// The namespaces through which nodes reach a block volume.
@@ -15,11 +15,11 @@ pub struct ObservedVolume {
     pub shares: ObservedShares,
     /// Its pool and dataset; `None` when they were not observed, since a fence does not need them.
     pub storage: Option<Storage>,
-    /// What it is made from; `None` when that was not observed.
+    /// The snapshot or volume that it is cloned from; `None` when that was not observed.
     pub source: Option<Source>,
     /// Its zvol's snapshots; `None` when they were not observed, since only a deletion needs them.
     pub dependents: Option<Dependents>,
-    /// Whether its dataset must be observed although all looks fine, because the write cache may not be as the status says.
+    /// Whether to observe the dataset even if the export is in order, because the write-cache state may differ from the status.
     pub must_check_write_cache: bool,
     /// Namespace IDs that were never used; empty unless the plan has asked for some.
     pub new_namespace_ids: Vec<u32>,

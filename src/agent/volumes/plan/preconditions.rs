@@ -1,4 +1,4 @@
-//! Checks that pool and dataset are this volume's, and what may be done with them (rules 1, 2 and 6).
+//! Checks that a pool and a dataset belong to a volume, and whether the dataset may be formatted or destroyed (rules 1, 2 and 6).
 
 use uuid::Uuid;
 use zvolt_kernel::zfs::PoolState;
@@ -11,7 +11,7 @@ use crate::agent::host::nvme::NO_NODE_SECRETS;
 use crate::agent::host::site::Site;
 use crate::model::volume::{DeletionPolicy, Volume, VolumeMode, VolumeType, reason};
 
-/// Refuses a spec that this version would serve wrongly, with a zvol instead of a ZFS filesystem, say.
+/// Rejects a spec that this version cannot serve correctly, such as a ZFS filesystem with volumeMode Block.
 pub(super) fn check_supported(volume: &Volume) -> Result<(), Failure> {
     let spec = &volume.spec;
     for (is_asked, what) in [
@@ -50,7 +50,7 @@ pub(super) fn check_supported(volume: &Volume) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that the pool and the dataset are those of a volume that is not deleted. The dataset is `None` when it must be
+/// Checks that the pool and the dataset belong to this volume, which is not being deleted. Returns `None` for the dataset if it has to be
 /// created.
 pub(super) fn check_storage<'a>(
     volume: &Volume,
@@ -180,15 +180,15 @@ pub(crate) fn usable<'a>(
     Ok(pool)
 }
 
-/// Whether the dataset is this volume's zvol. A volume that was Ready is recognised by the identity that its consumers saw; one
-/// that never was, by the handle and the Volume's uid that its creation wrote. The handle alone is not enough: a later volume
-/// may have the same name.
+/// Whether the dataset belongs to this volume. If the volume was ever Ready, we compare the device identity that its nodes saw. Otherwise
+/// we compare the handle and the uid that were written at creation. The handle alone is not enough, because a later volume may have the
+/// same name.
 pub(crate) fn is_ours(volume: &Volume, pool: &PoolState, dataset: &Dataset) -> bool {
     if dataset.volume_type() != volume.spec.volume_type {
         return false;
     }
     if volume.status.was_ready {
-        // The identity was derived from the GUID that the pool had then; an administrator may have changed it (zpool reguid).
+        // Use the recorded pool GUID, from which the identity was derived. An administrator may have run `zpool reguid` since.
         let recorded = volume.status.pool_guid.as_deref();
         let pool_guid = recorded.and_then(|guid| guid.parse().ok());
         let identity = volume.identity(pool_guid.unwrap_or(pool.guid), dataset.guid);
@@ -198,8 +198,8 @@ pub(crate) fn is_ours(volume: &Volume, pool: &PoolState, dataset: &Dataset) -> b
         && dataset.uid.as_ref() == Some(&volume.metadata.uid)
 }
 
-/// Whether this is a dataset whose creation was cut short. ZFS first makes a dataset and then writes its properties: a power cut
-/// in between leaves one without any. The step that creates the zvol again checks that it is blank.
+/// Whether the dataset's creation was interrupted. ZFS first creates a dataset and then writes its properties, so a power cut in between
+/// leaves a dataset without properties. The step that recreates the zvol checks that it is blank.
 fn is_unfinished(volume: &Volume, dataset: &Dataset) -> bool {
     !volume.status.was_ready
         && dataset.volume_type() == volume.spec.volume_type
@@ -231,12 +231,12 @@ fn describe_owner(volume: &Volume, dataset: &Dataset) -> String {
     }
 }
 
-/// What a volume's zvol contains, by its format record.
+/// What a volume's dataset contains, according to its format record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// Whatever the workload writes: it is a raw volume.
+    /// A raw volume, which contains whatever the workload writes.
     Raw,
-    /// Whatever pods write into it: it is a filesystem of ZFS.
+    /// A ZFS filesystem, which contains whatever files the pods write.
     Directory,
     /// The filesystem with this UUID.
     Filesystem(Uuid),
@@ -246,10 +246,10 @@ pub(crate) enum Content {
 
 /// Checks the format record against the volume.
 ///
-/// Rule 1: only a zvol with the record `pending` is formatted, and only when its volume was never Ready and it is not a clone.
-/// The agent writes that record when it creates a zvol for a filesystem, never for a raw volume. By then the target exports
-/// nothing of the zvol, and the step that formats it also checks the content. A zvol is handed out raw only when its record
-/// says that it is. What an import contains was found when it was imported: it has no record.
+/// Rule 1: a zvol is formatted only if its record is `pending`, its volume was never Ready, and it is not a clone. The agent writes
+/// `pending` when it creates a zvol for a filesystem, and never for a raw volume. Such a zvol is not exported yet, and the format step also
+/// checks its content. A zvol is served as a raw device only if its record says that it is raw. Imported volumes have no record, so we use
+/// what the import found.
 pub(super) fn check_format(volume: &Volume, dataset: &Dataset) -> Result<Content, Failure> {
     if volume.is_imported() {
         return Ok(
@@ -315,7 +315,7 @@ pub(super) fn check_format(volume: &Volume, dataset: &Dataset) -> Result<Content
     }
 }
 
-/// The dataset of a deleted volume, which is to be destroyed. One that is not provably this volume's is left alone.
+/// The dataset to destroy for a deleted volume; `None` if there is none, or if we cannot prove that it belongs to this volume.
 pub(super) fn dataset_to_destroy<'a>(
     volume: &Volume,
     storage: &'a Storage,
@@ -324,7 +324,7 @@ pub(super) fn dataset_to_destroy<'a>(
     if storage.pool.is_none() && !volume.status.was_ready && volume.status.pool_guid.is_none() {
         return Ok(None);
     }
-    // Only the right pool can prove that the dataset is gone: one in a pool that is not imported must not be left behind.
+    // Require the right pool. If it is not imported, the dataset only seems to be gone, and we would leak it.
     let pool = check_pool(volume, storage, site)?;
     let dataset = storage.dataset.as_ref();
     Ok(dataset.filter(|dataset| is_ours(volume, pool, dataset)))

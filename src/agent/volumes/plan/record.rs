@@ -1,7 +1,7 @@
-//! What a Volume says, as the user properties of its dataset have it, so that `zvolt adopt` can write the Volume again.
+//! Records a Volume's spec in the user properties of its dataset, so that `zvolt adopt` can recreate the Volume.
 //!
-//! They are written with the dataset, and again whenever the agent looks at the dataset and finds that they differ. An import
-//! has none: its properties are not zvolt's.
+//! The properties are written when the dataset is created, and updated whenever the agent observes that they differ from the spec. Imported
+//! volumes have no record, because their properties do not belong to zvolt.
 
 use std::collections::BTreeMap;
 
@@ -20,17 +20,17 @@ use crate::model::volume::{
     BlockTransport, DeletionPolicy, FsType, Tuning, Volume, VolumeMode, VolumeSpec, VolumeType,
 };
 
-/// The property that has a [`Record`], as JSON. One property changes in one transaction group, and never by halves.
+/// The property that holds a [`Record`], as JSON. It is a single property so that it changes atomically, in one transaction group.
 pub(crate) const SPEC: &str = "spec";
 
-/// The fields of the spec that have no property of their own, and that ZFS does not tell.
+/// The spec fields that have no property of their own and cannot be read from ZFS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Record {
     pub deletion_policy: DeletionPolicy,
     pub fs_type: FsType,
     pub vol_block_size: String,
-    /// ZFS has these too, but does not tell a default of zvolt from what a class has asked for.
+    /// ZFS has these values too, but they do not show whether a class asked for them or they are zvolt's defaults.
     pub tuning: Tuning,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mkfs_options: Vec<String>,
@@ -41,16 +41,16 @@ pub(crate) struct Record {
     pub source_snapshot: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_volume: Option<String>,
-    /// What a later version has added.
+    /// Fields that a later version has added.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
 
 impl Record {
     fn of(spec: &VolumeSpec) -> Self {
-        // Every field is named, so that a new one does not compile until somebody has said where it is recorded.
+        // List every field, so that a new one does not compile until someone decides where to record it.
         let VolumeSpec {
-            // The name of the dataset and the host of its pool tell these.
+            // These follow from the dataset's name and the pool's host.
             provenance: _,
             backend_path: _,
             pool: _,
@@ -59,9 +59,9 @@ impl Record {
             owner_node: _,
             // `volsize` or `refquota`.
             capacity: _,
-            // It lasts only for the time of a call.
+            // This is only needed for the duration of a call.
             tuning_before: _,
-            // The properties `format` and `key`, which the steps write that make the filesystem and the key.
+            // These are in the properties `format` and `key`, which are written when the filesystem and the key are created.
             volume_mode: _,
             encryption_key_ref: _,
             // These have properties of their own, which `properties` lists.
@@ -96,9 +96,9 @@ impl Record {
         }
     }
 
-    /// The reverse of [`Self::of`], for a spec that has what ZFS itself tells. Returns a note for everything that is lost.
+    /// The inverse of [`Self::of`]. `spec` must already contain what ZFS itself reports. Returns a note for each setting that is lost.
     pub(crate) fn restore(self, spec: &mut VolumeSpec) -> Vec<String> {
-        // Every field is named, so that a new one does not compile until it is restored.
+        // List every field, so that a new one does not compile until it is restored here.
         let Self {
             deletion_policy,
             fs_type,
@@ -117,7 +117,8 @@ impl Record {
         spec.transport = transport;
         spec.source_snapshot_id = source_snapshot;
         spec.source_volume_id = source_volume;
-        // Where a zvol itself tells these two, that counts.
+        // Use the record for these two only if the dataset does not determine them: a raw zvol has no filesystem type, and a ZFS filesystem
+        // has no `volblocksize`.
         if spec.volume_mode == VolumeMode::Block {
             spec.fs_type = fs_type;
         }
@@ -125,7 +126,7 @@ impl Record {
             spec.vol_block_size = vol_block_size;
         }
         let mut notes = Vec::new();
-        // The domain is that of the host, which may be another one now.
+        // Do not restore the network domain. It belongs to the host, and the pool may be on a different host now.
         if let (Some(domain), None) = (&network_domain, &spec.network_domain) {
             notes.push(format!(
                 "it was in network domain {}, and is in none now: pass --network-domain if its agent has one",
@@ -151,11 +152,11 @@ impl Record {
 /// The properties that record the volume, with their full names.
 pub(crate) fn properties(volume: &Volume) -> Vec<(String, String)> {
     let spec = &volume.spec;
-    // Texts and lists of texts always have a form in JSON.
+    // Serializing strings and lists of strings cannot fail.
     let record = serde_json::to_string(&Record::of(spec)).unwrap_or_default();
     let mut properties = vec![
         (property_name(SPEC), record),
-        // An adopted Volume has a new uid. Snapshots are taken only of a dataset that has the uid of its Volume.
+        // Keep the uid current: adoption gives a Volume a new one, and we only snapshot a dataset whose uid matches its Volume.
         (property_name("uid"), volume.metadata.uid.clone()),
         (property_name("name"), spec.vol_name.clone()),
         (property_name("attach"), spec.attach.as_str().to_owned()),
@@ -181,8 +182,9 @@ pub(super) fn steps(volume: &Volume, dataset: &Dataset) -> Vec<VolumeStep> {
     acts.map(VolumeStep::of).collect()
 }
 
-/// Records a `Retain` that came so shortly before the deletion that the dataset may still say `Delete`; `None` when there is
-/// nothing to record. The deletion of a retained volume needs no pool, so it goes on after a failure.
+/// Updates the record if the policy changed to `Retain` just before the deletion, so that the dataset may still say `Delete`. Returns
+/// `None` if there is nothing to record. Also returns `None` after a failure, because deleting a retained volume must work without its
+/// pool.
 pub(super) fn before_deletion(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Option<Plan> {
     let generation = volume.metadata.generation;
     let has_failed = volume

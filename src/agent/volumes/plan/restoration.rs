@@ -1,4 +1,4 @@
-//! Plans how the export of a volume is restored.
+//! Plans how to restore a volume's export when the agent starts or a pool arrives.
 
 use super::observed::ObservedVolume;
 use super::preconditions::{self, Content};
@@ -14,7 +14,7 @@ use crate::model::volume::Volume;
 /// The acts that restore a volume's export at start, with the hosts that were admitted before.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Restoration {
-    /// Records that this host has the zvol's write cache. It comes first.
+    /// Records that the zvol's write cache is on this host. This act runs first.
     pub record: Option<DatasetAct>,
     /// Builds the export without linking it.
     pub build: Vec<NvmeAct>,
@@ -24,9 +24,9 @@ pub struct Restoration {
 
 /// Plans how the agent restores a volume's export at start; `None` when the storage must be observed first.
 ///
-/// A host that reconnects while the port listens but its subsystem is not linked yet, or does not allow it yet, is refused for
-/// good and drops its controller. So all exports are built first, with the hosts that were admitted before, and are then linked
-/// together.
+/// If the port is listening but a node's subsystem is not linked yet, or does not allow the node yet, the target rejects the node. The node
+/// then deletes its controller and stops reconnecting. So we first build all exports, with their previously admitted nodes, and then link
+/// them together.
 pub fn plan_restoration(
     volume: &Volume,
     seen: &ObservedVolume,
@@ -40,7 +40,7 @@ pub fn plan_restoration(
     let export = NvmeExport::new(volume, &seen.export, site);
     let (mut build, links) = (Vec::new(), export.link(HostPhase::Admitted));
     let mut record = None;
-    // A subsystem that is not linked may have a new namespace that does not refuse writes yet (rule 5).
+    // Check unlinked subsystems too, because they may contain a new namespace that is not write-protected yet (rule 5).
     if !export.is_built() || !links.is_empty() {
         let Some(storage) = &seen.storage else {
             return Ok(None);
@@ -53,7 +53,8 @@ pub fn plan_restoration(
             return Ok(Some(Restoration::default()));
         }
         build = export.build(HostPhase::Admitted);
-        // The nodes keep their connections, and the reconcile that follows gives them new namespaces.
+        // Leave out the namespaces of a lost write cache or an ended admission. Their nodes can still connect, and the next reconcile gives
+        // them new namespaces.
         let lost = write_cache::lost_namespaces(dataset, &export, site);
         let withheld = [
             lost.as_slice(),

@@ -1,4 +1,4 @@
-//! Who may mount a filesystem volume, as the user properties of its dataset have it. Only `zvolt adopt` reads them back.
+//! Records a filesystem volume's NFS settings in the user properties of its dataset. Only `zvolt adopt` reads them back.
 
 use zvolt_kernel::zfs::Properties;
 

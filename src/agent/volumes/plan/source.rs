@@ -1,4 +1,5 @@
-//! Makes a volume from a snapshot or from another volume: always as a clone, never as a copy, and never formatted (rule 1).
+//! Creates a volume from a snapshot or from another volume. The new volume is always a ZFS clone: no data is copied, and it is never
+//! formatted (rule 1).
 //!
 //! Cloning a volume takes three acts: an internal snapshot, the clone, and the deferred destruction of the snapshot, which ZFS
 //! completes when the last clone is gone. The snapshot's name contains the new volume's uid, so that after a crash the agent
@@ -19,7 +20,7 @@ use crate::model::object::Object as _;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::{Volume, VolumeMode, VolumeType, reason};
 
-/// What a volume is made from, as it is now.
+/// The observed state of the snapshot or volume that a new volume is cloned from.
 #[derive(Debug, Clone)]
 pub enum Source {
     /// A snapshot.
@@ -45,14 +46,14 @@ pub(super) fn has_source(volume: &Volume) -> bool {
     volume.spec.source_snapshot_id.is_some() || volume.spec.source_volume_id.is_some()
 }
 
-/// Whether an internal snapshot may exist whose destruction nobody has asked for yet.
+/// Whether there may be an internal snapshot that is not marked for deferred destruction yet.
 pub(super) fn may_have_internal_snapshot(volume: &Volume) -> bool {
     volume.spec.source_volume_id.is_some() && !volume.status.was_ready
 }
 
-/// Replays a new clone's filesystem journal before any host has the volume. A replay is a write, so a host that may only read
-/// could not mount the filesystem otherwise. The clone may have lost its origin already: when the source is deleted, the clone
-/// is promoted.
+/// Replays the filesystem journal of a new clone before any node is admitted. The replay writes to the device, so a read-only node could
+/// not mount the filesystem otherwise. We recognise a clone by its spec, because it loses its ZFS origin if the source is deleted and the
+/// clone is promoted.
 pub(super) fn replay_journal(volume: &Volume, dataset: &Dataset) -> Vec<DatasetAct> {
     let is_new_clone = !volume.status.was_ready && has_source(volume);
     let Some(uuid) = dataset.filesystem().filter(|_| is_new_clone) else {
@@ -67,8 +68,8 @@ pub(super) fn replay_journal(volume: &Volume, dataset: &Dataset) -> Vec<DatasetA
     ]
 }
 
-/// Destroys the internal snapshot: ZFS does so at once, or when its last clone is gone. This is a plan of its own. If a deletion
-/// of the source moves the snapshot just before, the next observation finds it where it is then.
+/// Destroys the internal snapshot, either at once or when its last clone is gone. The caller runs this as a separate plan and then observes
+/// again. So if deleting the source has just moved the snapshot, we find it at its new path.
 pub(super) fn release_internal_snapshot(source: &Source) -> Option<SnapshotAct> {
     match source {
         Source::Volume {
@@ -237,7 +238,7 @@ fn from_volume(
 fn clone(volume: &Volume, origin: &zfs::Snapshot, record: String) -> Result<VolumeAct, Failure> {
     let (properties, thick) = kind::of(volume).clone_properties(origin)?;
     let mut user_properties = create::user_properties(volume, record);
-    // ZFS gives a clone the key of its origin. The step that makes the clone adds the rest of that key's record to the reference.
+    // A clone inherits its origin's key. We set only the key reference here, and the clone step adds the rest of the key's record.
     let key = volume.spec.encryption_key_ref.clone();
     user_properties.extend(key.map(|key| (property_name(KEY), key)));
     let spec = Box::new(CloneSpec {

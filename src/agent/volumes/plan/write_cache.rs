@@ -1,12 +1,12 @@
-//! A write cache never outlives its contents in silence (rule 14).
+//! Detects the loss of a zvol's write cache, so that it never goes unnoticed (rule 14).
 //!
-//! A zvol that may have acknowledged writes in memory has a record in a user property. The record is the boot ID of the host
-//! that has that memory, and it is on disk before any node can write. At an orderly end, nodes are cut off first, and then the
-//! record becomes `flushed`. ZFS writes a property with all that it has accepted before, so writing the record is the flush.
+//! If a zvol may hold acknowledged writes in memory, a user property records the boot ID of the host that holds them. This record is on
+//! disk before any node can write. In an orderly shutdown, the nodes are cut off first, and then the record is set to `flushed`. ZFS
+//! commits all earlier writes together with a property, so writing the record is itself the flush.
 //!
-//! Any other record, or none, means that the cache may be lost. Nodes that had the volume then get a new namespace ID. Their
-//! kernels remove the old device and fail its requests, as after a fence. All other names stay, so that the publish context
-//! that the orchestrator has kept still leads to the volume when a pod is started again.
+//! The cache may be lost if the record has another boot ID, or if a zvol that is not write-through has no record. The nodes that were
+//! writing to the volume then get a new namespace ID. Their kernels remove the old device and fail its requests, as after a fence. All
+//! other identifiers stay the same, so the orchestrator's publish context is still valid when a pod restarts.
 
 use super::changes;
 use crate::agent::export::nvme::namespaces::NamespaceKey;
@@ -24,34 +24,34 @@ fn set(volume: &Volume, dataset: &Dataset, key: &str, value: &str) -> DatasetAct
     changes::set(volume, dataset, &property_name(key), value)
 }
 
-/// The namespaces that must not come back, because writes that were acknowledged on them may be gone.
+/// The namespaces that must not be exported again, because writes that they acknowledged may be lost.
 pub(super) fn lost_namespaces(
     dataset: &Dataset,
     export: &NvmeExport<'_>,
     site: &Site,
 ) -> Vec<NamespaceKey> {
-    let is_whole = match dataset.property(WRITE_CACHE) {
+    let is_intact = match dataset.property(WRITE_CACHE) {
         Some(record) => record == FLUSHED || record == site.boot_id,
         None => dataset.cache == CacheMode::WriteThrough,
     };
-    match is_whole {
+    match is_intact {
         true => Vec::new(),
         false => export.missing_writable_namespaces(),
     }
 }
 
-/// Brings the record up to date; `None` if it is. This must come before any node reaches the zvol, and after lost namespaces
+/// The act that updates the record; `None` if it is up to date. It must run before any node can reach the zvol, and after lost namespaces
 /// were replaced.
 pub(super) fn update_record(volume: &Volume, dataset: &Dataset, site: &Site) -> Option<DatasetAct> {
     let is_used = !volume.status.mapped_initiators.is_empty();
     let wanted = match dataset.cache {
-        // It is about to get a cache, and ZFS begins to use that before the new `sync` is on disk.
+        // The zvol is or will be write-back. Write the record first, because ZFS starts caching before the new `sync` value is on disk.
         _ if !volume.is_imported() && !changes::wants_write_through(volume) => {
             Some(site.boot_id.as_str())
         }
         // Removing the record also flushes what was written before the zvol became write-through.
         CacheMode::WriteThrough => None,
-        // It is about to become write-through, and nobody can write before that.
+        // The zvol is about to become write-through, and no node can write before then.
         _ if changes::wants_write_through(volume) && !is_used => return None,
         _ => Some(site.boot_id.as_str()),
     };
@@ -59,7 +59,7 @@ pub(super) fn update_record(volume: &Volume, dataset: &Dataset, site: &Site) -> 
         .then(|| set(volume, dataset, WRITE_CACHE, wanted.unwrap_or_default()))
 }
 
-/// Flushes a zvol that no node can reach any more, and records that; `None` if this host has no cache of it.
+/// Flushes a zvol that nodes can no longer reach, and records the flush; `None` if this host holds no write cache for it.
 pub fn flush(volume: &Volume, dataset: &Dataset, site: &Site) -> Option<DatasetAct> {
     (dataset.property(WRITE_CACHE) == Some(&site.boot_id))
         .then(|| set(volume, dataset, WRITE_CACHE, FLUSHED))

@@ -1,4 +1,4 @@
-//! A volume that is a filesystem dataset.
+//! The parts of a plan that are specific to filesystem datasets.
 
 use uuid::Uuid;
 use zvolt_kernel::zfs::{self, FilesystemSpec};
@@ -17,7 +17,8 @@ use crate::model::names::Identity;
 use crate::model::volume::{Provisioning, Volume, VolumeStatus};
 use crate::model::write_cache::CacheMode;
 
-/// File names are bytes, as on any filesystem of Linux, whatever the pool does with its own. A clone has these from its origin.
+/// Treat file names as plain bytes, like any Linux filesystem, regardless of the pool's settings. A clone inherits these properties from
+/// its origin.
 const FILE_NAMES: [(&str, &str); 3] = [
     ("casesensitivity", "sensitive"),
     ("normalization", "none"),
@@ -54,7 +55,7 @@ impl Kind for Filesystem<'_> {
         Ok((acts, None))
     }
 
-    /// A clone writes new files with its own recordsize.
+    /// Any block size is fine, because a clone writes new files with its own recordsize.
     fn check_block_size(&self, _: &str, _: &str) -> Result<(), Failure> {
         Ok(())
     }
@@ -71,7 +72,7 @@ impl Kind for Filesystem<'_> {
         "standard"
     }
 
-    /// NFS has no cache to lose: clients notice a restart of the server, and send again what it had not committed.
+    /// NFS needs no record: clients notice when the server restarts, and resend their uncommitted writes.
     fn may_have_cache_record(&self) -> bool {
         false
     }
@@ -110,7 +111,7 @@ fn native_properties(volume: &Volume) -> PropertyList {
     if !spec.vol_block_size.is_empty() {
         set("recordsize", spec.vol_block_size.clone());
     }
-    // Access times would be a write for each read, and are lost between clients anyway.
+    // With atime, every read would cause a write. Access times are not kept consistent between NFS clients anyway.
     set("atime", "off".to_owned());
     set("xattr", "sa".to_owned());
     set("acltype", "posix".to_owned());

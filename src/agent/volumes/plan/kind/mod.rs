@@ -1,4 +1,4 @@
-//! What plans do differently for the two kinds of volumes. How nodes reach them is in [`crate::agent::export`].
+//! The differences between zvols and filesystem datasets that matter to plans. How nodes reach them is in [`crate::agent::export`].
 
 mod filesystem;
 mod zvol;
@@ -36,27 +36,27 @@ pub trait Kind {
     fn recorded_properties(&self) -> PropertyList;
     /// The value of `sync` if the spec has none.
     fn default_sync(&self) -> &'static str;
-    /// Whether the dataset may have the record of a write cache, as far as the Volume tells.
+    /// Whether the dataset may have a write-cache record, judging only from the Volume.
     fn may_have_cache_record(&self) -> bool;
     /// Refuses to make the volume write-back where ZFS would ignore its flushes.
     fn check_flushes_work(&self, dataset: Option<&Dataset>, site: &Site) -> Result<(), Failure>;
     /// The status, the reason and the message of the condition `Durable` while the volume is write-back.
     fn describe_write_back(&self, site: &Site) -> (&'static str, &'static str, String);
-    /// Replaces the admissions that must not be exported again. For a zvol, it then brings the record of the write cache up to date
-    /// (rule 14). `None` if nothing is to do.
+    /// Replaces the admissions that must not be exported again. For a zvol, it then updates the write-cache record (rule 14). Returns
+    /// `None` if there is nothing to do.
     fn replace_admissions(
         &self,
         dataset: &Dataset,
         seen: &ObservedVolume,
         site: &Site,
     ) -> Option<Plan>;
-    /// Writes the volume's device and its further portals into a status.
+    /// Writes the volume's device path and its additional portals into a status.
     fn set_paths(&self, status: &mut VolumeStatus, site: &Site);
-    /// What the host has to do so that somebody else can use the dataset of a retained volume.
+    /// The act that frees the dataset of a retained volume for other users, if one is needed.
     fn release_retained(&self) -> Option<VolumeAct>;
 }
 
-/// The volume as its kind.
+/// The `Kind` implementation for this volume.
 pub fn of(volume: &Volume) -> Box<dyn Kind + '_> {
     match volume.spec.volume_type {
         VolumeType::Block => Box::new(Zvol(volume)),

@@ -1,4 +1,4 @@
-//! A volume that is a zvol.
+//! The parts of a plan that are specific to zvols.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl Kind for Zvol<'_> {
         let block = block_size(volume)?;
         let record = match spec.volume_mode {
             VolumeMode::Filesystem => {
-                // Options that mkfs would refuse are found before the zvol exists.
+                // Validate the mkfs options now, so that bad ones fail before the zvol is created.
                 mkfs_options(volume)?;
                 Format::PENDING
             }
@@ -115,7 +115,7 @@ impl Kind for Zvol<'_> {
             || !changes::wants_write_through(self.0)
     }
 
-    /// A zvol that is write-back already stays so.
+    /// A zvol that is already write-back passes this check.
     fn check_flushes_work(&self, dataset: Option<&Dataset>, site: &Site) -> Result<(), Failure> {
         let is_asked = !self.0.is_imported() && self.0.spec.tuning.sync == "standard";
         let is_new = dataset.is_none_or(|dataset| dataset.cache != CacheMode::WriteBack);
@@ -151,7 +151,7 @@ impl Kind for Zvol<'_> {
         let export = NvmeExport::new(volume, &seen.export, site);
         let lost = write_cache::lost_namespaces(dataset, &export, site);
         let is_cache_lost = !lost.is_empty();
-        // A lost cache takes every namespace that has ended with it.
+        // If the cache was lost, `lost` already includes the namespaces of ended admissions.
         let replaced = match is_cache_lost {
             true => lost,
             false => ended::namespaces(volume, dataset, &export),

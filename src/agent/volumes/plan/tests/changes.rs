@@ -1,4 +1,4 @@
-//! Changes of a volume that exists.
+//! Tests of the plans that change an existing volume.
 
 use super::*;
 use crate::agent::host::properties::WRITE_CACHE;
@@ -12,7 +12,7 @@ fn changed(mapped: &[&str], change: impl FnOnce(&mut Volume)) -> Volume {
     volume
 }
 
-/// The pool and this dataset observed, and no export.
+/// An observation of the pool and this dataset, without any export.
 fn observed(dataset: Dataset) -> ObservedVolume {
     seen(Some(exported(&[])), Some(storage(Some(dataset))))
 }
@@ -40,7 +40,8 @@ fn sets(volume: &Volume, dataset: Dataset) -> Vec<(String, String)> {
     }
 }
 
-fn owning(pairs: &[(&str, &str)]) -> Dataset {
+/// The default dataset, with these additional local properties.
+fn dataset_with(pairs: &[(&str, &str)]) -> Dataset {
     let own = pairs
         .iter()
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
@@ -77,7 +78,7 @@ fn every_property_that_differs_is_set_and_those_that_need_space_come_last() {
             key_retention: String::new(),
         };
     });
-    let found = owning(&[
+    let found = dataset_with(&[
         ("sync", "disabled"),
         ("logbias", "throughput"),
         ("primarycache", "metadata"),
@@ -111,7 +112,7 @@ fn every_property_that_differs_is_set_and_those_that_need_space_come_last() {
 }
 
 #[test]
-fn rule_09_a_size_is_reported_after_zfs_and_the_target_have_it() {
+fn rule_09_a_new_size_is_reported_only_after_zfs_and_the_target_applied_it() {
     let volume = changed(&[], |v| v.spec.capacity = 2 << 30);
     assert_eq!(sets(&volume, dataset()), [pair("volsize", "2147483648")]);
     let larger = Dataset {
@@ -186,7 +187,7 @@ fn a_change_that_zfs_refuses_is_reported_and_leaves_the_volume_ready() {
         ),
         ("False", reason::NO_SPACE, 2)
     );
-    // It goes on serving, and the change is tried again.
+    // The volume is still served, and the change is retried.
     let now = seen(Some(exported(&["node0"])), None);
     assert_eq!(plan(&volume, &now, &site()), Ok(Plan::ObserveStorage));
     let larger = Dataset {
@@ -269,7 +270,7 @@ fn rule_02_nothing_is_changed_in_another_pool_of_the_same_name() {
 fn a_value_that_zfs_reports_under_another_name_is_set_only_once() {
     let volume = changed(&[], |v| v.spec.tuning.compression = "zstd-1-fast".into());
     assert_eq!(sets(&volume, dataset()), [pair("compression", "zstd-fast")]);
-    let now = observed(owning(&[("compression", "zstd-fast")]));
+    let now = observed(dataset_with(&[("compression", "zstd-fast")]));
     assert_eq!(run(&volume, &now), ("agent.modify", vec!["store.status"]));
 }
 
@@ -293,14 +294,14 @@ fn rule_14_no_volume_becomes_write_back_where_zfs_ignores_flushes() {
 
     let volume = changed(&[], |v| v.spec.tuning.sync = "standard".into());
     let record = property_name(WRITE_CACHE);
-    let write_through = observed(owning(&[(&record, &site.boot_id)]));
+    let write_through = observed(dataset_with(&[(&record, &site.boot_id)]));
     assert_eq!(
         plan(&volume, &write_through, &site),
         Ok(Plan::Refuse(refused))
     );
     let write_back = Dataset {
         cache: CacheMode::WriteBack,
-        ..owning(&[("sync", "standard"), (&record, &site.boot_id)])
+        ..dataset_with(&[("sync", "standard"), (&record, &site.boot_id)])
     };
     let Ok(Plan::Run(_, steps)) = plan(&volume, &observed(write_back), &site) else {
         panic!("one that is write-back already is served")

@@ -1,4 +1,4 @@
-//! How a new volume is created and formatted.
+//! Tests of the plans that create and format a new volume.
 
 use super::*;
 
@@ -96,7 +96,7 @@ fn creating_a_zvol_also_writes_which_volume_it_belongs_to() {
 #[test]
 fn rule_01_only_the_volumes_own_pending_zvol_is_formatted() {
     let volume = new_volume();
-    let look = |format: Format, change: fn(&mut Dataset)| {
+    let with_format = |format: Format, change: fn(&mut Dataset)| {
         let mut found = Dataset {
             format,
             ..dataset()
@@ -105,41 +105,41 @@ fn rule_01_only_the_volumes_own_pending_zvol_is_formatted() {
         seen(None, Some(storage(Some(found))))
     };
     assert!(
-        run(&volume, &look(Format::Pending, |_| {}))
+        run(&volume, &with_format(Format::Pending, |_| {}))
             .1
             .contains(&"zvol.format")
     );
     let made = Format::Made(FsType::Ext4, Uuid::from_u128(9));
     assert!(
-        !run(&volume, &look(made.clone(), |_| {}))
+        !run(&volume, &with_format(made.clone(), |_| {}))
             .1
             .contains(&"zvol.format"),
         "it is formatted already"
     );
     for (what, now) in [
-        ("no record", look(Format::Absent, |_| {})),
+        ("no record", with_format(Format::Absent, |_| {})),
         (
             "a record of a newer version",
-            look(Format::Unknown("zfs:1".into()), |_| {}),
+            with_format(Format::Unknown("zfs:1".into()), |_| {}),
         ),
         (
             "another filesystem",
-            look(Format::Made(FsType::Xfs, Uuid::nil()), |_| {}),
+            with_format(Format::Made(FsType::Xfs, Uuid::nil()), |_| {}),
         ),
         (
             "a clone",
-            look(Format::Pending, |d| d.origin = Some("tank/x@s".into())),
+            with_format(Format::Pending, |d| d.origin = Some("tank/x@s".into())),
         ),
         (
             "another handle",
-            look(Format::Pending, |d| d.handle = Some("w".into())),
+            with_format(Format::Pending, |d| d.handle = Some("w".into())),
         ),
-        ("no handle", look(Format::Pending, |d| d.handle = None)),
+        ("no handle", with_format(Format::Pending, |d| d.handle = None)),
         (
             "another volume of this name",
-            look(Format::Pending, |d| d.uid = Some("uid-0".into())),
+            with_format(Format::Pending, |d| d.uid = Some("uid-0".into())),
         ),
-        ("no zvol", look(Format::Pending, |d| d.volsize = None)),
+        ("no zvol", with_format(Format::Pending, |d| d.volsize = None)),
     ] {
         let failure = failure(&volume, &now);
         assert_eq!(
@@ -151,7 +151,7 @@ fn rule_01_only_the_volumes_own_pending_zvol_is_formatted() {
     let mut again = ready(&[], &[]);
     again.status.state = State::Error;
     assert_eq!(
-        failure(&again, &look(Format::Pending, |_| {})).reason,
+        failure(&again, &with_format(Format::Pending, |_| {})).reason,
         reason::DATASET_FOREIGN,
         "the volume was Ready once"
     );

@@ -1,4 +1,4 @@
-//! What a deletion destroys, and what it keeps.
+//! Tests of what deleting a volume destroys, and what it keeps.
 
 use zvolt_kernel::zfs::{self, SnapshotAndClones};
 
@@ -58,7 +58,7 @@ fn rule_06_only_its_own_dataset_is_destroyed() {
     );
 }
 
-/// Another pool may take the name of this one before the zvol is destroyed.
+/// The pool could be replaced by another one with the same name before the zvol is destroyed.
 #[test]
 fn rule_06_a_zvol_is_destroyed_by_its_guid() {
     let (name, found) = ("tank/csi/block/v", dataset());

@@ -1,4 +1,4 @@
-//! Volumes with keys of their own.
+//! Tests of the plans for volumes that have their own encryption key.
 
 use zvolt_kernel::zfs::{self, SnapshotAndClones};
 
@@ -55,7 +55,7 @@ fn a_key_that_is_not_loaded_is_loaded_before_anything_else() {
 }
 
 #[test]
-fn a_key_of_one_volume_is_deleted_after_its_data_and_no_other_key_ever() {
+fn a_per_volume_key_is_deleted_after_the_data_and_shared_keys_are_kept() {
     let steps_of = |key: &str, found: Option<Dataset>| {
         let volume = deleting(encrypted(ready(&[], &[]), key));
         run(&volume, &seen(None, Some(storage(found)))).1
@@ -63,7 +63,7 @@ fn a_key_of_one_volume_is_deleted_after_its_data_and_no_other_key_ever() {
     let all = ["key.note", "zfs.destroy", "key.shred", "store.finalize"];
     assert_eq!(steps_of(KEY, Some(dataset())), all);
     assert_eq!(steps_of("kv/zvolt/v-0a", Some(dataset())), all);
-    // The agent was killed between the two.
+    // The agent was killed between destroying the dataset and deleting the key.
     assert_eq!(steps_of(KEY, None), all[2..]);
     for shared in ["transit/team", "file/2026"] {
         assert_eq!(
@@ -79,7 +79,7 @@ fn a_key_of_one_volume_is_deleted_after_its_data_and_no_other_key_ever() {
     );
 }
 
-/// The root of a replica may have no `keylocation`, and so a clone of it that was promoted does not name the key.
+/// A replica's encryption root may have no `keylocation`. A promoted clone of it then uses the key without naming it.
 #[test]
 fn rule_15_a_key_stays_for_an_encryption_root_that_zvolt_has_not_made() {
     let volume = deleting(encrypted(ready(&[], &[]), KEY));
@@ -93,7 +93,7 @@ fn rule_15_a_key_stays_for_an_encryption_root_that_zvolt_has_not_made() {
     assert_eq!(*proof, Proof::ForeignRoot("tank/mine".into()));
 }
 
-/// ZFS refuses to rename it otherwise.
+/// ZFS refuses to rename a clone that uses its origin's key.
 #[test]
 fn a_deleted_clone_that_is_kept_for_its_snapshots_gets_the_key_of_its_origin() {
     let kept = |root: &str, origin: Option<&str>| {

@@ -1,4 +1,4 @@
-//! Which hosts are admitted and fenced, and what is exported.
+//! Tests of the plans that admit and fence nodes, and that build exports.
 
 use super::*;
 use crate::agent::export::nvme::namespaces::{BackingDevice, ObservedExport};
@@ -85,7 +85,7 @@ fn rule_04_a_fence_needs_no_pool() {
     away.pool = None;
     let now = seen(Some(exported(&["node0"])), Some(away));
     assert_eq!(run(&volume, &now).0, "agent.fence");
-    // Nor is a fence stopped by a pool that cannot give a namespace ID for another host.
+    // The fence also proceeds if the pool cannot allocate a namespace ID for another node.
     let mut now = seen(Some(exported(&["node0"])), None);
     now.export.admission_failure = Some(Failure::kernel("no number"));
     assert_eq!(run(&ready(&["node1"], &["node0"]), &now).0, "agent.fence");
@@ -188,7 +188,7 @@ fn a_port_without_its_address_delays_nothing() {
     now.export.ports = vec![2];
     let (_, steps) = run(&volume, &now);
     assert_eq!(steps.iter().filter(|s| **s == "nvmet.link").count(), 1);
-    // A port that is linked stays linked when its address goes.
+    // A linked port stays linked when its address is removed.
     let mut now = seen(Some(exported(&["node0"])), None);
     now.export.ports = vec![1];
     assert_eq!(plan(&volume, &now, &site()), Ok(Plan::Nothing));

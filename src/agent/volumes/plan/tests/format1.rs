@@ -1,4 +1,4 @@
-//! Volumes whose status and export have format 1 are still served, and can be fenced and removed.
+//! Tests that volumes whose status and export use the old format 1 are still served, and can be fenced and removed.
 
 use serde_json::json;
 
@@ -114,7 +114,7 @@ fn rule_04_a_node_is_fenced_while_others_keep_the_shared_namespace() {
     );
 }
 
-/// Format 1 also exported volumes that no host had.
+/// Format 1 also exported volumes to which no node was admitted.
 #[test]
 fn an_export_without_hosts_is_removed() {
     let now = seen(Some(own_subsystem(&[])), None);

@@ -1,4 +1,4 @@
-//! What is done to a zvol that zvolt has not made.
+//! Tests of the plans for imported zvols.
 
 use super::*;
 use crate::agent::volumes::plan::changes;
@@ -13,7 +13,7 @@ fn imported(mapped: &[&str], published: &[&str]) -> Volume {
 }
 
 #[test]
-fn an_import_grows_only_when_somebody_asks_and_after_a_look_at_its_end() {
+fn an_import_grows_only_on_request_and_after_its_end_is_checked() {
     let planned = |volume: &Volume| {
         let steps = changes::steps(volume, &dataset()).unwrap();
         steps.iter().map(|step| step.name()).collect::<Vec<_>>()

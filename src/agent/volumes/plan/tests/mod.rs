@@ -1,4 +1,4 @@
-//! What the agent plans for one observed state, rule by rule.
+//! Tests of the volume planner, and the helpers that they share. Each test checks the plan for a given observed state.
 
 mod changes;
 mod creation;
@@ -49,7 +49,7 @@ const ADMISSION: [&str; 7] = [
     "store.status",
 ];
 
-/// Plans as if the dataset had the record of the volume already. The tests in [`record`] are about those that have not.
+/// Plans as if the dataset's record of the volume were up to date. The tests in [`record`] cover missing and outdated records.
 fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Result<Plan, Failure> {
     let mut seen = seen.clone();
     let dataset = seen.storage.as_mut().and_then(|s| s.dataset.as_mut());
@@ -115,7 +115,7 @@ fn admission(node: &str) -> NamespaceAdmission {
     }
 }
 
-/// The subsystem of an admission, as the target has it.
+/// The subsystem of an admission, as it is observed on the target.
 fn subsystem(admission: &NamespaceAdmission) -> ObservedSubsystem {
     ObservedSubsystem {
         nqn: admission.target_nqn.clone(),
@@ -157,7 +157,7 @@ fn target_with(subsystems: Vec<ObservedSubsystem>) -> ObservedExport {
     observed
 }
 
-/// The same target, with these nodes about to be admitted.
+/// Adds pending admissions for these nodes to an observed target.
 fn admitting(mut observed: ObservedExport, nodes: &[&str]) -> ObservedExport {
     observed.pending = nodes.iter().map(|node| admission(node)).collect();
     observed

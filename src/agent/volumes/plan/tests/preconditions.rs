@@ -1,4 +1,4 @@
-//! When a volume is refused because of its spec, its pool or its dataset, and how it recovers.
+//! Tests that a volume with a bad spec, pool or dataset is rejected, and that it recovers.
 
 use super::*;
 

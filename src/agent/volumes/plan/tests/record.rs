@@ -1,4 +1,4 @@
-//! What a Volume says is recorded on its dataset.
+//! Tests that a Volume's spec is recorded on its dataset.
 
 use super::*;
 use crate::agent::volumes::plan::record::{self, Record};

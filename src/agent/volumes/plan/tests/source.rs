@@ -1,4 +1,4 @@
-//! Volumes that are made from a snapshot or another volume.
+//! Tests of the plans for volumes that are cloned from a snapshot or another volume.
 
 use zvolt_kernel::zfs::{self, CloneSpec};
 
@@ -190,7 +190,7 @@ fn a_raw_volume_can_be_made_from_a_filesystem_but_not_the_reverse() {
 }
 
 #[test]
-fn a_missing_source_is_a_lasting_failure() {
+fn a_missing_source_is_a_permanent_failure() {
     let volume = of_snapshot(2 << 30);
     let refused = |change: fn(&mut Snapshot), found: Option<zfs::Snapshot>| {
         let mut it = object();
