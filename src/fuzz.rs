@@ -1,7 +1,7 @@
-//! What the fuzzer calls (`tests/fuzz/README.md`): a function for each kind of data that others write. It gives the input to the
-//! function that the driver calls, and panics if the result is wrong. `zvolt_kernel::fuzz` has those for the kernel's data.
+//! The fuzz targets (`tests/fuzz/README.md`), one for each kind of external input. Each passes its input to the code that the driver uses,
+//! and panics if the result is wrong. The targets for data from the kernel are in `zvolt_kernel::fuzz`.
 //!
-//! Only builds with debug assertions have this module, and those of the fuzzer are such.
+//! This module is only compiled with debug assertions, which the fuzzer's builds enable.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -44,7 +44,7 @@ pub const TARGETS: [Target; 7] = [
     ("objects", objects),
 ];
 
-/// Any text as a name, an identifier or a short value.
+/// Treats arbitrary text as each kind of name, identifier and short value.
 pub fn names(data: &[u8]) {
     let text: &str = &String::from_utf8_lossy(data);
     let handle = names::handle_of(text);
@@ -84,7 +84,7 @@ pub fn names(data: &[u8]) {
     assert!(quote(text).chars().count() < 1024);
 }
 
-/// The names that are made of a node's ID and a volume's handle.
+/// Checks the names that are derived from a node ID and a volume handle.
 fn node_names(node: &str, handle: &str) {
     let (label, host) = (names::node_label(node), names::host_nqn(node));
     assert!(names::is_node_label(&label), "{label}");
@@ -111,7 +111,7 @@ fn print_and_parse<T: FromStr<Err: Debug> + Display + Debug + PartialEq>(text: &
     }
 }
 
-/// The JSON of an object in a store, of whichever kind.
+/// Parses the input as the JSON of each kind of stored object, and runs the code that uses the object.
 pub fn objects(data: &[u8]) {
     if let Some(volume) = read::<Volume>(data) {
         let (admissions, local) = (volume.admissions(), volume.local_admission());
@@ -136,7 +136,7 @@ pub fn objects(data: &[u8]) {
     read::<Pool>(data);
 }
 
-/// The JSON of an agent's Lease, with its report of connections.
+/// Parses the input as the JSON of an agent's Lease, which carries its report of connections.
 pub fn lease(data: &[u8]) {
     let lease: Value = serde_json::from_slice(data).unwrap_or_default();
     let findings = connections::Findings {
@@ -149,7 +149,7 @@ pub fn lease(data: &[u8]) {
     assert!(connections::silences_in(&again).is_none_or(|read| read == findings.silences));
 }
 
-/// Reads an object, which must stay the same in a file and in the API.
+/// Parses an object, and checks that it survives a round trip through JSON text (for files) and a JSON value (for the API).
 fn read<T: Object>(data: &[u8]) -> Option<T> {
     let object: T = serde_json::from_slice(data).ok()?;
     let text = serde_json::to_vec(&object).expect("an object that was read");

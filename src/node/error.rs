@@ -1,4 +1,4 @@
-//! The errors that node calls have in common.
+//! Error conversions and constructors that the node calls share.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Kubelet's directories: which pod and volume a path belongs to, and what kubelet has saved about the volume next to it.
+//! Parses kubelet's directories, to find which pod and volume a path belongs to and what kubelet has saved about that volume.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -8,8 +8,7 @@ use zvolt_kernel::SysError;
 
 use crate::model::DRIVER_NAME;
 
-/// Where kubelet keeps the logs of containers. The names of these directories are the only place on the machine that has
-/// the pods' names.
+/// Where kubelet keeps container logs. The names of its subdirectories are our only local source of pod names.
 const POD_LOGS: &str = "/var/log/pods";
 /// The file in which kubelet saves the driver and the handle of a volume, next to the volume's mount point
 /// (`pkg/volume/csi/csi_util.go`).
@@ -47,7 +46,7 @@ impl std::fmt::Display for Pod {
     }
 }
 
-/// What the names in a path below kubelet's directory say.
+/// The parts of a path below kubelet's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KubeletPath<'a> {
     pub(super) role: Role,
@@ -123,8 +122,7 @@ pub(super) fn remove_volume_data(path: &Path) -> Result<(), SysError> {
     }
 }
 
-/// The paths that kubelet has for CSI volumes, whether or not anything is mounted on them. The cost grows with the number
-/// of pods.
+/// Lists kubelet's paths for CSI volumes, whether or not anything is mounted on them. The cost grows with the number of pods.
 ///
 /// Symbolic links to the kubelet directory are resolved, so that the paths compare equal to those in the mount table.
 pub(super) fn csi_paths(kubelet_dir: &Path) -> Vec<PathBuf> {
@@ -164,14 +162,14 @@ pub(super) fn pod_names() -> HashMap<String, String> {
     names.collect()
 }
 
-/// What is in a directory; nothing if it cannot be read.
+/// The entries of a directory. Empty if it cannot be read.
 fn entries(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten();
     entries.flatten().map(|entry| entry.path())
 }
 
-/// The UID of the pod that a control group belongs to, from `…/kubepods-burstable-pod<uid>.slice/…`, where systemd needs `_`
-/// in place of `-`, or from `…/pod<uid>/…`.
+/// Extracts the pod's UID from a cgroup path. The path is either `…/pod<uid>/…` or, with systemd, `…/kubepods-burstable-pod<uid>.slice/…`,
+/// where the UID has `_` in place of `-`.
 pub(super) fn pod_of_cgroup(cgroup: &str) -> Option<String> {
     cgroup.split('/').find_map(|part| {
         let (_, uid) = part.trim_end_matches(".slice").rsplit_once("pod")?;
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_volume_data_of_this_driver_counts() {
+    fn volume_data_of_other_drivers_is_ignored() {
         let kubelet = tempfile::tempdir().unwrap();
         let put = |pod: &str, driver: &str| {
             let volume = kubelet
@@ -276,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_control_group_names_its_pod() {
+    fn the_pod_uid_is_parsed_from_its_cgroup() {
         let uid = "6f2a4c1e-0000-4000-8000-000000000001";
         let escaped = uid.replace('-', "_");
         for group in [
@@ -291,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_of_a_pods_logs_has_its_name() {
+    fn the_pod_name_is_parsed_from_its_log_directory() {
         let expected = ("1-2".to_owned(), "default/web-0".to_owned());
         assert_eq!(pod_name("default_web-0_1-2"), Some(expected));
         assert_eq!(pod_name("lost+found"), None);

@@ -5,7 +5,7 @@
 //!
 //! The calls:
 //!
-//! - `attach/`: stage and publish, with one folder each for NVMe, local zvols and NFS.
+//! - `attach/`: stage and publish, with one directory each for NVMe, local zvols and NFS.
 //! - `detach/`: unpublish and unstage. These have no publish context, and undo whatever they find.
 //! - `expand/`: grows a filesystem to the size of its device.
 //! - `write_back.rs` and `release.rs`: what direct attach adds to unpublish and unstage.
@@ -18,7 +18,7 @@
 //! - `paths/`: resolves the paths of a call, and mounts on them.
 //! - `kubelet.rs`: the layout of kubelet's directories.
 //!
-//! `pod_wait/` adds up how long a pod has waited for a volume. `tests/` has the tests of all plans.
+//! `pod_wait/` breaks down how long a pod waited for a volume. `tests/` contains the tests of all plans.
 
 mod attach;
 mod config;
@@ -80,9 +80,9 @@ pub struct Node {
     /// Devices with a flush that has not returned yet.
     flushes: Locks,
     write_backs: write_back::WriteBacks,
-    /// The portals of storage hosts whose portals are all used.
+    /// The portals that are used for multipath. Each is added as a path to the connected subsystems that it lists.
     path_portals: Mutex<BTreeSet<SocketAddr>>,
-    /// NFS clients are made one after the other.
+    /// Serializes the creation of NFS clients.
     new_clients: Turns,
     journal: Journal,
 }

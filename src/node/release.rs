@@ -1,5 +1,5 @@
-//! Lets go of a volume before its admission ends (direct attach). The kernel decides whether that is possible: kubelet may have
-//! removed the pod long before it unmounts, and after a restart it may never call NodeUnstageVolume.
+//! Releases a volume before its admission ends (direct attach). We use the kernel's state to decide whether that is safe, because kubelet
+//! is no guide: it may remove the pod long before it unmounts, and after a restart it may never call NodeUnstageVolume.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -15,14 +15,15 @@ use crate::ops::locks::Held;
 /// What a release does with a staging mount that no pod uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StagingMount {
-    /// It fails, and leaves the mount to kubelet.
+    /// Fail the release, and leave the mount for kubelet to remove.
     Keep,
-    /// It unmounts it.
+    /// Unmount it.
     Remove,
 }
 
 impl Node {
-    /// Succeeds when nothing of the volume is mounted or held, and all its data is written. A fence then loses nothing.
+    /// Succeeds once the volume is neither mounted nor held open, and all its data is written. The node can then be
+    /// fenced without data loss.
     pub fn release(
         &self,
         volume: &str,
@@ -41,14 +42,15 @@ impl Node {
                 path.display()
             )));
         }
-        // Else each attempt would leave another thread behind while the storage host is away.
+        // Stop if an earlier flush is still running. Otherwise every attempt would leave another blocked thread while the
+        // storage host is unreachable.
         if self
             .observer()
             .devices_of(volume)?
             .into_iter()
             .any(|device| self.flush_lock(device).is_none())
         {
-            // The flush would never end if the target refuses this node.
+            // Delete the controllers if the target refuses this node, because the flush would never finish.
             let observed = self.observer().for_unstage(volume, None)?;
             if observed.is_cut_off() {
                 refused::delete_controllers(self, observed.all_controllers())?;
@@ -57,20 +59,20 @@ impl Node {
                 "volume {volume} still has data that the storage host has not accepted"
             )));
         }
-        // Where kubelet's directory is mounted at several places, the others have copies, which go with this one.
+        // Unmount the path below our kubelet directory. Any other staging mounts are propagated copies, which disappear with it.
         let mut ours = mounts.iter();
         let staging = ours.find(|path| self.paths.kubelet_dir.below(path).is_some());
         let path = staging.cloned().unwrap_or_else(|| self.no_staging_path());
         self.unstage_as("node.release", volume, &path, deadline)?;
         match mounts.is_empty() {
             true => Ok(()),
-            // A mount of a local zvol that is left would not have made the unstage fail.
+            // Check again that no mount is left. For a local zvol, the unstage succeeds even if one is.
             false => self.release(volume, StagingMount::Keep, deadline),
         }
     }
 
-    /// Whether the volume is staged or published on this path. Nothing is mounted on the staging path of a raw volume, so that counts
-    /// as staged while a pod has it.
+    /// Whether the volume is staged or published on this path. A raw volume has no mount on its staging path, so we consider it staged
+    /// while it is published to a pod.
     pub fn has_volume_at(&self, volume: &str, path: &Path) -> Result<bool, Error> {
         if kubelet::parse_path(path).role == Role::RawStaging {
             return Ok(!self.mounts_of(volume)?.is_empty());
@@ -84,7 +86,7 @@ impl Node {
             .is_some_and(|m| m.of_volume(volume).is_some()))
     }
 
-    /// The lock that a flush of the device holds; `None` while another one runs.
+    /// Takes the lock that is held while the device is flushed. Returns `None` if a flush is already running.
     pub(super) fn flush_lock(&self, device: DevId) -> Option<Held> {
         self.flushes
             .take(&format!("{}:{}", device.major, device.minor))

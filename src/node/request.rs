@@ -8,7 +8,7 @@ use crate::model::access::AccessMode;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::Target;
 
-/// A NodeStageVolume request. A call has the publish context of any kind of volume as `T`, and each way to attach gets its own.
+/// A NodeStageVolume request. `T` is the publish context: `Published` when the call arrives, then the type for its kind of volume.
 #[derive(Debug, Clone)]
 pub struct StageRequest<T = Target> {
     /// Volume handle.
@@ -21,12 +21,12 @@ pub struct StageRequest<T = Target> {
     pub access: Access,
     /// The caller's mount options without `ro` and `rw`.
     pub mount_flags: Vec<String>,
-    /// The secret that the target names, if the caller has it. It is only needed to connect.
+    /// The node secret that the publish context refers to, if the caller passed it. It is only needed to connect.
     pub secret: Option<NodeSecret>,
 }
 
 impl<T> StageRequest<T> {
-    /// The same request with another form of its publish context.
+    /// A copy of the request with `target` as its publish context.
     pub(super) fn with_target<U>(&self, target: U) -> StageRequest<U> {
         StageRequest {
             volume: self.volume.clone(),
@@ -42,7 +42,7 @@ impl<T> StageRequest<T> {
 /// A NodePublishVolume request.
 #[derive(Debug, Clone)]
 pub struct PublishRequest<T = Target> {
-    /// The stage request that belongs to it. It is repeated when the staged mount has become unusable.
+    /// The matching stage request. It is used to stage the volume again if the staged mount has become unusable.
     pub stage: StageRequest<T>,
     /// The pod's path.
     pub target_path: PathBuf,
@@ -53,7 +53,7 @@ pub struct PublishRequest<T = Target> {
 }
 
 impl<T> PublishRequest<T> {
-    /// The same request with another form of its publish context.
+    /// A copy of the request with `target` as its publish context.
     pub(super) fn with_target<U>(&self, target: U) -> PublishRequest<U> {
         PublishRequest {
             stage: self.stage.with_target(target),
@@ -71,7 +71,7 @@ pub struct ExpandRequest {
     pub volume: String,
     /// Where the volume is published or staged.
     pub path: PathBuf,
-    /// Where the volume is staged, if the caller says so.
+    /// Where the volume is staged, if the caller passed that path.
     pub staging_path: Option<PathBuf>,
     /// The smallest acceptable size in bytes; 0 accepts whatever size the device has.
     pub required_bytes: u64,

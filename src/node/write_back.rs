@@ -1,7 +1,7 @@
 //! Writes a pod's data to the storage host before the pod's mount is removed (direct attach).
 //!
-//! Kubernetes removes a pod's object after NodeUnpublishVolume, and does not wait for the unstage. `kubectl drain` then takes the node
-//! for empty, and it may be switched off. Without the attach step, nothing else says that it still has data to write.
+//! Kubernetes deletes the Pod object after NodeUnpublishVolume, without waiting for the unstage. `kubectl drain` then considers the node
+//! empty, and someone may power it off. With direct attach there is no VolumeAttachment to show that it still has data to write.
 
 use std::collections::HashMap;
 use std::net::TcpStream;
@@ -24,19 +24,19 @@ use crate::ops::bounded::Background;
 
 /// How long one call waits for the data.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a storage host has to be unreachable to count as an outage. An NVMe connection is also down for a moment whenever a request
-/// times out.
+/// How long a storage host must be unreachable before we treat it as an outage. An NVMe connection also drops briefly
+/// whenever a request times out.
 const OUTAGE: Duration = Duration::from_secs(10);
 /// The pause between two attempts to reach an NFS server.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The writes that outlasted a call, by the pod's path. The next call waits for the same write. A new one would include what other pods
-/// of the volume have written since, and might never end in time.
+/// The flushes that did not finish within their call, by the pod's path. The next call waits for the same flush. A new flush would also
+/// include what the volume's other pods have written since, and might never finish in time.
 pub(super) type WriteBacks = Mutex<HashMap<PathBuf, Background<()>>>;
 
 impl Node {
-    /// Writes what the page cache has of the volume at a pod's path. `Unavailable` while that goes on. Succeeds without it while the
-    /// storage host is unreachable, so that pods can be deleted during an outage.
+    /// Flushes the dirty pages of the volume at a pod's path. Returns `Unavailable` while the flush is still running. If the storage host
+    /// is unreachable, succeeds without flushing, so that pods can be deleted during an outage.
     pub fn write_back(&self, volume: &str, path: &Path, deadline: Instant) -> Result<(), Error> {
         self.run_operation("node.write-back", volume, deadline, |timeline| {
             let unfinished = self.write_backs.locked().remove(path);
@@ -50,7 +50,7 @@ impl Node {
             let Some(found) = mounted.of_volume(volume) else {
                 return Ok(());
             };
-            // No fence cuts a storage host off from its own zvols. Readers have nothing to write.
+            // No flush is needed for a local zvol, from which no fence can cut off its own host, or for a read-only connection.
             if matches!(found.attachment, Attachment::Zvol { .. })
                 || found.controllers().iter().any(is_for_readers)
             {
@@ -62,7 +62,7 @@ impl Node {
             }
             let write = match unfinished {
                 Some(write) => write,
-                // Without a connection, its thread could not be ended, and would keep the driver from restarting.
+                // Do not start a flush without a connection. Its thread could not be killed, and would keep the driver from restarting.
                 None if !found.is_live() && !self.is_live_now(found.controllers())? => {
                     return Err(call_again(volume));
                 }
@@ -83,8 +83,8 @@ impl Node {
         })
     }
 
-    /// Whether an NVMe connection that is down stays so for [`OUTAGE`]. One call watches it for the whole time, because two calls that
-    /// each find it down may have hit two short drops.
+    /// Whether an NVMe connection that is down stays down for [`OUTAGE`]. A single call watches it the whole time, because two calls that
+    /// each find it down may have seen two separate short drops.
     fn stays_down(
         &self,
         controllers: &[nvme::Controller],
@@ -95,7 +95,7 @@ impl Node {
         };
         let first_attempt = Duration::from_secs(self.config.reconnect_delay.into());
         let end = Instant::now() + first_attempt + OUTAGE;
-        // A call that has no time left for this must not take that for an outage.
+        // If the deadline leaves too little time to check, assume that there is no outage.
         if deadline < end {
             return Ok(false);
         }
@@ -125,11 +125,11 @@ impl Node {
             return Ok(false);
         };
         let end = Instant::now() + OUTAGE;
-        // A call that has no time left for this must not take that for an outage.
+        // If the deadline leaves too little time to check, assume that there is no outage.
         if deadline < end {
             return Ok(true);
         }
-        // A server that restarts, or a link that flaps, makes an attempt fail at once.
+        // Keep trying, because an attempt fails immediately while the server restarts or a link flaps.
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             if TcpStream::connect_timeout(&(server, nfsd::PORT).into(), left).is_ok() {
                 return Ok(true);
@@ -139,7 +139,7 @@ impl Node {
         Ok(false)
     }
 
-    /// A write that fails counts as finished: the kernel does not try it again.
+    /// Starts the flush on a background thread. A failed flush is logged and treated as finished, because the kernel does not retry it.
     fn start_write(
         &self,
         volume: &str,
@@ -159,7 +159,7 @@ impl Node {
             }
             _ => return Background::start("write-back", || ()),
         };
-        // A release does not begin while this is held. The write of another pod may have it already.
+        // Hold the flush lock, so that no release starts meanwhile. Go on without it if another pod's flush already holds it.
         let (lock, volume) = (self.flush_lock(id), volume.to_owned());
         Background::start("write-back", move || {
             let _lock = lock;

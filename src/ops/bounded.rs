@@ -17,7 +17,7 @@ pub fn bounded<T: Send + 'static>(
     Background::start(name, work)?.wait(deadline)
 }
 
-/// Work on a thread of its own, for which several calls can wait in turn.
+/// Work that runs on its own thread. If one call times out waiting for it, a later call can continue the wait.
 #[derive(Debug)]
 pub struct Background<T> {
     name: String,
@@ -39,7 +39,8 @@ impl<T: Send + 'static> Background<T> {
         Ok(Self { name, answered })
     }
 
-    /// The result of the work; `None` if the deadline passes first. There is one result: do not wait again after it.
+    /// Waits for the result. Returns `None` if the deadline passes first. The result is delivered only once, so do not
+    /// wait again after that.
     pub fn wait(&self, deadline: Instant) -> Result<Option<T>, SysError> {
         match self
             .answered

@@ -9,8 +9,8 @@ use crate::ops::Locked as _;
 #[derive(Debug, Clone, Default)]
 pub struct Locks(Arc<Mutex<HashSet<String>>>);
 
-/// Keeps a volume locked until it is dropped. The thread that does the work owns it, so that the volume stays locked until
-/// the kernel lets that thread finish, even if the client has given up on the call.
+/// A guard that keeps a volume locked until it is dropped. The worker thread owns it, so the volume stays locked while that thread is
+/// blocked in the kernel, even if the client has given up on the call.
 #[derive(Debug)]
 pub struct Held {
     locks: Locks,

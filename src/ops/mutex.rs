@@ -1,8 +1,8 @@
-//! Mutexes that stay usable after a panic. One call that fails must not take all later ones with it.
+//! Locks mutexes regardless of poisoning, so that one call that panics does not make all later calls fail.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex also after a thread has panicked with it.
+/// Locks a mutex even if a thread panicked while holding it.
 pub(crate) trait Locked<T> {
     fn locked(&self) -> MutexGuard<'_, T>;
 }

@@ -1,4 +1,4 @@
-//! Records name, start, duration and outcome of every step. It is always on, and keeps the last operations in a ring buffer.
+//! Records the name, start, duration and outcome of every step. Recording is always on. A ring buffer keeps the most recent operations.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -30,10 +30,10 @@ pub struct Operation {
     pub error: Option<String>,
     /// The steps, in the order in which they ran.
     pub steps: Vec<StepRecord>,
-    /// Only in the wait of a pod: the pod, as `namespace/name`.
+    /// For `pod.wait` only: the pod, as `namespace/name`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
-    /// Only in the wait of a pod: where it begins, at the pod's `binding`, or when kubelet made its `directory`.
+    /// For `pod.wait` only: the event that starts the wait. Either the pod's `binding`, or kubelet creating its `directory`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
@@ -200,11 +200,12 @@ impl Journal {
             ring.pop_front();
         }
         ring.push_back(operation);
-        // The ring is still locked, so that readers see both change together.
+        // Update the counter while the ring is still locked, so that readers see both change together.
         self.ended.send_modify(|ended| *ended += 1);
     }
 
-    /// The operations that ended after the first `after` ones and are still kept, oldest first, and how many have ended in all.
+    /// Skips the first `after` operations that ever ended, and returns the later ones that are still in the ring, oldest first. Also
+    /// returns the total number of ended operations, which is the `after` for the next call.
     pub fn since(&self, after: u64) -> (Vec<Operation>, u64) {
         let ring = self.ring.locked();
         let ended = *self.ended.borrow();
@@ -213,7 +214,7 @@ impl Journal {
         (ring.iter().skip(known).cloned().collect(), ended)
     }
 
-    /// The moment until which operations that have ended may have been dropped, in nanoseconds since the Unix epoch; 0 if none was.
+    /// Operations that ended before this time (nanoseconds since the Unix epoch) may have been dropped. Returns 0 until the ring is full.
     pub fn forgotten_until(&self) -> u64 {
         let ring = self.ring.locked();
         let oldest = ring.front().filter(|_| ring.len() == self.capacity);

@@ -48,8 +48,8 @@ impl Default for Totals {
 }
 
 impl Totals {
-    /// Reports these operations before they have run. Prometheus takes the first value of a new series for its start, so
-    /// it would not count the first run.
+    /// Exports these operations with a count of zero before they first run. Prometheus uses the first value of a new series as its
+    /// baseline, so it would otherwise miss the first run.
     pub fn start_at_zero(&self, operations: &[&'static str]) {
         for operation in operations {
             for outcome in [OK, FAILED] {

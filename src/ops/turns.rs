@@ -1,11 +1,11 @@
-//! Lets threads do something one after the other, without waiting for ever for one that hangs.
+//! A best-effort lock. Threads normally take turns, but a thread goes ahead anyway if the current holder takes too long.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 use crate::ops::Locked as _;
 
-/// Something that one thread should do at a time.
+/// Serializes threads, with a time limit on the wait.
 #[derive(Debug, Default)]
 pub struct Turns {
     is_taken: Mutex<bool>,
@@ -17,7 +17,7 @@ pub struct Turns {
 pub struct Turn<'a>(&'a Turns);
 
 impl Turns {
-    /// Waits for the turn of others to end, but only until `limit`.
+    /// Waits for the current turn to end, then takes the turn. Once `limit` has passed, takes it even if another thread still holds it.
     pub fn take(&self, limit: Instant) -> Turn<'_> {
         let is_taken = self.is_taken.locked();
         let left = limit.saturating_duration_since(Instant::now());
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_turn_is_waited_for_but_not_for_ever() {
+    fn the_wait_for_a_turn_has_a_time_limit() {
         let turns = Turns::default();
         let first = turns.take(Instant::now());
         drop(turns.take(Instant::now() + Duration::from_millis(1)));

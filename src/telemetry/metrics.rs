@@ -1,4 +1,4 @@
-//! Metrics for Prometheus: GET /metrics answers in the OpenMetrics text format.
+//! Serves Prometheus metrics on `GET /metrics`, in the OpenMetrics text format.
 
 use std::fmt;
 use std::io;
@@ -27,7 +27,7 @@ const OPENMETRICS_TEXT: &str = "application/openmetrics-text; version=1.0.0; cha
 pub struct Metrics(Registry);
 
 impl Metrics {
-    /// The version of the program, and how long operations and their steps took.
+    /// Creates the metrics that every process has: the program's version, and the durations of operations and their steps.
     pub fn new(totals: &Totals) -> Self {
         let mut registry = Registry::with_prefix("zvolt");
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);

@@ -39,8 +39,8 @@ pub fn start_logging(format: Format) {
     };
 }
 
-/// The field `trace_id` for log lines about a volume. It has the same value in the logs and spans of controller, agent
-/// and node. Text logs do not get it: their readers go by the volume's handle.
+/// The `trace_id` field for log lines about a volume. It has the same value in the logs and spans of controller, agent and node. Returns
+/// `None` for text logs, because people search those by the volume handle.
 pub fn trace_id(volume: &str) -> Option<String> {
     let is_wanted = !volume.is_empty() && IS_JSON.load(Ordering::Relaxed);
     is_wanted.then(|| names::trace_id(volume).simple().to_string())

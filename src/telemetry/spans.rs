@@ -1,5 +1,5 @@
-//! Spans for an OpenTelemetry collector (OTLP over gRPC): one for each operation that has ended, and a child span for
-//! each of its steps. They are built from the journal in the background, so no call waits for them.
+//! Exports spans to an OpenTelemetry collector (OTLP over gRPC): one for each finished operation, with a child span for each of its steps.
+//! They are built from the journal in the background, so no call waits for them.
 //!
 //! All operations on a volume are one trace, whichever process ran them: the trace ID is derived from the volume's
 //! handle.
@@ -23,7 +23,7 @@ use crate::ops::{Journal, Operation};
 
 /// How long the collector may take to accept a connection, and to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before spans that the collector did not accept are sent again: nothing announces that it is back.
+/// The delay before we resend spans that the collector did not accept. We have to poll, because nothing tells us when it is back.
 const RETRY_PAUSE: Duration = Duration::from_secs(15);
 
 /// The process that ran the operations: an instance of the service `zvolt`, as OpenTelemetry calls it.
@@ -47,8 +47,8 @@ pub fn parse_collector(text: &str) -> Result<Endpoint, &'static str> {
     }
 }
 
-/// Sends the spans of each operation when it has ended; never returns. While the collector does not answer, the journal
-/// keeps the operations; those that it drops before the collector is back get no spans.
+/// Sends the spans of each operation once it has ended. Never returns. While the collector is down, operations wait in the journal. If the
+/// journal drops an operation before the collector is back, its spans are lost.
 pub async fn export(collector: Endpoint, journal: Journal, instance: ServiceInstance) {
     let mut client = TraceServiceClient::new(collector.connect_lazy());
     let (mut sent, mut is_failing) = (0, false);

@@ -1,7 +1,7 @@
 //! Finds the block device of a zvol, for the agent and for the node driver.
 //!
-//! udev's links below `/dev/zvol` may be late or point to another zvol, and the number in `zdN` changes with every
-//! import. So a device is only used after the kernel has named its dataset (`BLKZNAME`).
+//! udev's links below `/dev/zvol` may appear late or point to another zvol, and the number in `zdN` changes with every pool import. So we
+//! only use a device after asking the kernel for its dataset name (`BLKZNAME`).
 
 mod wait;
 
@@ -24,15 +24,15 @@ const PREFIX: &str = "zd";
 
 const PROC: &str = "/proc";
 
-/// The device of a zvol, kept open. Meanwhile no other zvol can get the same device. Others also open it faster: the
-/// first open of a zvol is expensive, and of two at once ZFS makes one sleep for 10 ms and more (`zvol_open`).
+/// An open zvol device. While it is open, its device number cannot be reused for another zvol. Further opens are also faster: the first
+/// open of a zvol is expensive, and if two happen at once, ZFS makes one sleep for 10 ms or more (`zvol_open`).
 #[derive(Debug)]
 pub struct Opened {
     /// The device node.
     pub device: PathBuf,
     /// The device number.
     pub id: DevId,
-    /// The dataset, as the driver names it.
+    /// The dataset name, as reported by the kernel.
     pub dataset: String,
     _file: File,
 }
@@ -49,7 +49,7 @@ pub fn open(device: &Path) -> Result<Opened, SysError> {
     })
 }
 
-/// Opens the zvol with this kernel name (`zd16`). Returns `None` if the device is no zvol or has gone.
+/// Opens the zvol with this kernel name (`zd16`). Returns `None` if the device is not a zvol or has disappeared.
 pub fn identify(dev: &Path, name: &str) -> Result<Option<Opened>, SysError> {
     if !name.starts_with(PREFIX) {
         return Ok(None);
@@ -65,8 +65,8 @@ pub fn identify(dev: &Path, name: &str) -> Result<Option<Opened>, SysError> {
     }
 }
 
-/// Fails if one of the pools that `is_needed` selects is suspended: the first open of one of its zvols can hang, and holds
-/// a lock that all pools and `zpool clear` need.
+/// Fails if a pool that `is_needed` selects is suspended. The first open of a zvol in such a pool can hang while holding a lock that all
+/// other pools and `zpool clear` need.
 fn refuse_suspended(proc: &Path, is_needed: impl Fn(&str) -> bool) -> Result<(), SysError> {
     let suspended = zfs::suspended_pools(proc)?;
     match suspended.iter().find(|pool| is_needed(pool.as_str())) {
@@ -96,18 +96,17 @@ pub struct Zvols {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Kernel names by dataset, and by the handle of the dataset's volume, as they were last. Each is checked again
-    /// before use.
+    /// The last known kernel name of each zvol, keyed both by dataset and by volume handle. An entry is verified before it is used.
     devices: HashMap<String, String>,
     /// Datasets whose devices somebody waits for.
     awaited: HashSet<String>,
-    /// Datasets that were looked for while their pool was not imported.
+    /// Datasets that were looked up while their pool was not imported.
     missing: HashSet<String>,
 }
 
 impl Zvols {
-    /// The device of `dataset`, if it exists. Fails when that is not known, because a device that cannot be asked may
-    /// be the one. Without a link, this may open every zvol, and then blocks while the pool of any of them hangs.
+    /// Finds the device of `dataset`, if it exists. Fails if there is no match but some device could not be identified, because that may be
+    /// the one we want. Without a udev link, this may open every zvol, and then blocks if any of their pools hangs.
     pub fn find(&self, dataset: &str) -> Result<Option<Opened>, SysError> {
         if let Ok(Some(zvol)) = self.find_known(dataset) {
             return Ok(Some(zvol));
@@ -115,8 +114,8 @@ impl Zvols {
         self.find_among(self.list()?, |found| found == dataset)
     }
 
-    /// The kernel names of all zvols, to open them one after the other. Those that are already known come last, so that
-    /// several scans together open each device about once. Fails while a pool is suspended.
+    /// Lists the kernel names of all zvols, in the order in which a scan should open them. Known devices come last, so that repeated scans
+    /// open each device only about once in total. Fails while any pool is suspended.
     fn list(&self) -> Result<Vec<String>, SysError> {
         refuse_suspended(Path::new(PROC), |_| true)?;
         let mut names = block::list(&self.sys, PREFIX)?;
@@ -125,22 +124,22 @@ impl Zvols {
         Ok(names)
     }
 
-    /// The device of `dataset`, if it is where it was last or where its link points. There is no scan: it would open
-    /// devices of other pools, and one of them might hang.
+    /// Finds the device of `dataset`, trying only its last known device and its udev link. It does not scan, because a scan would open the
+    /// zvols of other pools, and one of them might hang.
     pub fn find_known(&self, dataset: &str) -> Result<Option<Opened>, SysError> {
         let last = self.last_device(dataset);
         let names = last.into_iter().chain(self.linked_device(dataset));
         self.find_among(names, |found| found == dataset)
     }
 
-    /// The same. Fails while the zvol's pool is suspended.
+    /// Like `find_known`, but fails while the zvol's pool is suspended.
     pub fn find_unless_suspended(&self, dataset: &str) -> Result<Option<Opened>, SysError> {
         refuse_suspended_pool_of(dataset)?;
         self.find_known(dataset)
     }
 
-    /// The zvol of a volume, by its handle alone. Also without a scan: the cost grows only with the number of pools. Fails
-    /// while its pool is suspended.
+    /// Finds the zvol of a volume from its handle alone. It does not scan the devices, so the cost grows only with the number of pools. An
+    /// imported volume also needs a search of udev's links. Fails while the zvol's pool is suspended.
     pub fn find_by_handle(&self, handle: &str) -> Result<Option<Opened>, SysError> {
         let linked = match names::is_import_handle(handle) {
             true => self.linked_import(handle),
@@ -168,7 +167,7 @@ impl Zvols {
         self.is_linked(&dataset) || self.last_device(&dataset).is_some()
     }
 
-    /// The zvol of an import, which can be anywhere: this reads the names of all links.
+    /// Finds the dataset of an imported volume. It can be anywhere in any pool, so this walks all links below `/dev/zvol`.
     fn linked_import(&self, handle: &str) -> Option<String> {
         let root = self.dev.join("zvol");
         let mut folders = vec![root.clone()];
@@ -247,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_without_zvols_has_none() {
+    fn lookups_find_nothing_on_a_machine_without_zvols() {
         let root = tempfile::tempdir().unwrap();
         let zvols = Zvols::start(root.path(), root.path(), drop).unwrap();
         assert!(zvols.find_known("tank/csi/block/pvc-1").unwrap().is_none());

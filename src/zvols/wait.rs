@@ -1,8 +1,8 @@
 //! Waits for the devices of zvols that have yet to appear.
 //!
-//! A uevent names a device but not its zvol, so new devices have to be opened. This happens only while somebody waits
-//! for a zvol or misses one; otherwise they are left alone. An open may hang with its pool, so whoever reads uevents or
-//! waits for a zvol leaves it to a thread.
+//! A uevent gives the device name but not the dataset, so we have to open a new device to identify it. We only do that
+//! while some dataset is awaited or missing. An open hangs if the pool hangs, so it runs on a separate thread, never on
+//! the thread that reads uevents or waits for a zvol.
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
@@ -17,12 +17,12 @@ use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 use crate::ops::locks::Locks;
 
-/// How long a new device that hangs holds up the next one.
+/// How long we wait for the open of a new device before we move on to the next device.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Zvols {
-    /// Starts the thread that identifies new devices. `sys` and `dev` are `/sys` and `/dev`. `notify` is called with the
-    /// datasets of [`Self::notify_when_imported`] whose devices appear.
+    /// Starts the thread that identifies new devices. `sys` and `dev` are `/sys` and `/dev`. When the device appears for a dataset that was
+    /// passed to [`Self::notify_when_imported`], `notify` is called with that dataset.
     pub fn start(
         sys: &Path,
         dev: &Path,
@@ -98,7 +98,7 @@ impl Zvols {
         }
     }
 
-    /// Whether a new device may be one that somebody waits for or misses.
+    /// Whether any dataset is awaited or missing. If none is, new devices need not be identified.
     fn is_any_wanted(&self) -> bool {
         let state = self.state.locked();
         !(state.awaited.is_empty() && state.missing.is_empty())
@@ -111,7 +111,7 @@ impl Zvols {
             Ok(None) => Vec::new(),
             Err(error) => {
                 tracing::debug!(%error, "a new zvol could not be identified");
-                // It may be any of the missing ones.
+                // The device could be any of the missing zvols, so report them all.
                 self.state.locked().missing.drain().collect()
             }
         };
@@ -124,7 +124,7 @@ impl Zvols {
         self.state.locked().awaited.insert(dataset.to_owned());
     }
 
-    /// Takes [`Self::expect_device`] back.
+    /// Cancels [`Self::expect_device`].
     pub fn stop_expecting(&self, dataset: &str) {
         self.state.locked().awaited.remove(dataset);
     }
@@ -138,7 +138,7 @@ impl Zvols {
         }
         let queued = match is_expected {
             true => Ok(()),
-            // The device may be older than this wait, so that no uevent comes.
+            // The device may have appeared before this wait began, so no uevent will come. Check all devices.
             false => self.queue_all(),
         };
         let left = deadline.saturating_duration_since(Instant::now());
@@ -152,13 +152,13 @@ impl Zvols {
         }
     }
 
-    /// Asks for a notification when the device of `dataset` appears. To be called before its pool is looked up, so that
-    /// an import in between is not missed.
+    /// Asks for a notification when the device of `dataset` appears. Call this before checking whether its pool is imported, so that a pool
+    /// import in between is not missed.
     pub fn notify_when_imported(&self, dataset: &str) {
         self.state.locked().missing.insert(dataset.to_owned());
     }
 
-    /// Takes [`Self::notify_when_imported`] back: the pool is there.
+    /// Cancels [`Self::notify_when_imported`], once the pool turns out to be imported.
     pub fn stop_notifying(&self, dataset: &str) {
         self.state.locked().missing.remove(dataset);
     }
@@ -235,7 +235,7 @@ mod tests {
         let (sender, opened) = channel();
         let notify = move |dataset| drop(sender.send(dataset));
         let zvols = Zvols::start(root.path(), root.path(), notify).unwrap();
-        // The thread reports a missing zvol when it has tried to open a device that cannot be opened.
+        // If the thread fails to open a device, it reports every missing zvol. That shows us that it was the thread that tried the open.
         zvols.notify_when_imported("tank/csi/block/pvc-2");
         let found = zvols.wait_for(DATASET, Instant::now()).unwrap();
         assert!(found.is_none());

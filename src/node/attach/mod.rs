@@ -4,7 +4,7 @@
 //! - `zvol/`: a block volume of this machine, as the zvol itself.
 //! - `nfs/`: a filesystem volume, as an NFS mount.
 //!
-//! `block/` has what the first two share once they have a device: checking it, mounting it and publishing it.
+//! `block/` contains the code that the first two share once the device exists: verifying, mounting and publishing it.
 
 pub(super) mod block;
 pub(super) mod nfs;
@@ -23,9 +23,9 @@ use nfs::Nfs;
 use nvme::Nvme;
 use zvol::Zvol;
 
-/// One way to attach volumes. Each has its own type of step, so a step that it cannot run does not compile.
+/// One way to attach volumes. Each implementation has its own step type, so it cannot plan a step that it cannot run.
 pub(crate) trait Attach {
-    /// Its publish context.
+    /// The type of its publish context.
     type Target;
     /// What the plan of a stage needs to know.
     type Observed;
@@ -57,11 +57,11 @@ pub(crate) trait Attach {
         Self::run(stage, &Self::plan(stage.request, &observed)?, timeline)
     }
 
-    /// Gives the staged volume to a pod. This too observes, plans and runs.
+    /// Makes the staged volume available to a pod. Like `stage`, it observes, plans and runs the steps.
     fn publish(publish: &Publish<'_, Self::Target>, timeline: &mut Timeline) -> Result<(), Error>;
 }
 
-/// A stage whose path is resolved.
+/// A NodeStageVolume call, with its staging path resolved.
 pub(crate) struct Stage<'a, T = Target> {
     node: &'a Node,
     request: &'a StageRequest<T>,
@@ -84,7 +84,7 @@ impl<'a, T> Stage<'a, T> {
     }
 }
 
-/// A publish whose paths are resolved.
+/// A NodePublishVolume call, with its staging and target paths resolved.
 pub(crate) struct Publish<'a, T = Target> {
     node: &'a Node,
     request: &'a PublishRequest<T>,

@@ -1,4 +1,4 @@
-//! NodeUnpublishVolume and NodeUnstageVolume. They get no publish context, so one plan serves every kind of volume.
+//! NodeUnpublishVolume and NodeUnstageVolume. These calls carry no publish context, so the same plan handles every kind of volume.
 
 pub(super) mod plan;
 mod unstage;
@@ -48,7 +48,7 @@ impl Node {
         self.unstage_as("NodeUnstageVolume", volume, staging_path, deadline)
     }
 
-    /// A path below the kubelet directory that does not exist, for the unstage of a volume that is not mounted.
+    /// A dummy staging path below the kubelet directory, used to unstage a volume that is not mounted. It does not exist.
     pub(super) fn no_staging_path(&self) -> PathBuf {
         self.config.kubelet_dir.join("plugins/none/globalmount")
     }

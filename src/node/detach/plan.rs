@@ -55,7 +55,7 @@ pub(crate) fn unpublish(volume: &str, target: &PathState) -> Result<Vec<Unpublis
     }
 }
 
-/// What an unstage observes.
+/// The state from which an unstage is planned.
 #[derive(Debug)]
 pub(crate) struct UnstageState {
     pub(crate) staging: PathState,
@@ -63,13 +63,13 @@ pub(crate) struct UnstageState {
     pub(crate) staging_access: Access,
     /// The controllers that serve only this volume.
     pub(crate) controllers: Vec<nvme::Controller>,
-    /// Whether the volume is attached through a controller that stays.
+    /// Whether the volume is attached through a shared controller, which stays connected.
     pub(crate) is_pooled: bool,
-    /// The controllers that a raw volume shares with others. A mounted one has them in `staging`.
+    /// The controllers that a raw volume shares with other volumes. For a mounted volume, they are in `staging`.
     pub(crate) shared_controllers: Vec<nvme::Controller>,
     /// The volume's namespaces that are still open exclusively, although nothing is mounted on the staging path.
     pub(crate) busy_devices: Vec<String>,
-    /// Whether the NFS server has not taken all data of the volume yet, although nothing is mounted on the staging path.
+    /// Whether the volume still has data to write to its NFS server, although nothing is mounted on the staging path.
     pub(crate) is_share_busy: bool,
     /// Where a staged filesystem volume is still published. For a block volume, the step `CheckUnused` finds that out.
     pub(crate) share_used_at: Vec<PathBuf>,
@@ -87,7 +87,7 @@ impl UnstageState {
         }
     }
 
-    /// Whether none of these controllers reaches its target at the moment.
+    /// Whether the volume has controllers, but none of them is live.
     pub(crate) fn is_cut_off(&self) -> bool {
         let controllers = self.all_controllers();
         !controllers.is_empty() && !any_live(controllers)
@@ -158,7 +158,7 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
     if is_mounted {
         plan.push(UnstageStep::Unmount);
     }
-    // The target keeps the zvol open, so the close by the last local user does not write its dirty pages. If they were
+    // Flush explicitly: the NVMe target keeps the zvol open, so the last local close does not write back its dirty pages. If they were
     // written later, they would overwrite what another node has written in the meantime.
     if let Some((zvol, _)) = observed.zvol {
         plan.push(UnstageStep::FlushZvol(zvol));
@@ -177,8 +177,8 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
     Ok(plan)
 }
 
-/// Whether the mount is the volume's, or has lost its device. In that case nothing says which volume it was, but it lies on
-/// a path of this volume.
+/// Whether the mount belongs to the volume, or has lost its device. Without a device we cannot identify the volume, so we assume that the
+/// mount is ours, because it is on this volume's path.
 fn is_ours_or_gone(mounted: &MountedDevice, volume: &str) -> bool {
     mounted.source == Source::Gone || mounted.of_volume(volume).is_some()
 }

@@ -1,4 +1,4 @@
-//! Observes for an unstage, and runs its steps.
+//! NodeUnstageVolume. This file reads the current state and runs the steps that `plan` chooses.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -49,7 +49,7 @@ impl Node {
             if let (Err(RunError::Failed { step, .. }), Some(staging)) = (&outcome, &staging)
                 && *step == UnstageStep::CheckUnused.name()
             {
-                // The timeline has the error of a failed restore. The caller needs the reason why the unstage has failed.
+                // Ignore a failed restore, which the timeline records. The caller needs to know why the unstage failed.
                 let _ = timeline.step("mount.restore", || {
                     self.restore_staging_mount(staging, &observed)
                 });
@@ -58,8 +58,8 @@ impl Node {
         })
     }
 
-    /// Mounts the volume on the staging path again, by a bind of one of its remaining mounts. This is needed when an unstage
-    /// has removed the staging mount and then found the device still in use, so that the volume stays staged.
+    /// Puts the staging mount back, by bind-mounting one of the volume's remaining mounts. This keeps the volume staged when an unstage has
+    /// removed the staging mount and then finds the device still in use.
     fn restore_staging_mount(
         &self,
         staging: &MountPoint,
@@ -69,7 +69,7 @@ impl Node {
             return Ok(());
         };
         for path in whole_mounts(&self.config.roots.proc, mounted.dev)? {
-            // This is an error for a mount outside the kubelet directory, which does not belong to a pod.
+            // Skip mounts outside the kubelet directory, which fail to resolve. They do not belong to a pod.
             let Ok(Some(mount_point)) = self.paths.resolve_if_present(&path) else {
                 continue;
             };
@@ -86,7 +86,7 @@ impl Node {
 }
 
 impl Observer<'_> {
-    /// `staging` is `None` if the directory above the staging path does not exist.
+    /// Reads the state for an unstage. `staging` is `None` if the parent directory of the staging path does not exist.
     pub(crate) fn for_unstage(
         &self,
         volume: &str,
@@ -141,7 +141,7 @@ impl Observer<'_> {
     }
 }
 
-/// Makes the kernel accept writes to a zvol. One with the ZFS property `readonly` stays read-only.
+/// Clears the kernel's read-only flag on a zvol. A zvol with the ZFS property `readonly` stays read-only.
 fn allow_writes(node: &Node, zvol: DevId) -> Result<(), Error> {
     let roots = &node.config.roots;
     let found = block::node(&roots.sys, &roots.dev, zvol)?;
@@ -149,8 +149,8 @@ fn allow_writes(node: &Node, zvol: DevId) -> Result<(), Error> {
     Ok(())
 }
 
-/// Writes the dirty pages of a raw device, because no unmount does it. With a dead target this fails at the deadline, and
-/// the controller stays.
+/// Writes back the dirty pages of a raw volume, which has no unmount to do that. If the target is down, this fails at the deadline, and the
+/// controller is not deleted.
 fn flush_volume(node: &Node, volume: &str, deadline: Instant) -> Result<(), Error> {
     for block in node.devices.blocks(volume) {
         let roots = &node.config.roots;
@@ -171,7 +171,7 @@ fn flush_device(node: &Node, id: DevId, deadline: Instant) -> Result<(), Error> 
         block::flush(&device.open()?, &device.path)
     })?;
     match flushed {
-        // The device went with its last controller, so there is nothing left to write to.
+        // The device disappeared with its last controller, so there is nothing left to write to.
         Some(Err(error)) if matches!(error.errno, Errno::ENXIO | Errno::ENODEV) => Ok(()),
         Some(outcome) => Ok(outcome?),
         None => Err(Error::deadline_exceeded(format!(

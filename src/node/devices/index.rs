@@ -1,4 +1,4 @@
-//! The tables of the device index. They only remember what they are told, and read nothing.
+//! The lookup tables of the device index. They are plain data: the parent module reads sysfs and fills them.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,7 +8,7 @@ use zvolt_kernel::nvme;
 use super::Owner;
 use crate::model::subsystem::Subsystem;
 
-/// Which devices there are, by the keys that calls look them up by.
+/// The known namespaces and controllers, by each key that we look them up by.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) block_by_uuid: HashMap<Uuid, String>,
@@ -28,7 +28,7 @@ struct IndexKeys {
 }
 
 impl Index {
-    /// Adds a namespace of the subsystem `nqn`. Returns the UUID that the block device had before, if that was another one.
+    /// Adds a namespace of the subsystem `nqn`. If the block device had a different UUID before, returns the old UUID.
     pub(super) fn add_namespace(&mut self, namespace: &nvme::Namespace, nqn: &str) -> Option<Uuid> {
         let owner = Owner::of_namespace(namespace, nqn);
         let before = self.remove_block(&namespace.block);
@@ -64,8 +64,8 @@ impl Index {
         Some(uuid)
     }
 
-    /// Adds a controller. Returns the subsystem that it had before, if that was another one. A controller whose first connect
-    /// still runs has no NQN yet, and is added again once it has connected.
+    /// Adds a controller. If it was indexed under a different subsystem NQN, returns the old NQN. A controller has no NQN during its first
+    /// connect, and is added again once it has connected.
     pub(super) fn add_controller(&mut self, controller: &nvme::Controller) -> Option<String> {
         let nqn = &controller.subsystem_nqn;
         if self.nqn_by_controller.get(&controller.name) == Some(nqn) {

@@ -1,8 +1,8 @@
-//! An index of this machine's NVMe namespaces and controllers, kept current by uevents. Calls that wait for a device are
-//! woken when an event of it arrives.
+//! An index of this machine's NVMe namespaces and controllers, kept up to date by uevents. A call that waits for a device
+//! is notified of that device's events.
 //!
-//! sysfs is scanned once at start, and again after the uevent socket has overrun. Otherwise each event reads only the device
-//! that it names, so that no look-up grows with the number of volumes.
+//! We scan sysfs at startup, and again if the uevent socket overruns. Otherwise each event only rereads the device that it is about, so the
+//! cost of a lookup does not grow with the number of volumes.
 
 mod index;
 mod owner;
@@ -44,11 +44,11 @@ pub(super) struct Devices {
 }
 
 impl Devices {
-    /// Opens the uevent socket, scans once and starts the thread. Only controllers with the host NQN `host_nqn` are returned
-    /// later: others on this machine, such as the agent's own, are not ours to use or delete.
+    /// Opens the uevent socket, scans sysfs and starts the thread. Lookups only return controllers with the host NQN `host_nqn`. We must
+    /// not use or delete the other controllers on this machine, such as the agent's.
     pub(super) fn start(sys: &Path, dev: &Path, host_nqn: &str) -> Result<Arc<Self>, SysError> {
         let socket = UeventSocket::open()?;
-        let ignore_missing = drop; // Only the agent asks to be notified of them.
+        let ignore_missing = drop; // Only the agent needs to know when a missing zvol appears.
         let devices = Arc::new(Self {
             sys: sys.to_owned(),
             host_nqn: host_nqn.to_owned(),
@@ -86,7 +86,7 @@ impl Devices {
         blocks.flatten().cloned().collect()
     }
 
-    /// The block devices of its namespaces that are in a pooled subsystem.
+    /// The block devices of a volume's namespaces in pooled subsystems.
     pub(super) fn pooled_blocks(&self, volume: &str) -> BTreeSet<String> {
         let owner = Owner::Tag(names::tag(volume));
         let index = self.index.locked();
@@ -97,7 +97,7 @@ impl Devices {
             .unwrap_or_default()
     }
 
-    /// Our controllers of the volume's own subsystems, read from sysfs. A pooled volume has none.
+    /// Our controllers for the volume's per-volume subsystems, read from sysfs. A pooled volume has none.
     pub(super) fn per_volume_controllers(
         &self,
         volume: &str,
@@ -194,8 +194,8 @@ impl Devices {
         }
     }
 
-    /// Brings the index up to date. `must_scan` stays set while the scan after an overrun fails, so that the next event
-    /// repeats it.
+    /// Applies one uevent or overrun to the index. An overrun requires a full scan. If the scan fails, `must_scan` stays
+    /// set, so that the next event retries it.
     fn follow(&self, received: &Received, must_scan: &mut bool) {
         *must_scan |= *received == Received::Overrun;
         if *must_scan {
@@ -286,7 +286,7 @@ impl Devices {
             return Ok(Vec::new());
         };
         if controller.subsystem_nqn.is_empty() {
-            return Ok(Vec::new()); // It is not identified yet. Another event comes once it is.
+            return Ok(Vec::new()); // The controller has no NQN yet. Another uevent comes once it has one.
         }
         let before = self.index.locked().add_controller(&controller);
         Ok(before

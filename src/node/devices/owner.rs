@@ -1,4 +1,4 @@
-//! Which volume a device belongs to.
+//! Works out which volume a device belongs to.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::model::subsystem::Subsystem;
 pub(crate) enum Owner {
     /// The volume with this handle, which is part of the name of its zvol or of its per-volume subsystem.
     Handle(String),
-    /// The pooled volume whose handle has this tag. Its subsystem has many volumes, and the NGUID contains only the tag.
+    /// A pooled volume, identified by its tag (a hash of the handle). Its subsystem is shared, and the NGUID has room only for the tag.
     Tag(Tag),
 }
 
@@ -29,7 +29,7 @@ impl Owner {
         }
     }
 
-    /// Every owner that a device of this volume may have.
+    /// The two `Owner` values under which a device of this volume can be indexed.
     pub(crate) fn candidates(handle: &str) -> [Self; 2] {
         [
             Self::Handle(handle.to_owned()),
@@ -73,9 +73,9 @@ mod tests {
             nsid: 700,
         };
         let tagged = namespace(Some(names::Identity::new(1, 2).tagged("pvc-1").nguid));
-        let of_tag = Owner::of_namespace(&tagged, &pooled).unwrap();
-        let of_nqn = Owner::of_namespace(&namespace(None), &own_nqn("pvc-1")).unwrap();
-        for owner in [&of_tag, &of_nqn] {
+        let by_tag = Owner::of_namespace(&tagged, &pooled).unwrap();
+        let by_nqn = Owner::of_namespace(&namespace(None), &own_nqn("pvc-1")).unwrap();
+        for owner in [&by_tag, &by_nqn] {
             assert!(
                 owner.is_volume("pvc-1") && !owner.is_volume("pvc-2"),
                 "{owner}"

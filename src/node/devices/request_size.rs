@@ -1,7 +1,7 @@
-//! Limits the size of a namespace's I/O requests, and waits for the request queue that gets the limit.
+//! Limits the size of the I/O requests to a namespace, waiting for its request queue to be registered if necessary.
 //!
-//! The kernel freezes a queue to change its limit, which takes an RCU grace period. So a limit is set as soon as a namespace
-//! arrives: kubelet's call comes later, and finds the work done.
+//! To change the limit, the kernel freezes the queue, which takes an RCU grace period. So we set the limit as soon as a namespace appears,
+//! and it is usually in place when kubelet's call arrives.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -23,11 +23,11 @@ use crate::ops::Locked as _;
 const MAX_REQUEST_KIB: u32 = 1024;
 /// How long the kernel may take to register all queues of a new controller.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between two looks at a queue that is not registered yet.
+/// How often we poll a queue that is not registered yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Limits the requests of single namespaces. One thread at a time does so for a device, because a second one would freeze the
-/// queue once more.
+/// Sets the request size limit of individual namespaces. Only one thread at a time works on a device, because a second
+/// thread would freeze the queue again.
 #[derive(Debug)]
 pub(crate) struct RequestLimits {
     sys: PathBuf,
@@ -36,14 +36,14 @@ pub(crate) struct RequestLimits {
     ended: Condvar,
 }
 
-/// A device whose requests are being limited.
+/// A guard that marks a device as busy while one thread sets its limit.
 struct Turn<'a> {
     limits: &'a RequestLimits,
     block: &'a str,
 }
 
 impl RequestLimits {
-    /// `host_nqn` is that of this node: the agent's own connections on this machine are not touched.
+    /// `host_nqn` is this node's host NQN. Other connections on this machine, such as the agent's, are left alone.
     pub(crate) fn new(sys: &Path, host_nqn: &str) -> Arc<Self> {
         Arc::new(Self {
             sys: sys.to_owned(),
@@ -53,7 +53,7 @@ impl RequestLimits {
         })
     }
 
-    /// Limits the requests of the namespace `block`. Any event that `waiter` receives makes it look again at once.
+    /// Limits the request size of the namespace `block`. While its queue is not registered, any event on `waiter` triggers an early retry.
     pub(crate) fn limit<K: Eq + Hash>(
         &self,
         block: &str,
@@ -66,7 +66,7 @@ impl RequestLimits {
         })
     }
 
-    /// Limits the requests of a namespace that has just arrived, on a thread of its own. A failure is left to the stage.
+    /// Limits the request size of a newly appeared namespace, on a separate thread. If that fails, the stage tries again.
     pub(crate) fn limit_in_background(self: &Arc<Self>, block: &str) {
         let (limits, block) = (Arc::clone(self), block.to_owned());
         let arrival = thread::Builder::new().name("arrival".into());
@@ -122,8 +122,8 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// Limits the requests of all volumes to which a controller leads that was connected beside others, as when the storage host
-/// has another address. The volumes that are mounted already continue there, and each has a new queue without a limit.
+/// Limits the request size for all namespaces on a controller that was added to an already connected subsystem, for example after the
+/// storage host's address changed. Mounted volumes start using the new controller, where each gets a new queue with no limit.
 pub(crate) fn limit_new_paths<K: Eq + Hash>(
     roots: &Roots,
     controller: &str,
@@ -143,14 +143,14 @@ pub(crate) fn limit_new_paths<K: Eq + Hash>(
     })
 }
 
-/// Limits the requests that wait for a path to the subsystem `nqn`, before a controller is connected that will get them.
+/// Limits the size of requests that are queued until the subsystem `nqn` has a working path. Call this before connecting a new controller.
 pub(crate) fn limit_waiting_requests(sys: &Path, nqn: &str) -> Result<(), SysError> {
     nvme::bound_heads(sys, nqn, MAX_REQUEST_KIB)
 }
 
-/// This is the only wait of a stage that polls. The queue of a multipath path belongs to a hidden disk, for which the kernel
-/// sends no uevent (`device_add_disk`, block/genhd.c). The wait is needed while the multipath head is live and its path is
-/// not fully registered. Without the limit the first large write would be lost.
+/// Retries `attempt` while it fails with `EAGAIN`, which means that the multipath head is live but its path is not fully registered. We
+/// must wait, because without the limit the first large write would be lost. This is the only place where a stage polls: a path's queue
+/// belongs to a hidden disk, for which the kernel sends no uevent (`device_add_disk`, block/genhd.c).
 fn retry_until_registered<K: Eq + Hash>(
     waiter: &Waiter<K>,
     deadline: Instant,
@@ -171,29 +171,29 @@ fn retry_until_registered<K: Eq + Hash>(
 mod tests {
     use super::*;
 
-    fn wait(patience: Duration, mut outcomes: Vec<Errno>) -> (Result<(), SysError>, usize) {
+    fn wait(timeout: Duration, mut outcomes: Vec<Errno>) -> (Result<(), SysError>, usize) {
         let waiter = Waiters::default().register("nvme0n1");
-        let mut looks = 0;
+        let mut attempts = 0;
         outcomes.reverse();
-        let outcome = retry_until_registered(&waiter, Instant::now() + patience, || {
-            looks += 1;
+        let outcome = retry_until_registered(&waiter, Instant::now() + timeout, || {
+            attempts += 1;
             match outcomes.pop() {
                 Some(errno) => Err(SysError::new("readdir", "nvme0n1", errno)),
                 None => Ok(()),
             }
         });
-        (outcome, looks)
+        (outcome, attempts)
     }
 
     #[test]
-    fn a_queue_that_is_not_registered_yet_is_waited_for_and_nothing_else_is() {
+    fn only_an_unregistered_queue_is_retried() {
         let long = Duration::from_secs(60);
-        let (outcome, looks) = wait(long, vec![Errno::EAGAIN, Errno::EAGAIN]);
+        let (outcome, attempts) = wait(long, vec![Errno::EAGAIN, Errno::EAGAIN]);
         outcome.expect("it came");
-        assert_eq!(looks, 3);
-        let (outcome, looks) = wait(long, vec![Errno::EAGAIN, Errno::ENODEV, Errno::EAGAIN]);
+        assert_eq!(attempts, 3);
+        let (outcome, attempts) = wait(long, vec![Errno::EAGAIN, Errno::ENODEV, Errno::EAGAIN]);
         assert_eq!(
-            (outcome.expect_err("gone").errno, looks),
+            (outcome.expect_err("gone").errno, attempts),
             (Errno::ENODEV, 2)
         );
     }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_10_a_queue_that_never_comes_is_an_error_at_the_deadline() {
+    fn rule_10_a_queue_that_is_never_registered_fails_at_the_deadline() {
         let (outcome, _) = wait(Duration::from_millis(20), vec![Errno::EAGAIN; 1000]);
         assert_eq!(outcome.expect_err("never").errno, Errno::EAGAIN);
     }

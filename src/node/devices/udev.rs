@@ -1,22 +1,22 @@
-//! Rules that keep udevd from reading our namespaces, and from reading our zvols more than once.
+//! Installs udev rules that stop udevd from probing our namespaces, and from probing our zvols more than once.
 //!
 //! By default udevd probes the contents of every new disk, and probes it again whenever a writer closes it. That competes
 //! with a pod's start for the CPU, the device and its queue, and lets LVM activate volume groups that belong to a pod. The
 //! driver does not need udev's links to find its devices.
 //!
-//! A zvol is probed when it appears, because udev learns only afterwards whose it is. But it is not watched: mkfs closes it
-//! several times while a claim waits.
+//! A zvol is still probed when it appears, because udev only learns afterwards that it is ours. But we turn off udev's watch on it: mkfs
+//! closes it several times while a PVC is waiting, and each close would trigger another probe.
 
 use std::fs;
 use std::path::Path;
 
 use zvolt_kernel::SysError;
 
-/// udevd picks up new files here within seconds, sorts them among its own rules by name, and loses them at the next boot
-/// (udev(7)).
+/// The directory for runtime rules. udevd picks up new files within seconds, and sorts them by name among its other rules. They do not
+/// survive a reboot (udev(7)).
 pub const RULES_DIR: &str = "/run/udev/rules.d";
 
-/// The files with the rules, by name. The packages install the same files, by the same names.
+/// The name and content of each rules file. The packages install the same files under the same names.
 const FILES: [(&str, &str); 2] = [
     // Sorts after `60-block.rules`, which turns on watching of disks, and before `60-persistent-storage.rules`, which probes
     // them.
@@ -24,7 +24,7 @@ const FILES: [(&str, &str); 2] = [
         "60-nvme-zvolt.rules",
         include_str!("../../../deploy/packages/60-nvme-zvolt.rules"),
     ),
-    // Sorts after `60-zvol.rules`, which finds out whose zvol a device is.
+    // Sorts after `60-zvol.rules`, which looks up the dataset name of a zvol device.
     (
         "61-zvol-zvolt.rules",
         include_str!("../../../deploy/packages/61-zvol-zvolt.rules"),

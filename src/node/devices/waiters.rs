@@ -1,5 +1,5 @@
-//! Waiting for events by key. A waiter is registered *before* the action that causes its event, and removes itself when it
-//! is dropped. With hundreds of calls waiting, neither a registration nor an event touches the waiters of other keys.
+//! Lets threads wait for events by key. Register a waiter *before* the action that causes its event. It unregisters itself when dropped.
+//! Registering and notifying only touch one key, so they stay cheap with hundreds of waiting calls.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -90,9 +90,9 @@ impl<K: Eq + Hash> Waiter<K> {
 impl<K: Eq + Hash> Drop for Waiter<K> {
     fn drop(&mut self) {
         let mut listeners = self.waiters.0.locked();
-        if let Some(of_key) = listeners.by_key.get_mut(&self.key) {
-            of_key.retain(|(number, _)| *number != self.number);
-            if of_key.is_empty() {
+        if let Some(senders) = listeners.by_key.get_mut(&self.key) {
+            senders.retain(|(number, _)| *number != self.number);
+            if senders.is_empty() {
                 listeners.by_key.remove(&self.key);
             }
         }

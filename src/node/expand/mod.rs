@@ -33,10 +33,10 @@ impl Node {
             })?;
             let plan = plan::expand(request, &observed)?;
             let Some(volume) = &observed.volume else {
-                return Ok(0); // without a volume there is no plan
+                return Ok(0); // Not reached: `plan::expand` fails without a volume.
             };
             if volume.attachment == Attachment::Share {
-                return Ok(0); // a client of NFS sees the new quota by itself
+                return Ok(0); // An NFS client sees the new quota by itself.
             }
             let mut run = ExpandRun::new(self, request, volume);
             ops::run(timeline, deadline, &plan, |step| match step {
@@ -70,8 +70,8 @@ impl<'a> ExpandRun<'a> {
         }
     }
 
-    /// Waits for the uevent that the kernel sends for a new size, after an event from the target or from ZFS. Asks for one
-    /// rescan, in case that event was lost.
+    /// Waits until the device has the requested size. The kernel sends a uevent when the target or ZFS reports a new size. We also request
+    /// one rescan, in case the target's notification was lost.
     fn await_size(&mut self, node: &Node, deadline: Instant) -> Result<(), Error> {
         let sys = &node.config.roots.sys;
         let mut rescanned = false;
@@ -104,7 +104,7 @@ impl<'a> ExpandRun<'a> {
         }
     }
 
-    /// Refuses to grow a filesystem over data that lies behind it. Only an import can have any.
+    /// Refuses to grow a filesystem over data that is stored past its end. Only an imported zvol can contain such data.
     fn check_room(&self, node: &Node, mount_point: &MountPoint) -> Result<(), Error> {
         let roots = &node.config.roots;
         let Some(id) = block::number(&roots.sys, &self.volume.block)? else {
@@ -113,7 +113,7 @@ impl<'a> ExpandRun<'a> {
         let device = block::node(&roots.sys, &roots.dev, id)?;
         let root = mount::open_root(mount_point.parent.as_fd(), &mount_point.name)?;
         let kind = format::mounted_kind(root.as_fd(), &mount_point.path)?;
-        // Asked for no size, this only reads the one that the filesystem has. The superblock of XFS may still have an older one.
+        // Growing to 0 bytes changes nothing and returns the current size. We avoid the superblock, because on XFS it may be out of date.
         let size = format::grow(kind, root.as_fd(), &device.path, 0)
             .map_err(|error| Error::internal(error.to_string()))?;
         let Some(at) = probe::find_data(&device.open()?, &device.path, size..self.capacity)? else {

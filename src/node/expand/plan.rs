@@ -12,7 +12,7 @@ use crate::ops;
 pub(crate) enum Step {
     /// Waits until the device has the requested size.
     AwaitSize,
-    /// Checks that growing the filesystem of an import would overwrite nothing.
+    /// Checks that growing the filesystem of an imported zvol would overwrite nothing.
     CheckRoom,
     /// Grows the filesystem to the size of its device.
     Grow,
@@ -28,8 +28,8 @@ impl ops::Step for Step {
     }
 }
 
-/// Waits for the device's new size in any case. A filesystem that is mounted read-only cannot grow: the next stage for
-/// writing grows it. No stage grows an import, so its caller is told to ask again.
+/// Plans an expand, which starts by waiting for the device's new size. A filesystem that is mounted read-only cannot grow, so we leave that
+/// to the next writable stage. A stage never grows an imported zvol, so in that case we fail, and the caller must retry.
 pub(crate) fn expand(request: &ExpandRequest, observed: &VolumeAtPath) -> Result<Vec<Step>, Error> {
     let Some(found) = &observed.volume else {
         return Err(match observed.path_state.is_gone() {

@@ -1,4 +1,4 @@
-//! The steps that a call would run now. It observes and plans like the call itself, and runs nothing.
+//! Dry runs of the node calls. Each observes and plans like the real call, then returns the names of the steps without running them.
 
 use std::path::Path;
 use std::time::Instant;

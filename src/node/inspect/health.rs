@@ -1,4 +1,4 @@
-//! What is wrong with a volume, or with this node's access to the storage, as the kernel shows it. Changes nothing.
+//! Health checks for a volume, and for this node's access to the storage hosts. They only read the kernel's state.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::node::error::not_found_at;
 use crate::node::observe::{AttachedVolume, PathState, Source, any_live};
 use crate::node::{Error, ErrorKind, Node};
 
-/// How long an NFS server that works may take to answer.
+/// How long a healthy NFS server may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How bad a problem is.
@@ -30,7 +30,7 @@ pub enum Severity {
 pub struct HealthProblem {
     /// How bad it is.
     pub severity: Severity,
-    /// A name in CamelCase. Together with the severity it is unique within one answer.
+    /// A name in CamelCase. No two problems in one response have the same reason and severity.
     pub reason: String,
     /// What was found and what to do.
     pub message: String,
@@ -52,7 +52,7 @@ struct VolumeState {
     path_state: PathState,
     /// The volume's device, if there is one.
     volume: Option<AttachedVolume>,
-    /// Our controllers of the volume's own subsystem, which a pooled volume does not have.
+    /// Our controllers for the volume's per-volume subsystem. Empty for a pooled volume.
     controllers: Vec<nvme::Controller>,
     /// The state of its filesystem, if that is mounted.
     mounted: Option<MountedFilesystem>,
@@ -62,7 +62,7 @@ struct VolumeState {
 #[derive(Debug)]
 struct MountedFilesystem {
     options: Options,
-    /// Whether it answers `statx`.
+    /// Whether `statx` succeeds on it. It fails after the filesystem has shut down.
     answers: bool,
     /// Number of errors that ext4 has counted.
     errors: u64,
@@ -87,7 +87,7 @@ impl Node {
         if let Some(problems) = self.share_health(volume)? {
             return Ok(problems);
         }
-        // The staged mount shows everything. The published one is needed only if the staging path is unknown or has no mount.
+        // Prefer the staging path. The publish path is only needed if the staging path is unknown or has no mount.
         for path in [staging_path, publish_path].into_iter().flatten() {
             if state.path_state.device().is_none() {
                 self.inspect_path(volume, path, &mut state)?;
@@ -102,7 +102,7 @@ impl Node {
         })
     }
 
-    /// What is wrong with a filesystem volume; `None` if none of this name is mounted.
+    /// The problems of a filesystem (NFS) volume. `None` if no filesystem volume with this handle is mounted.
     fn share_health(&self, volume: &str) -> Result<Option<Vec<HealthProblem>>, Error> {
         let Some(device) = self.observer().share_of(volume)? else {
             return Ok(None);
@@ -174,7 +174,7 @@ impl Node {
     }
 }
 
-/// `None` if there is no trace of the volume.
+/// Derives the volume's problems from the observed state. `None` if there is no trace of the volume.
 fn find_problems(volume: &str, state: &VolumeState) -> Option<Vec<HealthProblem>> {
     use Severity::{Degraded, Inaccessible};
     if state.path_state.is_gone() {
@@ -189,7 +189,7 @@ fn find_problems(volume: &str, state: &VolumeState) -> Option<Vec<HealthProblem>
         )]);
     }
     let Some(found) = &state.volume else {
-        // No device is attached. A stage that still waits or has failed leaves its controllers.
+        // No device is attached. There may still be controllers, from a stage that is in progress or has failed.
         let problems = no_live_controller(volume, &state.controllers).or_else(|| {
             (!state.controllers.is_empty()).then(|| {
                 HealthProblem::new(
@@ -243,7 +243,7 @@ fn find_problems(volume: &str, state: &VolumeState) -> Option<Vec<HealthProblem>
     Some(problems)
 }
 
-/// The problem that there are controllers, but none of them is live.
+/// Reports a problem if the volume has controllers, but none of them is live.
 fn no_live_controller(volume: &str, controllers: &[nvme::Controller]) -> Option<HealthProblem> {
     if controllers.is_empty() || any_live(controllers) {
         return None;

@@ -1,5 +1,5 @@
-//! What keeps a volume busy on this machine: processes, mounts in other mount namespaces, swap, and block devices that are
-//! stacked on its device.
+//! Finds what keeps a volume busy on this machine: processes, mounts in other mount namespaces, swap, and block devices
+//! that are stacked on its device.
 
 use std::collections::HashSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -37,7 +37,7 @@ pub enum Holder {
         /// Number of paths that it uses.
         paths: usize,
     },
-    /// A mount that does not go away with kubelet's own: one that kubelet did not ask for, or one in another mount namespace.
+    /// A mount that survives kubelet's unmount, because kubelet did not request it or because it is in another mount namespace.
     Mount {
         /// Its path, as that mount namespace sees it.
         path: PathBuf,
@@ -60,8 +60,8 @@ pub enum Holder {
     },
 }
 
-/// What keeps these block devices (by kernel name) and the filesystems mounted on these paths busy. `None` if there is
-/// neither such a device nor such a mount.
+/// Finds what uses the block devices `names` (kernel names), or the filesystems mounted on `paths`. Returns `None` if
+/// none of these devices or mounts exists.
 pub fn holders(
     roots: &Roots,
     names: &[String],
@@ -106,8 +106,8 @@ pub fn holders(
     Ok(Some(found))
 }
 
-/// Finds the block devices that are stacked on `devices`, directly or not, and adds them to it: whatever uses one of them
-/// uses the volume too.
+/// Finds the block devices that are stacked on `devices`, directly or indirectly. Also appends them to `devices`, because whatever uses a
+/// stacked device uses the volume too.
 fn stacked_devices(roots: &Roots, devices: &mut Vec<DevId>) -> Result<Vec<Holder>, SysError> {
     let mut found = Vec::new();
     let loops = block::loops(&roots.sys)?;
@@ -153,16 +153,16 @@ fn is_on(path: &Path, devices: &[DevId]) -> bool {
     devices.contains(&DevId { major, minor })
 }
 
-/// The mounts of these devices that stay when kubelet's own are unmounted. In this mount namespace these are the mounts
-/// that kubelet did not ask for. In other mount namespaces they are those that receive no unmount events from this one.
+/// The mounts of these devices that would survive kubelet's unmounts. In our mount namespace, these are the mounts that kubelet did not
+/// request. In other mount namespaces, they are the mounts to which our unmounts do not propagate.
 fn remaining_mounts<'a>(
     namespaces: &'a [MountNamespace],
     devices: &'a [DevId],
     own: &'a [Mount],
 ) -> impl Iterator<Item = (PathBuf, u32)> + 'a {
     let ids: HashSet<u64> = own.iter().map(|m| m.id).collect();
-    let of_device = own.iter().filter(|m| devices.contains(&m.device));
-    let groups: HashSet<u32> = of_device.filter_map(|m| m.shared).collect();
+    let device_mounts = own.iter().filter(|m| devices.contains(&m.device));
+    let groups: HashSet<u32> = device_mounts.filter_map(|m| m.shared).collect();
     let remains = move |m: &&Mount| match ids.contains(&m.id) {
         true => kubelet::parse_path(&m.path).role == Role::Other,
         false => ![m.shared, m.master]
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_is_unmounted_with_kubelets_keeps_nothing_busy() {
+    fn mounts_that_go_away_with_kubelets_unmount_are_not_holders() {
         const DISK: DevId = DevId {
             major: 259,
             minor: 0,

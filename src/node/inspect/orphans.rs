@@ -1,6 +1,6 @@
-//! Orphans: mounts, directories and connections of volumes that no pod of this node uses any more, for example because
-//! kubelet never called the driver to remove them. They are removed by the driver's own calls, which refuse to take away
-//! anything that is in use, and never write to a volume.
+//! Finds and removes orphans: mounts, directories and connections of volumes that no pod on this node uses any more. They remain, for
+//! example, if kubelet never called the driver to remove them. We remove them with the normal unpublish and unstage calls, which refuse to
+//! remove anything that is in use, and never write to a volume.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::node::{Error, Node, Roots};
 pub struct Orphan {
     /// The volume's handle.
     pub volume: String,
-    /// What it is, and why it counts as left over.
+    /// A description of the leftover, and why we consider it one.
     pub found: String,
     /// The call that removes it.
     pub call: Call,
@@ -37,8 +37,8 @@ pub enum Call {
     Unstage,
 }
 
-/// The orphans on this node. A pod is alive as long as it has a control group. Where kubelet's control groups cannot be
-/// seen, every pod counts as alive.
+/// Lists the orphans on this node. A pod is considered alive as long as it has a cgroup. If kubelet's cgroups are not
+/// visible, all pods are considered alive.
 pub fn orphans(roots: &Roots, survey: &Survey) -> Vec<Orphan> {
     let living = kubelet::living_pods(&roots.sys);
     let volumes = survey.volumes.iter();
@@ -115,8 +115,8 @@ fn per_volume_controller(device: &Device) -> Option<&str> {
 }
 
 impl Node {
-    /// Removes an orphan. For a pod's path that includes kubelet's `vol_data.json` and the volume's directory, because kubelet
-    /// removes no directory that still has such a file in it.
+    /// Removes an orphan. For a pod's path, this also removes kubelet's `vol_data.json` and the volume's directory, because kubelet never
+    /// removes a directory that still contains that file.
     pub fn remove_orphan(&self, orphan: &Orphan, deadline: Instant) -> Result<(), Error> {
         match orphan.call {
             Call::Unstage => self.unstage(&orphan.volume, &self.staging_path_of(orphan), deadline),
@@ -135,7 +135,7 @@ impl Node {
         }
     }
 
-    /// The staging path for the call.
+    /// The staging path to unstage. An orphaned connection has none, so it gets a dummy path.
     fn staging_path_of(&self, orphan: &Orphan) -> PathBuf {
         match orphan.path.as_os_str().is_empty() {
             true => self.no_staging_path(),

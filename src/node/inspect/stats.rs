@@ -1,4 +1,4 @@
-//! How full a volume is. Changes nothing, and never waits past the deadline.
+//! NodeGetVolumeStats: reports how full a volume is. Changes nothing, and never waits past the deadline.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -23,8 +23,8 @@ pub enum Stats {
 }
 
 impl Node {
-    /// How full the volume at `path` is, which is its staging or its target path. `staging_path` is where a raw block volume
-    /// is staged.
+    /// Reports the usage of the volume at `path`, which is its staging or target path. `staging_path` is needed to recognize the staging
+    /// path of a raw block volume, where nothing is mounted.
     ///
     /// `NotFound` when the volume is not there. `Unavailable` when its device does not answer: the numbers would be stale and
     /// reading them could block for ever, so the caller should try again later.
@@ -58,8 +58,8 @@ impl Node {
         }
     }
 
-    /// Asks the filesystem for its usage. If the target dies after its controllers were checked, the call hangs, and its
-    /// thread is left behind. The lock keeps that to one thread for each volume.
+    /// Calls `statfs` on a separate thread. If the target dies after we checked its controllers, the call hangs and we abandon the thread.
+    /// The lock ensures that at most one such thread exists per volume.
     fn usage(
         &self,
         volume: &str,

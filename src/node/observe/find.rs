@@ -1,4 +1,4 @@
-//! From a volume to its device: by its handle, or by its publish context.
+//! Finds the device of a volume, from its handle or its publish context.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::model::{names, share};
 use crate::node::Error;
 use crate::node::paths::MountPoint;
 
-/// How long the device of a staged volume may take to be found: a zvol without a udev link, or a namespace that needs a scan.
+/// How long we wait to find the device of a staged volume. A zvol may lack its udev link, and a namespace may need a rescan.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What is at a path where a volume is expected.
@@ -28,8 +28,7 @@ pub(crate) struct VolumeAtPath {
 }
 
 impl Observer<'_> {
-    /// Finds the volume at a path. Nothing is mounted on the staging path of a raw block volume, so there it is looked up by its
-    /// handle.
+    /// Finds the volume at a path. A raw block volume has no mount on its staging path, so in that case we look it up by its handle.
     pub(crate) fn find_at(
         &self,
         volume: &str,
@@ -89,8 +88,8 @@ impl Observer<'_> {
         }
     }
 
-    /// The namespace of a publish context. One that replaces another after a lost write cache has the same UUID, and the kernel
-    /// passes it over in a scan that still finds the old one. So it is asked to scan again.
+    /// Finds the namespace of a publish context, and requests a rescan if it is missing. After a lost write cache, the namespace is
+    /// replaced by one with the same UUID. The kernel skips the new namespace if its scan still finds the old one.
     fn find_namespace(&self, target: &Target) -> Result<Option<nvme::Namespace>, Error> {
         let events = self.devices.watch_namespace(target.namespace_uuid);
         let mut found = self.devices.namespace(target.namespace_uuid)?;
@@ -105,7 +104,7 @@ impl Observer<'_> {
         Ok(found)
     }
 
-    /// Asks the live ones among these controllers to look for new and changed namespaces. Returns whether there were any.
+    /// Asks each live controller to scan for new and changed namespaces. Returns whether any controller was live.
     pub(crate) fn rescan(&self, controllers: &[nvme::Controller]) -> Result<bool, Error> {
         for controller in controllers.iter().filter(|c| c.state == "live") {
             nvme::rescan(self.sys, &controller.name)?;
@@ -113,8 +112,8 @@ impl Observer<'_> {
         Ok(any_live(controllers))
     }
 
-    /// The volume's zvol if its pool is on this machine, and whether it accepts writes. Fails while that pool is suspended, and
-    /// the unstage with it: this machine may still have something to write to the zvol, and finds out only by opening it.
+    /// The volume's zvol, if its pool is on this machine, and whether it accepts writes. Fails while that pool is suspended, which makes
+    /// the unstage fail too. This is intended: there may be unwritten data for the zvol, and we can only find out by opening it.
     pub(crate) fn find_zvol(&self, volume: &str) -> Result<Option<(DevId, Access)>, Error> {
         let Some(zvol) = self.devices.zvols().find_by_handle(volume)? else {
             return Ok(None);
@@ -138,7 +137,7 @@ impl Observer<'_> {
     }
 }
 
-/// The server and the path of a filesystem volume, if this is a mount of one: `10.0.0.1:/pvc-1.…`.
+/// If this is the NFS mount of a filesystem volume, returns its server and share. The mount source looks like `10.0.0.1:/pvc-1.…`.
 pub(crate) fn server_and_share(mounted: &Mount) -> Option<(IpAddr, Share)> {
     let (server, path) = mounted.source.rsplit_once(":/")?;
     let share = Share::parse_name(path).filter(|_| mounted.fs_type == "nfs4")?;

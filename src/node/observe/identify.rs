@@ -1,4 +1,4 @@
-//! From a path to a volume: what is at the path, and which volume a device is.
+//! Identifies what is at a path, and which volume a device belongs to.
 
 use std::os::fd::AsFd;
 
@@ -79,7 +79,7 @@ impl Observer<'_> {
         if Subsystem::parse(&subsystem.nqn).is_none() {
             return Ok(Source::Foreign);
         }
-        // A multipath head that no controller leads to never answers again.
+        // A multipath head without controllers never responds again.
         if subsystem.controllers.is_empty() {
             return Ok(Source::Gone);
         }
@@ -103,12 +103,13 @@ impl Observer<'_> {
     }
 }
 
-/// Whether the mount at a path allows writes.
+/// Whether the mount at a path allows writes. Only checks bound device nodes and mounted block volumes, and returns
+/// `ReadWrite` for anything else.
 pub(crate) fn mount_access(
     path_state: &PathState,
     mount_point: &MountPoint,
 ) -> Result<Access, Error> {
-    // For NFS the answer would have to come from the server, which may be away.
+    // Skip NFS mounts, because the check would contact the server, which may be unreachable.
     let is_on_device = |found: &AttachedVolume| found.attachment != Attachment::Share;
     if path_state.mounted_volume().is_some_and(is_on_device)
         || matches!(path_state, PathState::BoundDevice(_))

@@ -1,4 +1,4 @@
-//! Where a device is mounted.  This searches the mount table, so a publish asks only where it must.
+//! Finds where a device is mounted. This searches the mount table, so a publish only does it when necessary.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -31,8 +31,8 @@ impl Observer<'_> {
         self.other_mounts(shown, None)
     }
 
-    /// The paths on which it is mounted, except for one. Where kubelet's directory is itself mounted at several places, the kernel
-    /// mounts a volume at all of them: such a copy has the last two names of the path, and is left out too.
+    /// The paths on which `shown` is mounted, leaving out `except`. If kubelet's directory is itself mounted in several places, every mount
+    /// propagates to all of them. We recognize such copies of `except` by their last two path components, and leave them out too.
     pub(crate) fn other_mounts(
         &self,
         shown: Shown<'_>,

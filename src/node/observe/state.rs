@@ -58,7 +58,7 @@ pub(crate) struct MountedDevice {
 }
 
 impl MountedDevice {
-    /// The volume with this handle, if the device is its.
+    /// The attached volume, if this device belongs to the volume with this handle.
     pub(crate) fn of_volume(&self, handle: &str) -> Option<&AttachedVolume> {
         self.source
             .volume()
@@ -71,7 +71,7 @@ impl MountedDevice {
 pub(crate) enum Source {
     /// A volume of this driver.
     Volume(AttachedVolume),
-    /// A block device that is gone, or that no controller leads to any more. The mount has outlived it.
+    /// A block device that is gone, or has no controller left. The mount has outlived it.
     Gone,
     /// Anything else.
     Foreign,
@@ -136,7 +136,7 @@ pub(crate) enum Attachment {
 }
 
 impl AttachedVolume {
-    /// Our controllers that lead to it. Only an NVMe namespace has any.
+    /// Our controllers for the volume. Only an NVMe namespace has any.
     pub(crate) fn controllers(&self) -> &[nvme::Controller] {
         match &self.attachment {
             Attachment::Nvme { controllers, .. } => controllers,
@@ -149,7 +149,8 @@ impl AttachedVolume {
         matches!(self.owner, Owner::Tag(_))
     }
 
-    /// Whether its device can answer: a controller is live, or no network is needed. Only the server of a share can say that.
+    /// Whether the volume is reachable. For NVMe, a controller must be live. Always true for a local zvol, and also for NFS, where we could
+    /// only find out by asking the server.
     pub(crate) fn is_live(&self) -> bool {
         match &self.attachment {
             Attachment::Nvme { controllers, .. } => any_live(controllers),

@@ -17,24 +17,24 @@ use super::{Error, Node};
 
 pub(super) use mount_point::MountPoint;
 
-/// The kubelet directory with all its known names. If a symbolic link leads to it, kubelet may use either name. Below the
-/// directory no link is followed.
+/// The kubelet directory, with every path by which it is known. If a symbolic link points to it, kubelet may use either path. Symbolic
+/// links inside the directory are never followed.
 #[derive(Debug)]
 pub struct KubeletDir {
-    /// The configured name, the name without links, and the usual name if that is a link to it.
+    /// The configured path, the canonical path, and kubelet's default path if that resolves to the same directory.
     names: Vec<PathBuf>,
-    /// The name that kubelet itself uses, if it is none of these. A driver in a pod does not see the symbolic links of its host.
+    /// The path that kubelet itself uses, if it is not in `names`. A driver in a pod cannot see the host's symbolic links.
     kubelet_name: OnceLock<PathBuf>,
 }
 
 impl KubeletDir {
-    /// The directory at `path`. One that does not exist has only this name.
+    /// The kubelet directory at `path`. If it does not exist, `path` is its only name.
     pub fn at(path: &Path) -> Self {
         let mut names = vec![path.to_owned()];
         if let Ok(own) = path.canonicalize() {
             let usual = PathBuf::from(KUBELET_DIR);
-            let leads_there = usual.canonicalize().is_ok_and(|usual| usual == own);
-            for name in [Some(own), leads_there.then_some(usual)]
+            let is_same_directory = usual.canonicalize().is_ok_and(|usual| usual == own);
+            for name in [Some(own), is_same_directory.then_some(usual)]
                 .into_iter()
                 .flatten()
             {
@@ -60,7 +60,7 @@ impl KubeletDir {
         names.find_map(|name| path.strip_prefix(name).ok())
     }
 
-    /// Learns the name that kubelet uses: kubelet has opened `theirs`, which this process knows as `ours`.
+    /// Learns kubelet's name for the directory from two paths of the same file: `ours` as we see it, and `theirs` as kubelet opened it.
     pub fn learn(&self, ours: &Path, theirs: &Path) {
         let name = self.below(ours).and_then(|below| strip_end(theirs, below));
         let Some(name) = name.filter(|name| self.below(name).is_none()) else {
@@ -85,7 +85,7 @@ impl fmt::Display for KubeletDir {
     }
 }
 
-/// `path` without `below` at its end; `None` unless that leaves an absolute path without `..` that is not the root.
+/// Removes the suffix `below` from `path`. Returns `None` unless the result is an absolute path, other than `/`, without `..`.
 fn strip_end<'a>(path: &'a Path, below: &Path) -> Option<&'a Path> {
     let is_plain = |path: &Path| {
         let mut parts = path.components();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_that_kubelet_has_for_its_directory_is_learnt() {
+    fn kubelets_own_path_to_its_directory_is_learned() {
         let ours = Path::new("/nowhere/kubelet/plugins_registry/x.sock");
         let dir = || KubeletDir::at(Path::new("/nowhere/kubelet"));
         for theirs in [

@@ -1,4 +1,4 @@
-//! A resolved staging or target path, and what several calls do with one.
+//! A resolved staging or target path, with the mount operations that several calls share.
 
 use std::ffi::OsString;
 use std::os::fd::{AsFd, OwnedFd};
@@ -35,7 +35,7 @@ impl MountPoint {
         mount::bind_at(from, &self.name, onto, &target.name, access).map_err(Error::from)
     }
 
-    /// Unmounts within the deadline. A filesystem that is still busy by then is detached lazily and reported (rule 10).
+    /// Unmounts within the deadline. If the filesystem is still busy by then, detaches it lazily and returns an error (rule 10).
     pub(crate) fn unmount(&self, deadline: Instant) -> Result<(), Error> {
         match mount::unmount_at(&self.parent, &self.name, deadline) {
             Ok(Unmounted::Clean | Unmounted::NotMounted) => Ok(()),

@@ -1,5 +1,6 @@
-//! A pod's whole wait for a volume, as one operation. Its steps follow each other without a gap, and the name of each begins with
-//! whose it is. Pure: it is put together afterwards, from the node's own operations and a few moments.
+//! Breaks down the time that a pod waited for a volume into consecutive steps, and records them as one operation. The
+//! prefix of each step's name says which component was responsible. Nothing here does I/O: the steps are reconstructed
+//! afterwards, from the node's journal and a few timestamps.
 //!
 //! Times are nanoseconds since the Unix epoch, by this node's clock.
 
@@ -12,20 +13,23 @@ use crate::ops::timeline::StepRecord;
 /// The name of the operation.
 pub const OPERATION: &str = "pod.wait";
 
-/// From the binding until kubelet has made the pod's directory.
+/// From the pod's binding until kubelet has created the pod's directory.
 const ARRIVAL: &str = "kubelet.arrival";
-/// From then until its first call, if it needs no attach step.
+/// From the creation of that directory until kubelet's first call, if the volume needs no attach step.
 const FIRST_CALL: &str = "kubelet.first-call";
-/// The same if it does: kubelet's report of the volume, the attach-detach controller, and ControllerPublishVolume.
+/// Replaces `FIRST_CALL` if there is an attach step. Covers kubelet reporting the volume, the attach-detach controller,
+/// and ControllerPublishVolume.
 const ATTACH: &str = "kubernetes.attach";
+/// From a successful call until kubelet's next call.
 const NEXT_CALL: &str = "kubelet.next-call";
-/// After a call that has failed.
+/// From a failed call until kubelet retries.
 const BACK_OFF: &str = "kubelet.back-off";
+/// Waiting for another node to release the volume.
 const HOLDER: &str = "holder.release";
 const ADMIT: &str = "controller.admit";
 const STAGE: &str = "node.stage";
 const PUBLISH: &str = "node.publish";
-/// The journal has dropped the operations of that time.
+/// A period whose operations the journal has already dropped.
 const FORGOTTEN: &str = "unknown";
 
 /// How the node got its access to the volume.
@@ -37,24 +41,24 @@ pub enum Attach {
     Direct,
 }
 
-/// What is known about a wait besides the node's operations.
+/// The timestamps and other facts about a wait that the node's operations do not record.
 #[derive(Debug, Clone)]
 pub struct Moments {
     /// When the controller saw that the pod was bound to this node.
     pub bound: Option<u64>,
     /// When kubelet made the pod's directory.
     pub directory: Option<u64>,
-    /// Until when another node had the volume.
+    /// When another node released the volume.
     pub held_until: u64,
-    /// Until when the journal may have dropped operations.
+    /// The journal may have dropped operations that ended before this time.
     pub forgotten_until: u64,
-    /// When the NodePublishVolume arrived that has ended the wait.
+    /// When the NodePublishVolume call that ended the wait arrived.
     pub last_call: u64,
     /// How the node got its access.
     pub attach: Attach,
 }
 
-/// Whose a step is, in words.
+/// The component that is responsible for a step, in words for the user.
 pub fn owner_of(step: &str) -> &'static str {
     match step.split('.').next() {
         Some("kubelet") => "kubelet",
@@ -66,8 +70,8 @@ pub fn owner_of(step: &str) -> &'static str {
     }
 }
 
-/// The wait of a pod, given as `namespace/name`, from the node's operations on its volume. `None` if its beginning is not known, or
-/// if the call has mounted nothing: kubelet repeats the calls of all pods when it starts.
+/// Builds the breakdown for `pod` (`namespace/name`) from the node's operations on its volume. Returns `None` if the start of the wait is
+/// unknown, or if the publish mounted nothing, as when a restarted kubelet repeats its calls for all pods.
 pub fn assemble(pod: &str, moments: &Moments, operations: &[Operation]) -> Option<Operation> {
     let is_publish = |operation: &Operation| operation.name == "NodePublishVolume";
     let mut publishes = operations.iter().filter(|o| is_publish(o));
@@ -77,7 +81,7 @@ pub fn assemble(pod: &str, moments: &Moments, operations: &[Operation]) -> Optio
     let begin = moments.bound.into_iter().chain(moments.directory).min();
     let begin = begin.filter(|begin| *begin <= moments.last_call)?;
 
-    // A publish that has succeeded before was that of another pod.
+    // Leave out earlier successful publishes, which were for other pods.
     let is_this_pods = |o: &&Operation| !is_publish(o) || o.error.is_some();
     let earlier = operations.iter().filter(is_this_pods);
     let earlier = earlier.filter(|o| o.started + o.total > begin && o.started < last.started);
@@ -115,7 +119,7 @@ pub fn assemble(pod: &str, moments: &Moments, operations: &[Operation]) -> Optio
         );
         pause = match (&call.error, step) {
             (Some(_), _) => Some(BACK_OFF),
-            (None, ADMIT) => None, // The same call goes on.
+            (None, ADMIT) => None, // The stage is part of the same call, so there is no pause.
             (None, _) => Some(NEXT_CALL),
         };
     }
@@ -153,8 +157,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// Gives the time until `end` to a step. While another node has the volume, neither the controller nor an earlier call could
-    /// shorten the wait.
+    /// Attributes the time up to `end` to `step`. Admission and back-off time is attributed to `HOLDER` while another node holds the
+    /// volume, because neither a faster controller nor an earlier retry would have shortened the wait.
     fn add(&mut self, step: &'static str, end: u64, error: Option<&String>) {
         if [ADMIT, BACK_OFF].contains(&step) {
             self.extend(HOLDER, end.min(self.held_until), None);

@@ -30,7 +30,7 @@ fn publish(started: u64, end: u64) -> Operation {
     }
 }
 
-/// A pod that is bound at 100 and has its directory at 110.
+/// A pod that is bound at time 100, and whose directory is created at 110.
 fn direct(last_call: u64) -> Moments {
     Moments {
         bound: Some(100),
@@ -42,7 +42,7 @@ fn direct(last_call: u64) -> Moments {
     }
 }
 
-/// Where the wait begins, and its steps with their durations. They must cover it without a gap.
+/// Formats where the wait begins, and its steps with their durations. Asserts that the steps cover the wait without gaps.
 fn parts(moments: &Moments, operations: &[Operation]) -> String {
     let wait = assemble("shop/db-0", moments, operations).unwrap();
     let mut text = wait.since.unwrap();
@@ -58,7 +58,7 @@ fn parts(moments: &Moments, operations: &[Operation]) -> String {
 }
 
 #[test]
-fn an_admission_that_is_there_before_the_call_costs_the_pod_nothing() {
+fn an_admission_granted_before_the_call_adds_no_wait() {
     let operations = [
         call("NodeStageVolume", 10, 20),
         call("NodeUnstageVolume", 30, 40),
@@ -72,7 +72,7 @@ fn an_admission_that_is_there_before_the_call_costs_the_pod_nothing() {
 }
 
 #[test]
-fn the_wait_is_the_holders_until_it_has_let_go_also_between_calls() {
+fn time_until_another_node_releases_the_volume_is_attributed_to_that_node() {
     let operations = [
         failed("node.await-admission", 300, 1000),
         call("node.await-admission", 1500, 2100),
@@ -91,7 +91,7 @@ fn the_wait_is_the_holders_until_it_has_let_go_also_between_calls() {
 }
 
 #[test]
-fn a_call_that_fails_is_followed_by_kubelets_pause() {
+fn a_failed_call_is_followed_by_kubelets_back_off() {
     let operations = [
         failed("NodeStageVolume", 300, 340),
         call("NodeStageVolume", 840, 850),
@@ -106,7 +106,7 @@ fn a_call_that_fails_is_followed_by_kubelets_pause() {
 }
 
 #[test]
-fn with_kubernetes_attach_the_wait_begins_at_the_directory_and_only_the_first_pod_waits_for_it() {
+fn with_kubernetes_attach_only_the_first_pod_waits_for_the_attach_step() {
     let moments = Moments {
         bound: None,
         attach: Attach::Kubernetes,
@@ -144,7 +144,7 @@ fn a_stage_within_the_publish_is_counted_once() {
 }
 
 #[test]
-fn time_whose_operations_were_dropped_is_nobodys() {
+fn time_whose_operations_were_dropped_is_reported_as_unknown() {
     let moments = Moments {
         forgotten_until: 900,
         ..direct(1000)
@@ -159,7 +159,7 @@ fn time_whose_operations_were_dropped_is_nobodys() {
 fn there_is_no_wait_without_a_new_mount_or_a_beginning() {
     let repeated = [publish(200, 210), call("NodePublishVolume", 300, 301)];
     assert_eq!(assemble("a/b", &direct(300), &repeated), None);
-    // The last is that of a clock that was set back.
+    // A directory that is newer than the call means that the clock was set back.
     for directory in [None, Some(9000)] {
         let moments = Moments {
             bound: None,

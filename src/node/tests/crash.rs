@@ -135,7 +135,7 @@ impl Case {
         boxed(unpublish("pvc-1", &self.target(world)))
     }
 
-    /// Crashes after each step in turn. Returns the state in which the call ends.
+    /// Simulates a crash after each step in turn, and checks that a retry always reaches the same final state. Returns that state.
     fn crash_everywhere(self, begin: &World, plan: impl Fn(&World) -> Plan) -> World {
         let finish = |mut world: World| {
             for step in plan(&world) {

@@ -1,9 +1,9 @@
-//! Plans of expand.
+//! Tests the plans for NodeExpandVolume.
 
 use super::*;
 
 #[test]
-fn rule_09_a_filesystem_grows_after_its_device_and_a_raw_device_has_none() {
+fn rule_09_expand_waits_for_the_device_and_grows_only_a_writable_filesystem() {
     let request = ExpandRequest {
         volume: "pvc-1".into(),
         path: "/var/lib/kubelet/t".into(),

@@ -1,4 +1,4 @@
-//! Volumes that are still attached through a subsystem with a name of format 1.
+//! Tests volumes that are still attached through a subsystem whose NQN has the older format 1.
 
 use super::*;
 use crate::model::names::NQN_PREFIX;

@@ -1,4 +1,4 @@
-//! The filesystem of an import grows only by NodeExpandVolume.
+//! Tests that only NodeExpandVolume grows the filesystem of an imported zvol.
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn no_stage_grows_an_import() {
 }
 
 #[test]
-fn an_expansion_of_an_import_first_looks_behind_its_filesystem() {
+fn expanding_an_import_first_checks_for_data_past_its_filesystem() {
     let request = ExpandRequest {
         volume: handle(),
         path: "/var/lib/kubelet/t".into(),

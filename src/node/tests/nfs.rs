@@ -1,4 +1,4 @@
-//! Plans for filesystem volumes, which are mounted over NFS.
+//! Tests the plans for filesystem volumes, which are mounted over NFS.
 
 use super::*;
 use crate::model::publish::SharedTarget;
@@ -39,7 +39,7 @@ fn publish_request() -> PublishRequest<SharedTarget> {
     }
 }
 
-/// A mount of the volume. Each stage gives it another minor number.
+/// An NFS mount of the volume. Each stage gets a new minor number.
 fn share(handle: &str, minor: u32) -> PathState {
     PathState::Mount(MountedDevice {
         dev: DevId { major: 0, minor },
@@ -81,7 +81,7 @@ fn rule_12_a_request_cannot_lead_to_another_volume_or_server() {
 }
 
 #[test]
-fn a_free_path_is_mounted_on() {
+fn the_volume_is_mounted_on_an_unused_path() {
     for free in [PathState::Directory, PathState::Missing] {
         let plan = Nfs::plan(&request(), &Staging::Other(free.clone()));
         assert_eq!(plan.expect("a plan"), [StageStep::Mount]);
@@ -93,7 +93,7 @@ fn a_free_path_is_mounted_on() {
 }
 
 #[test]
-fn whatever_else_is_at_a_path_is_left_alone() {
+fn other_mounts_and_files_at_a_path_are_left_alone() {
     let mounted = (ErrorKind::FailedPrecondition, "unmount it first");
     let file = (ErrorKind::InvalidArgument, "is not a directory");
     for (state, (kind, word)) in [

@@ -1,4 +1,4 @@
-//! Pooled volumes: they share the subsystem and its controller, which stays on the node.
+//! Tests the plans for pooled volumes. They share a subsystem and its controller, which stays connected after an unstage.
 
 use super::*;
 use crate::model::names::Identity;
@@ -44,7 +44,7 @@ fn a_live_controller_is_reused_and_a_missing_one_is_connected() {
         let plan = with(states);
         assert_eq!((&plan[0], &plan[1..]), (&first, &attached[..]));
     }
-    // The storage host has got another address. The node connects to that one, unless the old one still answers.
+    // The storage host's address has changed. The node connects to the new address, unless the old one still answers.
     for (state, first) in [
         ("connecting", Device(NvmeStep::Connect)),
         ("live", Device(NvmeStep::AskController)),

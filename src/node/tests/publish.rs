@@ -1,4 +1,4 @@
-//! Plans of publish and unpublish.
+//! Tests the plans for publish and unpublish.
 
 use super::*;
 use crate::node::attach::block::publish_plan::{is_staging_unusable, must_restage};
@@ -57,7 +57,7 @@ fn an_unusable_mount_is_staged_again_when_no_pod_uses_it() {
 }
 
 #[test]
-fn only_a_mount_of_the_volume_itself_is_unusable_when_it_is_read_only() {
+fn a_read_only_staging_mount_is_unusable_only_if_it_is_this_volume() {
     let request = publish_request(ext4(), Access::ReadWrite);
     let is_unusable = |staged| {
         let mut observed = publish_state(PathState::Mount(staged), PathState::Missing);
@@ -209,7 +209,7 @@ fn a_device_is_bound_onto_an_empty_file_and_nothing_else() {
             "unmount it first",
         );
     }
-    // The device has another number by now, so the mounted node is not the volume's device.
+    // The device's number has changed, so the bind-mounted node no longer refers to the volume's device.
     let mut renumbered = publish_state(
         PathState::Directory,
         PathState::BoundDevice(nvme_mount("pvc-1", 1)),

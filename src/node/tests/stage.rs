@@ -1,4 +1,4 @@
-//! Plans of the stage of a block volume.
+//! Tests the plans for staging a block volume.
 
 use super::*;
 
@@ -128,8 +128,8 @@ fn an_old_connection_is_deleted_before_the_zvol_is_used() {
     );
 }
 
-/// The volume was on another node and has come back with another namespace, or its pool has moved. Nothing that is written
-/// to the old mount reaches it any more.
+/// The volume came back from another node with a new namespace, or its pool has moved. Either way, writes to the old
+/// mount no longer reach the volume.
 #[test]
 fn rule_04_a_mount_of_an_earlier_attachment_is_replaced_only_when_no_pod_uses_it() {
     for (device_kind, staging) in [

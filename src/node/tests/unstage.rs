@@ -1,4 +1,4 @@
-//! Plans of unstage.
+//! Tests the plans for unstage.
 
 use super::*;
 

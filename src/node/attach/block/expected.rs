@@ -1,4 +1,4 @@
-//! Compares what was observed with the device that a publish context describes. Everything here is pure.
+//! Compares an observed device with the device that a publish context describes. Nothing here does I/O.
 
 use uuid::Uuid;
 
@@ -8,7 +8,7 @@ use crate::model::subsystem::Subsystem;
 use crate::node::observe::{Attachment, DeviceKind, MountedDevice, Source};
 use crate::node::{Error, StageRequest};
 
-/// What the device of a block volume must be.
+/// The device that a block volume must have on this node, according to its publish context.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExpectedDevice<'a> {
     pub(super) volume: &'a str,
@@ -33,7 +33,7 @@ impl<'a> ExpectedDevice<'a> {
                 "publish_context {key:?} is {value}, which is not the {what} of volume {volume}"
             )))
         };
-        // The NQN of a pooled subsystem names no volume, so there the tag in the NGUID is compared.
+        // The NQN of a pooled subsystem contains no volume handle. For those we compare the tag (a hash of the handle) in the NGUID.
         let subsystem = Subsystem::parse(&target.nqn);
         if subsystem.is_none_or(|s| s.handle().is_some_and(|handle| handle != volume)) {
             return refuse("nqn", &target.nqn, "subsystem");
@@ -48,7 +48,7 @@ impl<'a> ExpectedDevice<'a> {
         Ok(())
     }
 
-    /// Whether the volume shares its subsystem with others. Its controller then serves them too, and must stay.
+    /// Whether the volume shares its subsystem with other volumes. If so, the controller must stay connected for them.
     pub(crate) fn is_pooled(&self) -> bool {
         Subsystem::parse(&self.target.nqn).is_some_and(|s| s.has_many_volumes())
     }
@@ -67,8 +67,8 @@ impl<'a> ExpectedDevice<'a> {
         }
     }
 
-    /// Whether the mount is left over from earlier, so that nothing written to it reaches the volume any more: its device is
-    /// gone, or the volume has since been attached to this node anew with another namespace or zvol.
+    /// Whether the mount is a leftover whose writes no longer reach the volume. Either its device is gone, or the volume has since been
+    /// attached to this node again through a different namespace or zvol.
     pub(super) fn is_stale(&self, mounted: &MountedDevice) -> bool {
         mounted.source == Source::Gone
             || (mounted.of_volume(self.volume).is_some() && !self.matches(mounted))

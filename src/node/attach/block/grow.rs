@@ -1,4 +1,4 @@
-//! Grows a mounted filesystem, for a stage and for an expand.
+//! Grows a mounted filesystem. NodeStageVolume and NodeExpandVolume both use this.
 
 use std::os::fd::AsFd;
 
@@ -8,12 +8,12 @@ use super::how_it_is_repaired;
 use crate::node::paths::MountPoint;
 use crate::node::{Error, Node};
 
-/// How many bytes at the end of its device a filesystem may leave unused, because its last group would be too small. The
-/// groups of ext4 have 128 MiB with blocks of 4 KiB. XFS leaves less.
+/// How many bytes a filesystem may leave unused at the end of its device, because its last block group would be too small. An ext4 block
+/// group is 128 MiB with 4 KiB blocks. XFS leaves less.
 const MAX_UNUSED_BYTES: u64 = 128 << 20;
 
-/// Grows the mounted filesystem to the size of its device, and reads its size back (rule 9). `known_size` is the size in its
-/// superblock, if that was read already. Never shrinks a filesystem, and does nothing to one that is large enough.
+/// Grows the mounted filesystem to the size of its device, then checks the new size (rule 9). `known_size` is the size from the superblock,
+/// if the caller has already read it. Does nothing if the filesystem is large enough, and never shrinks it.
 pub(crate) fn grow(
     node: &Node,
     volume: &str,
@@ -36,7 +36,8 @@ pub(crate) fn grow(
     let kind = format::mounted_kind(root.as_fd(), &mount_point.path)?;
     let grown = format::grow(kind, root.as_fd(), &device.path, extent.bytes);
     let size = grown.map_err(|error| match mount::ext4_errors(&roots.sys, &name) {
-        // The kernel answers EPERM, which alone would look like a missing capability (`ext4_resize_begin`).
+        // The kernel refuses to resize an ext4 that has errors (`ext4_resize_begin`). Explain this, because the bare
+        // EPERM looks like a missing capability.
         Ok(Some(errors)) if errors > 0 => Error::failed_precondition(format!(
             "{error}; the ext4 on {} has met {errors} errors and cannot grow before it is repaired: stop the pods that \
              use the volume, and {}",

@@ -1,4 +1,4 @@
-//! What NVMe and local zvols have in common: a block device, which is verified, and then mounted or given to a pod as it is.
+//! The code shared by NVMe namespaces and local zvols. It verifies the block device, then mounts it or gives it to a pod as a raw device.
 
 mod expected;
 pub(crate) mod grow;
@@ -14,7 +14,7 @@ use crate::model::names;
 
 pub(crate) use expected::ExpectedDevice;
 
-/// What becomes of an ext4 with errors once its pods are stopped, for a message.
+/// Advice for an error message: how an ext4 with errors gets repaired after its pods have stopped.
 fn how_it_is_repaired(volume: &str) -> &'static str {
     match names::is_import_handle(volume) {
         true => "run e2fsck on its zvol on the storage host once no node has the volume any more",

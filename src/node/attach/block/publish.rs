@@ -1,4 +1,4 @@
-//! Observes for the publish of a block volume, and runs its steps.
+//! NodePublishVolume for block volumes. This file reads the current state and runs the steps that `publish_plan` chooses.
 
 use std::os::fd::AsFd;
 
@@ -17,7 +17,7 @@ use crate::ops::{self, Timeline};
 /// The step of a publish that stages the volume again.
 pub(crate) const RESTAGE: &str = "stage.again";
 
-/// Publishes the volume. Returns the device of a raw one.
+/// Publishes the volume. For a raw block volume, returns its device number.
 pub(crate) fn publish(
     publish: &Publish<'_>,
     device_kind: DeviceKind,
@@ -28,7 +28,7 @@ pub(crate) fn publish(
     let mut observed = timeline.step("observe", || observe(publish, device_kind))?;
     if must_restage(request, &observed) {
         timeline.step(RESTAGE, || {
-            // The stage itself replaces a mount without a device, once the volume is attached.
+            // If the mount's device is gone, leave the mount in place. The stage replaces it after it has attached the volume.
             if !observed.staging.is_gone() {
                 staging.unmount(deadline)?;
             }
@@ -52,7 +52,7 @@ pub(crate) fn publish(
         Step::MakeDirectory => target.make_directory(),
         Step::MakeFile => Ok(mount::make_file(parent, name)?),
         Step::Bind(access) => staging.bind_on(target, access),
-        // The node is bound by its descriptor, so that its name is not looked up a second time.
+        // Bind the device node through the descriptor that we verified, so that its name is not resolved a second time.
         Step::BindNode(access) => match &verified {
             Some(device) => Ok(mount::bind_node_at(
                 device.node.fd.as_fd(),

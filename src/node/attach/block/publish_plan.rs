@@ -13,7 +13,7 @@ use crate::node::observe::{DeviceKind, MountedDevice, PathState};
 use crate::node::{Error, PublishRequest};
 use crate::ops;
 
-/// What the publish of a block volume observes.
+/// The state from which the publish of a block volume is planned.
 #[derive(Debug)]
 pub(crate) struct PublishState {
     pub(crate) device_kind: DeviceKind,
@@ -27,8 +27,8 @@ pub(crate) struct PublishState {
     pub(crate) errors: u64,
     /// The device of a raw block volume, if it is attached.
     pub(crate) device: Option<DevId>,
-    /// Where the volume is published already. Only looked for when the access mode allows a single publish, and when the staged
-    /// mount is unusable.
+    /// The paths where the volume is already published. Only filled in if the access mode allows a single publish, or if
+    /// the staged mount is unusable.
     pub(crate) used_at: Vec<PathBuf>,
 }
 
@@ -70,8 +70,8 @@ pub(crate) fn plan(request: &PublishRequest, observed: &PublishState) -> Result<
     }
 }
 
-/// Whether the staged mount can never serve a publish: it is stale, or it is the volume but allows no writes though this node may
-/// write, as after an error of the filesystem.
+/// Whether the staged mount can never be published. That is so if it is stale, or if it is this volume's mount but is read-only although
+/// the node may write (as happens after a filesystem error).
 pub(crate) fn is_staging_unusable(request: &PublishRequest, observed: &PublishState) -> bool {
     let PathState::Mount(staged) = &observed.staging else {
         return false;
@@ -83,8 +83,8 @@ pub(crate) fn is_staging_unusable(request: &PublishRequest, observed: &PublishSt
         || (lacks_access && staged.of_volume(&stage.volume).is_some())
 }
 
-/// Whether publish must stage the volume again itself, because the staged mount is unusable and no pod uses it. kubelet
-/// would not do it: it counts the volume as staged.
+/// Whether the publish must first stage the volume again, because the staged mount is unusable and no pod uses it. Kubelet will not do
+/// this, because it believes that the volume is still staged.
 pub(crate) fn must_restage(request: &PublishRequest, observed: &PublishState) -> bool {
     let expected = ExpectedDevice::new(&request.stage, observed.device_kind);
     is_staging_unusable(request, observed)
@@ -103,7 +103,7 @@ fn publish_mount(
         PathState::Mount(mounted) if mounted.dev == staged.dev => {
             return plan_repeated_publish(request, observed);
         }
-        // The volume has been staged anew since it was published here, so the stale mount is replaced.
+        // The volume was staged again after it was published here, so replace the stale mount.
         PathState::Mount(mounted) if expected.is_stale(mounted) => {
             plan.push(Step::Unmount);
         }
@@ -161,8 +161,8 @@ fn check_staged_mount<'a>(
     Ok(staged)
 }
 
-/// Plans the bind mount of a device node on a file. The staging path keeps no trace of the device that was verified, so it
-/// is verified again.
+/// Plans the bind mount of a device node onto a file. Staging a raw volume leaves no record of which device was verified,
+/// so the device is verified again.
 fn publish_device(
     request: &PublishRequest,
     observed: &PublishState,

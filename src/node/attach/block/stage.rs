@@ -1,4 +1,5 @@
-//! Observes for the stage of a block volume, and runs the steps that every kind of device has: verify, mount and grow.
+//! NodeStageVolume for block volumes. This file reads the current state and runs the steps that NVMe and local zvols
+//! share: verify, mount and grow.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -33,7 +34,7 @@ pub(crate) fn observe(stage: &Stage<'_>, device_kind: DeviceKind) -> Result<Stag
     })
 }
 
-/// The device of a running stage, which is found, verified and mounted in this order.
+/// The device of a stage in progress. It is first found, then verified, then mounted.
 pub(crate) struct StagedDevice<'a> {
     stage: &'a Stage<'a>,
     pub(crate) expected: ExpectedDevice<'a>,
@@ -126,9 +127,9 @@ impl<'a> StagedDevice<'a> {
             (FsType::Xfs, Access::ReadWrite) => add("nouuid"),
             (FsType::Xfs, Access::ReadOnly) => {
                 add("nouuid");
-                // A read-only mount must never replay the log (rule 5). If the device refuses writes, the kernel refuses to
-                // mount a filesystem that needs a replay. Otherwise it needs this option, and shows the filesystem without
-                // the replay.
+                // A read-only mount must never replay the log (rule 5). If the device is read-only, the kernel already
+                // refuses to mount a filesystem that needs a replay. If the device is writable, we need `norecovery`,
+                // which mounts the filesystem without replaying its log.
                 if !self.stage.request.target.read_only.is_set() {
                     add("norecovery");
                 }
@@ -139,7 +140,7 @@ impl<'a> StagedDevice<'a> {
         options
     }
 
-    /// Grows the filesystem, because that of a restored or expanded volume may be smaller than its device.
+    /// Grows the filesystem, which may be smaller than its device after the volume was restored or expanded.
     pub(crate) fn grow(&self) -> Result<(), Error> {
         let superblock = self.verified.as_ref().and_then(|v| v.superblock);
         let size = superblock.map(|s| s.size_bytes);

@@ -1,4 +1,4 @@
-//! Plans the stage of a block volume, around the steps that provide its device.
+//! Plans the stage of a block volume. The caller supplies the steps that attach the device, and this file adds the mount steps.
 
 use std::path::PathBuf;
 
@@ -13,21 +13,21 @@ use crate::node::observe::{AttachedVolume, DeviceKind, MountedDevice, PathState}
 use crate::node::{Error, StageRequest};
 use crate::ops;
 
-/// What the stage of a block volume observes.
+/// The state from which the stage of a block volume is planned.
 #[derive(Debug)]
 pub(crate) struct StageState {
     pub(crate) staging: PathState,
     /// Whether the staged mount allows writes; meaningless where nothing is mounted.
     pub(crate) staging_access: Access,
     pub(crate) controllers: Vec<nvme::Controller>,
-    /// Where else the staged filesystem is mounted. Only looked for when the staged mount is stale.
+    /// The other paths where the staged filesystem is mounted. Only filled in if the staged mount is stale.
     pub(crate) used_at: Vec<PathBuf>,
 }
 
-/// A step of a stage. `D` is a step of the kind of device.
+/// A step of a stage. `D` is the type of the NVMe-specific or zvol-specific steps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step<D> {
-    /// Helps to provide a verified device.
+    /// A step that attaches or verifies the device.
     Device(D),
     /// Removes a stale mount.
     Unmount,
@@ -51,7 +51,7 @@ impl<D: ops::Step> ops::Step for Step<D> {
     }
 }
 
-/// `device_steps` are left out if the volume is mounted already.
+/// Plans the stage. `device_steps` are skipped if the volume is already mounted.
 pub(crate) fn plan<D>(
     request: &StageRequest,
     observed: &StageState,
@@ -88,8 +88,8 @@ pub(crate) fn plan<D>(
     if observed.staging == PathState::Missing {
         plan.push(Step::MakeDirectory);
     }
-    // A mount without a device stays until the volume is attached again. If that fails, the mount shows the next publish that
-    // the volume must be staged, which kubelet would not do.
+    // Remove a mount whose device is gone only after the volume is attached again. If attaching fails, the next publish still sees the dead
+    // mount and stages the volume again. Kubelet would not repeat the stage.
     if is_gone {
         plan.push(Step::Unmount);
     }
@@ -100,14 +100,14 @@ pub(crate) fn plan<D>(
     Ok(plan)
 }
 
-/// Whether the stage grows a filesystem that is smaller than its device. That of an import may be so on purpose, and only
-/// NodeExpandVolume grows it.
+/// Whether the stage may grow a filesystem that is smaller than its device. On an imported zvol the filesystem may be smaller on purpose,
+/// so only NodeExpandVolume grows it.
 fn may_grow(request: &StageRequest) -> bool {
     let is_import = names::handle_of_zvol(&request.target.dataset).is_none();
     request.access == Access::ReadWrite && !is_import
 }
 
-/// Plans a repeated stage. The call before may have been interrupted between the mount and the growth of the filesystem.
+/// Plans the stage of a volume that is already mounted. The previous call may have been interrupted before it grew the filesystem.
 fn plan_repeated_stage<D>(
     request: &StageRequest,
     observed: &StageState,
@@ -125,14 +125,14 @@ fn plan_repeated_stage<D>(
             request.staging_path.display()
         )));
     }
-    // With a device that does not answer, growing the filesystem would only block this call.
+    // Do not grow the filesystem while its device is unreachable, because that would only block this call.
     let found = observed.staging.mounted_volume();
     let grows = may_grow(request) && found.is_some_and(AttachedVolume::is_live);
     Ok(if grows { vec![Step::Grow] } else { Vec::new() })
 }
 
-/// A mount whose device is gone never works again, even after the volume is connected anew. It may be replaced only if no
-/// pod uses it, because a pod would go on with the dead mount.
+/// Fails if a pod still uses the stale mount. Such a mount never works again, even after the volume is reconnected. If we replaced only the
+/// staged mount, the pod would keep running on the dead one.
 fn check_stale_mount_is_unused(request: &StageRequest, observed: &StageState) -> Result<(), Error> {
     if observed.used_at.is_empty() {
         return Ok(());

@@ -14,12 +14,12 @@ use crate::model::volume::FsType;
 use crate::node::observe::{DeviceKind, any_live};
 use crate::node::{Error, Node};
 
-/// Why a read-only filesystem is refused: without the replay of its journal it may lack acknowledged writes, or be torn
-/// (rule 5).
+/// The reason for refusing to mount a dirty filesystem read-only. Without a journal replay, it may be inconsistent or
+/// lack acknowledged writes (rule 5).
 pub(crate) const NEEDS_REPLAY: &str = "its journal awaits a replay, which is a write: it was copied while it was \
     mounted, or its last node died; publish it once for writing, then read-only";
 
-/// A device that was checked. Its device node is held, so that it stays the same device.
+/// A device that passed the checks. We keep a descriptor of its device node, so that later steps use the same device.
 #[derive(Debug)]
 pub(crate) struct VerifiedDevice {
     pub(crate) id: DevId,
@@ -30,7 +30,7 @@ pub(crate) struct VerifiedDevice {
 }
 
 impl ExpectedDevice<'_> {
-    /// Checks the device with this number. Its name may have changed.
+    /// Checks the device with this number. We look it up by number, because its name may have changed.
     pub(crate) fn verify(&self, node: &Node, id: DevId) -> Result<VerifiedDevice, Error> {
         let roots = &node.config.roots;
         let found = block::node(&roots.sys, &roots.dev, id)?;
@@ -41,14 +41,14 @@ impl ExpectedDevice<'_> {
                 self.check_namespace(node, &found.path, id)?;
                 self.refuse_if(&found.path, self.access_problem(extent))?;
             }
-            // A later step sets whether the zvol accepts writes.
+            // A zvol's read-only flag is not checked here, because a later step sets it.
             DeviceKind::Zvol => self.check_zvol(&found.path, &file)?,
         }
         self.refuse_if(&found.path, self.size_problem(extent))?;
         let superblock = match self.target.content {
             publish::Content::Filesystem { .. } => Some(self.check_filesystem(&found.path, &file)?),
             publish::Content::Raw => {
-                // Any content is fine. It is read to find out whether the device answers.
+                // Any content is fine. We only read to check that the device responds.
                 probe::superblock(&file, &found.path).map_err(not_answering)?;
                 None
             }
@@ -114,8 +114,8 @@ impl ExpectedDevice<'_> {
         (bytes < wanted).then(|| format!("it has {bytes} bytes; expected {wanted}"))
     }
 
-    /// Describes a wrong access of the device. A read-only volume must refuse writes by its device too, not only by its mount
-    /// (rule 5).
+    /// Describes the problem if the device is writable but should be read-only, or the reverse. For a read-only volume, the device itself
+    /// must refuse writes, not only the mount (rule 5).
     fn access_problem(&self, found: SizeAndAccess) -> Option<String> {
         match (found.access, self.target.read_only.is_set()) {
             (Access::ReadOnly, true) | (Access::ReadWrite, false) => None,
@@ -143,7 +143,7 @@ impl ExpectedDevice<'_> {
         }
     }
 
-    /// Describes what is wrong with the device but may still change: its size and its access.
+    /// Describes a problem that may go away if we wait: a wrong size or a wrong read-only flag.
     pub(crate) fn pending_problem(&self, node: &Node, id: DevId) -> Result<Option<String>, Error> {
         let found = extent(node, id)?;
         Ok(self
@@ -151,7 +151,8 @@ impl ExpectedDevice<'_> {
             .or_else(|| self.access_problem(found)))
     }
 
-    /// Refuses a raw device with the wrong access (rule 5). This includes zvols, whose access a step of the stage has set.
+    /// Refuses a raw device whose read-only flag is wrong (rule 5). This also applies to zvols, because the stage has set
+    /// their flag by now.
     pub(crate) fn check_access(&self, verified: &VerifiedDevice) -> Result<(), Error> {
         self.refuse_if(&verified.node.path, self.access_problem(verified.extent))
     }
@@ -208,7 +209,7 @@ impl ExpectedDevice<'_> {
     }
 }
 
-/// Converts a failed read. It is the only sign that a device has lost the connection to its target.
+/// Turns a failed read into `Unavailable`. A failed read is the only sign that the device has lost the connection to its target.
 fn not_answering(error: SysError) -> Error {
     Error::unavailable(format!("{error}: the device does not answer; call again"))
 }

@@ -1,4 +1,4 @@
-//! Talks to an NFS server through the kernel's client: mounts a volume, and asks whether a mount still works.
+//! Mounts volumes with the kernel's NFS client, and checks whether an existing mount still works.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,9 +19,9 @@ use crate::node::{Error, ErrorKind, Node};
 use crate::ops::bounded::bounded;
 use crate::ops::turns::Turn;
 
-/// How long the client of a server that does not answer holds up that of the next server.
+/// How long a mount waits for another mount to finish creating its NFS client. That one may be stuck on an unreachable server.
 const CLIENT_TURN: Duration = Duration::from_secs(1);
-/// How many connections a node has to a storage host.
+/// The default number of TCP connections from a node to a storage host.
 const CONNECTIONS: &str = "nconnect=4";
 
 /// Mounts the volume on the staging path. The wait for the server ends at the deadline.
@@ -62,12 +62,12 @@ pub(super) fn mount(stage: &Stage<'_, SharedTarget>) -> Result<(), Error> {
     Ok(mount::attach(&tree, staging.parent.as_fd(), &staging.name)?)
 }
 
-/// Gives this node another identity towards each address of a server. Linux takes two addresses at which a server knows the same
-/// client for one, and uses the connection to the first for both (`nfs41_walk_client_list`). A volume whose pool moves, with its
-/// address, to another host would be asked for at the old one.
+/// Sets a separate NFS client identity for each server address. With a single identity, Linux detects that two addresses lead to the same
+/// server, and uses the first connection for both (`nfs41_walk_client_list`). If a pool then moved to another host along with its address,
+/// requests for its volumes would still go to the old host.
 ///
-/// The kernel reads the identity when it makes a client. So the next client is not made before this one, unless its server does
-/// not answer.
+/// The identity is a global setting, which the kernel reads when it creates a client. The caller therefore holds the returned `Turn` until
+/// its mount is done, and other mounts wait for up to `CLIENT_TURN`.
 fn identify_client(
     node: &Node,
     server: IpAddr,
@@ -75,7 +75,8 @@ fn identify_client(
     deadline: Instant,
 ) -> Result<Option<Turn<'_>>, Error> {
     let roots = &node.config.roots;
-    // A volume with TLS has a client of its own, and the kernel does not say which one it lists.
+    // If the client already exists, no identity is needed. TLS mounts use a separate client, and the kernel's list does not show which
+    // clients use TLS, so for them we always set the identity.
     if !has_tls && nfs::has_client(&roots.proc, server)? {
         return Ok(None);
     }
@@ -87,7 +88,7 @@ fn identify_client(
     Ok(Some(turn))
 }
 
-/// Asks the server whether this node still has the volume: `FailedPrecondition` when it does not.
+/// Asks the NFS server whether this node still has access to the volume. Returns `FailedPrecondition` if it does not.
 pub(crate) fn ask_server(staging: &MountPoint, deadline: Instant) -> Result<(), Error> {
     let (parent, name) = (staging.parent.try_clone(), staging.name.clone());
     let parent = parent.map_err(|e| SysError::io("dup", &staging.path, &e))?;
@@ -121,7 +122,7 @@ fn source_of(server: SocketAddr, path: &str) -> String {
     }
 }
 
-/// The options by which the kernel finds the server. Requests wait for a server that is away.
+/// The mount options that locate the server. With `hard`, requests wait while the server is unreachable.
 fn own_options(server: SocketAddr) -> Vec<String> {
     let protocol = match server {
         SocketAddr::V4(_) => "tcp",
@@ -138,8 +139,9 @@ fn own_options(server: SocketAddr) -> Vec<String> {
     options
 }
 
-/// Volumes with TLS have another version than the others. Linux takes two clients of one server with the same version for one, and
-/// uses the connection of the first for both (`nfs41_walk_client_list`): without TLS, the server refuses the volume.
+/// TLS mounts use a different NFS version than plain mounts, to keep their connections apart. Linux merges two clients of one server that
+/// have the same version, and uses the first connection for both (`nfs41_walk_client_list`). If that connection had no TLS, the server
+/// would refuse the TLS volume.
 fn version_options(has_tls: bool) -> &'static [&'static str] {
     match has_tls {
         false => &["vers=4.2"],

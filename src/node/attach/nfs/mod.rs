@@ -1,7 +1,7 @@
-//! Filesystem volumes, which a node mounts over NFS. They have no device: the mount itself is what the node has of them.
+//! Stages and publishes filesystem volumes, which a node mounts over NFS. They have no block device, only a mount.
 //!
-//! The kernel has one connection to each address of a storage host for all of these volumes. A mount waits for a server that is away, and a
-//! call that would wait longer than its deadline is left behind.
+//! All volumes at one server address share the kernel's connection to it. Calls on a mount block while the server is unreachable, so they
+//! run on a separate thread, which we abandon at the deadline.
 
 mod client;
 pub(crate) mod plan;
@@ -54,7 +54,7 @@ impl Attach for Nfs {
         plan: &[StageStep],
         timeline: &mut Timeline,
     ) -> Result<(), Error> {
-        // Not by `ops::run`, which would put the step's name before the text of an error.
+        // We do not use `ops::run`, because it would prefix error messages with the step's name.
         plan.iter().try_for_each(|step| {
             timeline.step(step.name(), || match step {
                 StageStep::Unmount => stage.staging.unmount(stage.deadline),
@@ -95,7 +95,7 @@ fn observe_publish(publish: &Publish<'_, SharedTarget>) -> Result<PublishState, 
     Ok(observed)
 }
 
-/// Whether a mount allows writes. The mount table knows it without the server.
+/// Whether a mount allows writes. This reads the mount table, so it does not contact the server.
 fn access_of(node: &Node, mount_point: &MountPoint) -> Result<Access, Error> {
     let options = mount_point.options(&node.config.roots.proc)?;
     Ok(match options.mount_is_read_only() {

@@ -11,7 +11,7 @@ use crate::node::observe::{MountedDevice, PathState};
 use crate::node::{Error, PublishRequest, StageRequest};
 use crate::ops;
 
-/// Options that a mount gets by its publish context, or that would lead it elsewhere.
+/// Mount options that callers may not set: we derive them from the publish context, or they could redirect the mount to another server.
 const OWN_OPTIONS: [&str; 13] = [
     "addr",
     "clientaddr",
@@ -33,7 +33,7 @@ const OWN_OPTIONS: [&str; 13] = [
 pub(crate) enum Staging {
     /// The volume, mounted with this access. Its server answers.
     Working(Access),
-    /// The volume, but the node has been fenced from it since. This mount never works again.
+    /// The volume, but the node was fenced after mounting it. This mount will never work again.
     Fenced {
         /// Where it is still published.
         used_at: Vec<PathBuf>,
@@ -42,14 +42,14 @@ pub(crate) enum Staging {
     Other(PathState),
 }
 
-/// What a publish observes.
+/// The state from which a publish is planned.
 #[derive(Debug)]
 pub(crate) struct PublishState {
     pub(crate) staging: PathState,
     pub(crate) target: PathState,
-    /// The access of the target's mount, if that is a bind of the staged one.
+    /// Whether the target path is mounted read-only or writable. `None` unless it is a bind mount of the staged mount.
     pub(crate) published: Option<Access>,
-    /// Where the volume is published already. Only looked for when the access mode allows a single publish.
+    /// The paths where the volume is already published. Only filled in if the access mode allows a single publish.
     pub(crate) used_at: Vec<PathBuf>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct PublishState {
 pub(crate) enum StageStep {
     /// Removes a mount that the server refuses.
     Unmount,
-    /// Mounts the volume, and creates the directory for it.
+    /// Creates the staging directory and mounts the volume on it.
     Mount,
 }
 
@@ -146,7 +146,7 @@ pub(crate) fn publish(
     }
     let mut plan = Vec::with_capacity(3);
     match mount_of(&stage.volume, &observed.target) {
-        // The volume has been staged anew since it was published here.
+        // The volume was staged again after it was published here, so replace the stale mount.
         Some(_) => plan.push(PublishStep::Unmount),
         None => check_free("target path", path, &observed.target)?,
     }
@@ -168,7 +168,7 @@ pub(super) fn mount_of<'a>(volume: &str, state: &'a PathState) -> Option<&'a Mou
     }
 }
 
-/// Fails while a pod has the volume.
+/// Fails if the volume is still published to a pod.
 pub(crate) fn check_unpublished(used_at: &[PathBuf]) -> Result<(), Error> {
     match used_at.first() {
         None => Ok(()),

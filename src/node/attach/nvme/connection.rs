@@ -42,8 +42,8 @@ pub(super) fn identity_for(node: &Node, request: &StageRequest) -> Result<HostId
     })
 }
 
-/// Connects to the subsystem `nqn` as `host`, and gives the name of the new controller; `None` if somebody else has just connected.
-/// `events` are those of the subsystem's controllers.
+/// Connects to the subsystem `nqn` as `host`. Returns the name of the new controller, or `None` if someone else has just made the same
+/// connection. `events` must be watching the subsystem's controllers.
 pub(super) fn connect(
     node: &Node,
     (nqn, portal): (&str, SocketAddr),
@@ -75,7 +75,7 @@ pub(super) fn connect(
     let connected = match nvme::connect_once(&roots.dev, &options) {
         Err(nvme::Error::Already { .. }) => return Ok(None),
         Err(error) => {
-            // Another connection to the subsystem may be lost, and needs the key to come back.
+            // Remove the TLS key only if the subsystem has no other controller. A controller needs the key to reconnect.
             if options.host.proof == Some(Proof::Tls) && !has_others {
                 keyring::remove(&options.host.nqn, nqn)?;
             }
@@ -84,7 +84,7 @@ pub(super) fn connect(
         Ok(connected) => connected,
     };
     let controller = format!("nvme{}", connected.instance);
-    // The namespace's uevent may come before the controller's, so the controller is indexed at once.
+    // Index the controller right away, because the namespace's uevent may arrive before the controller's.
     if let Err(error) = node.devices.add_controller(&controller) {
         tracing::debug!(%error, controller, "it is indexed once its uevent comes");
     }

@@ -1,4 +1,4 @@
-//! Deletes controllers, and checks before that nothing uses their namespaces.
+//! Deletes NVMe controllers, and provides the check that their namespaces are no longer in use.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,7 @@ use zvolt_kernel::{block, keyring, nvme};
 use crate::model::names::is_authenticated;
 use crate::node::{Error, Node};
 
-/// Refuses to go on while another mount still uses the device, because deleting its controller would lose data that is not
-/// written yet.
+/// Fails if another mount still uses one of the volume's devices. Deleting the controller would lose that mount's unwritten data.
 pub(crate) fn check_unused(node: &Node, volume: &str) -> Result<(), Error> {
     for block in node.devices.blocks(volume) {
         let path = node.config.roots.dev.join(&block);
@@ -24,7 +23,8 @@ pub(crate) fn check_unused(node: &Node, volume: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Deletes controllers, and those that have been added to their subsystems since: further paths are connected in the background.
+/// Deletes these controllers, and then any others of the same subsystems. Extra paths are connected in the background, so more controllers
+/// may have appeared since the caller listed them.
 pub(crate) fn disconnect_all(node: &Node, controllers: &[String]) -> Result<(), Error> {
     let mut subsystems = BTreeSet::new();
     for name in controllers {
@@ -51,7 +51,7 @@ pub(super) fn disconnect(node: &Node, controllers: &[String]) -> Result<(), Erro
                 left.state
             )));
         }
-        // Only a connection with a host NQN of its own may have had a key in the keyring.
+        // Remove the TLS key along with the subsystem's last controller. Only authenticated connections can have a key.
         if let Some(deleted) = deleted
             && node.devices.controllers(&deleted.subsystem_nqn)?.is_empty()
         {

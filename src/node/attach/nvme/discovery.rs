@@ -1,5 +1,5 @@
-//! Connects this node early to the subsystems that serve many volumes of a pool, so that no pod waits for that. It does so when
-//! the driver starts, and when a storage host makes another such subsystem for this node.
+//! Connects this node to pooled subsystems in advance, so that no pod has to wait for the connection. This happens when the driver starts,
+//! and whenever a storage host creates another pooled subsystem for this node. Also adds multipath paths.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,12 +20,12 @@ use crate::ops::Locked as _;
 
 /// How long a portal may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest and the longest pause before a portal is tried again. It doubles with every failure.
+/// The minimum and maximum delay before a portal is tried again. The delay doubles with every failure.
 const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 
 impl Node {
-    /// Follows the list of subsystems at a portal, for as long as the process runs. A storage host that does not answer costs
-    /// nothing but a try from time to time: when a volume is staged, the driver connects anyway.
+    /// Watches a portal's discovery log for as long as the process runs, and connects to the subsystems in it. If the storage host does not
+    /// answer, we just retry from time to time. That is harmless, because staging a volume also connects.
     pub async fn follow_discovery(self: Arc<Self>, portal: SocketAddr) {
         let [shortest, longest] = PAUSES;
         let mut pause = shortest;
@@ -47,9 +47,9 @@ impl Node {
     ) -> Result<Infallible, SysError> {
         let (from, interface) = (self.config.host_traddr, self.config.host_iface.as_deref());
         let connect = Discovery::connect(portal, from, interface, &self.host);
-        let mut discovery = in_time(portal, connect).await?;
+        let mut discovery = with_timeout(portal, connect).await?;
         loop {
-            let subsystems = in_time(portal, discovery.subsystems()).await?;
+            let subsystems = with_timeout(portal, discovery.subsystems()).await?;
             let node = Arc::clone(self);
             // This fails only if the thread panics, which is logged. The next change of the list tries again.
             let _ = spawn_blocking(move || node.connect_to_listed(portal, &subsystems)).await;
@@ -57,19 +57,19 @@ impl Node {
         }
     }
 
-    /// Connects to the subsystems that serve many volumes. That of a single volume is connected when the volume is staged: its
-    /// connection ends with the unstage, and would stay if the volume was never staged. Where all portals are used, a subsystem that
-    /// is connected by another one gets this path too.
+    /// Connects to the listed pooled subsystems. Per-volume subsystems are only connected by a stage: it is the unstage that disconnects
+    /// them, so a connection to a volume that is never staged would leak. If this portal is used for multipath, also adds it as a path to
+    /// every listed subsystem that is already connected through another portal.
     fn connect_to_listed(&self, portal: SocketAddr, subsystems: &[String]) {
-        let is_path = self.path_portals.locked().contains(&portal);
+        let is_multipath_portal = self.path_portals.locked().contains(&portal);
         for nqn in subsystems {
             let connect = || match self.devices.controllers(nqn)?.is_empty() {
                 true if matches!(Subsystem::parse(nqn), Some(Subsystem::Pool { .. })) => {
                     self.connect_to(nqn, portal, self.host.clone())
                 }
-                false if is_path => self.add_path(nqn, portal, self.host.clone()),
-                // The kernel restores a lost connection. If its address is gone for good, the driver connects to another one when
-                // the next volume is staged.
+                false if is_multipath_portal => self.add_path(nqn, portal, self.host.clone()),
+                // The kernel reconnects a lost connection by itself. If the old address never comes back, the next stage
+                // connects to another one.
                 _ => Ok(None),
             };
             match connect() {
@@ -88,8 +88,8 @@ impl Node {
         }
     }
 
-    /// Adds the other paths to a volume that has just been staged, in the background. A portal that does not answer is connected as
-    /// soon as it does.
+    /// Connects the remaining multipath paths of a volume that was just staged, in the background. If a portal does not answer, we connect
+    /// to it as soon as it does.
     pub fn add_paths(self: Arc<Self>, request: &StageRequest<Published>) {
         let target = match &request.target {
             Published::Device(target) if !target.other_portals.is_empty() => target,
@@ -122,7 +122,7 @@ impl Node {
         });
     }
 
-    /// Adds a path to a subsystem that is connected, unless it has this one.
+    /// Adds a path through `portal` to a connected subsystem, unless that path already exists.
     fn add_path(
         &self,
         nqn: &str,
@@ -137,14 +137,15 @@ impl Node {
         let Some(added) = self.connect_to(nqn, portal, host)? else {
             return Ok(None);
         };
-        // The volume may have been unstaged meanwhile. An unstage that comes later deletes this path with the others.
+        // If the volume was unstaged while we were connecting, delete the new path again. A later unstage would delete it
+        // along with the other paths.
         let is_last = self
             .devices
             .controllers(nqn)?
             .iter()
             .all(|c| c.name == added);
-        let has_others = Subsystem::parse(nqn).is_some_and(|s| s.has_many_volumes());
-        if is_last && !has_others {
+        let is_shared = Subsystem::parse(nqn).is_some_and(|s| s.has_many_volumes());
+        if is_last && !is_shared {
             nvme::delete(sys, &added)?;
             return Ok(None);
         }
@@ -171,7 +172,7 @@ impl Node {
     }
 }
 
-async fn in_time<T>(
+async fn with_timeout<T>(
     portal: SocketAddr,
     answer: impl Future<Output = Result<T, SysError>>,
 ) -> Result<T, SysError> {

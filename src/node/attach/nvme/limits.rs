@@ -1,4 +1,4 @@
-//! How many volumes fit on a node.
+//! Computes the maximum number of volumes on this node.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ const PORT_RANGE: &str = "sys/net/ipv4/ip_local_port_range";
 const DEFAULT_PORTS: u32 = 28_232;
 
 impl Node {
-    /// How many volumes fit on this node: what the operator has configured, else what the local ports allow.
+    /// The maximum number of volumes on this node: the configured value, or else as many as the local port range allows.
     ///
     /// In the worst case each volume has a controller of its own: one TCP connection for the admin queue and one for each I/O
     /// queue. When all of them go to the same portal, each needs its own local port. Half of the ports are left for
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_takes_as_many_volumes_as_it_has_ports_for_their_connections() {
+    fn the_volume_limit_follows_from_the_local_port_range() {
         let proc = tempfile::tempdir().unwrap();
         assert_eq!(local_ports(proc.path()), DEFAULT_PORTS);
         let file = proc.path().join(PORT_RANGE);

@@ -11,8 +11,8 @@ use zvolt_kernel::nvme;
 use crate::model::names::NQN_PREFIX;
 use crate::telemetry::metrics::encode_gauges;
 
-/// Controller states that are reported even when their count is zero, so that alerts need not handle missing series. The
-/// names are those of `nvme_ctrl_state` (drivers/nvme/host/nvme.h).
+/// Controller states that are reported even when their count is zero, so that alerts need not handle missing series. The names come from
+/// `nvme_ctrl_state` (drivers/nvme/host/nvme.h).
 const STATES: [&str; 3] = ["live", "connecting", "deleting"];
 
 /// Collector of the number of our NVMe controllers on this node, by state.

@@ -1,4 +1,4 @@
-//! Block volumes of another machine, which this node reaches as namespaces over NVMe/TCP.
+//! Stages and publishes block volumes of another machine, which this node reaches as NVMe/TCP namespaces.
 
 mod connection;
 pub(crate) mod disconnect;

@@ -1,10 +1,10 @@
-//! Keeps the device numbers of raw write-back volumes from being used again (rule 14).
+//! Keeps the devices of raw write-back volumes open, so that the kernel cannot reuse their device numbers (rule 14).
 //!
-//! A pod has a raw volume by its device number. After a lost write cache, the kernel gives the old namespace's number to the new
-//! one, unless somebody still has the old one open. A program that opens its device again to call fsync would then get no error.
-//! kubelet holds the device by a loop device; other orchestrators do not.
+//! A pod refers to a raw volume by its device number. When the storage host loses its write cache, the volume's namespace is replaced. The
+//! kernel gives the new namespace the old number, unless the old device is still open. A program that reopens the device to call fsync
+//! would then get no error. Kubelet keeps the device open through a loop device, but other orchestrators do not.
 //!
-//! It is the block device that is held. Linux frees the character device of a namespace too early if its last holder closes it.
+//! We hold the block device, because Linux frees a namespace's character device too early when its last holder closes it.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,12 +19,12 @@ use crate::node::Roots;
 use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 
-/// The devices that are held, by the pod's path.
+/// The open devices, by the pod's target path.
 #[derive(Debug, Default)]
 pub(crate) struct Pins(Mutex<HashMap<PathBuf, File>>);
 
 impl Pins {
-    /// Holds the device that is published on `path`.
+    /// Opens the device that is published on `path`, and keeps it open.
     pub(crate) fn hold(&self, roots: &Roots, device: DevId, path: &Path) -> Result<(), SysError> {
         let opened = block::node(&roots.sys, &roots.dev, device)?.open()?;
         let earlier = self.0.locked().insert(path.to_owned(), opened);
@@ -32,8 +32,8 @@ impl Pins {
         Ok(())
     }
 
-    /// Lets go of the device that was published on `path`. The last close writes its dirty pages. If that is not done by the
-    /// deadline, it goes on, and the unstage waits for it.
+    /// Closes the device that was published on `path`. The last close writes back its dirty pages. If that takes past the deadline, it
+    /// continues in the background, and the unstage waits for it.
     pub(crate) fn release(&self, path: &Path, deadline: Instant) -> Result<(), SysError> {
         let Some(held) = self.0.locked().remove(path) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Plans the steps from a publish context to a verified namespace.
+//! Plans the steps that connect a volume over NVMe/TCP and verify its namespace.
 
 use zvolt_kernel::nvme::Controller;
 
@@ -35,7 +35,7 @@ impl ops::Step for NvmeStep {
     }
 }
 
-/// `controllers` are those that this node has to the target's subsystem.
+/// Plans the steps. `controllers` are this node's existing controllers for the volume's subsystem.
 pub(super) fn device_steps(
     target: &Target,
     controllers: &[Controller],
@@ -44,8 +44,8 @@ pub(super) fn device_steps(
     let has_portal = controllers
         .iter()
         .any(|c| c.portal().is_some_and(is_portal));
-    // Without a controller at the portal, the storage host may have got another address. A connection to that one revives all
-    // volumes of the subsystem.
+    // If no controller uses one of the volume's portals, the storage host's address may have changed. Connecting to the new address brings
+    // back all volumes of the subsystem.
     let connect = match (any_live(controllers), has_portal) {
         (true, true) => None,
         (true, false) => Some(NvmeStep::AskController),

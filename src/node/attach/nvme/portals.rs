@@ -1,4 +1,4 @@
-//! Follows the subsystems at the portals that files list ([`crate::model::portals`]).
+//! Reads portal addresses from files ([`crate::model::portals`]), and runs NVMe discovery on each portal.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -14,8 +14,8 @@ use crate::model::portals;
 use crate::node::Node;
 
 impl Node {
-    /// Follows the subsystems at all portals that these files in `folder` list, and changes of the files, for as long as the
-    /// process runs.
+    /// Runs discovery on every portal that is listed in these files in `folder`, for as long as the process runs. Rereads
+    /// the files when they change.
     pub async fn follow_portals_in(self: Arc<Self>, folder: PathBuf, files: Vec<String>) {
         if let Err(error) = self.follow_until_error_in(&folder, &files).await {
             tracing::warn!(%error, folder = %folder.display(), "the portals cannot be followed: the node connects when volumes are staged");
@@ -54,7 +54,8 @@ impl Node {
     }
 }
 
-/// Watches for files that are replaced or written. Kubelet replaces all files of a ConfigMap by renaming a link to their folder.
+/// Watches for files that are replaced, written or deleted. Kubelet updates all files of a ConfigMap at once, by renaming
+/// a symlink to their directory.
 fn watch(folder: &Path) -> io::Result<OwnedFd> {
     let events = inotify::init(CreateFlags::CLOEXEC)?;
     let flags = WatchFlags::MOVED_TO | WatchFlags::CLOSE_WRITE | WatchFlags::DELETE;

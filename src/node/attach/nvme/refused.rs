@@ -1,9 +1,8 @@
 //! Deletes controllers whose target refuses this node.
 //!
-//! Linux before 6.12 ignores such a refusal and reconnects for ever (`nvmf_should_reconnect`). Writes to a volume that has
-//! been taken from this node then hang for ever, and every unmount hangs with them, though no target will ever accept
-//! them. So this module makes a test connection of its own, and deletes the controller if the target refuses it. If the
-//! target does not answer, the controller stays.
+//! Linux before 6.12 ignores such a refusal and keeps reconnecting (`nvmf_should_reconnect`). After the node is fenced from a volume,
+//! writes and unmounts then hang forever, although no target will ever accept the data. So this module makes its own test connection, and
+//! deletes the controller if the target refuses it. If the target does not answer, the controller stays.
 
 use std::time::{Duration, Instant};
 
@@ -14,17 +13,18 @@ use crate::model::names::is_authenticated;
 use crate::node::devices::request_size::limit_waiting_requests;
 use crate::node::{Error, Node};
 
-/// How soon a target refuses a connect. It is far below the kernel's time-out for a connect (`nvme_core.admin_timeout`, 60 s).
+/// A target that refuses a connect does so within this time. It is far below the kernel's connect timeout
+/// (`nvme_core.admin_timeout`, 60 s).
 const MAX_REFUSAL_TIME: Duration = Duration::from_secs(5);
 
-/// Whether a connect that has failed after this time was refused by the target. The errno alone does not say so: it is `EIO`
-/// too when the target has accepted the TCP connection and then has not answered in time (`nvme_tcp_timeout`), as while one
-/// of its pools hangs. Such a target will take the writes that are still queued for it.
+/// Whether a connect that failed with `errno` after `took` was refused by the target. The errno is not enough: we also get `EIO` when the
+/// target accepts the TCP connection and then times out (`nvme_tcp_timeout`), for example while one of its pools hangs. Such a target will
+/// still accept the queued writes later.
 fn is_refusal(errno: Errno, took: Duration) -> bool {
     errno == Errno::EIO && took < MAX_REFUSAL_TIME
 }
 
-/// Deletes those of these controllers that their target refuses. Returns whether there were any.
+/// Tests each controller, and deletes it if its target refuses this node. Returns whether any was deleted.
 pub(crate) fn delete_controllers(node: &Node, controllers: &[Controller]) -> Result<bool, Error> {
     let (sys, dev) = (&node.config.roots.sys, &node.config.roots.dev);
     let mut is_any_refused = false;
@@ -33,7 +33,8 @@ pub(crate) fn delete_controllers(node: &Node, controllers: &[Controller]) -> Res
         let (Some(portal), Some(host)) = (controller.portal(), host) else {
             continue;
         };
-        // A TLS connection also fails at once when this node has no tlshd. Its target may still take what is not written yet.
+        // Skip TLS connections. They also fail immediately if tlshd is not running on this node, which would look like a refusal although
+        // the target may still accept the unwritten data.
         if host.proof.is_none() && is_authenticated(&host.nqn) {
             continue;
         }
@@ -52,7 +53,7 @@ pub(crate) fn delete_controllers(node: &Node, controllers: &[Controller]) -> Res
             fast_io_fail_tmo: None,
             keep_alive_tmo: None,
         };
-        // If the target accepts the test connection, queued writes of the subsystem's volumes may already go through it.
+        // Limit the request size first. If the target accepts the test connection, the kernel may send queued writes through it.
         limit_waiting_requests(sys, &controller.subsystem_nqn)?;
         let begin = Instant::now();
         match nvme::connect_duplicate(dev, &options) {

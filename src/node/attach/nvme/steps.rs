@@ -21,7 +21,7 @@ use crate::ops::{self, RunError, Step as _, Timeline};
 
 /// How long the kernel may take to remove the device of a namespace that is gone.
 const DEVICE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a target may take to answer on a connection to an address that it may have lost. A pod waits meanwhile.
+/// How long we wait for an answer on a connection to an address that the storage host may no longer have. A pod is waiting meanwhile.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of a running stage.
@@ -53,8 +53,8 @@ impl<'a> StageRun<'a> {
         }
     }
 
-    /// Runs the plan. When the kernel refuses a connect because a queue would have no online CPU, the connect is tried again with
-    /// fewer queues, as a step of its own.
+    /// Runs the plan. If the kernel refuses a connect because a queue would have no online CPU, we retry with fewer queues. The retry is
+    /// recorded as a separate step.
     pub(super) fn run(
         &mut self,
         plan: &[Step<NvmeStep>],
@@ -89,8 +89,8 @@ impl<'a> StageRun<'a> {
         }
     }
 
-    /// Deletes the controller that a failed stage has connected, unless something is mounted from it or it serves other volumes
-    /// too. Returns the error to report.
+    /// Cleans up after a failed stage: deletes the controller that it connected, unless the volume is mounted or the controller also serves
+    /// other volumes. Returns the error to report.
     fn disconnect_after(&self, cause: Error, timeline: &mut Timeline) -> Error {
         let must_stay = self.device.is_mounted || self.device.expected.is_pooled();
         let Some(controller) = self.connected.as_ref().filter(|_| !must_stay) else {
@@ -133,8 +133,8 @@ impl<'a> StageRun<'a> {
         }
     }
 
-    /// The kernel calls a connection live until a keep-alive has failed. A read that is sent before that waits for the old
-    /// address, perhaps for ever, and this call with it.
+    /// Checks that a live controller really answers, and connects if none does. The kernel reports a controller as live until a keep-alive
+    /// fails. A read sent in that window would wait for the old address, perhaps forever, and block this call.
     fn ask_controller(&mut self, node: &Node, deadline: Instant) -> Result<(), Error> {
         for controller in node.devices.controllers(&self.stage.request.target.nqn)? {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -230,8 +230,8 @@ impl<'a> StageRun<'a> {
         format!("{error}; {meaning}")
     }
 
-    /// Waits for the namespace, and until it has the expected size and access. On a controller that this plan has connected it
-    /// has both from the start.
+    /// Waits until the namespace exists and has the expected size and read-only flag. If this stage connected the controller itself, size
+    /// and flag are already up to date, so we only wait for the namespace.
     fn await_namespace(&mut self, node: &Node, deadline: Instant) -> Result<(), Error> {
         let mut rescanned = self.connected.is_some();
         loop {
@@ -258,7 +258,7 @@ impl<'a> StageRun<'a> {
         }
     }
 
-    /// The namespace's device; `None` also if no controller leads to it any more.
+    /// The namespace's device number. `None` if the namespace is missing or has no controller left.
     fn namespace(&self, node: &Node) -> Result<Option<DevId>, Error> {
         let sys = &node.config.roots.sys;
         let uuid = self.stage.request.target.namespace_uuid;
@@ -286,15 +286,15 @@ impl<'a> StageRun<'a> {
         ))
     }
 
-    /// When a pooled volume has left this node and comes back at once, its old device may still exist for a moment, though it
-    /// accepts no I/O. Then this waits for the new device.
+    /// Verifies the device. If a pooled volume is detached from this node and attached again right away, its old device may linger for a
+    /// moment and fail all I/O. In that case we wait for the new device.
     fn verify(&mut self, node: &Node, deadline: Instant) -> Result<(), Error> {
-        let patience = deadline.min(Instant::now() + DEVICE_REMOVAL_TIMEOUT);
+        let removal_deadline = deadline.min(Instant::now() + DEVICE_REMOVAL_TIMEOUT);
         loop {
             match self.device.verify() {
                 Err(error)
                     if error.kind == ErrorKind::Unavailable
-                        && self.namespace_events.wait(patience) =>
+                        && self.namespace_events.wait(removal_deadline) =>
                 {
                     self.await_namespace(node, deadline)?;
                 }

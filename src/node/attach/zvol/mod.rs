@@ -1,4 +1,4 @@
-//! Block volumes whose pool is on this machine. The node uses the zvol itself, without a network.
+//! Stages and publishes block volumes whose pool is on this machine. The node uses the zvol directly, without NVMe.
 
 pub(crate) mod plan;
 
@@ -35,7 +35,7 @@ impl Attach for Zvol {
     fn run(stage: &Stage<'_>, plan: &[Self::Step], timeline: &mut Timeline) -> Result<(), Error> {
         let (node, volume) = (stage.node, &stage.request.volume);
         let mut device = StagedDevice::new(stage, DeviceKind::Zvol);
-        // The zvol stays open until it is mounted, because only the first open waits for a ZFS lock that all zvols share.
+        // Keep the zvol open until it is mounted. That speeds up later opens: only the first open of a zvol waits for a global ZFS lock.
         let mut opened = None;
         let outcome = ops::run(timeline, stage.deadline, plan, |step| match step {
             Step::Device(ZvolStep::CheckUnused) => disconnect::check_unused(node, volume),
@@ -69,7 +69,7 @@ fn await_zvol(stage: &Stage<'_>) -> Result<Opened, Error> {
     })
 }
 
-/// Another node may have written to the zvol, so this machine's cached pages are dropped first.
+/// Verifies the zvol. Drops this machine's cached pages first, because another node may have written to the zvol.
 fn verify(stage: &Stage<'_>, device: &mut StagedDevice<'_>) -> Result<(), Error> {
     let roots = &stage.node.config.roots;
     let zvol = block::node(&roots.sys, &roots.dev, device.found()?)?;
@@ -77,7 +77,7 @@ fn verify(stage: &Stage<'_>, device: &mut StagedDevice<'_>) -> Result<(), Error>
     device.verify()
 }
 
-/// Makes the kernel refuse writes to the zvol. Nothing else does for a volume that is read-only here (rule 5).
+/// Sets or clears the kernel's read-only flag on the zvol. With local attach, nothing else makes the device refuse writes (rule 5).
 fn set_access(stage: &Stage<'_>, device: &StagedDevice<'_>, access: Access) -> Result<(), Error> {
     let zvol = &device.verified()?.node;
     if block::set_access(&zvol.open()?, &zvol.path, access)? == access {

@@ -1,4 +1,4 @@
-//! Plans the steps from a publish context to a verified zvol.
+//! Plans the steps that find and verify a local zvol.
 
 use zvolt_kernel::mount::Access;
 use zvolt_kernel::nvme::Controller;
@@ -10,7 +10,7 @@ use crate::ops;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ZvolStep {
-    /// Checks that nothing uses a namespace that the volume still has on this node.
+    /// Checks that nothing uses a leftover NVMe namespace of the volume on this node.
     CheckUnused,
     /// Deletes these controllers and checks that they are gone.
     Disconnect(Vec<String>),
@@ -34,8 +34,8 @@ impl ops::Step for ZvolStep {
     }
 }
 
-/// A connection from the time when the pool was on another host is deleted first: with two devices the volume would have two page
-/// caches, which could differ.
+/// Plans the steps. If an NVMe connection is left from when the pool was on another host, it is deleted first. Otherwise the volume would
+/// have two devices, whose page caches could disagree.
 pub(super) fn device_steps(request: &StageRequest, controllers: &[Controller]) -> Vec<ZvolStep> {
     let mut steps = Vec::new();
     if !controllers.is_empty() && !ExpectedDevice::new(request, DeviceKind::Zvol).is_pooled() {

@@ -1,4 +1,4 @@
-//! Collects a survey from sysfs, the mount table and kubelet's directories.
+//! Builds the list of this node's volumes (the survey) from sysfs, the mount table and kubelet's directories.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -18,7 +18,8 @@ use crate::node::kubelet::{self, Pod, Role};
 use crate::node::observe::server_and_share;
 use crate::zvols;
 
-/// Surveys this node. `known` are handles to match with pooled volumes, whose devices show only a digest of the handle.
+/// Lists this node's volumes and connections. The device of a pooled volume carries only a tag, which is a hash of its handle. `known`
+/// lists extra handles to match against those tags.
 pub fn survey(roots: &Roots, kubelet_dir: &Path, known: &[String]) -> Result<Survey, SysError> {
     let connections = connections(&roots.sys)?;
     let mut builder = Builder::with_attached(roots, &connections)?;
@@ -33,10 +34,12 @@ pub fn survey(roots: &Roots, kubelet_dir: &Path, known: &[String]) -> Result<Sur
     })
 }
 
-/// The controllers of this machine that belong to volumes of this driver.
+/// This machine's NVMe controllers, split by who connected them.
 struct Connections {
+    /// The controllers that the node driver connected.
     ours: Vec<Connection>,
-    /// Subsystems to which another host NQN on this machine is connected. The agent for example connects to its own briefly.
+    /// The NQNs of subsystems that something other than the node driver has connected to. The agent, for example, briefly
+    /// connects to its own subsystems.
     others: HashSet<String>,
 }
 
@@ -49,8 +52,10 @@ fn connections(sys: &Path) -> Result<Connections, SysError> {
         let nqn = controller.subsystem_nqn;
         let subsystem = Subsystem::parse(&nqn);
         let pooled = subsystem.is_some_and(|s| s.has_many_volumes());
+        // A controller has no subsystem NQN until its first connect completes. List it anyway, so that a stuck connect is visible.
         let is_ours = nqn.is_empty() || subsystem.is_some();
         let node = names::node_of(&controller.host_nqn);
+        // `node_of` returns its input unchanged if that is not a node driver's host NQN, which means that someone else connected.
         if node == controller.host_nqn {
             found.others.insert(nqn);
         } else if is_ours {
@@ -67,7 +72,7 @@ fn connections(sys: &Path) -> Result<Connections, SysError> {
     Ok(found)
 }
 
-/// One finding about a volume. A volume can have several, which are merged at the end.
+/// A partial record of a volume, such as its device or one of its paths. `into_volumes` merges the records of each volume.
 struct Finding {
     owner: Option<Owner>,
     volume: Volume,
@@ -75,8 +80,10 @@ struct Finding {
 
 struct Builder<'a> {
     roots: &'a Roots,
+    /// Pod names by UID.
     pods: HashMap<String, String>,
     findings: Vec<Finding>,
+    /// Indexes into `findings`, by the kernel name of the block device.
     by_device: HashMap<String, usize>,
     seen_paths: HashSet<PathBuf>,
 }
@@ -93,26 +100,27 @@ impl<'a> Builder<'a> {
         };
         let mut by_nqn: HashMap<&str, Vec<Connection>> = HashMap::new();
         for connection in &connections.ours {
-            let of_nqn = by_nqn.entry(&connection.nqn).or_default();
-            of_nqn.push(connection.clone());
+            let subsystem_connections = by_nqn.entry(&connection.nqn).or_default();
+            subsystem_connections.push(connection.clone());
         }
         for (nqn, namespace) in nvme::namespaces_by_nqn(&roots.sys)? {
             let Some(owner) = Owner::of_namespace(&namespace, &nqn) else {
                 continue;
             };
-            let of_nqn = by_nqn.get(&*nqn).cloned();
-            if of_nqn.is_none() && connections.others.contains(&nqn) {
+            let subsystem_connections = by_nqn.get(&*nqn).cloned();
+            // Skip namespaces that are attached only through someone else's connection.
+            if subsystem_connections.is_none() && connections.others.contains(&nqn) {
                 continue;
             }
             let link = Link::Tcp {
-                connections: of_nqn.unwrap_or_default(),
+                connections: subsystem_connections.unwrap_or_default(),
                 nsid: namespace.nsid,
                 uuid: namespace.uuid,
                 nqn,
             };
             builder.add_device(owner, namespace.block, link)?;
         }
-        // A per-volume connection without a namespace belongs to a volume whose stage still runs or has failed.
+        // Also list volumes that have a per-volume connection but no namespace, because their stage is in progress or has failed.
         for handle in connections
             .ours
             .iter()
@@ -126,7 +134,7 @@ impl<'a> Builder<'a> {
         Ok(builder)
     }
 
-    /// Adds an attached device and returns its index; `None` if the device has gone in the meantime.
+    /// Adds an attached device and returns its index in `findings`. Returns `None` if the device has disappeared in the meantime.
     fn add_device(
         &mut self,
         owner: Owner,
@@ -155,8 +163,8 @@ impl<'a> Builder<'a> {
         Ok(Some(self.findings.len() - 1))
     }
 
-    /// Adds a mount if it is a volume's or lies on a path that kubelet has for one. `devtmpfs` is the filesystem of `/dev`: a
-    /// mount of it may be a bind-mounted device node.
+    /// Adds a mount if it belongs to one of our volumes, or is on one of kubelet's volume paths. `devtmpfs` is the device
+    /// number of the `/dev` filesystem.
     fn add_mount(&mut self, mounted: Mount, devtmpfs: DevId) -> Result<(), SysError> {
         if let Some((server, share)) = server_and_share(&mounted) {
             self.add_share(&mounted, server, share);
@@ -164,13 +172,18 @@ impl<'a> Builder<'a> {
         }
         let parsed = kubelet::parse_path(&mounted.path);
         let root = mounted.root.to_string_lossy();
-        let bound = match mounted.device == devtmpfs {
+        // A raw volume is published by bind-mounting its device node. That shows up as a devtmpfs mount whose root is `/nvme0n1`.
+        let bound_node = match mounted.device == devtmpfs {
             true => root.strip_prefix('/').filter(|name| !name.is_empty()),
             false => None,
         };
-        let (name, is_gone) = match bound {
+        // Find the kernel name of the block device behind the mount, and whether that device has disappeared.
+        let (name, is_gone) = match bound_node {
+            // The kernel appends `//deleted` to the root once the device node is removed. Any other slash means a subdirectory of `/dev`,
+            // which contains none of our devices.
             Some(name) if name.contains('/') => (None, name.ends_with("//deleted")),
             Some(name) => (Some(name.to_owned()), false),
+            // Major number 0 is for filesystems without a block device, such as tmpfs or overlayfs.
             None if mounted.device.major == 0 => (None, false),
             None => {
                 let name = block::kernel_name(&self.roots.sys, mounted.device).ok();
@@ -180,21 +193,22 @@ impl<'a> Builder<'a> {
         };
         let volume = match name {
             Some(name) => {
-                let is_of_pod = kubelet::parse_path(&mounted.path).pod.is_some();
-                self.index_of_device(&name, is_of_pod)?
+                let is_pod_mount = kubelet::parse_path(&mounted.path).pod.is_some();
+                self.index_of_device(&name, is_pod_mount)?
             }
             None => None,
         };
-        // A foreign mount on top of a volume is reported as that volume's state, `Covered`.
-        let is_known = parsed.role == Role::Other || self.seen_paths.contains(&mounted.path);
-        if volume.is_none() && is_known {
+        // Skip a mount that is not one of our volumes if it is outside kubelet's volume paths, or on a path that we already listed. A
+        // foreign mount on top of a volume is reported through that volume's state, `Covered`.
+        let is_irrelevant = parsed.role == Role::Other || self.seen_paths.contains(&mounted.path);
+        if volume.is_none() && is_irrelevant {
             return Ok(());
         }
         let options = &mounted.options;
         let state = match volume {
             None if is_gone => State::Gone,
             None => State::Foreign,
-            Some(_) if bound.is_some() => State::Mounted,
+            Some(_) if bound_node.is_some() => State::Mounted,
             Some(_) => match mount::filesystem_of(&mounted.path) {
                 Err(_) => State::Shut,
                 Ok(top) if top != mounted.device => State::Covered,
@@ -207,7 +221,7 @@ impl<'a> Builder<'a> {
         let place = self.describe_path(
             &mounted.path,
             state,
-            bound.map_or(&*mounted.fs_type, |_| ""),
+            bound_node.map_or(&*mounted.fs_type, |_| ""),
         );
         let place = VolumePath {
             read_only: options.mount_is_read_only(),
@@ -240,16 +254,16 @@ impl<'a> Builder<'a> {
         });
     }
 
-    /// The index of the volume that has this block device. Zvols of this machine are added when a mount of them is found. Others than
-    /// zvolt's are imports if a pod has them.
-    fn index_of_device(&mut self, name: &str, is_of_pod: bool) -> Result<Option<usize>, SysError> {
+    /// The index in `findings` of the volume that uses this block device. Local zvols are added here, when we first see a mount of them. A
+    /// zvol that zvolt did not create is treated as an imported volume, but only if it is mounted for a pod.
+    fn index_of_device(&mut self, name: &str, is_pod_mount: bool) -> Result<Option<usize>, SysError> {
         if let Some(at) = self.by_device.get(name) {
             return Ok(Some(*at));
         }
         let Some(zvol) = zvols::identify(&self.roots.dev, name)? else {
             return Ok(None);
         };
-        let handle = match is_of_pod {
+        let handle = match is_pod_mount {
             true => names::handle_of_any_zvol(&zvol.dataset),
             false => names::handle_of_zvol(&zvol.dataset).map(str::to_owned),
         };
@@ -277,8 +291,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds a path that leads to no device of this driver. Kubelet's `vol_data.json` says which volume it is for. Without that
-    /// file a mount whose device is gone is still reported. The paths of other drivers are left out.
+    /// Adds a path that is not backed by one of our devices, taking the volume handle from kubelet's `vol_data.json`. Paths of other
+    /// drivers are skipped. If the file is missing, we only report a mount whose device is gone.
     fn add_unattached(&mut self, place: VolumePath, is_gone: bool) {
         let handle = kubelet::saved_handle(&place.path);
         if handle.is_none() && (!is_gone || kubelet::has_volume_data(&place.path)) {
@@ -293,7 +307,7 @@ impl<'a> Builder<'a> {
         });
     }
 
-    /// Adds the paths that kubelet has for volumes and on which nothing is mounted.
+    /// Adds kubelet's volume paths on which nothing is mounted.
     fn add_unmounted_paths(&mut self, kubelet_dir: &Path) {
         for path in kubelet::csi_paths(kubelet_dir) {
             if !self.seen_paths.contains(&path) {
@@ -351,13 +365,13 @@ impl Volume {
     }
 }
 
-/// The handle of the pooled volume with this tag, from the path of one of its mounts or from kubelet's `vol_data.json`. A
-/// handle is only accepted if it has the tag.
+/// Finds the handle of the pooled volume with this tag. The candidates are the volume name in `path` and the handle in kubelet's
+/// `vol_data.json`. A candidate is only accepted if it hashes to the tag.
 fn pooled_handle(path: &Path, tag: &Tag) -> Option<String> {
-    let is_it = |handle: &String| names::tag(handle) == *tag;
+    let matches_tag = |handle: &String| names::tag(handle) == *tag;
     let by_path = kubelet::parse_path(path)
         .name
         .map(str::to_owned)
-        .filter(is_it);
-    by_path.or_else(|| kubelet::saved_handle(path).filter(is_it))
+        .filter(matches_tag);
+    by_path.or_else(|| kubelet::saved_handle(path).filter(matches_tag))
 }

@@ -1,8 +1,8 @@
 //! Lists all volumes of this node from the kernel's state and kubelet's directories. It asks neither the API server nor the
 //! running driver, because it must work when those do not.
 //!
-//! It makes one pass over sysfs, one over the mount table and one over kubelet's directories. No look-up for a single volume
-//! grows with the number of volumes.
+//! It makes one pass each over sysfs, the mount table and kubelet's directories. The cost per volume does not grow with
+//! the number of volumes.
 
 mod collect;
 #[cfg(test)]
@@ -31,7 +31,7 @@ pub struct Survey {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Volume {
-    /// Its handle; `None` if it is pooled and nothing on this node says which volume it is.
+    /// The volume handle. `None` if nothing on this node identifies the volume, which can happen for a pooled volume or a dead mount.
     pub volume: Option<String>,
     /// Its block device; `None` if it is not attached.
     pub device: Option<Device>,
@@ -60,7 +60,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// Whether no controller leads to the device any more. Such a device never answers again.
+    /// Whether the device has no controller left. Such a device never responds again.
     pub fn is_dead(&self) -> bool {
         matches!(&self.link, Link::Tcp { connections, .. } if connections.is_empty())
     }
@@ -79,7 +79,7 @@ pub enum Link {
         nsid: u32,
         /// The namespace's UUID.
         uuid: Option<Uuid>,
-        /// The controllers that lead to it.
+        /// The controllers through which the namespace is reached.
         connections: Vec<Connection>,
     },
     /// Directly as a zvol, because its pool is on this machine.

@@ -1,5 +1,5 @@
-//! Surveys of plain directories that imitate sysfs, the mount table and kubelet's directories. The lab tests the survey
-//! against a real kernel.
+//! Tests the survey on plain directories that imitate sysfs, the mount table and kubelet's directories. The lab tests
+//! cover it against a real kernel.
 
 use std::fmt::Write as _;
 use std::fs;
