@@ -43,7 +43,7 @@ const NAMES: [(AccessMode, &str); 7] = [
 ];
 
 impl AccessMode {
-    /// The name in CSI.
+    /// The name of this mode in the CSI spec.
     pub fn as_str(self) -> &'static str {
         NAMES
             .iter()
@@ -51,7 +51,7 @@ impl AccessMode {
             .map_or("UNKNOWN", |(_, name)| name)
     }
 
-    /// Parses the name in CSI.
+    /// Parses a mode by its name in the CSI spec.
     pub fn parse(name: &str) -> Option<Self> {
         NAMES
             .iter()

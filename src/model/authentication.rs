@@ -1,8 +1,8 @@
 //! How a node proves that it may connect to a block volume: by NVMe in-band authentication (DH-HMAC-CHAP), or by the pre-shared key
 //! of a TLS connection.
 //!
-//! Storage hosts and nodes have secrets in common, each with a name. Both sides derive the keys of an admission from one of them,
-//! so that keys are neither sent nor kept. An admission names its secret, and new ones take the newest.
+//! Storage hosts and nodes share a set of named secrets. Both sides derive the keys of an admission from one of these secrets, so the
+//! keys are never sent or stored. Each admission records the name of its secret. New admissions use the newest secret.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use zvolt_kernel::keyring::TlsKey;
 use super::names::is_label_value;
 use super::values::parse_variant;
 
-/// The shortest secret, in bytes.
+/// Minimum length of a secret, in bytes.
 const MIN_LENGTH: usize = 32;
 
 /// Who proves who they are before a node is connected, and how.
@@ -66,7 +66,7 @@ pub struct Authentication {
 }
 
 impl Authentication {
-    /// With the secret of this name.
+    /// Authentication by `method`, with the secret called `name`.
     pub fn new(method: Method, name: &str, secret: &NodeSecret) -> Self {
         Self {
             method,
@@ -88,7 +88,7 @@ impl Authentication {
         })
     }
 
-    /// Whether the connection has TLS.
+    /// Whether the connection uses TLS.
     pub fn has_tls(&self) -> bool {
         self.method == Method::Tls
     }
@@ -98,7 +98,7 @@ impl Authentication {
         &self.secret
     }
 
-    /// The keys of a host for a subsystem. Fails if this is not the secret that the admission was made with.
+    /// Derives the keys for a host NQN and a subsystem. Fails if `secret` is not the secret that the admission was created with.
     pub fn keys(
         &self,
         secret: &NodeSecret,
@@ -149,12 +149,12 @@ impl TryFrom<String> for Authentication {
     }
 }
 
-/// A secret that storage hosts and nodes have in common. It is never printed.
+/// A secret that storage hosts and nodes share. It is never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NodeSecret(Zeroizing<Vec<u8>>);
 
 impl NodeSecret {
-    /// Checks the content of a secret called `name`. A line end after it makes no difference, since editors add one.
+    /// Validates the content of the secret called `name`. Trailing whitespace is ignored, because editors add a newline.
     pub fn new(name: &str, content: &[u8]) -> Result<Self, String> {
         let content = content.trim_ascii_end();
         if content.len() < MIN_LENGTH {
@@ -178,7 +178,7 @@ impl NodeSecret {
         key
     }
 
-    /// Tells secrets apart, and says nothing about this one.
+    /// A short ID that distinguishes secrets without revealing their content.
     fn fingerprint(&self) -> String {
         let tag = self.sign(&["fingerprint"]);
         let digits = tag.as_ref().iter().take(4).map(|b| format!("{b:02x}"));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_derive_the_same_keys_and_no_two_connections_do() {
+    fn both_sides_derive_the_same_keys_and_each_connection_has_its_own() {
         let admission = Authentication::new(Method::MutualChap, "first", &secret("1"));
         let sent = Authentication::parse(&admission.to_string()).unwrap();
         assert_eq!(sent, admission);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_with_other_content_is_refused_by_name() {
+    fn the_error_for_a_changed_secret_names_the_secret() {
         let admission = Authentication::new(Method::Chap, "first", &secret("1"));
         let problem = admission.keys(&secret("2"), "a", "s").unwrap_err();
         assert!(problem.contains("node secret first"), "{problem}");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_12_only_names_are_parsed_as_names_of_secrets() {
+    fn rule_12_malformed_authentication_strings_are_rejected() {
         for bad in [
             "",
             "chap",

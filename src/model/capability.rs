@@ -8,8 +8,8 @@ pub const MOUNT_FLAG_MAX: usize = 256;
 /// Maximum length of all mount options together, in bytes: the limit of CSI for a list of strings.
 pub const MOUNT_FLAGS_MAX: usize = 4 << 10;
 
-/// Options that choose what is mounted or where. The driver decides that. Some of them name a second device, which
-/// would not have been checked.
+/// Options that we reject because they choose what is mounted or where, which is the driver's decision. Some of them name a second
+/// device, which would bypass the driver's checks.
 const RESERVED_OPTIONS: [&str; 21] = [
     "bind",
     "rbind",
@@ -174,7 +174,7 @@ fn mount_flag(flag: &str) -> Result<String, Unsupported> {
         ));
     }
     let key = flag.split('=').next().unwrap_or(flag);
-    // The node's driver looks for `ro` and `rw` alone, and refuses to mount with any other form of them.
+    // The node plugin recognizes only a bare `ro` or `rw`, and refuses to mount if either has a value.
     let is_access_with_value = matches!(key, "ro" | "rw") && flag != key;
     if RESERVED_OPTIONS.contains(&key)
         || key.to_ascii_lowercase().starts_with("x-")
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsupported_capability_is_rejected_by_name() {
+    fn the_error_for_an_unsupported_capability_names_it() {
         let types = [VolumeType::Block, VolumeType::Filesystem];
         for (mode, form, [block, filesystem]) in [
             (

@@ -54,7 +54,7 @@ impl Range {
     }
 }
 
-/// The size of a new zvol in bytes: a multiple of `block` within the range that is large enough for the filesystem, if
+/// The size of a new zvol in bytes. It is a multiple of `block`, lies within the range, and is large enough for the filesystem, if
 /// there is one.
 pub fn new_volume_size(range: Range, block: u64, fs_type: Option<FsType>) -> Result<u64, Error> {
     let min = min_size(block, fs_type);
@@ -101,7 +101,7 @@ pub fn copy_size(
     Ok(size)
 }
 
-/// The new size in bytes of a zvol that has `now` bytes. It never shrinks.
+/// The size in bytes after an expansion, for a zvol whose current size is `now`. A zvol never shrinks.
 pub fn expanded_size(
     range: Range,
     block: u64,

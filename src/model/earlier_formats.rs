@@ -1,7 +1,7 @@
-//! Reads what earlier releases have left behind: the names of their subsystems, the gaps in a Volume's status, and their NFS file
+//! Compatibility with earlier releases: their subsystem names, the fields that they omit from a Volume's status, and their NFS file
 //! handles.
 //!
-//! "Format 1" is the layout that the first version of zvolt gave its subsystems. They are served for as long as a node uses them.
+//! "Format 1" is the subsystem layout of the first version of zvolt. We keep serving such a subsystem as long as a node uses it.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -41,7 +41,7 @@ pub(super) fn parse_subsystem<'a>(kind: &str, parts: &[&'a str]) -> Option<Subsy
 
 /// The properties of a subsystem that depend on its format.
 impl<'a> Subsystem<'a> {
-    /// The storage host, if the name says it.
+    /// The storage host, if the NQN contains it.
     pub fn storage_host(&self) -> Option<&'a str> {
         match *self {
             Self::Format1Pooled { owner, .. } => Some(owner),
@@ -49,7 +49,8 @@ impl<'a> Subsystem<'a> {
         }
     }
 
-    /// Whether a host can stay in this subsystem when it is to be a reader, or a writer.
+    /// Whether this subsystem fits a node with this access. Readers need a `Readers` subsystem and writers any other kind, except that
+    /// a format 1 volume subsystem serves both.
     pub fn suits(&self, access: ReadOnly) -> bool {
         match self {
             Self::Format1Volume { .. } => true,
@@ -57,7 +58,8 @@ impl<'a> Subsystem<'a> {
         }
     }
 
-    /// The serial number, 20 hex digits. `namespace` is the UUID of its first namespace, from which format 1 derived it.
+    /// The serial number, 20 hex digits. In format 1, a volume's own subsystem derives it from `namespace`, the UUID of its first
+    /// namespace.
     pub fn serial(&self, namespace: Uuid) -> String {
         let uuid = match self {
             Self::Format1Volume { .. } => namespace,
@@ -69,8 +71,9 @@ impl<'a> Subsystem<'a> {
     }
 }
 
-/// The client's address, if it is part of the file handles for this token. An earlier release made tokens of another UUID version,
-/// and put the address into their file handles. Their nodes would take any others for those of another filesystem.
+/// The client's address, if the file handles for this token depend on it. An earlier release hashed the address into its file handles,
+/// and we recognize its tokens by their UUID version. We must keep producing the same handles for those tokens, or the node would think
+/// that they belong to a different filesystem.
 pub(super) fn address_in_file_handles(token: Uuid, client: IpAddr) -> Option<Ipv6Addr> {
     (token.get_version() != Some(Version::Custom)).then(|| match client.to_canonical() {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -99,7 +102,7 @@ pub(super) fn admissions(volume: &Volume) -> Vec<Admission> {
     admissions
 }
 
-/// The one namespace that format 1 gave all hosts of a volume. It has the identifiers of the volume.
+/// The single namespace that all nodes of a volume shared in format 1. It uses the volume's own identifiers.
 pub(super) fn volume_namespace(volume: &Volume, host: String) -> NamespaceAdmission {
     NamespaceAdmission {
         initiator_id: host,
@@ -112,7 +115,7 @@ pub(super) fn volume_namespace(volume: &Volume, host: String) -> NamespaceAdmiss
     }
 }
 
-/// Adds the identifiers and the portal, which an older controller drops when it writes the status.
+/// Fills in the identifiers and the portal, which an older controller drops when it writes the status.
 fn complete(volume: &Volume, admission: &mut NamespaceAdmission) {
     let status = &volume.status;
     if admission.device_uuid.is_none() || admission.device_guid.is_none() {
@@ -135,7 +138,7 @@ fn complete(volume: &Volume, admission: &mut NamespaceAdmission) {
 mod tests {
     use super::*;
 
-    /// Otherwise the agent would give the namespace other identifiers, and the node's kernel would drop it.
+    /// If the identifiers were lost, the agent would assign new ones, and the node's kernel would drop the namespace.
     #[test]
     fn an_admission_keeps_its_identifiers_when_an_older_controller_drops_them() {
         let (handle, node) = ("pvc-1", "node0");

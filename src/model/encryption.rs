@@ -1,21 +1,21 @@
-//! Which key encrypts a volume: the parameter `encryption` of a StorageClass, and `spec.encryptionKeyRef`, which names the key of
-//! one volume. Neither is secret.
+//! Parses the two settings that select a volume's key: the StorageClass parameter `encryption`, and `spec.encryptionKeyRef`, which
+//! names the key of one volume. Neither is secret.
 
 use uuid::Uuid;
 
-/// The names of keys that zvolt itself has made begin with this, so that it deletes no others.
-const OWN: &str = "zvolt-";
-/// Where data keys are kept in the KV store, unless the class says.
+/// Name prefix of the transit keys that zvolt creates. It never deletes a transit key without this prefix.
+const OWN_KEY_PREFIX: &str = "zvolt-";
+/// The default folder for data keys in the KV store.
 const KV_FOLDER: &str = "zvolt";
-/// The longest name or path in a class, so that the reference fits into the Volume API.
+/// Maximum length of the parameter, so that the resulting reference fits into the Volume API.
 const MAX_LENGTH: usize = 128;
 
-/// Where a class takes the keys of its volumes from.
+/// The source of the keys for the volumes of a StorageClass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Encryption {
     /// `transit`: OpenBao has a key for each volume.
     OwnTransitKey,
-    /// `transit/NAME`: OpenBao has one key for all volumes of the class, which stays when they go.
+    /// `transit/NAME`: all volumes of the class share one key in OpenBao. It is kept when they are deleted.
     TransitKey(String),
     /// `kv` or `kv/PATH`: OpenBao keeps the data key of each volume below this path.
     Kv(String),
@@ -32,7 +32,7 @@ impl Encryption {
         match text.split_once('/') {
             None if text == "transit" => Some(Self::OwnTransitKey),
             None if text == "kv" => Some(Self::Kv(KV_FOLDER.to_owned())),
-            Some(("transit", name)) if is_name(name) && !name.starts_with(OWN) => {
+            Some(("transit", name)) if is_name(name) && !name.starts_with(OWN_KEY_PREFIX) => {
                 Some(Self::TransitKey(name.to_owned()))
             }
             Some(("kv", path)) if path.split('/').all(is_name) => Some(Self::Kv(path.to_owned())),
@@ -41,8 +41,8 @@ impl Encryption {
         }
     }
 
-    /// The `encryptionKeyRef` of a new volume. A key that belongs to one volume gets a name that no other volume had, also when a
-    /// volume's name is used again: its key may live on for a clone.
+    /// The `encryptionKeyRef` of a new volume. A per-volume key gets a random suffix, because a volume name can be reused while a clone
+    /// still needs the key of the earlier volume.
     pub fn new_reference(&self, handle: &str) -> String {
         let own = || {
             let mut id = Uuid::new_v4().simple().to_string();
@@ -50,17 +50,17 @@ impl Encryption {
             format!("{handle}-{id}")
         };
         match self {
-            Self::OwnTransitKey => format!("transit/{OWN}{}", own()),
+            Self::OwnTransitKey => format!("transit/{OWN_KEY_PREFIX}{}", own()),
             Self::TransitKey(name) => format!("transit/{name}"),
             Self::Kv(path) => format!("kv/{path}/{}", own()),
             Self::KeyFile(name) => format!("file/{name}"),
         }
     }
 
-    /// Whether a volume with this reference can be of this class.
+    /// Whether this class could have produced this key reference.
     pub fn admits(&self, reference: &str) -> bool {
         match (self, KeyRef::parse(reference)) {
-            (Self::OwnTransitKey, Some(KeyRef::Transit(name))) => name.starts_with(OWN),
+            (Self::OwnTransitKey, Some(KeyRef::Transit(name))) => name.starts_with(OWN_KEY_PREFIX),
             (Self::TransitKey(wanted), Some(KeyRef::Transit(name))) => wanted == name,
             (Self::Kv(folder), Some(KeyRef::Kv(path))) => path
                 .rsplit_once('/')
@@ -94,10 +94,10 @@ impl<'a> KeyRef<'a> {
         }
     }
 
-    /// Whether zvolt has made the key for one volume, so that it must be deleted with the volume's data.
+    /// Whether zvolt created the key for a single volume. Such a key must be deleted with the volume's data.
     pub fn is_of_one_volume(self) -> bool {
         match self {
-            Self::Transit(name) => name.starts_with(OWN),
+            Self::Transit(name) => name.starts_with(OWN_KEY_PREFIX),
             Self::Kv(_) => true,
             Self::File(_) => false,
         }
@@ -115,7 +115,7 @@ pub fn retention_seconds(text: &str) -> Option<u64> {
     Some(number * unit)
 }
 
-/// Whether the text can be one part of a path: of a URL, of a file, and of a ZFS property.
+/// Whether the text is safe as one path component in a URL, a file name and a ZFS property.
 fn is_name(text: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     text.bytes().all(is_plain) && text.bytes().any(|b| b != b'.')
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_volume_gets_a_reference_that_its_class_admits() {
+    fn each_volume_gets_a_reference_that_matches_its_class() {
         for (class, prefix, is_own) in [
             ("transit", "transit/zvolt-pvc-1-", true),
             ("transit/team-a", "transit/team-a", false),

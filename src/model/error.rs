@@ -1,6 +1,6 @@
-//! Why a CSI call has failed, in the controller or on a node.
+//! The error type of CSI calls, in the controller and on a node.
 
-/// The kind of an error. `src/csi/status.rs` chooses the gRPC code by it.
+/// The kind of an error. `src/csi/status.rs` maps it to a gRPC code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The request cannot be served as it is.
@@ -75,7 +75,7 @@ impl Error {
         Self::new(ErrorKind::Internal, message)
     }
 
-    /// Adds that the cleanup has failed, if it has.
+    /// If the cleanup failed too, appends its error to the message.
     pub fn with_cleanup(self, cleanup: Result<(), Self>) -> Self {
         match cleanup {
             Ok(()) => self,

@@ -1,13 +1,11 @@
-//! Events of the Kubernetes API, which tell users and operators what has happened. This module only decides on their
-//! content.
+//! Builds the Kubernetes Events that tell users and operators what has happened. The store publishes them.
 //!
-//! An Event reports a transition, which is what one write has changed in an object. A retry that fails in the same way
-//! changes nothing and is not reported. The current state is in the conditions of the objects, so a lost Event does no
-//! harm.
+//! An Event reports a transition: the change that one write made to an object. A retry that fails in the same way changes nothing and
+//! is not reported. The conditions of an object hold its current state, so a lost Event does no harm.
 //!
-//! A claim only gets Events that nothing else reports to its owner: those of volumes that have been Ready. Failures of
-//! CreateVolume, ControllerExpandVolume and ControllerPublishVolume are reported on claims and pods by the Kubernetes
-//! sidecars and controllers, with the driver's error message.
+//! We put Events on a PVC only after its volume has been Ready, because nothing else reports those problems to the PVC's owner. The
+//! Kubernetes sidecars and controllers already report failures of CreateVolume, ControllerExpandVolume and ControllerPublishVolume on
+//! PVCs and pods, with the driver's error message.
 
 use uuid::Uuid;
 
@@ -23,7 +21,7 @@ use super::write_cache;
 
 pub mod failover;
 
-/// Reasons that only Events have. Others are the reason of a condition.
+/// Reasons that appear only in Events. All other Events use the reason of a condition.
 pub mod reason {
     use crate::model::reason::reasons;
 
@@ -186,7 +184,7 @@ pub struct Event {
     pub note: String,
     /// The object that it is about.
     pub subject: Subject,
-    /// A node that is also concerned.
+    /// A node that is also involved.
     pub node: Option<String>,
 }
 
@@ -238,7 +236,7 @@ pub fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
     events
 }
 
-/// The Events for a write cache that was lost, is not safe, or has another mode.
+/// The Events for a write cache that was lost, is unsafe because ZFS ignores flushes, or has changed its mode.
 fn write_cache_events(before: &Volume, after: &Volume) -> Vec<Event> {
     const ACTION: &str = "Flush";
     let mut events = Vec::new();
@@ -432,14 +430,15 @@ fn rejection_event(before: Option<&Condition>, volume: &Volume) -> Option<Event>
     Some(Event::warning("Modify", reason, note, subject))
 }
 
-/// An Event, preceded by its copy for the claim for which the volume was created.
+/// Returns the Event, preceded by a copy for the volume's PVC. There is a copy only if the PVC is known, and the volume has been Ready
+/// and is not being deleted.
 fn with_claim_event(volume: &Volume, event: Event) -> Vec<Event> {
     let is_in_use = volume.status.was_ready && !volume.is_deleting();
     let Some(claim) = volume.spec.claim.as_ref().filter(|_| is_in_use) else {
         return vec![event];
     };
-    // external-provisioner names a volume after the claim's uid. With it, the Event is not shown for a later claim that
-    // has the same name.
+    // external-provisioner names a volume after the PVC's uid. Set that uid, so that the Event is not shown for a later PVC with the
+    // same name.
     let uid = volume.spec.vol_name.strip_prefix("pvc-");
     let uid = uid.filter(|uid| Uuid::try_parse(uid).is_ok());
     let copy = Event {

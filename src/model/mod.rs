@@ -1,5 +1,5 @@
-//! What volumes, snapshots and storage nodes are, as pure types and rules. This module uses no other module of the
-//! crate, and of the kernel crate only the plain types of mkfs options.
+//! The data model: pure types and rules for volumes, snapshots and storage nodes. This module depends on no other module of the crate.
+//! From the kernel crate, it uses only the plain types for mkfs options and authentication keys.
 //!
 //! The custom resource definitions are generated from the types that derive `JsonSchema`. Their `schemars` attributes are
 //! what the API server validates, and the first paragraph of a doc comment is what `kubectl explain` shows.
@@ -36,7 +36,7 @@ pub mod write_cache;
 /// The name of the driver and of its CSIDriver object, and the group of its custom resources.
 pub const DRIVER_NAME: &str = "zfs.csi.randomvariable.co.uk";
 
-/// Quotes text of unknown origin for a message: it is escaped, and cut after 64 characters.
+/// Quotes untrusted text for a message: escapes it, and truncates it after 64 characters.
 pub fn quote(text: &str) -> String {
     match text.char_indices().nth(64) {
         Some((end, _)) => format!("{:?}… ({} bytes)", &text[..end], text.len()),
@@ -44,7 +44,7 @@ pub fn quote(text: &str) -> String {
     }
 }
 
-/// Cuts a text that has more than `max` bytes, and marks the cut with `…`.
+/// Truncates a text to at most `max` bytes, and marks the cut with `…`.
 pub fn truncate(text: &str, max: usize) -> String {
     const MORE: char = '…';
     if text.len() <= max {

@@ -11,11 +11,11 @@ use uuid::Uuid;
 pub const HANDLE_MAX: usize = 63;
 /// Maximum length of a string in CSI (CSI spec, "Size Limits").
 pub const CSI_STRING_MAX: usize = 128;
-/// Prefix of every NQN of the driver. With what follows it, an NQN has at most 223 bytes (NVMe base spec 4.5).
+/// Prefix of every NQN of the driver. A whole NQN may have at most 223 bytes (NVMe base spec 4.5).
 pub const NQN_PREFIX: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs";
 /// Prefix of every ZFS user property of the driver.
 pub const PROPERTY_PREFIX: &str = "zfs.csi.randomvariable.co.uk";
-/// How many characters of a name that is not a valid label are kept before the hash.
+/// When a name is not a valid label, we keep this many of its characters and append a hash.
 const READABLE_MAX: usize = 44;
 /// The handles of imports begin with this.
 const IMPORT_PREFIX: &str = "import-";
@@ -49,7 +49,7 @@ pub fn handle_of(csi_name: &str) -> String {
     readable
 }
 
-/// The beginning of `text`, with every character replaced that a DNS label cannot have.
+/// The first `max` characters of `text`, in lower case. Characters that a DNS label cannot contain become `-`.
 fn readable(text: &str, max: usize) -> String {
     let plain = |c: char| match c.to_ascii_lowercase() {
         c @ ('a'..='z' | '0'..='9') => c,
@@ -59,8 +59,8 @@ fn readable(text: &str, max: usize) -> String {
     text.trim_matches('-').to_owned()
 }
 
-/// The handle of the volume that an import of `dataset` makes; `None` if it is no dataset that can be imported: zvolt's own are below
-/// `<pool>/csi`.
+/// The handle of the volume that an import of `dataset` creates. `None` if the name is invalid, is a pool's root dataset, or is in
+/// `<pool>/csi`, where zvolt keeps its own datasets.
 pub fn import_handle(dataset: &str) -> Option<String> {
     let parts: Vec<&str> = dataset.split('/').collect();
     let is_name = |part: &&str| {
@@ -82,7 +82,8 @@ pub fn is_import_handle(handle: &str) -> bool {
     handle.starts_with(IMPORT_PREFIX)
 }
 
-/// The handle of the volume whose zvol is `dataset`. Every zvol that zvolt has not made has the handle that its import would get.
+/// The handle of the volume whose zvol is `dataset`. For a zvol that zvolt did not create, this is the handle that it would get if it
+/// were imported.
 pub fn handle_of_any_zvol(dataset: &str) -> Option<String> {
     let own = handle_of_zvol(dataset).map(str::to_owned);
     own.or_else(|| import_handle(dataset))
@@ -96,7 +97,7 @@ fn push_digest(text: &mut String, name: &str) {
     }
 }
 
-/// The dataset that contains everything that zvolt has in a pool.
+/// The parent of all datasets that zvolt creates in a pool.
 pub fn container(pool: &str) -> String {
     format!("{pool}/csi")
 }
@@ -127,7 +128,7 @@ pub fn is_filesystem(dataset: &str) -> bool {
     is_below(dataset, &filesystem_parent(pool))
 }
 
-/// Whether this is where the volume with this handle can be in a pool.
+/// Whether `dataset` is the name that zvolt gives to the zvol or the filesystem of this volume in `pool`.
 pub fn is_dataset_of(dataset: &str, pool: &str, handle: &str) -> bool {
     dataset == zvol(pool, handle) || dataset == filesystem(pool, handle)
 }
@@ -158,8 +159,7 @@ pub fn is_below(dataset: &str, parent: &str) -> bool {
         .is_some_and(|name| !name.is_empty() && !name.contains('/'))
 }
 
-/// The name, after the `@`, of the snapshot that is taken of another volume in order to clone it for the volume with
-/// this uid.
+/// The name, after the `@`, of the snapshot that we take of a source volume in order to clone it. `uid` is the uid of the new Volume.
 pub fn clone_snapshot_name(uid: &str) -> String {
     format!("clone.{uid}")
 }
@@ -186,8 +186,7 @@ pub fn nguid_tag(nguid: &[u8; 16]) -> Tag {
     tag
 }
 
-/// The host NQN of a node. It is derived from the node ID and never the machine's own default, which cloned machines
-/// share.
+/// The host NQN of a node. We derive it from the node ID and never use the machine's default NQN, because cloned machines share that.
 pub fn host_nqn(node_id: &str) -> String {
     format!("{NQN_PREFIX}.node:{}", node_label(node_id))
 }
@@ -219,8 +218,8 @@ pub fn is_node_label(text: &str) -> bool {
         && digest.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// The host NQN with which a node connects to a subsystem that asks for authentication. The kernel's target keeps keys by host
-/// NQN, so that a node needs one for each.
+/// The host NQN that a node uses for a subsystem that requires authentication. The kernel's target stores keys by host NQN, so a node
+/// needs a separate host NQN for each such subsystem.
 pub fn authenticated_host_nqn(host_nqn: &str, subsystem_nqn: &str) -> String {
     let digest = derived_uuid(subsystem_nqn);
     format!("{host_nqn}:{}", digest.simple())
@@ -424,10 +423,10 @@ mod tests {
 
     #[test]
     fn the_zvol_of_a_deleted_volume_is_kept_apart() {
-        let buried = deleted_zvol("tank", "pvc-1", "0f9d2c1e-7a52-4e0c");
-        assert_eq!(buried, "tank/csi/deleted/pvc-1.0f9d2c1e");
-        assert!(is_below(&buried, &deleted_parent("tank")));
-        assert!(!is_below(&buried, &block_parent("tank")));
+        let deleted = deleted_zvol("tank", "pvc-1", "0f9d2c1e-7a52-4e0c");
+        assert_eq!(deleted, "tank/csi/deleted/pvc-1.0f9d2c1e");
+        assert!(is_below(&deleted, &deleted_parent("tank")));
+        assert!(!is_below(&deleted, &block_parent("tank")));
         for other in [
             "tank/csi/deleted",
             "tank/csi/deleted/",
@@ -489,7 +488,7 @@ mod tests {
 
     /// Cloned machine images share a machine-wide host NQN; the driver derives its own from the node ID alone.
     #[test]
-    fn two_nodes_never_have_one_host_nqn_and_a_node_never_has_two() {
+    fn the_host_nqn_of_a_node_is_stable_and_unique() {
         let pair = |node: &str| (host_nqn(node), host_id(&host_nqn(node)));
         assert_eq!(pair("node0"), pair("node0"));
         let mut seen = std::collections::HashSet::new();
@@ -502,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_nqn_for_one_subsystem_still_names_its_node() {
+    fn an_authenticated_host_nqn_still_identifies_its_node() {
         let (node, other) = (host_nqn(&"n".repeat(63)), host_nqn("node1"));
         let own = authenticated_host_nqn(&node, "nqn.a");
         assert!(own.len() <= 222, "{own}");

@@ -1,4 +1,4 @@
-//! Networks in the notation of CIDR (RFC 4632).
+//! IP networks in CIDR notation (RFC 4632).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_is_not_taken_for_one() {
+    fn invalid_networks_are_rejected() {
         for bad in [
             "",
             "10.0.0.1",

@@ -1,4 +1,5 @@
-//! What every object in a store has: the conventions of the Kubernetes API, as far as both stores follow them.
+//! The parts that all stored objects share. They follow the conventions of the Kubernetes API, in both the Kubernetes store and the
+//! directory store.
 
 use std::fmt::Debug;
 
@@ -35,7 +36,7 @@ pub trait Object:
     }
 }
 
-/// Writes the methods of [`Object`] that are the same for every struct with `metadata`, `spec` and `status`.
+/// Generates the methods of [`Object`] that are the same for every struct with `metadata`, `spec` and `status`.
 macro_rules! object_parts {
     () => {
         fn metadata(&self) -> &$crate::model::object::Metadata {

@@ -29,7 +29,7 @@ pub struct Parameters {
     pub pools: Vec<String>,
     /// Zvol or dataset.
     pub volume_type: VolumeType,
-    /// What only a filesystem volume has.
+    /// The settings that apply only to a filesystem volume.
     pub sharing: Sharing,
     /// How nodes connect to the volume.
     pub attach: AttachMode,
@@ -43,7 +43,7 @@ pub struct Parameters {
     pub mkfs_options: Vec<String>,
     /// The properties that can be changed later, with defaults for those that are not set.
     pub tuning: Tuning,
-    /// Those of the properties in `tuning` that are set explicitly.
+    /// The properties in `tuning` that are set explicitly.
     pub explicit: Changes,
     /// What DeleteVolume does with the dataset.
     pub deletion_policy: DeletionPolicy,
@@ -56,9 +56,9 @@ pub struct Parameters {
 /// How a filesystem volume is exported.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharing {
-    /// From where it can be mounted.
+    /// The networks from which the volume can be mounted.
     pub networks: Vec<String>,
-    /// Whether nobody may write.
+    /// Whether the export is read-only.
     pub is_read_only: bool,
     /// Owner and mode of its root directory.
     pub root_directory: RootDirectory,
@@ -260,7 +260,7 @@ impl Parameters {
         if let Some(problem) = problem {
             return Err(invalid(AUTHENTICATION, problem));
         }
-        // Measurements favour it: a node that is already connected starts a pod without another connect
+        // Pooled is the default because it is faster: a node that is already connected starts a pod without connecting again
         // (bench/README.md).
         let default_attach = match authentication {
             None => AttachMode::Pooled,
@@ -289,7 +289,7 @@ impl Parameters {
     }
 }
 
-/// Formats a block size as the Volume API has it.
+/// Formats a block size for the Volume API, such as `16k`.
 pub fn vol_block_size(block: u64) -> String {
     if block < 1024 {
         block.to_string()

@@ -1,15 +1,15 @@
-//! The PersistentVolume of a volume that no claim has provisioned.
+//! Builds the PersistentVolume for a volume that external-provisioner did not create one for, such as an imported volume.
 
 use serde_json::{Value, json};
 
 use super::DRIVER_NAME as DRIVER;
 use super::volume::{Volume, VolumeType};
 
-/// The label of a Node that has its network domain.
+/// The Node label whose value is the node's network domain.
 pub const NETWORK_DOMAIN_LABEL: &str = "topology.zfs.csi.randomvariable.co.uk/network";
 
-/// A PersistentVolume that is reserved for the claim that the volume was made for, and is retained when the claim is
-/// deleted. It keeps pods on the nodes that reach the volume.
+/// Builds a PersistentVolume with the reclaim policy `Retain`. If the volume names a PVC, the PersistentVolume is reserved for that
+/// PVC. Its node affinity keeps pods on the nodes that can reach the volume.
 pub fn persistent_volume(volume: &Volume, class: &str) -> Value {
     let spec = &volume.spec;
     let mut csi = json!({"driver": DRIVER, "volumeHandle": spec.volume_id});
@@ -53,7 +53,7 @@ pub fn persistent_volume(volume: &Volume, class: &str) -> Value {
     object
 }
 
-/// Names the Secret with which nodes authenticate in a PersistentVolume.
+/// Sets a PersistentVolume's references to the Secret that nodes authenticate with.
 pub fn set_node_secret(object: &mut Value, namespace: &str, name: &str) {
     for field in ["nodeStageSecretRef", "nodePublishSecretRef"] {
         object["spec"]["csi"][field] = json!({"namespace": namespace, "name": name});

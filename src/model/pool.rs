@@ -1,5 +1,5 @@
-//! The Pool API: which storage host has a pool, since when, and which one should have it. The controller keeps these objects in line
-//! with what the storage hosts report. Whoever wants a pool to move changes `ownerNode`.
+//! The Pool API: which storage host owns a pool, since when, and which host should own it. The controller updates these objects from
+//! the reports of the storage hosts. To move a pool, change `ownerNode`.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The object of a pool that `owner` has.
+    /// A new Pool object whose desired owner is `owner`.
     pub fn new(guid: &str, owner: &str) -> Self {
         Self {
             metadata: Metadata {
@@ -37,12 +37,12 @@ impl Pool {
         }
     }
 
-    /// Whether the pool is meant for this host, or the administrator has listed it as one that may have the pool.
+    /// Whether the spec names this host, either as `ownerNode` or in the administrator's list `hosts`.
     pub fn names(&self, node: &str) -> bool {
         self.spec.owner_node == node || self.spec.hosts.iter().any(|host| host == node)
     }
 
-    /// Whether this host may ever have the pool. Any host may, unless the administrator has listed some.
+    /// Whether this host is allowed to own the pool. Every host is allowed, unless the administrator has set `hosts`.
     pub fn admits(&self, node: &str) -> bool {
         self.spec.hosts.is_empty() || self.names(node)
     }

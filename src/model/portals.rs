@@ -1,5 +1,5 @@
-//! The portals of all storage hosts as files, by which nodes learn them: a ConfigMap in Kubernetes, since nodes have no access to
-//! the API.
+//! The format of the files that tell nodes the portals of all storage hosts. In Kubernetes, the files come from a ConfigMap, because
+//! nodes have no access to the API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use super::storage_node::StorageNode;
 /// The file with the portals that every node reaches.
 const EVERYWHERE: &str = "everywhere";
 
-/// The names of the files that a node reads: those of hosts that every node reaches, and those of its own network domain.
+/// The names of the files that a node reads: one for the hosts that every node reaches, and one for the node's own network domain.
 pub fn files_of(network_domain: Option<&str>) -> Vec<String> {
     let own = network_domain.map(file_of_domain);
     [EVERYWHERE.to_owned()].into_iter().chain(own).collect()
@@ -19,7 +19,7 @@ fn file_of_domain(domain: &str) -> String {
     format!("domain.{domain}")
 }
 
-/// The files for these storage hosts, by name. Each has one portal in a line.
+/// The contents of the files for these storage hosts, by file name. Each line is one portal.
 pub fn files<'a>(hosts: impl IntoIterator<Item = &'a StorageNode>) -> BTreeMap<String, String> {
     let mut portals: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for host in hosts {
@@ -35,7 +35,7 @@ pub fn files<'a>(hosts: impl IntoIterator<Item = &'a StorageNode>) -> BTreeMap<S
         .collect()
 }
 
-/// The portals in the text of a file. Lines that are none are skipped.
+/// Parses the portals in a file, and skips invalid lines.
 pub fn parse(text: &str) -> impl Iterator<Item = SocketAddr> {
     text.lines().filter_map(|line| line.trim().parse().ok())
 }

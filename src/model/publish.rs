@@ -20,7 +20,7 @@ pub struct Target {
     pub nqn: String,
     /// Address of the target.
     pub portal: SocketAddr,
-    /// Further addresses of the target. The node uses all that answer.
+    /// Additional addresses of the target. The node uses all that are reachable.
     pub other_portals: Vec<SocketAddr>,
     /// The namespace's UUID.
     pub namespace_uuid: Uuid,
@@ -32,7 +32,7 @@ pub struct Target {
     pub content: Content,
     /// Whether the node may only read.
     pub read_only: ReadOnly,
-    /// Whether it is a raw volume that is not write-through.
+    /// Whether this is a raw volume with a write cache, that is, one that is not write-through.
     pub has_write_cache: bool,
     /// CSI node ID of the storage host that has the zvol. That host uses the zvol directly.
     pub owner_node: String,
@@ -47,15 +47,15 @@ pub struct Target {
 pub struct SharedTarget {
     /// Address and port of the NFS server.
     pub server: SocketAddr,
-    /// The path that this node has for the volume.
+    /// The NFS path by which this node mounts the volume.
     pub share: Share,
     /// Whether the node may only read.
     pub read_only: ReadOnly,
-    /// Whether the connection must have TLS, with certificates on both sides.
+    /// Whether the connection must use TLS, with certificates on both sides.
     pub has_tls: bool,
 }
 
-/// A publish context, which is for a device or for a filesystem of NFS.
+/// A parsed publish context, for either a block device or an NFS share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Published {
     /// A block volume.
@@ -172,7 +172,7 @@ const WRITE_CACHE: &str = "writeCache";
 const OWNER_NODE: &str = "ownerNode";
 const DATASET: &str = "dataset";
 const AUTHENTICATION: &str = "authentication";
-/// The authentication of a filesystem volume, whose certificates have no names here.
+/// The value of `authentication` for a filesystem volume. It names no secret, because NFS uses certificates.
 const TLS: &str = "tls";
 const NFS_SERVER: &str = "nfsServer";
 const NFS_PATH: &str = "nfsPath";

@@ -1,5 +1,5 @@
-//! Reasons, which say in one word why an object is not ready or what has happened to it. One declaration makes the
-//! constant that the driver uses and the entry in docs/observability.md, so no reason lacks an explanation.
+//! A reason says in one word why an object is not ready or what has happened to it. One declaration produces both the constant that the
+//! driver uses and the entry in docs/observability.md, so every reason is documented.
 
 use super::{event, volume, volume_import};
 
@@ -16,7 +16,7 @@ pub struct Reason {
     pub remedy: &'static str,
 }
 
-/// Whether this is one of the reasons that are declared, and so documented.
+/// Whether this reason is declared, and therefore documented.
 pub fn is_declared(name: &str) -> bool {
     let all = [
         volume::reason::ALL,
@@ -26,7 +26,7 @@ pub fn is_declared(name: &str) -> bool {
     all.into_iter().flatten().any(|reason| reason.name == name)
 }
 
-/// Declares reasons: a constant for each, whose documentation says what has happened, and `ALL` with all of them.
+/// Declares a constant for each reason, and `ALL`, which lists them. The doc comment of a reason becomes its `meaning`.
 macro_rules! reasons {
     ($($(#[doc = $meaning:literal])+ $constant:ident = $name:literal, on $on:literal, remedy $remedy:literal;)+) => {
         $($(#[doc = $meaning])+ pub const $constant: &str = $name;)+

@@ -1,8 +1,8 @@
-//! How a node reaches a filesystem volume over NFS.
+//! The NFS paths and file handle identifiers by which a node reaches a filesystem volume.
 //!
-//! Each admission of a node has a path of its own, with a random token in it. A client that knows the path, and whose address is in
-//! the volume's networks, is that node. Its file handles have an identifier in them that is derived from the token. So they stay
-//! valid when the node's address changes, and none is of use after the admission has ended, although the agent stores nothing else.
+//! Each admission has its own path, which contains a random token. The server treats a client as that node if it knows the path and its
+//! address is in the volume's networks. The node's file handles contain an identifier that is derived from the token. So they stay
+//! valid when the node's address changes, and become useless when the admission ends. The agent needs no other state for this.
 
 use std::net::IpAddr;
 
@@ -54,8 +54,8 @@ impl Share {
         Self::parse_name(path.strip_prefix('/')?)
     }
 
-    /// The identifier of the filesystem in the file handles of the client with this address. It begins with the volume's [`Tag`],
-    /// by which nodes recognise it, and the server finds it.
+    /// The filesystem identifier in the file handles of the client with this address. It begins with the volume's [`Tag`], which both
+    /// the nodes and the server use to find the volume.
     pub fn id_for(&self, client: IpAddr) -> [u8; 16] {
         let mut digest = Sha256::new().chain_update(self.token.as_bytes());
         if let Some(address) = earlier_formats::address_in_file_handles(self.token, client) {

@@ -94,24 +94,24 @@ pub const LOST: &str = "LOST";
 /// The number of ranges of controller IDs.
 pub const CONTROLLER_RANGES: u16 = 16;
 
-/// The controller IDs in a range. A host rejects a second controller with an ID that it already knows in a subsystem,
-/// so machines that serve the same pool in turn, with the same NQNs, need different ranges. A range has 4,094
-/// IDs: one for each connected node, and one for each volume with a subsystem of its own.
+/// The NVMe controller IDs in a range. A node rejects a controller whose ID it already knows in the same subsystem. Storage hosts that
+/// serve the same pool in turn use the same NQNs, so they need different ranges. A range has 4,094 IDs. Each connected node needs one,
+/// and so does each volume with its own subsystem.
 pub fn controller_ids(range: u16) -> RangeInclusive<u16> {
     const EACH: u16 = 4094;
     let first = 1 + (range % CONTROLLER_RANGES) * EACH;
     first..=first + EACH - 1
 }
 
-/// The IDs in a range that a subsystem of several volumes assigns once it has namespace `nsid`.
+/// The controller IDs that a pooled subsystem may assign after it gets the namespace `nsid`. Each admission moves the first ID.
 ///
-/// A target assigns the lowest free ID. It frees that of a lost connection after a keep-alive, but the host's kernel tries to
-/// reconnect for much longer, and rejects a new controller with the same ID. A connection to another address of the storage
-/// host follows an admission, so each admission begins at another ID. A quarter of the range stays below, for the subsystems of
-/// single volumes, and half of it above, so that the IDs last.
+/// The target assigns the lowest free ID, and frees the ID of a lost connection after the keep-alive timeout. But the node's kernel
+/// keeps reconnecting for much longer, and meanwhile rejects a new controller with the same ID. A node connects to another address of
+/// the storage host only after an admission, so moving the first ID then avoids this clash. The lowest quarter of the range is left for
+/// per-volume subsystems. At least half of the range lies above the first ID, so that the IDs do not run out.
 pub fn controller_ids_with(nsid: u32, range: u16) -> RangeInclusive<u16> {
     const STARTS: u32 = 1024;
-    // Odd, and near the golden section of 1024: all starts come up, and those of successive admissions are far apart.
+    // The step is odd, so every start value occurs. It is near 1024 divided by the golden ratio, so successive admissions start far apart.
     const STEP: u32 = 633;
     let ids = controller_ids(range);
     let offset = nsid.wrapping_mul(STEP) % STARTS;

@@ -12,8 +12,8 @@ use super::names::{self, NQN_PREFIX};
 /// is linked to it, and a fenced node must be refused instead of getting no answer.
 pub const EMPTY: &str = "nqn.2026-11.uk.co.randomvariable.csi.zfs.empty";
 
-/// The first [`number`](Subsystem::Pool) of subsystems with encrypted volumes. These are linked to other ports than the rest, so
-/// that volumes whose keys come late after a boot delay no others.
+/// The first [`number`](Subsystem::Pool) of the subsystems for encrypted volumes. These subsystems use separate ports, so that a volume
+/// that waits for its key after a boot does not delay unencrypted volumes.
 pub const FIRST_ENCRYPTED: u32 = 1 << 31;
 
 /// A subsystem of the driver.
@@ -26,8 +26,8 @@ pub enum Subsystem<'a> {
         pool: u64,
         /// The node's [`names::node_label`].
         node: &'a str,
-        /// From 0, or from [`FIRST_ENCRYPTED`]. The number of namespaces in a subsystem is limited, and a further subsystem
-        /// is created when it is reached.
+        /// Counts from 0, or from [`FIRST_ENCRYPTED`]. A subsystem holds a limited number of namespaces. When it is full, we create
+        /// another one.
         number: u32,
     },
     /// One volume, for one node.
@@ -143,7 +143,7 @@ impl<'a> Subsystem<'a> {
         }
     }
 
-    /// The node whose pooled volumes it has; `None` if it is for one volume.
+    /// The node that this pooled subsystem serves; `None` if the subsystem is for one volume.
     pub fn pooled_for(&self) -> Option<&'a str> {
         match *self {
             Self::Pool { node, .. } | Self::Format1Pooled { node, .. } => Some(node),

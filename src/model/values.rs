@@ -1,4 +1,4 @@
-//! Parsers for the values of parameters. The text is of unknown origin; `None` means that it is invalid.
+//! Parsers for the values of parameters. The input is untrusted; `None` means that it is invalid.
 
 use std::collections::BTreeSet;
 

@@ -110,14 +110,14 @@ pub struct DirectAdmission {
 }
 
 impl DirectAdmission {
-    /// How many addresses a node may tell.
+    /// Maximum number of addresses that a node may report.
     pub const MOST_ADDRESSES: usize = 16;
 
-    /// Adds addresses. The last ones stay too: a controller that has not yet noticed the end of the node's last connection would
-    /// put them back, and so on.
-    pub fn add_addresses(&mut self, told: &[String]) {
-        self.addresses.retain(|address| !told.contains(address));
-        self.addresses.splice(..0, told.iter().cloned());
+    /// Adds the addresses that the node has reported, and keeps the previous ones too. A controller that has not yet noticed the end of
+    /// the node's previous connection would write the old addresses back, so two controllers would keep overwriting each other.
+    pub fn add_addresses(&mut self, reported: &[String]) {
+        self.addresses.retain(|address| !reported.contains(address));
+        self.addresses.splice(..0, reported.iter().cloned());
         self.addresses.truncate(2 * Self::MOST_ADDRESSES);
     }
 }
@@ -222,8 +222,9 @@ impl Object for Volume {
 
     object_parts!();
 
-    /// After a power cut, a fenced node must not be admitted again, and a promised size must not be forgotten. Nor may the
-    /// volume seem never to have been made or used, since what its deletion destroys depends on that (rule 15).
+    /// A write must be durable at once if it removes a node, or changes the spec, `was_ready` or the pool's GUID. After a power cut, a
+    /// fenced node must not be admitted again, and a promised size must not be forgotten. The volume must also not look as if it was
+    /// never created or used, because that decides what its deletion destroys (rule 15).
     fn must_be_durable(&self, next: &Self) -> bool {
         let is_kept = |old: &MappedInitiator| {
             let same = |new: &MappedInitiator| new.initiator_id == old.initiator_id;
@@ -251,13 +252,13 @@ impl Volume {
         }
     }
 
-    /// Whether this host is meant to have access.
+    /// Whether the controller wants the node with this host NQN to have access.
     pub fn is_mapped(&self, host: &str) -> bool {
         let mut mapped = self.status.mapped_initiators.iter();
         mapped.any(|initiator| initiator.initiator_id == host)
     }
 
-    /// Whether the target admits this host, or has not fenced it yet.
+    /// Whether the agent has admitted the node with this host NQN, and has not fenced it yet.
     pub fn is_published(&self, host: &str) -> bool {
         let mut published = self.status.published_initiators.iter();
         published.any(|published| published == host)
@@ -268,7 +269,7 @@ impl Volume {
         self.spec.encryption_key_ref.is_some()
     }
 
-    /// Whether the volume is a zvol. Code that does something else for each type matches on [`VolumeType`] instead.
+    /// Whether the volume is a zvol. To handle each type differently, match on [`VolumeType`] instead.
     pub fn is_zvol(&self) -> bool {
         self.spec.volume_type == VolumeType::Block
     }
@@ -281,7 +282,7 @@ impl Volume {
         }
     }
 
-    /// The name of the filesystem that has the volume's files; `None` for a raw volume.
+    /// The type of the filesystem that holds the volume's files; `None` for a raw volume.
     pub fn filesystem_name(&self) -> Option<&'static str> {
         match self.spec.volume_type {
             VolumeType::Block => self.filesystem_on_zvol().map(FsType::as_str),
@@ -289,12 +290,12 @@ impl Volume {
         }
     }
 
-    /// Whether nodes have to prove with a secret who they are. Clients of NFS have certificates instead.
+    /// Whether nodes must authenticate with a secret. NFS clients use certificates instead.
     pub fn needs_node_secret(&self) -> bool {
         self.spec.authentication.is_some() && self.is_zvol()
     }
 
-    /// Whether the volume is a zvol or dataset that zvolt has not made. Its properties stay as they are.
+    /// Whether the volume is an imported zvol or dataset, which zvolt did not create. zvolt leaves its properties unchanged.
     pub fn is_imported(&self) -> bool {
         self.spec.provenance == Provenance::Imported
     }
@@ -315,8 +316,8 @@ impl Volume {
             .dataset(&self.spec.pool, &self.metadata.name)
     }
 
-    /// The host NQN of the storage host, if it uses the volume directly and not over the network. It may have got the volume over the
-    /// network before the pool came to it, and goes on like that.
+    /// The host NQN of the storage host, if its pods would use the zvol directly (local attach). `None` for a filesystem volume, or if
+    /// the host was admitted over the network before the pool moved to it: that admission stays as it is.
     pub fn local_consumer(&self) -> Option<String> {
         let local = self.local_host();
         let mut admissions = self.status.admissions.iter();
@@ -329,12 +330,12 @@ impl Volume {
         names::host_nqn(&self.spec.owner_node)
     }
 
-    /// The admissions of all hosts that use the volume over the network, also those that an earlier release did not record.
+    /// The admissions of all nodes that use the volume over the network, including those that an earlier release did not record.
     pub fn admissions(&self) -> Vec<Admission> {
         earlier_formats::admissions(self)
     }
 
-    /// Those of [`Self::admissions`] that are over NVMe/TCP.
+    /// The [`Self::admissions`] that use NVMe/TCP.
     pub fn namespaces(&self) -> Vec<NamespaceAdmission> {
         let admissions = self.admissions().into_iter();
         let namespace = |admission| match admission {
@@ -344,7 +345,7 @@ impl Volume {
         admissions.filter_map(namespace).collect()
     }
 
-    /// Those that are over NFS.
+    /// The admissions that use NFS.
     pub fn shares(&self) -> impl Iterator<Item = &ShareAdmission> {
         self.status
             .admissions
@@ -355,7 +356,7 @@ impl Volume {
             })
     }
 
-    /// What the publish context says for a consumer on the storage host itself, which only looks for the zvol.
+    /// A placeholder admission for the publish context of a local attach. The storage host only looks for the zvol, and uses no namespace.
     pub fn local_admission(&self) -> NamespaceAdmission {
         earlier_formats::volume_namespace(self, self.local_host())
     }
@@ -392,7 +393,7 @@ mod tests {
 
     #[test]
     fn an_admission_has_room_for_the_addresses_of_two_connections() {
-        let told =
+        let reported =
             |net: u8| -> Vec<String> { (0..16).map(|n| format!("10.{net}.0.{n}")).collect() };
         let mut direct = DirectAdmission {
             id: String::new(),
@@ -401,8 +402,8 @@ mod tests {
             addresses: Vec::new(),
         };
         for net in [1, 2, 3, 3] {
-            direct.add_addresses(&told(net));
+            direct.add_addresses(&reported(net));
         }
-        assert_eq!(direct.addresses, [told(3), told(2)].concat());
+        assert_eq!(direct.addresses, [reported(3), reported(2)].concat());
     }
 }

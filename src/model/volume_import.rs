@@ -1,5 +1,5 @@
-//! The VolumeImport API: makes a volume of a zvol or dataset that zvolt has not created. Its data and its properties stay as they
-//! are, and it is never destroyed.
+//! The VolumeImport API, which turns an existing zvol or dataset into a volume. zvolt leaves its data and properties unchanged, and
+//! never destroys it.
 
 use serde::{Deserialize, Serialize};
 
@@ -140,7 +140,7 @@ impl VolumeImport {
     }
 }
 
-/// The reasons of the `Ready` condition that only imports have. The others are those of Volumes.
+/// The reasons of the `Ready` condition that are specific to imports. Imports also use the reasons of Volumes.
 pub mod reason {
     use crate::model::reason::reasons;
 

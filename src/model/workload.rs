@@ -28,7 +28,7 @@ impl fmt::Display for PodRef {
     }
 }
 
-/// A pod that has claims, is bound to a node, and has neither succeeded nor failed.
+/// A pod that uses PVCs, is bound to a node, and has neither succeeded nor failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pod {
     /// Which pod it is.
@@ -41,9 +41,9 @@ pub struct Pod {
     pub is_terminating: bool,
     /// Whether it was deleted without a grace period, and only a finalizer keeps it.
     pub is_deleted_by_force: bool,
-    /// Whether something makes it again when it is deleted.
+    /// Whether a controller, such as a StatefulSet, recreates the pod when it is deleted.
     pub has_controller: bool,
-    /// Whether its spec names other network storage that it may write to, without a claim.
+    /// Whether the pod's spec has an inline volume (one without a PVC) on writable network storage.
     pub has_inline_storage: bool,
     /// The claims of its volumes.
     pub claims: Vec<PodClaim>,
@@ -52,7 +52,7 @@ pub struct Pod {
 /// How a pod is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deletion {
-    /// It stays until kubelet has stopped its containers.
+    /// The pod remains until kubelet has stopped its containers.
     Graceful,
     /// It is removed at once.
     Forced,
@@ -63,7 +63,7 @@ pub enum Deletion {
 pub struct PodClaim {
     /// `namespace/name`.
     pub key: String,
-    /// Whether it is that of a generic ephemeral volume. Such a claim counts only if the pod owns it.
+    /// Whether the PVC belongs to a generic ephemeral volume. Such a PVC is used only if the pod owns it.
     pub is_ephemeral: bool,
 }
 
@@ -85,7 +85,7 @@ pub struct PersistentVolume {
     pub handle: String,
     /// The claim, as `namespace/name`.
     pub claim: String,
-    /// The uid of the claim. A volume that was retained still names a claim that is gone, and another one may have its name.
+    /// The uid of the PVC. A retained PersistentVolume still names its deleted PVC, and a new PVC may have the same name.
     pub claim_uid: String,
     /// The access modes, by their names in Kubernetes.
     pub access_modes: Vec<String>,
@@ -104,29 +104,30 @@ pub struct PersistentVolume {
 pub struct Node {
     /// Whether its condition Ready is true.
     pub is_ready: bool,
-    /// When that condition has last changed, in seconds since 1970. It is only compared with itself.
+    /// When the Ready condition last changed, in seconds since 1970. It is only compared with earlier values of this field, never with
+    /// a clock.
     pub ready_changed: Option<i64>,
     /// Whether it has the taint [`OUT_OF_SERVICE`].
     pub is_out_of_service: bool,
 }
 
 impl Pod {
-    /// Whether the pod may still use its volumes. Nobody ends a terminating pod on a node that is shut down, and Kubernetes removes
-    /// it within 20 seconds.
+    /// Whether the pod may still be using its volumes. This is false only for a terminating pod on a node that is shut down: no kubelet
+    /// is left to stop that pod, and Kubernetes removes it within 20 seconds.
     pub fn is_live_on(&self, node: Option<Node>) -> bool {
         let is_shut_down = node.is_some_and(|node| node.is_out_of_service && !node.is_ready);
         !(self.is_terminating && is_shut_down)
     }
 }
 
-/// A Volume, as far as it is followed all the time.
+/// The fields of a Volume that the controller watches continuously.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeSummary {
     /// Its resource version.
     pub version: String,
-    /// The nodes that have an admission of direct attach.
+    /// The nodes that were admitted by direct attach.
     pub nodes: Vec<String>,
-    /// The nodes that have another admission.
+    /// The nodes that were admitted in another way.
     pub other_nodes: Vec<String>,
     /// Its storage host.
     pub host: String,
@@ -137,22 +138,22 @@ pub struct VolumeSummary {
 /// The loss of a volume's write cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
-    /// When the storage host has found it, RFC 3339, UTC.
+    /// When the storage host detected the loss, RFC 3339, UTC.
     pub found: String,
     /// The nodes that may write to the volume over the network.
     pub writers: Vec<String>,
 }
 
-/// News about the objects of one kind. Their keys are `namespace/name` for pods and claims, and else the name.
+/// An update from the watch on one kind of object. The key is `namespace/name` for pods and PVCs, and the name for other kinds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Update<T> {
-    /// These are all that there are.
+    /// The complete list of objects.
     All(Vec<(String, T)>),
-    /// The newest state of one; `None` if it is gone, or does not concern the driver.
+    /// The newest state of one object; `None` if it was deleted or is irrelevant to the driver.
     One(String, Option<T>),
 }
 
-/// News about the cluster.
+/// An update from any of the cluster watches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterUpdate {
     /// About pods.

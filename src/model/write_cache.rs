@@ -1,13 +1,14 @@
-//! Where a write is when the storage host acknowledges it: on disk, or only in memory (rule 14).
+//! Write cache modes: whether a write is on disk or only in memory when the storage host acknowledges it (rule 14).
 //!
-//! A local disk may lose its cache in a power cut, because the filesystem on it dies at the same moment. A node outlives its
-//! storage host. Its kernel cannot tell a reboot from a cut cable, and never sends an acknowledged write again.
+//! It is safe for a local disk to lose its cache in a power cut, because the filesystem on it goes down at the same moment. But a node
+//! keeps running when its storage host loses power. The node's kernel cannot distinguish a reboot from a network outage, and never
+//! resends an acknowledged write.
 
 use serde::Serialize;
 
-/// The condition that says whether what fsync has confirmed survives a power cut. Its reason is the volume's mode.
+/// The condition that says whether data confirmed by fsync survives a power cut. Its reason is the volume's cache mode.
 pub const CONDITION: &str = "Durable";
-/// The condition of a volume whose write cache was lost while nodes had it. It stays until no node has the volume.
+/// The condition of a volume whose write cache was lost while it was attached. It stays until the volume is detached from all nodes.
 pub const LOST_CONDITION: &str = "WritesLost";
 
 /// When a dataset puts writes on disk, by its ZFS property `sync`.
@@ -22,7 +23,7 @@ pub enum CacheMode {
 }
 
 impl CacheMode {
-    /// The mode for a value of `sync`. ZFS leaves the property out while it has its default.
+    /// The mode for a value of `sync`. ZFS omits the property when it has its default value.
     pub fn of(sync: Option<&str>) -> Self {
         match sync {
             Some("always") => Self::WriteThrough,

@@ -1,13 +1,14 @@
-//! Which agents run. In a cluster, each agent renews a Lease, and controllers look whether it changes. Pure.
+//! Decides which agents are running. In a cluster, each agent renews a Lease, and controllers check whether the Lease keeps changing.
+//! This module does no I/O.
 //!
-//! The time in a Lease is never compared with a clock: those of two machines may differ.
+//! We never compare the time in a Lease with the local clock, because the clocks of two machines may differ.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How often an agent renews its Lease, and how often a controller looks at all of them.
+/// How often an agent renews its Lease, and how often a controller reads all Leases.
 pub const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
-/// How long a Lease has to stay unchanged until its agent counts as down.
+/// An agent is considered down when its Lease has not changed for this long.
 pub const LEASE_DURATION: Duration = Duration::from_secs(30);
 
 /// What is known of the agents.
@@ -16,13 +17,13 @@ pub enum Agents {
     /// The Leases have not been read yet, or cannot be read.
     #[default]
     Unknown,
-    /// Whether each agent with a Lease renews it, by its node ID. Agents of older releases have none, and neither has that of the
-    /// embedded store.
+    /// Whether each agent is still renewing its Lease, by node ID. Agents of older releases have no Lease, and neither does an agent
+    /// that uses the embedded store.
     Leases(BTreeMap<String, bool>),
 }
 
 impl Agents {
-    /// Those of a store that has no Leases.
+    /// The value for a store that has no Leases.
     pub fn without_leases() -> Self {
         Self::Leases(BTreeMap::new())
     }
@@ -32,7 +33,7 @@ impl Agents {
         matches!(self, Self::Leases(leases) if leases.get(node) == Some(&false))
     }
 
-    /// Whether this host's agent renews a Lease, or may do so.
+    /// Whether this host's agent is renewing its Lease. Also true while the Leases are unknown.
     pub fn may_renew(&self, node: &str) -> bool {
         match self {
             Self::Unknown => true,
@@ -46,8 +47,8 @@ impl Agents {
 pub(super) struct Renewals(BTreeMap<String, (String, Instant)>);
 
 impl Renewals {
-    /// Takes note of a look at the Leases: the renewal times by node ID, or `None` if it has failed. Agents may not have reached
-    /// the store either then, so each gets its whole time again.
+    /// Records one read of the Leases. `seen` holds the renewal times by node ID, or is `None` if the read failed. After a failed read,
+    /// all timeouts start again, because the agents may not have been able to reach the store either.
     pub(super) fn observe(
         &mut self,
         seen: Option<BTreeMap<String, String>>,

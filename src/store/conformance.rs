@@ -28,7 +28,7 @@ pub fn volume(name: &str) -> Volume {
     }
 }
 
-/// A consumer on the node `node`.
+/// An entry of `mappedInitiators` for the node `node`.
 pub fn initiator(node: &str) -> MappedInitiator {
     MappedInitiator {
         node_name: node.into(),
@@ -40,13 +40,13 @@ pub fn initiator(node: &str) -> MappedInitiator {
     }
 }
 
-/// A status that the custom resource definition allows but the model cannot parse, because the UUID lacks a hyphen. It
-/// stands for a status that another version of zvolt has written.
+/// A status that the custom resource definition allows but the model cannot parse, because the UUID lacks hyphens. It simulates a
+/// status that another version of zvolt wrote.
 pub fn unreadable_status() -> serde_json::Value {
     serde_json::json!({"filesystemUUID": "00000000-000000000000000000000002"})
 }
 
-/// Runs all tests. The second client stands for another process. `spoil` gives a volume the [`unreadable_status`].
+/// Runs all tests. The second client simulates another process. `spoil` gives a volume the [`unreadable_status`].
 pub async fn all<S: Objects<Volume>>(
     one: Arc<S>,
     other: Arc<S>,
@@ -54,14 +54,14 @@ pub async fn all<S: Objects<Volume>>(
 ) {
     creates_once(&*one, &*other).await;
     refuses_bad_names(&*one).await;
-    writes_spec_and_status_apart(&*one, &*other).await;
+    writes_spec_and_status_separately(&*one, &*other).await;
     refuses_an_old_version(&*one, &*other).await;
     deletes_with_the_last_finalizer(&*one, &*other).await;
     a_name_used_again_is_another_object(&*one, &*other).await;
     watches_in_order(&*one, &*other).await;
     a_watch_before_a_list_misses_nothing(one.clone(), &*other).await;
     many_writers_lose_no_update(one.clone(), other.clone()).await;
-    one_that_cannot_be_read_hides_no_other(&*one, &*other, spoil).await;
+    an_unreadable_object_does_not_hide_others(&*one, &*other, spoil).await;
 }
 
 async fn creates_once<S: Objects<Volume>>(one: &S, other: &S) {
@@ -114,7 +114,7 @@ async fn refuses_bad_names<S: Objects<Volume>>(one: &S) {
     }
 }
 
-async fn writes_spec_and_status_apart<S: Objects<Volume>>(one: &S, other: &S) {
+async fn writes_spec_and_status_separately<S: Objects<Volume>>(one: &S, other: &S) {
     let mut made = one.create(volume("apart")).await.unwrap();
     made.spec.capacity *= 2;
     made.status.was_ready = true;
@@ -331,7 +331,7 @@ async fn many_writers_lose_no_update<S: Objects<Volume>>(one: Arc<S>, other: Arc
     }
 }
 
-async fn one_that_cannot_be_read_hides_no_other<S: Objects<Volume>>(
+async fn an_unreadable_object_does_not_hide_others<S: Objects<Volume>>(
     one: &S,
     other: &S,
     spoil: impl AsyncFnOnce(&'static str),

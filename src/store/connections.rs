@@ -1,7 +1,7 @@
-//! What an agent with `--report-connections` writes into the annotations of its Lease. Pure.
+//! The connection report that an agent with `--report-connections` writes into the annotations of its Lease. This module does no I/O.
 //!
-//! The report lists only nodes that the storage host does not hear from, so it is nearly always empty. A node that is not in
-//! it counts as connected.
+//! The report lists only silent nodes, that is, nodes from which the storage host receives no data. So it is nearly always empty. A
+//! node that is not listed is considered connected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,24 +14,24 @@ use crate::model::names;
 
 /// The annotation with the report.
 const REPORT: &str = "zfs.csi.randomvariable.co.uk/connections";
-/// The annotation in which an agent leaves [`Findings::seen`] for the next one.
+/// The annotation that preserves [`Findings::seen`] across restarts of the agent.
 const SEEN: &str = "zfs.csi.randomvariable.co.uk/seen-nodes";
 
-/// How often an agent looks at the connections.
+/// How often an agent samples the connections.
 pub const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
-/// After this time without a look, an agent no longer knows what has happened.
+/// A sample that is older than this is stale, and is not reported.
 pub const SAMPLE_LIFETIME: Duration = Duration::from_secs(6);
-/// Limits that keep the annotations below the 256 KiB that an object may have: beyond that, the Lease could not be renewed.
+/// These two limits keep the annotations below the 256 KiB that Kubernetes allows. With larger annotations, the Lease could not be renewed.
 const MOST_SILENT: usize = 2000;
 const MOST_SEEN: usize = 5000;
 
-/// For how long a storage host has heard nothing from nodes that it has admitted.
+/// For each silent node that a storage host has admitted: for how many seconds the host has received nothing from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Silences(BTreeMap<String, u64>);
 
 impl Silences {
-    /// For how long this node has been silent; `None` if it counts as connected.
+    /// How long this node has been silent; `None` if it is considered connected.
     pub fn of(&self, node: &str) -> Option<Duration> {
         let seconds = self.0.get(&names::node_label(node))?;
         Some(Duration::from_secs(*seconds))
@@ -51,23 +51,23 @@ impl<'a> FromIterator<(&'a str, Duration)> for Silences {
     }
 }
 
-/// The result of an agent's look at the connections.
+/// One sample of the connections, taken by an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Findings {
-    /// When it has looked.
+    /// When the sample was taken.
     pub at: Instant,
-    /// The nodes that it does not hear from.
+    /// The nodes from which the host receives no data.
     pub silences: Silences,
-    /// A digest for each node and address of it from which this host has had a connection.
+    /// A digest of each pair of node and address from which this host has ever seen a connection.
     pub seen: BTreeSet<String>,
 }
 
-/// The end of the way from an agent to its Lease that the agent has.
+/// The agent's end of the channel to the task that renews its Lease.
 #[derive(Debug)]
 pub struct Reporter {
-    /// Takes its findings. The Lease is renewed at once when the receiver is notified.
+    /// Sends the agent's findings. If the receiver is notified, it renews the Lease immediately.
     pub findings: watch::Sender<Option<Findings>>,
-    /// Gives [`Findings::seen`] of the last agent on this host.
+    /// Receives the [`Findings::seen`] of the previous agent on this host.
     pub inherited: oneshot::Receiver<BTreeSet<String>>,
 }
 
@@ -78,7 +78,7 @@ pub struct Reports {
     pub(super) inherited: Option<oneshot::Sender<BTreeSet<String>>>,
 }
 
-/// Both ends.
+/// Creates the channel between an agent and the task that renews its Lease.
 pub fn channel() -> (Reporter, Reports) {
     let (sender, findings) = watch::channel(None);
     let (inherit, inherited) = oneshot::channel();
@@ -99,16 +99,17 @@ pub fn channel() -> (Reporter, Reports) {
 /// The last renewal of an agent's Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewal {
-    /// Its time by the agent's clock. It only tells one renewal from the next.
+    /// The renewal time by the agent's clock. It is used only to distinguish one renewal from the next.
     pub time: String,
-    /// What the agent has reported with it.
+    /// The report that came with this renewal.
     pub silences: Option<Silences>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
-    /// An agent that does not report renews the Lease, and leaves the report of the last one in it.
+    /// Ties the report to one renewal. An agent that does not report still renews the Lease, and leaves the previous agent's stale
+    /// report in it.
     renew_time: String,
     silent_seconds: Silences,
 }
@@ -121,7 +122,7 @@ pub(crate) fn annotations(findings: Option<&Findings>, renew_time: &str, now: In
     };
     let seen = findings.seen.iter().take(MOST_SEEN).map(String::as_str);
     annotations[SEEN] = seen.collect::<Vec<_>>().join(",").into();
-    // A part of the list would hide from the controller how many nodes are concerned.
+    // If the list is too long, omit the report. A truncated list would hide from the controller how many nodes are affected.
     let fits = findings.silences.0.len() <= MOST_SILENT;
     if fits && now.duration_since(findings.at) <= SAMPLE_LIFETIME {
         let report = Report {
@@ -133,7 +134,7 @@ pub(crate) fn annotations(findings: Option<&Findings>, renew_time: &str, now: In
     annotations
 }
 
-/// The report in a Lease, if it belongs to its last renewal.
+/// The report in a Lease, if it was written with the Lease's latest renewal.
 pub(crate) fn silences_in(lease: &Value) -> Option<Silences> {
     let text = lease["metadata"]["annotations"][REPORT].as_str()?;
     let report: Report = serde_json::from_str(text).ok()?;
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_counts_only_with_the_renewal_that_it_came_with() {
+    fn a_report_is_valid_only_for_the_renewal_that_it_came_with() {
         let now = Instant::now();
         let found = findings(2, now);
         let written = annotations(Some(&found), "1", now);
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn old_findings_are_not_reported_and_none_leave_what_the_last_agent_has_seen() {
+    fn stale_findings_are_not_reported_and_missing_findings_keep_the_seen_nodes() {
         let now = Instant::now();
         let late = annotations(Some(&findings(1, now)), "1", now + 2 * SAMPLE_LIFETIME);
         assert_eq!(late.get(REPORT), Some(&Value::Null));

@@ -100,8 +100,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the same request may succeed later without any intervention. An API server that is starting may be
-    /// unreachable, or not know any accounts yet.
+    /// Whether the same request may succeed later without any intervention. This includes 401 and 403, because an API server that is
+    /// starting may not know any accounts yet.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Failed { .. } => true,
@@ -110,8 +110,8 @@ impl Error {
         }
     }
 
-    /// Whether the request needs a right or a field that the installed chart does not have, as during an upgrade. The refusal of
-    /// an admission policy is not of this kind.
+    /// Whether the request needs a permission or a field that the installed chart lacks, as during an upgrade. A denial by a
+    /// ValidatingAdmissionPolicy does not mean that.
     pub fn needs_newer_chart(&self) -> bool {
         match self {
             Self::Refused {
@@ -174,8 +174,8 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn update_spec(&self, object: T) -> impl Future<Output = Result<T, Error>> + Send;
     /// Writes `status` and leaves everything else as it is. The resource version must be the newest.
     fn update_status(&self, object: T) -> impl Future<Output = Result<T, Error>> + Send;
-    /// Writes one field of `status`, by its name in the API. The Kubernetes API keeps everything else as it is, also
-    /// fields that this version does not know. The resource version must be the newest.
+    /// Writes one field of `status`, by its name in the API. The Kubernetes API keeps everything else as it is, including fields that
+    /// this version does not know. The resource version must be the newest.
     fn update_status_field(
         &self,
         object: T,
@@ -199,14 +199,14 @@ pub trait Store: Send + Sync + 'static {
     fn snapshots(&self) -> &impl Objects<Snapshot>;
     /// The storage hosts and their pools.
     fn storage_nodes(&self) -> &impl Objects<StorageNode>;
-    /// The pools with volumes, and which storage host has each.
+    /// The pools that contain volumes, and the storage host that owns each.
     fn pools(&self) -> &impl Objects<Pool>;
     /// The imports.
     fn imports(&self) -> &impl Objects<VolumeImport>;
-    /// What tells this store from every other one, also after it was restored from a backup. Pools have it, so that two clusters do
-    /// not serve the same one.
+    /// A unique ID of this store. It stays the same when etcd or the store's directory is restored from a backup. Pools record it, so
+    /// that two clusters do not serve the same pool.
     fn identity(&self) -> impl Future<Output = Result<String, Error>> + Send;
-    /// Which agents run, now and later. A store whose agent is in the same process as its controller has no Leases.
+    /// Watches which agents are running. If the agent and the controller are in the same process, the store has no Leases.
     fn agents(&self) -> watch::Receiver<Agents> {
         watch::channel(Agents::without_leases()).1
     }

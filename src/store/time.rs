@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::civil::{DateTime, datetime};
 
-// Not a `jiff::Timestamp`, whose range ends a day before that of RFC 3339.
+// We do not use `jiff::Timestamp`, because its range ends a day before the last date that RFC 3339 allows.
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// The current time as RFC 3339 in UTC, in seconds.

@@ -1,4 +1,4 @@
-//! Encrypted volumes, and a source of keys that does not answer.
+//! Tests of encrypted volumes, especially while their key source is unavailable.
 
 use super::rig::config;
 use super::*;
@@ -15,7 +15,7 @@ fn encrypted(name: &str) -> Volume {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_storage_host_that_boots_serves_others_before_the_keys_come() {
+async fn after_a_reboot_plain_volumes_are_served_before_keys_are_available() {
     let mut rig = Rig::new().await;
     rig.create_pooled("plain").await;
     rig.create_ready(encrypted("secret")).await;
@@ -51,8 +51,8 @@ async fn a_storage_host_that_boots_serves_others_before_the_keys_come() {
 async fn a_deleted_volume_stays_until_its_key_is_gone() {
     let rig = Rig::new().await;
     rig.create_ready(encrypted("secret")).await;
-    let away = Failure::transient(reason::KEY_SOURCE, "OpenBao does not answer");
-    *rig.host.failing_act.lock().unwrap() = Some(("key.shred", 2, away));
+    let unreachable_source = Failure::transient(reason::KEY_SOURCE, "OpenBao does not answer");
+    *rig.host.failing_act.lock().unwrap() = Some(("key.shred", 2, unreachable_source));
     ask_to_delete(rig.store.volumes(), "secret").await;
     let says_why = |v: Option<&Volume>| v.is_none_or(|v| v.why_not_ready().is_some());
     let waiting = rig.wait_until("secret", says_why).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_deleted_volume_stays_until_its_key_is_gone() {
     assert!(rig.host.world.lock().unwrap().keys.is_empty());
 }
 
-/// A host that has booted, with attached volumes that have these keys. Its agent has not started yet.
+/// A host that has just rebooted, with attached volumes that use these keys. Its agent has not started yet.
 async fn booted_with(keys: &[(&str, &str)]) -> Rig {
     let mut rig = Rig::new().await;
     for (name, key) in keys {
@@ -79,7 +79,7 @@ async fn booted_with(keys: &[(&str, &str)]) -> Rig {
 /// How long these tests let the agent wait for volumes.
 const LIMIT: Duration = Duration::from_millis(100);
 
-/// Starts an agent while this volume cannot have its key, and returns after many of the agent's deadlines.
+/// Starts an agent while loading this volume's key fails. Returns after eight times `LIMIT`, when the agent's wait has long expired.
 async fn start_without_key(rig: &mut Rig, name: &str, failure: Failure) {
     *rig.host.keys.missing.lock().unwrap() = vec![(names::zvol("tank", name), failure)];
     let config = AgentConfig {
@@ -95,38 +95,38 @@ async fn start_without_key(rig: &mut Rig, name: &str, failure: Failure) {
     sleep_until(Instant::now() + 8 * LIMIT).await;
 }
 
-fn is_silent(rig: &Rig) -> bool {
+fn are_encrypted_ports_held(rig: &Rig) -> bool {
     rig.host.world.lock().unwrap().encrypted_ports_held
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_node_is_refused_while_its_key_is_and_none_by_a_restart_of_the_agent() {
+async fn ports_stay_held_while_a_key_is_refused_even_across_a_restart() {
     let mut rig = booted_with(&[("secret", KEY)]).await;
     let refused = Failure::permanent(reason::KEY_REFUSED, "403");
     start_without_key(&mut rig, "secret", refused.clone()).await;
-    assert!(is_silent(&rig));
+    assert!(are_encrypted_ports_held(&rig));
     rig.stop().await;
-    assert!(is_silent(&rig));
+    assert!(are_encrypted_ports_held(&rig));
     start_without_key(&mut rig, "secret", refused).await;
     rig.host.keys.missing.lock().unwrap().clear();
-    eventually(|| !is_silent(&rig)).await;
+    eventually(|| !are_encrypted_ports_held(&rig)).await;
     assert_eq!(rig.host.world.lock().unwrap().controllers.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_key_file_keeps_volumes_of_other_keys_waiting_only_for_a_time() {
+async fn a_missing_key_file_delays_other_volumes_only_for_a_limited_time() {
     let mut rig = booted_with(&[("first", "file/first"), ("second", "file/second")]).await;
     let missing = Failure::transient(reason::KEY_SOURCE, "no such file");
     start_without_key(&mut rig, "second", missing).await;
-    eventually(|| !is_silent(&rig)).await;
+    eventually(|| !are_encrypted_ports_held(&rig)).await;
     assert_eq!(rig.get("first").await.why_not_ready(), None);
     assert!(rig.get("second").await.why_not_ready().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_node_is_refused_while_openbao_is_away_although_others_have_their_keys() {
+async fn ports_stay_held_while_openbao_is_down_even_if_other_keys_are_loaded() {
     let mut rig = booted_with(&[("first", "file/first"), ("secret", KEY)]).await;
     let sealed = Failure::transient(reason::KEY_SOURCE, "OpenBao is sealed");
     start_without_key(&mut rig, "secret", sealed).await;
-    assert!(is_silent(&rig));
+    assert!(are_encrypted_ports_held(&rig));
 }

@@ -1,4 +1,4 @@
-//! The events for people: one for every transition, and none for a retry.
+//! Tests of the agent's Kubernetes Events: one for every transition, and none for a retry.
 
 use super::rig::config;
 use super::sim::agent::SimAgent;

@@ -1,4 +1,4 @@
-//! Volumes that were made of what existed before.
+//! Tests of VolumeImports, which turn existing zvols and datasets into volumes.
 
 use super::rig::wait_until;
 use super::*;
@@ -7,7 +7,7 @@ use crate::model::volume_import::{ImportState, VolumeImport, reason};
 use crate::store::full;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_says_that_its_volume_was_given_back() {
+async fn an_import_reports_that_its_volume_was_deleted() {
     let mut rig = Rig::new().await;
     let mut import = VolumeImport {
         status: Default::default(),

@@ -1,4 +1,4 @@
-//! The whole agent, on a store in a directory and a simulated host.
+//! Tests of the whole agent, with a directory store and a simulated host.
 
 mod crashes;
 mod encryption;
@@ -154,7 +154,8 @@ async fn rule_04_there_is_one_writer_however_fast_the_mapping_changes() {
         }
     }
     rig.map("v", &[]).await;
-    // The status may be right before the agent has seen the last change. A start ends when nothing is left to do.
+    // The status may already look correct before the agent has seen the last change. Restart the agent, because its start-up finishes
+    // only when nothing is left to do.
     rig.stop().await;
     rig.start().await;
     assert!(rig.get("v").await.status.published_initiators.is_empty());
@@ -163,7 +164,7 @@ async fn rule_04_there_is_one_writer_however_fast_the_mapping_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_passing_failure_is_in_the_status_and_is_retried() {
+async fn a_transient_failure_is_in_the_status_and_is_retried() {
     let rig = Rig::new().await;
     let failure = Failure::transient(reason::KERNEL, "write enable: EAGAIN");
     *rig.host.failing_act.lock().unwrap() = Some(("zvol.format", 2, failure));
@@ -262,7 +263,7 @@ async fn a_deletion_that_has_to_wait_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_final_failure_is_not_retried() {
+async fn a_permanent_failure_of_a_new_volume_is_not_retried() {
     let mut rig = Rig::new().await;
     let mut lost = volume("v");
     lost.spec.pool = "other".into();
@@ -301,14 +302,14 @@ async fn rule_02_a_ready_volume_without_its_pool_is_exported_again_after_the_imp
     rig.host.reboot();
     let pool = rig.export_pool();
     rig.start().await;
-    let away = rig.get("v").await;
+    let without_pool = rig.get("v").await;
     assert_eq!(
-        (away.status.state, away.status.was_ready),
+        (without_pool.status.state, without_pool.status.was_ready),
         (State::Error, true)
     );
-    assert_eq!(away.status.conditions[0].reason, reason::POOL_NOT_FOUND);
+    assert_eq!(without_pool.status.conditions[0].reason, reason::POOL_NOT_FOUND);
     assert_eq!(
-        away.status.published_initiators.len(),
+        without_pool.status.published_initiators.len(),
         1,
         "the rest of the status stays"
     );
@@ -330,9 +331,9 @@ async fn an_imported_pool_triggers_a_reconcile_before_the_next_retry() {
     rig.host.reboot();
     let pool = rig.export_pool();
     rig.start().await;
-    // After so many failures, the next retry would come too late for this test.
-    let looked = rig.looks();
-    eventually(|| rig.looks() >= looked + 5).await;
+    // Wait for five attempts. By then, the backoff is so long that the next retry would come too late for this test.
+    let attempts_before = rig.looks();
+    eventually(|| rig.looks() >= attempts_before + 5).await;
     rig.import_pool("tank", pool);
     rig.send_event(HostEvent::ZvolAppeared("tank/csi/block/v".into()));
     let sent = std::time::Instant::now();

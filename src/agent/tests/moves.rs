@@ -1,4 +1,4 @@
-//! A pool with an address of its own. The tests play the controller and the other storage host.
+//! Tests of moving a pool that has its own IP address. The tests act as the controller and as the other storage host.
 
 use super::rig::{config, wait_until};
 use super::*;
@@ -10,7 +10,7 @@ const OBJECT: &str = "pool-77";
 const OTHER: &str = "storage1";
 
 impl Rig {
-    /// With an agent that serves `tank` at the pool's address, and volume `v` to node0.
+    /// A rig whose agent serves `tank` at the pool's address, with volume `v` published to node0.
     async fn with_movable_pool() -> Self {
         let mut rig = Self::idle();
         rig.host.shelf.lock().unwrap().guid = Some(77);
@@ -65,7 +65,7 @@ impl Rig {
         self.store.pools().update_spec(pool).await.unwrap();
     }
 
-    /// The other host reports that it has the pool with this tenure, or else that it stands by.
+    /// Makes the other host report that it has imported the pool with this tenure. With `None`, it reports that it is a standby.
     async fn report_other(&self, tenure: Option<u64>) {
         let hosts = self.store.storage_nodes();
         let mut host = hosts.create(StorageNode::new(OTHER)).await.unwrap();
@@ -124,13 +124,13 @@ impl Rig {
     }
 
     async fn wait_until_reported(&self, health: &str) {
-        let has_it = |host: &StorageNode| host.status.pools.iter().any(|p| p.health == health);
+        let has_health = |host: &StorageNode| host.status.pools.iter().any(|p| p.health == health);
         let hosts = self.store.storage_nodes();
-        wait_until(hosts, "storage0", |host| host.is_some_and(has_it)).await;
+        wait_until(hosts, "storage0", |host| host.is_some_and(has_health)).await;
     }
 }
 
-/// ZFS would not check the pool, since its labels still name this host.
+/// The agent must prevent this import itself. ZFS would skip its check, because the pool's labels still name this host.
 #[tokio::test(flavor = "multi_thread")]
 async fn rule_04_a_host_that_boots_does_not_import_a_pool_that_another_one_is_importing() {
     let mut rig = Rig::with_movable_pool().await;
@@ -166,7 +166,7 @@ async fn rule_04_a_node_that_is_fenced_during_an_import_is_not_admitted_after_it
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rule_04_a_host_gives_up_the_address_of_a_pool_that_has_a_higher_claim() {
-    // The controller has accepted the claim, or only the disks confirm it.
+    // The other host's claim is confirmed either by the controller, or only by the labels on the disks.
     for is_accepted in [true, false] {
         let mut rig = Rig::with_movable_pool().await;
         match is_accepted {
@@ -179,7 +179,7 @@ async fn rule_04_a_host_gives_up_the_address_of_a_pool_that_has_a_higher_claim()
         rig.wait_until_reported(LOST).await;
         assert!(!rig.has_address());
         assert_eq!(rig.count("note lost"), 1);
-        // The next agent finds the address, as if the last one had died before it could remove it.
+        // The next agent finds the address still configured, as if the previous agent had died before it could remove it.
         rig.stop().await;
         rig.host.shelf.lock().unwrap().has_address = true;
         rig.start_with_address().await;
@@ -189,7 +189,7 @@ async fn rule_04_a_host_gives_up_the_address_of_a_pool_that_has_a_higher_claim()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_report_that_the_disks_contradict_takes_no_address() {
+async fn a_host_keeps_the_address_if_the_disks_contradict_another_hosts_report() {
     let mut rig = Rig::with_movable_pool().await;
     rig.report_other(Some(9)).await;
     eventually(|| rig.count("read labels") > 0).await;
@@ -228,7 +228,7 @@ async fn a_suspended_pool_has_no_address_until_it_works_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pool_that_is_used_here_stays_without_any_change_and_leaves_later() {
+async fn a_pool_in_local_use_is_not_moved_until_that_use_ends() {
     let rig = Rig::with_movable_pool().await;
     let in_use = Failure::transient(reason::BUSY, "it is mounted");
     rig.fail("pool.unused", usize::MAX, in_use);
@@ -244,7 +244,7 @@ async fn a_pool_that_is_used_here_stays_without_any_change_and_leaves_later() {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_failed_move_the_address_answers_only_with_all_exports_and_the_pool_stays() {
     let mut rig = Rig::with_movable_pool().await;
-    // Once the exports are gone, the pool cannot be exported, and the zvol cannot be opened.
+    // Make `zpool export` fail once. After that, also make it impossible to recreate the namespace, as if the zvol could not be opened.
     let host = rig.host.clone();
     *rig.host.check.lock().unwrap() = Some(Box::new(move || {
         let done = host.done.lock().unwrap();
@@ -275,7 +275,7 @@ async fn after_a_failed_move_the_address_answers_only_with_all_exports_and_the_p
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_ports_of_a_pool_that_has_come_wait_for_a_volume_that_still_names_the_last_host() {
+async fn after_a_move_ports_stay_held_while_a_volume_names_the_previous_host() {
     let mut rig = Rig::with_movable_pool().await;
     rig.lose_power().await;
     let give_to = async |rig: &Rig, node: &str| {

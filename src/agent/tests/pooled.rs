@@ -1,4 +1,4 @@
-//! Pooled volumes with the whole agent. In these tests, a subsystem has at most two namespaces.
+//! Tests of pooled volumes with the whole agent. In these tests, a subsystem holds at most two namespaces.
 
 use super::rig::Rig;
 use super::*;

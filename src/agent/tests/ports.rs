@@ -1,4 +1,4 @@
-//! When the target's ports answer.
+//! Tests of when the target's ports start to answer. A held port answers nobody, so nodes keep trying to connect.
 
 use super::rig::config;
 use super::sim::agent::SimAgent;
@@ -27,7 +27,7 @@ async fn a_missing_portal_address_delays_nothing_and_is_linked_when_it_appears()
     assert_eq!(rig.get("v").await, published, "this needs no write");
 }
 
-/// A node that asked for its volume too early would be refused, and never ask again.
+/// If the port answered too early, the target would reject the node, and the node would stop reconnecting.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_port_answers_before_the_pool_of_an_attached_volume_is_imported() {
     let mut rig = Rig::new().await;
@@ -53,7 +53,7 @@ async fn no_port_answers_before_the_pool_of_an_attached_volume_is_imported() {
 /// The device of a zvol may appear long after its pool was imported.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_port_answers_before_the_zvol_of_an_attached_volume_has_a_device() {
-    // The export fails only while start-up builds it, or once more after that.
+    // The export fails either once, during start-up, or twice, during start-up and at the first retry.
     for failures in [1, 2] {
         let mut rig = Rig::new().await;
         rig.create_ready(volume("v")).await;
@@ -61,8 +61,8 @@ async fn no_port_answers_before_the_zvol_of_an_attached_volume_has_a_device() {
         rig.stop().await;
         rig.host.reboot();
         rig.host.done.lock().unwrap().clear();
-        let late = Failure::kernel("no device has appeared");
-        *rig.host.failing_act.lock().unwrap() = Some(("namespace", failures, late));
+        let no_device = Failure::kernel("no device has appeared");
+        *rig.host.failing_act.lock().unwrap() = Some(("namespace", failures, no_device));
         rig.start().await;
         let has_opened = |done: &[String]| done.iter().any(|act| act == "ports.open");
         eventually(|| has_opened(&rig.host.done.lock().unwrap())).await;
@@ -74,7 +74,8 @@ async fn no_port_answers_before_the_zvol_of_an_attached_volume_has_a_device() {
     }
 }
 
-/// The API server may go away right after the volumes were listed. Nodes must reach the pools that are there even so.
+/// The API server may become unreachable right after the volumes were listed. Nodes must still be able to reach the pools that are
+/// imported.
 #[test]
 fn held_ports_are_opened_in_time_although_the_store_does_not_answer() {
     let agent = SimAgent::on(SimHost::with_pool());

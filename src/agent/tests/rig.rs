@@ -11,7 +11,7 @@ pub(super) struct Rig {
     pub(super) journal: Journal,
     pub(super) stop: watch::Sender<bool>,
     pub(super) agent: Option<JoinHandle<Result<(), Error>>>,
-    /// The setting of the next agent that is started.
+    /// The network domain for the next agent that is started.
     pub(super) network_domain: Option<String>,
 }
 
@@ -60,13 +60,13 @@ impl Rig {
         soon(self.agent.take().unwrap()).await.unwrap().unwrap();
     }
 
-    /// Has the volume mapped to these nodes, as the controller does.
+    /// Maps the volume to these nodes, as the controller does.
     pub(super) async fn map(&self, name: &str, nodes: &[&str]) {
         let mapped = nodes.iter().map(|n| initiator(n)).collect();
         self.write_mapped(name, mapped).await;
     }
 
-    /// Has the volume mapped to these nodes, which may only read.
+    /// Maps the volume read-only to these nodes.
     pub(super) async fn map_readers(&self, name: &str, nodes: &[&str]) {
         let mapped = nodes.iter().map(|n| MappedInitiator {
             read_only: true,
@@ -90,7 +90,7 @@ impl Rig {
         self.store.volumes().get(name).await.unwrap().unwrap()
     }
 
-    /// Waits until the Volume matches, which is `None` once it is gone.
+    /// Waits until `matches` accepts the Volume. It gets `None` if the Volume does not exist.
     pub(super) async fn wait_until(
         &self,
         name: &str,
@@ -113,7 +113,7 @@ impl Rig {
         self.publish(name, &["node0"]).await
     }
 
-    /// Has the volume mapped to these nodes, and waits until the agent has admitted them and fenced all others.
+    /// Maps the volume to these nodes, and waits until the agent has admitted them and fenced all others.
     pub(super) async fn publish(&self, name: &str, nodes: &[&str]) -> Volume {
         self.map(name, nodes).await;
         self.wait_until_published(name, nodes).await
@@ -134,8 +134,8 @@ impl Rig {
         .unwrap()
     }
 
-    /// The journal's entries of an object, once there are `count`. An entry is written after the last write to the
-    /// store.
+    /// Waits until the journal has `count` entries for an object, and returns all its entries. We have to wait because an entry is
+    /// added after the operation's last write to the store.
     pub(super) async fn operations(&self, name: &str, count: usize) -> Vec<Operation> {
         eventually(|| self.journal.operations(Some(name)).len() >= count).await;
         self.journal.operations(Some(name))
@@ -161,17 +161,18 @@ impl Rig {
         world.pools.remove("tank").unwrap()
     }
 
-    /// Imports a pool, by GUID and health. The agent gets no event.
+    /// Imports a pool with this GUID and health. The agent gets no event.
     pub(super) fn import_pool(&self, name: &str, pool: (u64, String)) {
         let mut world = self.host.world.lock().unwrap();
         world.pools.insert(name.into(), pool);
     }
 
+    /// How often the agent has read the state of a pool and dataset.
     pub(super) fn looks(&self) -> usize {
         *self.host.storage_looks.lock().unwrap()
     }
 
-    /// Waits until the agent has handled all earlier events, by a volume that it creates and deletes after them.
+    /// Waits until the agent has handled all earlier events. To detect that, it creates and deletes a marker volume.
     pub(super) async fn settled(&self) {
         self.create_ready(volume("last")).await;
         ask_to_delete(self.store.volumes(), "last").await;
@@ -218,7 +219,7 @@ pub(super) async fn ask_to_delete<T: Object>(objects: &impl Objects<T>, name: &s
     }
 }
 
-/// Waits until the object matches, which is `None` once it is gone.
+/// Waits until `matches` accepts the object. It gets `None` if the object does not exist.
 pub(super) async fn wait_until<T: Object>(
     objects: &impl Objects<T>,
     name: &str,
@@ -237,16 +238,17 @@ pub(super) async fn wait_until<T: Object>(
     .await
 }
 
-/// Waits for something that sends no event.
-pub(super) async fn eventually(is_so: impl Fn() -> bool) {
+/// Polls until a condition is true. Use it for changes that send no event.
+pub(super) async fn eventually(condition: impl Fn() -> bool) {
     soon(async {
-        while !is_so() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     })
     .await;
 }
 
+/// Awaits a future, and panics if it takes more than 20 seconds.
 pub(super) async fn soon<T>(future: impl Future<Output = T>) -> T {
     timeout(Duration::from_secs(20), future)
         .await

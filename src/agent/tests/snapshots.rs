@@ -1,4 +1,4 @@
-//! Snapshots and the report of the pools, with the whole agent.
+//! Tests of snapshots and of the pool reports, with the whole agent.
 
 use super::rig::wait_until;
 use super::sim::zfs::snapshot;
@@ -17,7 +17,7 @@ impl Rig {
         .unwrap()
     }
 
-    /// Waits until the Snapshot matches, which is `None` once it is gone.
+    /// Waits until `matches` accepts the Snapshot. It gets `None` if the Snapshot does not exist.
     async fn wait_until_snapshot(
         &self,
         name: &str,

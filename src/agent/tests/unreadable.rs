@@ -1,4 +1,4 @@
-//! A volume whose object this version cannot read: its export stays, and the other volumes are served.
+//! Tests with a Volume that this version cannot parse. Its export must stay, and the other volumes must still be served.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ async fn a_start_with_an_unreadable_volume_removes_no_namespace() {
         rig.create_pooled(name).await;
     }
     rig.stop().await;
-    // As if an agent was killed before it enabled the namespace. Without the object, it looks unused.
+    // Disable the namespace, as if an agent was killed before enabling it. Without a readable Volume, the namespace then looks unused.
     for subsystem in rig.host.world.lock().unwrap().subsystems.values_mut() {
         for namespace in &mut subsystem.namespaces {
             let is_odd = names::nguid_tag(&namespace.nguid) == names::tag("odd");

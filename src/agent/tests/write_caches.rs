@@ -1,4 +1,4 @@
-//! Rule 14: no node goes on with a zvol whose write cache may be lost.
+//! Tests of rule 14: a node must not keep using a zvol whose write cache may have been lost.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::model::write_cache::{CONDITION, LOST_CONDITION};
 
 const ZVOL: &str = "tank/csi/block/v";
 
-/// An agent with one volume that node0 has.
+/// An agent with one volume that is published to node0.
 fn published(sync: &str, attach: AttachMode) -> SimAgent {
     let agent = SimAgent::on(SimHost::with_pool());
     let mut wanted = volume("v");
@@ -50,7 +50,7 @@ fn start_again(agent: &mut SimAgent) {
     agent.reconcile::<Volume>("v");
 }
 
-/// What happens at an orderly end, once the nodes are cut off.
+/// Flushes the write caches, as the agent does in a clean shutdown after the nodes are disconnected.
 fn flush(agent: &SimAgent) {
     let deadline = Instant::now() + Duration::from_secs(20);
     agent
@@ -66,7 +66,7 @@ fn with_each_kill(scene: impl Fn(usize) -> bool) {
     assert!(kills > 2, "{kills}");
 }
 
-/// Starts an agent that is killed after so many acts, and then another one. Returns whether the first was killed.
+/// Starts an agent that is killed after `acts` acts, and then a second agent. Returns whether the first was killed.
 fn start_with_a_kill(agent: &mut SimAgent, acts: usize) -> bool {
     agent.kill_after(acts);
     start_again(agent);
@@ -111,7 +111,7 @@ fn give_to(agent: &SimAgent, nodes: &[&str]) {
     agent.reconcile::<Volume>("v");
 }
 
-/// The store is restored twice, and the second backup is of the time between.
+/// The store is restored twice. The first backup has node0's admission, and the second has node1's, which the first restore ended.
 #[test]
 fn rule_04_a_namespace_that_a_restore_has_ended_does_not_come_back_either() {
     let mut agent = published("always", AttachMode::Pooled);
@@ -128,7 +128,7 @@ fn rule_04_a_namespace_that_a_restore_has_ended_does_not_come_back_either() {
 }
 
 #[test]
-fn a_volume_does_not_get_an_id_again_from_a_counter_that_was_destroyed() {
+fn a_volume_does_not_reuse_a_namespace_id_after_the_counter_is_reset() {
     let mut agent = published("always", AttachMode::Pooled);
     give_to(&agent, &[]);
     give_to(&agent, &["node0"]);
@@ -191,7 +191,7 @@ fn rule_14_a_node_never_reaches_its_old_namespace_after_a_power_cut() {
 }
 
 #[test]
-fn rule_14_a_flush_counts_for_one_reboot_only() {
+fn rule_14_a_flush_covers_only_the_next_reboot() {
     with_each_kill(|acts| {
         let mut agent = published("standard", AttachMode::Pooled);
         let old = admission(&agent);
@@ -232,7 +232,7 @@ fn rule_14_a_volume_is_write_through_by_default_and_outlives_a_power_cut() {
     assert_eq!(exported(&agent.host), [old.nsid]);
 }
 
-/// Until the change is flushed, the zvol may have writes in memory from before it.
+/// After `sync` changes to `always`, earlier writes may still be only in memory until the zvol is flushed.
 #[test]
 fn rule_14_a_volume_of_an_earlier_release_counts_as_write_back_until_its_change_is_on_disk() {
     with_each_kill(|acts| {
@@ -251,7 +251,7 @@ fn rule_14_a_volume_of_an_earlier_release_counts_as_write_back_until_its_change_
         agent.stop_killing();
         assert_eq!(admission(&agent), old, "an upgrade ends no admission");
         let done = agent.host.done.lock().unwrap().clone();
-        // The record, the property `sync`, and the write that follows it.
+        // The flush takes three `zfs set` calls: the record, the property `sync`, and one more write after it.
         let is_flushed = done.iter().filter(|act| *act == "zfs.set").count() >= 3;
         agent.host.reboot();
         start_again(&mut agent);

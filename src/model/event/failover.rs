@@ -11,7 +11,7 @@ fn on_pod(pod: &PodRef, reason: &str, note: String) -> Event {
     Event::warning(ACTION, reason, note, Subject::of_pod(pod))
 }
 
-/// The Event for a pod of a dead node that was deleted.
+/// The Event for a pod that was deleted because its node is dead.
 pub fn failed_over(pod: &PodRef, node: &str, after: Duration) -> Event {
     let note = format!(
         "deleted by force: for {} s, node {node} has been neither Ready nor connected to its storage hosts; it is fenced, and what \
@@ -21,7 +21,7 @@ pub fn failed_over(pod: &PodRef, node: &str, after: Duration) -> Event {
     on_pod(pod, reason::FAILED_OVER, note)
 }
 
-/// The Event for a pod of a dead node that stays.
+/// The Event for a pod that was not deleted although its node is dead.
 pub fn skipped(pod: &PodRef, node: &str, why: &str) -> Event {
     let note = format!(
         "node {node} is given up, but this pod stays: {why}; if the node is shut down, give it the taint {OUT_OF_SERVICE}"
@@ -29,7 +29,7 @@ pub fn skipped(pod: &PodRef, node: &str, why: &str) -> Event {
     on_pod(pod, reason::FAILOVER_SKIPPED, note)
 }
 
-/// The Event for a node that is not given up, because more than `most` of `all` nodes have failed.
+/// The Event for a node that is not failed over, because more than `most` of `all` nodes have failed.
 pub fn withheld(node: &str, most: usize, all: usize) -> Event {
     let note = format!(
         "more than {most} of the {all} nodes with volumes are neither Ready nor connected, so their pods stay: repair the network, or \
@@ -38,7 +38,7 @@ pub fn withheld(node: &str, most: usize, all: usize) -> Event {
     let subject = Subject {
         kind: Kind::Node,
         name: node.to_owned(),
-        // kubelet does the same, and kubectl looks for that.
+        // Use the node's name as its uid. kubelet does the same, and kubectl finds a node's Events that way.
         uid: node.to_owned(),
     };
     Event::warning(ACTION, reason::FAILOVER_WITHHELD, note, subject)

@@ -23,7 +23,7 @@ const FIXED_FEATURES: [&str; 14] = [
     "metadata_csum",
 ];
 
-/// The supported options, as the documentation has them.
+/// The supported options, formatted for the documentation.
 pub(super) const SUPPORTED: [&str; 3] = [
     "`-m` (0 to 50 percent), `-i` or `-N`, `-I`",
     "`-O` with `has_journal`, `large_dir`, `inline_data`, `encrypt`, `verity` (`^` disables a feature)",

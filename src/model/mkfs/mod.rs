@@ -16,8 +16,7 @@ use super::volume::FsType;
 /// Maximum number of words.
 const WORDS_MAX: usize = 32;
 
-/// Splits a parameter at blanks. `None` if there are no words or too many, or if one has a character that no option
-/// needs.
+/// Splits a parameter at spaces and tabs. `None` if there are no words or too many, or if a word contains a character that no option needs.
 pub fn words(text: &str) -> Option<Vec<String>> {
     let is_plain = |word: &&str| {
         word.bytes().all(|b| {

@@ -5,7 +5,7 @@ use zvolt_kernel::format::{XfsSetting, XfsValues};
 use crate::model::quote;
 use crate::model::values::{Suffixes, parse_number};
 
-/// The supported options, as the documentation has them: a line for each flag, with its keys.
+/// The supported options, formatted for the documentation: one line for each flag, with its keys.
 pub(super) fn supported() -> Vec<String> {
     let of_flag = |flag: char| {
         let settings = XfsSetting::ALL

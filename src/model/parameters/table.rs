@@ -1,4 +1,4 @@
-//! The table of parameters. It serves the parser, the documentation and the error messages.
+//! The table of all parameters. The parser, the documentation and the error messages all use it.
 
 /// A parameter that the driver supports.
 #[derive(Debug, Clone, Copy)]
@@ -11,7 +11,7 @@ pub struct Known {
     pub meaning: &'static str,
     /// When the parameter may be set.
     pub given: Given,
-    /// What else the documentation says about it; may be empty.
+    /// Additional text for the documentation; may be empty.
     pub note: &'static str,
 }
 

@@ -311,7 +311,8 @@ fn a_class_of_the_chart_accepts_exactly_the_parameters_of_the_driver() {
     let known = |fits: fn(Given) -> bool| -> BTreeSet<String> {
         let all = TABLE.iter().filter(|known| fits(known.given));
         let all = all.map(|known| known.key.to_owned());
-        // external-provisioner sets the parameters about the claim. For the filesystem, kubelet reads only the key of Kubernetes.
+        // The chart omits the PVC and PV parameters, which external-provisioner sets. It also omits `fsType`, because kubelet reads
+        // only `csi.storage.k8s.io/fstype`.
         all.filter(|key| !key.starts_with("csi.storage.k8s.io/p") && key != "fsType")
             .collect()
     };

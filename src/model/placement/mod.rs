@@ -48,7 +48,7 @@ pub struct Placement {
     pub network_domain: Option<String>,
 }
 
-/// The space that a volume claims in a pool.
+/// The space that a volume claims in a pool. This is unrelated to a PersistentVolumeClaim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     /// The volume's handle.
@@ -72,7 +72,7 @@ pub struct Claim {
 pub enum Allocated {
     /// Nothing, because the volume has not been created yet.
     Nothing,
-    /// This many bytes, if the pool was observed after this moment (RFC 3339, UTC).
+    /// This many bytes, but only if the pool was observed after this time (RFC 3339, UTC).
     Since(u64, String),
 }
 
@@ -115,7 +115,7 @@ impl Claim {
         }
     }
 
-    /// The promised bytes that are still included in the pool's `available`, as observed at `observed_at`.
+    /// The bytes that are promised to this volume, but that the pool still reported as `available` at `observed_at`.
     fn promised(&self, observed_at: &str) -> u64 {
         match (&self.allocated, self.provisioning) {
             (_, Provisioning::Thin) => 0,
@@ -256,7 +256,7 @@ pub struct Supply {
     pub largest: u64,
 }
 
-/// The space that is left for volumes like the one demanded. Its size is ignored.
+/// The space that is left for volumes that match `demand`. The size in `demand` is ignored.
 pub fn supply(nodes: &[StorageNode], claims: &[Claim], demand: &Demand<'_>) -> Supply {
     let mut supply = Supply::default();
     for candidate in candidates(nodes, claims, demand) {

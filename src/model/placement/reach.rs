@@ -1,10 +1,10 @@
-//! Which storage hosts can be reached from where, by network domain.
+//! Decides which storage hosts a node can reach, based on network domains.
 //!
 //! A network domain is a part of the network in which all machines reach each other. A storage host without a domain
 //! can be reached from everywhere, and a node without a domain reaches only such hosts. So if nobody configures
 //! domains, every host can be reached from everywhere.
 //!
-//! Storage hosts do not get a domain each. Otherwise only nodes in the domain of its host could use a volume, and no node
+//! We do not give each storage host its own domain. If we did, only the nodes in that host's domain could use its volumes, and no node
 //! could run a pod with volumes on two hosts.
 
 /// From where a volume must be reachable.
@@ -53,7 +53,7 @@ impl Reach {
         }
     }
 
-    /// Describes the required domains, for a message that no host meets them.
+    /// Describes the required domains, for the error message when no storage host is in any of them.
     pub fn describe(&self) -> String {
         match self.required.as_deref().unwrap_or_default() {
             [] => "nodes without a network domain".to_owned(),

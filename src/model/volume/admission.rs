@@ -1,4 +1,4 @@
-//! The access of one host to a volume.
+//! Admissions: how one node reaches a volume. "Host" in this file means the NVMe host, that is, the node.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -8,7 +8,7 @@ use crate::model::names::{self, Identity};
 use crate::model::share::Share;
 
 /// The access of one host to a volume over the network, until the host is fenced.
-// The API has one kind of entry, which is that of a namespace. A share is stored in it with its path in the place of the NQN.
+// The API has only one entry format, which describes a namespace. A share is stored in that format, with its path in place of the NQN.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(from = "NamespaceAdmission", into = "NamespaceAdmission")]
@@ -72,14 +72,14 @@ impl From<Admission> for NamespaceAdmission {
 pub struct ShareAdmission {
     /// The host NQN of the node.
     pub initiator_id: String,
-    /// The path that only this node has.
+    /// The NFS path, which only this node knows.
     pub share: Share,
     /// The `address:port` of the server.
     pub portal: Option<String>,
 }
 
 impl ShareAdmission {
-    /// What is stored in the place of a namespace ID.
+    /// The placeholder that is stored as the namespace ID of a share.
     pub const STORED_NSID: u32 = 1;
 
     /// Admits a host to the volume `handle` through a new path.

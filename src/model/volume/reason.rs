@@ -1,5 +1,8 @@
-//! The reasons of the conditions that say what is wrong with a volume, and of the Events that report a change of them.
-//! Unless it says that the agent tries again, somebody has to act first.
+//! The reasons for a volume's failure conditions, and for the Events that report changes of these conditions.
+//!
+//! The agent retries temporary failures. If the volume has ever been Ready or is being deleted, it retries every failure, even one that
+//! somebody has to fix first. The pause between retries grows to 60 seconds. `KeySourceFailed` is retried every 5 seconds, and so is
+//! `KeyRefused` for a volume that has been Ready and is not being deleted.
 
 use crate::model::reason::reasons;
 

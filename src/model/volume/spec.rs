@@ -1,4 +1,4 @@
-//! What is wanted of a volume.
+//! The spec of a Volume: its desired state.
 
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +41,7 @@ pub enum VolumeType {
 }
 
 impl VolumeType {
-    /// The full name of the dataset that zvolt makes for a volume of this type.
+    /// The full name of the dataset that zvolt creates for a volume of this type.
     pub fn dataset(self, pool: &str, handle: &str) -> String {
         match self {
             Self::Block => names::zvol(pool, handle),
@@ -305,7 +305,7 @@ pub struct RootDirectory {
 }
 
 impl Default for RootDirectory {
-    /// Every user of a pod may write, as in an emptyDir of Kubernetes. The server takes root for nobody.
+    /// Every user in a pod may write, as in a Kubernetes emptyDir. The NFS server maps root to `nobody`.
     fn default() -> Self {
         Self {
             uid: 0,

@@ -31,7 +31,7 @@ use crate::ops::Locked as _;
 
 /// Number of lock files. Several objects share one, but an fsync of one object should rarely delay another.
 const LOCKS: u8 = 64;
-/// The most that is read of a file, in bytes. No object is that large.
+/// Maximum number of bytes that are read from a file. No object is that large.
 const MAX_BYTES: u64 = 4 << 20;
 /// Initial size of the read buffer. Most objects are smaller.
 const USUAL_BYTES: usize = 8 << 10;
@@ -242,7 +242,8 @@ impl<T: Object> Files<T> {
                         fs::rename(&previous, &path).map_err(|e| io_error("rename", &path, e))?;
                         self.sync_directory()?;
                     }
-                    // The newest version may be intact, and a mapping that the previous one lacks must not be lost.
+                    // Do not restore the previous version after an I/O error. The newest version may be intact, and may map a node that
+                    // the previous version does not.
                     Err(error) => return Err(error),
                 }
             }
@@ -295,7 +296,7 @@ fn read_object<T: Object>(path: &Path) -> Result<Option<T>, Error> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(io_error("open", path, e)),
     };
-    // Usually read with one call: an empty buffer would start with 32 bytes.
+    // Preallocate, so that one read is usually enough. With an empty buffer, the first read would be only 32 bytes.
     let mut text = Vec::with_capacity(USUAL_BYTES);
     file.take(MAX_BYTES)
         .read_to_end(&mut text)

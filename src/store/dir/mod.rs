@@ -1,9 +1,9 @@
 //! A store in a local directory. Each object is a file that is written atomically and watched with inotify.
 //!
-//! Several processes may share the directory. `create`, `delete` and a status that removes a mapped initiator are on
-//! the disk when the call returns: a power cut must neither lose a volume nor readmit a fenced node. Other writes are
-//! synced by a thread right afterwards, so that they do not delay a publish, and at the latest when the store is
-//! closed.
+//! Several processes may share the directory. `create`, `delete` and the writes that `Object::must_be_durable` selects, such as the
+//! removal of a mapped initiator, are on disk when the call returns: a power cut must neither lose a volume nor readmit a fenced node.
+//! A background thread syncs other writes right afterwards, so that they do not delay a publish. Closing the store waits for that
+//! thread.
 
 mod files;
 mod watch;
@@ -88,7 +88,7 @@ impl Store for DirStore {
     }
 }
 
-/// The store's identity, which is made when the store is first opened.
+/// Reads the store's identity, or creates it when the store is first opened.
 fn identity(path: &Path) -> Result<String, Error> {
     let file = path.join("identity");
     let read = || std::fs::read_to_string(&file).map(|text| text.trim().to_owned());
@@ -99,8 +99,8 @@ fn identity(path: &Path) -> Result<String, Error> {
         }
         _ => {}
     }
-    // Another process may open the store at the same time: whoever links its file first has made the identity.
-    // It is on the disk before any pool has it: a pool with an identity that a power cut has taken would belong to nobody.
+    // Another process may be opening the store at the same time. The first one to link its file sets the identity. We sync the identity
+    // before any pool can record it: if a power cut lost it, those pools would belong to no store.
     let own = path.join(format!("identity.{}", Uuid::new_v4()));
     File::create(&own)
         .and_then(|mut new| {
@@ -278,8 +278,8 @@ impl<T: Object> Objects<T> for DirObjects<T> {
     }
 }
 
-/// Changes the stored state of `wanted`. Nothing is written if it stays the same. If deletion was requested, the object is removed
-/// with its last finalizer.
+/// Applies `change` to the stored object, if it still has the version of `wanted`. Writes nothing if the object is unchanged. If
+/// deletion was requested and no finalizer is left, removes the object.
 fn update<T: Object>(
     files: &Files<T>,
     wanted: &T,

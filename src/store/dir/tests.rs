@@ -29,7 +29,7 @@ fn spoil(dir: &Path, name: &str) {
 }
 
 #[tokio::test]
-async fn opening_removes_what_a_crash_has_left() {
+async fn opening_removes_the_leftovers_of_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let made = store.create(volume("kept")).await.unwrap();

@@ -18,7 +18,7 @@ use crate::ops::Locked as _;
 
 /// Size of the read buffer, enough for about 60 events.
 const BUFFER: usize = 16 << 10;
-/// Pause before objects are read again that could not be read.
+/// Pause before we retry objects that could not be read.
 const READ_AGAIN: Duration = Duration::from_millis(100);
 
 /// Notifies all subscribers until it is dropped.
@@ -39,14 +39,14 @@ struct Subscriber<T> {
 #[derive(Debug)]
 struct Subscribers<T>(Mutex<Option<Vec<Subscriber<T>>>>);
 
-/// What the subscribers know.
+/// The state that was last reported to the subscribers.
 #[derive(Debug, Default)]
 struct LastReported {
     /// The uid and the resource version of each object that was last reported, by name.
     versions: HashMap<String, (String, String)>,
     /// Objects whose removal was reported before its inotify event arrived.
     removed: HashSet<String>,
-    /// Objects that have changed, but could not be read: there may be no free file descriptor at the moment.
+    /// Objects that have changed but could not be read, for example because no file descriptor was free. We retry them.
     unread: BTreeSet<String>,
 }
 
@@ -115,7 +115,7 @@ fn read_events<T: Object>(
     let mut reader = inotify::Reader::new(fd, &mut buffer);
     let mut flags = OFlags::empty();
     loop {
-        // While there are objects to read again, the thread must not wait for the next event.
+        // Use non-blocking reads while there are objects to retry, so that the retry does not wait for the next event.
         let wanted = match last.unread.is_empty() {
             true => OFlags::empty(),
             false => OFlags::NONBLOCK,

@@ -20,7 +20,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const JSON: &str = "application/json";
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 pub(super) const JSON_PATCH: &str = "application/json-patch+json";
-/// Sets our name in `managedFields`, and makes unknown fields an error.
+/// Query parameters that set our name in `managedFields`, and make unknown fields an error.
 pub(super) const WRITE: &str = "fieldManager=zvolt&fieldValidation=Strict";
 
 /// The request, for error messages.
@@ -43,7 +43,7 @@ pub(super) async fn write(
     written.await.map(drop)
 }
 
-/// The same, and returns the object as it is then.
+/// Like `write`, but returns the updated object.
 pub(super) async fn write_and_read<R: DeserializeOwned>(
     client: &Client,
     verb: Method,
@@ -59,7 +59,7 @@ pub(super) async fn read(client: &Client, path: &str) -> Result<Value, Error> {
     read_as(client, path).await
 }
 
-/// The same as a type of its own.
+/// Like `read`, but parses the answer into the type `R`.
 pub(super) async fn read_as<R: DeserializeOwned>(
     client: &Client,
     target: &str,
@@ -81,7 +81,7 @@ pub(super) async fn send<R: DeserializeOwned>(
         .map_err(|e| info.plain_error(&e))
 }
 
-/// Sends a request about objects of the store; `name` is that of the object if it is about one.
+/// Sends a request about objects of the store. `name` is set if the request is about a single object.
 pub(super) async fn send_about<T: Resource, R: DeserializeOwned>(
     client: &Client,
     verb: Method,
@@ -189,8 +189,8 @@ impl RequestInfo {
         }
     }
 
-    /// Converts a rejection. If the definition or the namespace is missing, that does not mean that the object is
-    /// missing.
+    /// Converts a rejection. It becomes `Exists`, `NotFound` or `Conflict` only if it is about the object itself: a missing custom
+    /// resource definition or namespace must not look like a missing object.
     fn object_rejection<T: Resource>(&self, status: &Status) -> Error {
         let name = self.name.clone().unwrap_or_default();
         let details = status.details.as_ref();

@@ -1,5 +1,5 @@
-//! What the channel between controller and nodes needs from the API: a place for the controllers' key, a way to tell nodes where to
-//! connect, and the check of their tokens.
+//! API calls for the channel between the controller and the nodes. They store the controllers' key, tell nodes where to connect, and
+//! verify the nodes' tokens.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,14 +16,14 @@ use crate::store::Error;
 
 /// The name of the channel's Service, Secret and ConfigMap.
 const NAME: &str = "zvolt-channel";
-/// The service account of the nodes' driver.
+/// The service account of the node plugin.
 const NODE_ACCOUNT: &str = "zvolt-node";
 /// The field of a TokenReview with the node to which the token's pod is bound.
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 impl KubeStore {
-    /// The private key that all controllers share. If the Secret has none, it gets `offer`. This is the one key that zvolt writes to
-    /// the API, an exception to rule 11: it opens no volume.
+    /// The private key that all controllers share. If the Secret has no key yet, `offer` is stored in it. This is the only key that
+    /// zvolt writes to the API. It is an exception to rule 11, allowed because the key cannot decrypt any volume.
     pub async fn channel_key(&self, offer: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
         let path = self.channel_object("secrets");
         loop {
@@ -44,8 +44,8 @@ impl KubeStore {
         }
     }
 
-    /// Writes the address of the Service and the public key to the ConfigMap, which kubelet gives to the nodes as files. With the
-    /// address itself they need no DNS.
+    /// Writes the Service's IP address and the public key to the ConfigMap, which kubelet mounts on the nodes as files. We publish the
+    /// address and not a name, so that nodes do not need DNS.
     pub async fn publish_channel(&self, public_key: &str) -> Result<(), Error> {
         let path = self.channel_object("services");
         let address = address_of(&read(&self.client, &path).await?).ok_or(Error::Failed {
@@ -62,7 +62,7 @@ impl KubeStore {
         write(&self.client, Method::PATCH, &path, (MERGE_PATCH, &change)).await
     }
 
-    /// The node to whose driver the token belongs. The inner error says why it is no such token.
+    /// Verifies the token of a node plugin, and returns the name of its node. The inner error says why the token was rejected.
     pub async fn node_of_token(&self, token: &str) -> Result<Result<String, String>, Error> {
         let review = json!({
             "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
@@ -78,7 +78,7 @@ impl KubeStore {
     }
 }
 
-/// The audience of the nodes' tokens. The API server does not accept such a token itself.
+/// The audience of the nodes' tokens. A token for this audience gives no access to the API server itself.
 fn audience() -> String {
     format!("{DRIVER_NAME}/channel")
 }
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_token_of_the_nodes_account_for_this_audience_names_a_node() {
+    fn a_token_needs_the_node_service_account_and_the_channel_audience() {
         let status = json!({
             "authenticated": true, "audiences": [audience()],
             "user": {"username": "system:serviceaccount:zvolt:zvolt-node", "extra": {NODE_NAME: ["a"]}},

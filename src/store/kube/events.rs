@@ -5,9 +5,9 @@
 //! An Event that is repeated soon is not written again. Instead its `series` is updated at the second occurrence, and
 //! then each time the count has doubled. So an operation that fails for ever causes fewer and fewer writes.
 //!
-//! The `Recorder` of kube-runtime uses the same API, but cannot replace this. Its caller waits for the API server, so the
-//! queue would stay. It writes every repetition, starts a new series whenever the uid changes, has no limit on the series
-//! that it remembers, and does not cut texts to the lengths that the API accepts.
+//! We cannot use the `Recorder` of kube-runtime, which calls the same API. It makes its caller wait for the API server, so we would
+//! still need the queue. It also writes every repetition, starts a new series whenever the uid changes, remembers an unlimited number
+//! of series, and does not truncate texts to the lengths that the API accepts.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -32,14 +32,14 @@ use crate::model::{DRIVER_NAME, truncate};
 
 /// Maximum number of Events that wait for the API server.
 const QUEUE_MAX: usize = 256;
-/// A repetition after a longer pause is a new Event. The Kubernetes sidecars retry sooner.
+/// A repetition after a longer gap than this starts a new Event. The retries of the Kubernetes sidecars come sooner than this.
 const SERIES_GAP: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of Events whose repetitions are counted.
 const SERIES_MAX: usize = 1024;
 /// Longest note, in bytes (Kubernetes, validation of Events).
 const NOTE_MAX: usize = 1024;
-/// Longest `reportingInstance`, in characters (Kubernetes, validation of Events). The names of nodes and pods may be
-/// longer. The admission policy of the chart expects a longer one to be cut there.
+/// Maximum length of `reportingInstance`, in characters (Kubernetes, validation of Events). Node and pod names may be longer. The
+/// chart's ValidatingAdmissionPolicy expects them to be truncated to this length.
 const INSTANCE_MAX: usize = 128;
 
 const AGENT: &str = "agent";
@@ -52,7 +52,7 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// The agent on a node. The admission policy only lets it use the name of its own node.
+    /// The agent on a node. The ValidatingAdmissionPolicy only lets it use the name of its own node.
     pub fn agent(node: String) -> Self {
         Self {
             component: AGENT,
@@ -93,8 +93,8 @@ impl EventQueue {
         Self { sender, reporter }
     }
 
-    /// Whether this component should report a problem that every component sees. The controller should, and the agent
-    /// on the storage host that owns the object.
+    /// Whether this component should report a problem that every component sees. Only the controller and the agent on the object's own
+    /// storage host report it.
     pub(super) fn is_responsible_for(&self, owner: Option<&str>) -> bool {
         self.reporter.component != AGENT || owner == Some(&self.reporter.instance)
     }
@@ -137,7 +137,7 @@ impl EventWriter {
         let (key, now) = (SeriesKey::of(event), Instant::now());
         let namespace = match &event.subject.kind {
             Kind::Claim { namespace } | Kind::Pod { namespace } => namespace,
-            // The API server takes Events about objects without a namespace only there.
+            // The API server accepts Events about cluster-scoped objects only in the namespace `default`.
             Kind::Node => "default",
             _ => &self.namespace,
         };
@@ -212,9 +212,9 @@ fn regarding(Subject { kind, name, uid }: &Subject, namespace: &str) -> Value {
     json!({"apiVersion": version, "kind": kind, "namespace": namespace, "name": name, "uid": uid})
 }
 
-/// Identifies repetitions of an Event. The note is not part of it, because it may contain changing numbers. Neither is
-/// the uid, because a volume that cannot be created gets a new one at each attempt. That of a pod is: `kubectl describe` would not
-/// show the Event of an earlier pod with its name.
+/// Identifies repetitions of an Event. The key omits the note, which may contain changing numbers. It also omits the uid, because a
+/// volume that cannot be created gets a new uid at each attempt. A pod's uid is included, though: `kubectl describe` would not show an
+/// Event that belongs to an earlier pod with the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct SeriesKey {
     kind: Kind,
@@ -280,8 +280,7 @@ impl Series {
         }
     }
 
-    /// Records an Event that was created. If there are too many, those that are too old to be continued are removed,
-    /// and if that is not enough, the oldest.
+    /// Records a newly created Event. If the table is full, first removes the expired series. If it is still full, removes the oldest one.
     fn insert(&mut self, key: SeriesKey, name: String, now: Instant) {
         if self.0.len() >= SERIES_MAX {
             self.0

@@ -1,4 +1,4 @@
-//! Makes the PersistentVolumes of imports.
+//! Creates a PersistentVolume for each VolumeImport.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::model::persistent_volume::persistent_volume;
 use crate::model::volume_import::{ImportState, VolumeImport};
 use crate::store::{Change, Error, Objects as _};
 
-/// The pause before a PersistentVolume is written again that could not be written.
+/// The pause before we retry a failed write of a PersistentVolume.
 const WRITE_AGAIN: Duration = Duration::from_secs(10);
 const PATH: &str = "/api/v1/persistentvolumes";
 
 impl KubeStore {
-    /// Makes a PersistentVolume for every import that is Ready, for as long as the store is open.
+    /// Creates a PersistentVolume for every import that is Ready. Runs until the store is closed.
     pub async fn publish_imports(&self) {
         let mut changes = self.imports.watch(None);
         let mut waiting: BTreeMap<String, Arc<VolumeImport>> = BTreeMap::new();
@@ -52,7 +52,7 @@ impl KubeStore {
     }
 
     async fn make_persistent_volume(&self, import: &VolumeImport) -> Result<(), Error> {
-        // Without its Volume, the agent says what is wrong.
+        // If the Volume is missing, do nothing. The agent reports that in the import's status.
         let Some(volume) = self.volumes.get(&import.status.volume_ref).await? else {
             return Ok(());
         };

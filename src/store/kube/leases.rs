@@ -1,4 +1,4 @@
-//! The Leases by which agents show that they run.
+//! Renews and reads the Leases by which agents show that they are running.
 
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
@@ -19,8 +19,8 @@ fn lease_name(node: &str) -> String {
 }
 
 impl KubeStore {
-    /// Renews the Lease of this host's agent for as long as the future runs. An agent that may not, as with the rights of an older
-    /// chart, works without one. Each renewal carries the newest of `reports`.
+    /// Renews the Lease of this host's agent for as long as the future runs. Each renewal carries the newest findings from `reports`.
+    /// If the agent lacks the permission, as with the RBAC rules of an older chart, it keeps working without a Lease.
     pub async fn hold_lease(&self, node: &str, mut reports: Option<Reports>) {
         let mut has_warned = false;
         loop {
@@ -31,7 +31,7 @@ impl KubeStore {
             match timeout_at(next, self.renew_with(node, findings.flatten())).await {
                 Ok(Ok(lease)) => {
                     if let Some(inherited) = reports.as_mut().and_then(|r| r.inherited.take()) {
-                        // The agent may have stopped.
+                        // Ignore a send error: the agent may have stopped.
                         drop(inherited.send(connections::seen_in(&lease)));
                     }
                     has_warned = false;
@@ -42,7 +42,8 @@ impl KubeStore {
                 }
                 _ => {}
             }
-            // A node that is heard again must not stay in the report for another period.
+            // Renew at once when the set of silent nodes changes, so that a node that is back does not stay in the report for another
+            // period.
             let news = async { reports.as_mut()?.findings.changed().await.ok() };
             tokio::select! {
                 Some(()) = news => {}
@@ -56,7 +57,7 @@ impl KubeStore {
         self.renew_with(node, None).await.map(drop)
     }
 
-    /// Returns the renewed Lease.
+    /// Renews or creates the Lease, and returns its new state. A renewal includes the report of `findings`.
     async fn renew_with(&self, node: &str, findings: Option<Findings>) -> Result<Value, Error> {
         let (leases, name) = (self.leases_path(), lease_name(node));
         let renew_time = time::micros(SystemTime::now());
@@ -81,7 +82,7 @@ impl KubeStore {
 
     /// Keeps [`Store::agents`](crate::store::Store::agents) up to date for as long as the future runs.
     ///
-    /// It lists the Leases instead of watching them. To a watch, an API server that is away looks like agents that are down.
+    /// It lists the Leases instead of watching them. With a watch, an unreachable API server would look as if all agents were down.
     pub async fn follow_leases(&self) {
         let mut renewals = Renewals::default();
         loop {
@@ -103,14 +104,14 @@ impl KubeStore {
         }
     }
 
-    /// When each agent with a Lease has last renewed it, by its own clock. The keys are node IDs.
+    /// The time of each agent's last renewal, by the agent's own clock. The keys are node IDs.
     pub async fn renewals(&self) -> Result<BTreeMap<String, String>, Error> {
         let listed = read(&self.client, &self.leases_path()).await?;
         let leases = listed["items"].as_array().into_iter().flatten();
         Ok(leases.filter_map(renewal_in).collect())
     }
 
-    /// The same, with what each agent has reported of its connections.
+    /// Like `renewals`, but includes each agent's connection report.
     pub async fn connection_reports(&self) -> Result<BTreeMap<String, Renewal>, Error> {
         let listed = read(&self.client, &self.leases_path()).await?;
         let leases = listed["items"].as_array().into_iter().flatten();
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_lease_that_is_named_after_its_holder_is_that_of_an_agent() {
+    fn an_agents_lease_is_named_after_its_holder() {
         let lease = |name: &str| json!({"metadata": {"name": name}, "spec": {"holderIdentity": "a", "renewTime": "t"}});
         assert_eq!(
             renewal_in(&lease("zvolt-agent-a")),

@@ -84,7 +84,7 @@ pub struct KubeStore {
     namespace: String,
     /// Publishes Events; `None` if they are disabled.
     events: Option<EventQueue>,
-    /// What [`Self::follow_leases`] has found.
+    /// The state of the agents, which [`Self::follow_leases`] keeps up to date.
     agents: Sender<Agents>,
 }
 

@@ -85,8 +85,8 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     async fn update_spec(&self, object: T) -> Result<T, Error> {
         let (endpoint, metadata) = (&self.endpoint, object.metadata());
         check_name(&metadata.name)?;
-        // The version makes the write a conflict if another writer was faster. Versions are never reused, so a write to
-        // an earlier object with the same name is a conflict too.
+        // Send the resource version, so that the write fails with a conflict if another writer was faster. Versions are never reused,
+        // so it also fails if the object was deleted and created again.
         let body = json!([
             {"op": "replace", "path": "/metadata/resourceVersion", "value": metadata.resource_version},
             {"op": "add", "path": "/metadata/finalizers", "value": metadata.finalizers},
@@ -117,7 +117,7 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
             .await
     }
 
-    /// Writes one field of the status. The API server keeps the others, also those that this version does not know.
+    /// Writes one field of the status. The API server keeps the other fields, including those that this version does not know.
     async fn update_status_field(&self, object: T, field: &'static str) -> Result<T, Error> {
         let (endpoint, metadata) = (&self.endpoint, object.metadata());
         check_name(&metadata.name)?;
@@ -152,7 +152,7 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     }
 }
 
-/// Sends the requests about objects of one kind, and reads the answers. Their watches share it.
+/// Sends the requests for one kind of object, and parses the answers. All watches of that kind share it.
 pub(super) struct Endpoint<T> {
     client: Client,
     namespace: String,
@@ -192,7 +192,7 @@ impl<T: Resource> Endpoint<T> {
         }
     }
 
-    /// Makes unreadable objects be reported with Events too.
+    /// Enables Events for unreadable objects, in addition to the log messages.
     pub(super) fn report_with(&self, events: &EventQueue) {
         // This is called only once, when the store is created.
         let _ = self.events.set(events.clone());

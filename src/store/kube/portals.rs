@@ -1,5 +1,5 @@
-//! Publishes the portals of all storage hosts in a ConfigMap. Kubelet gives it to the nodes as files, since they have no access to
-//! the API.
+//! Publishes the portals of all storage hosts in a ConfigMap. Nodes have no access to the API, so kubelet mounts the ConfigMap for them
+//! as files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::api::{JSON_PATCH, write};
 use crate::model::portals;
 use crate::store::{Change, Objects as _};
 
-/// The pause before a ConfigMap is written again that could not be written.
+/// The pause before we retry a failed write of the ConfigMap.
 const WRITE_AGAIN: Duration = Duration::from_secs(60);
 
 impl KubeStore {
@@ -44,7 +44,7 @@ impl KubeStore {
             if next.is_none() {
                 return;
             }
-            // The first list comes all at once, and needs one write.
+            // Apply all queued changes before the next write, so that the initial list causes only one write.
             while let Some(change) = next {
                 match change {
                     Change::Stored(host) => drop(hosts.insert(host.metadata.name.clone(), host)),

@@ -1,7 +1,6 @@
-//! Watches objects. A watch starts at the resource version of a list, and is resumed from the last version
-//! when it breaks. A new list is made when the server no longer has that version (410 Gone), or does not seem to have
-//! reached it yet: an etcd that was restored from a backup continues from an older version. Subscribers then learn what
-//! has changed.
+//! Watches objects in the Kubernetes API. A watch starts at the resource version of a list. When it breaks, it resumes from the last
+//! version that it saw. We list the objects again if the server no longer has that version (410 Gone), or seems to be behind it, as
+//! after etcd was restored from a backup. Subscribers then receive the differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +56,7 @@ pub(super) fn start<T: Resource>(
     Watch(receiver)
 }
 
-/// What a watch is about, and what becomes of its events.
+/// Defines which objects a watch covers, and handles its events.
 pub(super) trait Follower: Send + Sync {
     type Item: Send;
     /// The kind of the objects, for the log.
@@ -74,7 +73,7 @@ pub(super) trait Follower: Send + Sync {
     fn removed(&mut self, item: Self::Item);
 }
 
-/// Keeps a watch going. That of kube's runtime would not notice a restore of etcd.
+/// Keeps a watch running. We do not use the watcher of kube-runtime, because it would not notice a restore of etcd.
 pub(super) struct WatchTask<F> {
     follower: F,
     /// The newest version that the server has sent; empty before the first list.
@@ -284,7 +283,7 @@ impl LastReported {
         self.0.remove(name).is_some()
     }
 
-    /// Makes the next list report every object again, because the same version may now stand for another state.
+    /// Makes the next list report every object again. After a restore of etcd, the same version may refer to a different state.
     fn forget_versions(&mut self) {
         self.0.values_mut().for_each(|(_, version)| version.clear());
     }
@@ -453,8 +452,7 @@ mod tests {
 
     #[tokio::test]
     async fn after_a_restore_of_etcd_a_silent_watch_lists_and_reports_all_objects_again() {
-        // The server was restored at version 50 and has been written to since, so that version 100 of `v` is another
-        // state than before.
+        // The server was restored at version 50 and has been written to since, so version 100 of `v` is now a different state.
         let before = list("100", &[object("v", "1", "100"), object("lost", "1", "90")]);
         let after = list("100", &[object("v", "1", "100")]);
         let older = list("99", &[object("v", "1", "99")]);

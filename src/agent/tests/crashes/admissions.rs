@@ -98,7 +98,8 @@ fn crash_reboot_of_the_host() {
     });
 }
 
-/// A node that lost its path keeps its writes, and sends them to the namespaces that it knows before it rescans.
+/// A node that lost its connection keeps its pending writes. When it reconnects, it sends them to the namespace IDs that it knows,
+/// before it rescans.
 #[test]
 fn rule_04_a_namespace_id_is_never_used_again() {
     for attach in [AttachMode::PerVolume, AttachMode::Pooled] {
@@ -122,9 +123,9 @@ fn rule_04_a_namespace_id_is_never_used_again() {
     }
 }
 
-/// A disk does not answer any more.
+/// The pool's disks hang, so a write of the fenced node is still in flight.
 #[test]
-fn rule_04_a_fence_waits_for_no_disk_but_the_next_host_waits_for_the_last_write() {
+fn rule_04_a_hung_disk_delays_the_next_admission_but_not_the_fence() {
     for attach in [AttachMode::PerVolume, AttachMode::Pooled] {
         let mut sim = simulation();
         sim.change(|volume| volume.spec.attach = attach);

@@ -1,4 +1,4 @@
-//! What must hold before and after every act.
+//! The invariants that the crash tests check before and after every act. "Host" here means an NVMe host, that is, a node.
 
 use super::*;
 
@@ -28,14 +28,14 @@ fn connected_hosts(world: &World) -> BTreeSet<&String> {
         .collect()
 }
 
-/// Whether the target allows the host. An agent that died before it wrote the status may have left it so.
+/// Whether the host is among a subsystem's allowed hosts. An agent may have added it and died before it wrote the status.
 fn is_allowed_host(world: &World, host: &String) -> bool {
     let mut subsystems = world.subsystems.values();
     subsystems.any(|s| s.allowed_hosts.contains(host))
 }
 
 impl Rules {
-    /// Checks what must hold before and after every act. There is no Volume once it is deleted.
+    /// Checks the invariants that hold before and after every act. `volume` is `None` after the deletion.
     pub(super) fn check(self, world: &World, volume: Option<&Volume>) {
         self.check_neighbour(world);
         let connected = connected_hosts(world);
@@ -102,7 +102,7 @@ fn check_read_only(world: &World) {
     for (nqn, host) in &world.controllers {
         let subsystem = &world.subsystems[nqn];
         let mut namespaces = subsystem.namespaces.iter();
-        // Without an open namespace there is nothing to write to.
+        // Skip a subsystem with no accessible namespace, because there is nothing to write to.
         if !namespaces.any(|n| n.nsid != NEIGHBOUR && !n.is_inaccessible) {
             continue;
         }
@@ -113,8 +113,7 @@ fn check_read_only(world: &World) {
 }
 
 impl Simulation {
-    /// Checks what must hold once nothing is left to do: every admitted host finds its namespace, and no other host or
-    /// namespace is left.
+    /// Checks the final state: every admitted host finds its namespace, and no other host or namespace is left.
     pub(super) fn check_settled(&self) {
         let Some(volume) = self.volume() else { return };
         let world = self.world();

@@ -85,7 +85,7 @@ fn rule_01_data_on_a_zvol_that_says_pending_survives() {
     assert!(world.subsystems.is_empty());
 }
 
-/// ZFS first makes a zvol and then writes its properties.
+/// ZFS creates a zvol first and writes its properties afterwards, so a crash can leave a zvol without them.
 #[test]
 fn crash_rule_01_a_zvol_without_properties_is_completed_only_when_it_is_blank() {
     for (content, is_blank) in [(Content::Blank, true), (Content::Data, false)] {

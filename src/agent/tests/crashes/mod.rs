@@ -1,5 +1,6 @@
-//! Crash tests: in every scenario the agent is killed before each elementary act and each write, another one starts, and
-//! must reach the same outcome. The rules are checked before every act and every write.
+//! Crash tests. Each scenario runs many times, and the agent is killed at a different point each time: before each elementary act on
+//! the host, and before each write to the store. A new agent then starts, and must reach the same outcome as a run without a crash. The
+//! invariants are checked before every act and every write.
 
 mod admissions;
 mod checks;
@@ -28,7 +29,7 @@ use crate::store::conformance::{initiator, volume};
 /// An agent, and the one Volume in its store.
 struct Simulation {
     agent: SimAgent,
-    /// Whether the agent goes on. Otherwise another one starts.
+    /// Whether the current agent is still running. If not, the next reconcile starts a new agent.
     is_running: bool,
     rules: Rules,
 }
@@ -38,7 +39,7 @@ const NEIGHBOUR: u32 = 1000;
 /// The pool's GUID.
 const POOL: u64 = 77;
 
-/// The subsystem for all volumes that a node has from the pool.
+/// The NQN of a node's pooled subsystem.
 fn pool_nqn(node: &str) -> String {
     Subsystem::Pool {
         pool: POOL,
@@ -72,7 +73,8 @@ fn simulation() -> Simulation {
     }
 }
 
-/// What a scenario leads to, whenever the agent was killed on the way. Namespace IDs and what derives from them may differ.
+/// The final state of a scenario, which must not depend on when the agent was killed. It omits namespace IDs and the values that are
+/// derived from them, because those may differ.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     world: World,
@@ -81,7 +83,7 @@ struct Outcome {
 }
 
 impl Simulation {
-    /// Reconciles the volume until nothing is left to do. A failure is given as the status reports it.
+    /// Reconciles the volume until nothing is left to do. On failure, returns the failed condition from the status.
     fn drive(&mut self) -> Result<(), Box<Condition>> {
         let is_retried = self.reconcile();
         let conditions = self.volume().map(|v| v.status.conditions);
@@ -114,7 +116,7 @@ impl Simulation {
         is_retried
     }
 
-    /// Runs the agent, and kills it after so many acts.
+    /// Runs the agent, and kills it after `acts` acts.
     fn drive_and_kill_after(&mut self, acts: usize) {
         self.agent.kill_after(acts);
         self.reconcile();
@@ -167,7 +169,7 @@ impl Simulation {
         for zvol in world.zvols.values_mut() {
             zvol.properties.remove(&ended);
         }
-        // An empty subsystem of several volumes stays until the next start, so it is gone if the agent was killed.
+        // Ignore empty pooled subsystems. The agent removes them only when it starts, so their presence depends on whether it was killed.
         let is_empty = |s: &ObservedSubsystem| {
             let parsed = Subsystem::parse(&s.nqn);
             s.namespaces.is_empty() && parsed.is_some_and(|s| s.has_many_volumes())
@@ -216,7 +218,8 @@ impl Simulation {
     }
 }
 
-/// Runs the scenario with a crash at each step, for the agent that has led to it, and for one that starts then.
+/// Runs the scenario with a crash at each step. It does this twice: with the agent that set up the scenario, and with a newly started
+/// agent.
 fn crash_everywhere(scenario: impl Fn() -> Simulation) {
     crash_one_agent(&scenario);
     crash_one_agent(&|| Simulation {
@@ -253,7 +256,7 @@ fn crash_one_agent(scenario: &dyn Fn() -> Simulation) {
     }
 }
 
-/// A Ready volume that these nodes have.
+/// A Ready volume that is published to these nodes.
 fn ready(mapped: &[&str]) -> Simulation {
     let mut sim = simulation();
     sim.drive().unwrap();
@@ -263,7 +266,7 @@ fn ready(mapped: &[&str]) -> Simulation {
     sim
 }
 
-/// Maps these nodes alone, which may only read.
+/// Maps the volume read-only to exactly these nodes.
 fn map_readers(sim: &mut Simulation, nodes: &[&str]) {
     map(sim, nodes);
     sim.change(|volume| {
@@ -273,7 +276,7 @@ fn map_readers(sim: &mut Simulation, nodes: &[&str]) {
     });
 }
 
-/// A volume that these nodes read.
+/// A Ready volume that is published read-only to these nodes.
 fn ready_for_readers(nodes: &[&str]) -> Simulation {
     let mut sim = ready(&[]);
     sim.rules.single_writer = false;
@@ -282,7 +285,7 @@ fn ready_for_readers(nodes: &[&str]) -> Simulation {
     sim
 }
 
-/// Maps these nodes alone.
+/// Maps the volume to exactly these nodes.
 fn map(sim: &mut Simulation, nodes: &[&str]) {
     let mapped = nodes.iter().map(|n| MappedInitiator {
         attached_at: String::new(),

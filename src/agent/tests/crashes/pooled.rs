@@ -5,7 +5,7 @@ use zvolt_kernel::nvmet::ObservedNamespace;
 use super::*;
 use crate::model::names::Identity;
 
-/// A Ready pooled volume that these nodes have.
+/// A Ready pooled volume that is published to these nodes.
 fn pooled(mapped: &[&str]) -> Simulation {
     let mut sim = simulation();
     sim.change(|volume| volume.spec.attach = AttachMode::Pooled);
@@ -22,7 +22,7 @@ fn add_neighbour(sim: &mut Simulation) {
     let (nqn, host) = (pool_nqn("node0"), names::host_nqn("node0"));
     let identity = Identity::new(7, 7).tagged("neighbour");
     sim.rules.has_neighbour = true;
-    // The agent reads the whole target only when it starts.
+    // Force a restart, because the agent reads the whole target only when it starts.
     sim.is_running = false;
     let mut world = sim.world();
     world.subsystems.insert(
@@ -133,8 +133,8 @@ fn crash_rule_04_a_pooled_volume_moves_and_is_shared() {
     });
 }
 
-/// The agent dies before or after it has made a namespace, and before the status records that; the node is unmapped before the
-/// agent is back.
+/// The agent dies before or after it creates a namespace, but before the status records the namespace. The node is unmapped before the
+/// agent restarts.
 #[test]
 fn crash_rule_04_a_namespace_that_no_status_records_is_removed() {
     for (acts, node) in [(1, "node0"), (2, "node0"), (3, "node1"), (5, "node1")] {
@@ -192,7 +192,7 @@ fn crash_rule_05_readers_of_a_pooled_volume_share_a_namespace() {
 }
 
 #[test]
-fn crash_rule_09_a_pooled_volume_grows_while_nodes_have_it() {
+fn crash_rule_09_a_pooled_volume_grows_while_it_is_attached() {
     crash_everywhere(|| {
         let mut sim = pooled(&["node0", "node1"]);
         sim.modify(|spec| spec.capacity *= 2);

@@ -1,5 +1,5 @@
-//! An agent on the simulated host and store that has no queues: the test says which object it reconciles next. It can be
-//! killed before any act and any write.
+//! An agent on the simulated host and store, without the event loop: the test chooses which object it reconciles next. The test can
+//! kill it before any act or write.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,7 +17,7 @@ use crate::agent::volumes::startup_pools::StartupPools;
 use crate::model::volume::Volume;
 use crate::ops::Journal;
 
-/// Runs the calls of the store. None of them waits, so all tests can share it.
+/// Runs the calls to the store. None of them blocks, so all tests can share this runtime.
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_current_thread().build().unwrap());
 
@@ -52,7 +52,7 @@ impl SimAgent {
         }
     }
 
-    /// Starts another agent, which knows only what the host and the store have.
+    /// Starts a new agent, which knows only the state of the host and the store.
     pub(crate) fn restart(&mut self) {
         self.reconciler = new_reconciler(&self.host, &self.store);
         self.reconciler.load_exports(&self.volumes(), &[]).unwrap();
@@ -78,7 +78,7 @@ impl SimAgent {
         self.reconciler.reconcile(name.into(), StartFrom::Read)
     }
 
-    /// Has the agent killed after so many further acts and writes.
+    /// Kills the agent after `acts` more acts and writes.
     pub(crate) fn kill_after(&self, acts: usize) {
         *self.host.acts_before_kill.lock().unwrap() = Some(acts);
     }
@@ -87,7 +87,7 @@ impl SimAgent {
         *self.host.acts_before_kill.lock().unwrap() == Some(0)
     }
 
-    /// Lets the next agent live.
+    /// Cancels `kill_after`, so that the next agent runs normally.
     pub(crate) fn stop_killing(&self) {
         *self.host.acts_before_kill.lock().unwrap() = None;
     }

@@ -1,4 +1,4 @@
-//! The simulated host behind the agent's interface to the kernel.
+//! Implements the agent's kernel interfaces for the simulated host.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -410,7 +410,7 @@ impl Datasets for SimHost {
     fn flush_ended(&self, _deadline: Instant) {}
 
     fn act_on_dataset(&self, act: &DatasetAct, deadline: Instant) -> Result<(), Failure> {
-        // Not recorded, since every plan for a volume that is not attached may begin with a repair.
+        // Do not record repairs, because any plan for a detached volume may begin with one.
         if !matches!(act, DatasetAct::RepairFilesystem { .. }) {
             self.record(act.name().into())?;
         }

@@ -1,4 +1,4 @@
-//! The keys of the simulated host, and their source.
+//! Simulates the encryption keys of the host, and the key source.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -12,14 +12,14 @@ use crate::agent::host::keys::KeyHost;
 use crate::agent::host::locks::PoolLocks;
 use crate::agent::host::properties::{KEY, KEY_ROTATION, property_name};
 
-/// What the simulated host knows of keys, besides which of them exist.
+/// The key state of the simulated host. The set of existing keys is in `World::keys`.
 #[derive(Default)]
 pub(crate) struct SimKeys {
     locks: PoolLocks,
     pub(crate) notes: Mutex<Properties>,
-    /// The versions that were destroyed, of whichever key.
+    /// The key versions that were destroyed, for all keys together.
     pub(crate) retired: Mutex<BTreeSet<u64>>,
-    /// Zvols whose key cannot be had, and why.
+    /// Zvols whose key cannot be loaded, and the failure to return.
     pub(crate) missing: Mutex<Vec<(String, Failure)>>,
     pub(crate) has_checkpoint: Mutex<bool>,
     /// Whether a dataset of the pool is damaged, so that every search fails.
@@ -50,11 +50,11 @@ impl KeyHost for SimHost {
             value: zvol.properties.get(&property_name(KEY)).cloned(),
             is_local: true,
         };
-        let is_it = |found: &KeyMention| {
+        let matches_reference = |found: &KeyMention| {
             let mut texts = found.value.iter().chain([&found.location]);
             found.dataset.starts_with(&format!("{pool}/")) && texts.any(|t| t.contains(reference))
         };
-        Ok(world.zvols.iter().map(mention).filter(is_it).collect())
+        Ok(world.zvols.iter().map(mention).filter(matches_reference).collect())
     }
 
     fn has_checkpoint(&self, _pool: &str) -> Result<bool, Failure> {
@@ -75,7 +75,7 @@ impl KeyHost for SimHost {
         Ok(())
     }
 
-    /// All zvols with the reference are of one family, except for those with a `keylocation`.
+    /// Rotates all zvols with this key reference together, as one clone family. Zvols that have their own `keylocation` are left out.
     fn rotate_key(&self, _dataset: &str, reference: &str, _: Instant) -> Result<(), Failure> {
         self.record("zfs.change-key".into())?;
         let mut world = self.world.lock().unwrap();

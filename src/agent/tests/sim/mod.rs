@@ -1,4 +1,4 @@
-//! A simulated storage host. Its acts check the rules that must never be broken.
+//! A simulated storage host. It panics if an act of the agent breaks one of the safety rules.
 
 pub(crate) mod agent;
 mod host;
@@ -41,12 +41,12 @@ pub(crate) enum Content {
 pub(crate) struct Zvol {
     pub(crate) properties: Properties,
     pub(crate) content: Content,
-    /// Stands for the content that its users wrote: each write has a number of its own.
+    /// Represents the data that users wrote: each write sets a unique number.
     pub(crate) written: u64,
     pub(crate) busy: bool,
     /// Oldest first.
     pub(crate) snapshots: Vec<Snap>,
-    /// The snapshot that it is a clone of, by GUID.
+    /// The GUID of the snapshot that this zvol is a clone of.
     pub(crate) origin: Option<u64>,
 }
 
@@ -60,7 +60,7 @@ impl Zvol {
         self.properties["volsize"].parse().unwrap()
     }
 
-    /// A full reservation follows the size, as it does in ZFS.
+    /// Sets a property. As in ZFS, a full reservation grows with `volsize`.
     fn set(&mut self, property: &str, value: &str) {
         let size = self.volsize();
         let reserved = self.properties.get("refreservation").cloned();
@@ -98,7 +98,7 @@ pub(crate) struct World {
     pub(crate) sizes_seen_by_hosts: BTreeMap<(String, u32), u64>,
     /// Subsystems whose namespace refuses writes.
     pub(crate) protected: BTreeSet<String>,
-    /// Zvols that somebody on this host uses.
+    /// Zvols that a process on the storage host is using.
     pub(crate) held_here: BTreeSet<String>,
     pub(crate) guids: u64,
     /// How many namespace IDs were allocated.
@@ -108,17 +108,17 @@ pub(crate) struct World {
     pub(crate) ports_made: bool,
     /// Whether the ports are held, so that they answer nobody.
     pub(crate) ports_held: bool,
-    /// The same of the ports for encrypted volumes.
+    /// Whether the ports for encrypted volumes are held.
     pub(crate) encrypted_ports_held: bool,
     /// Zvols whose key is not loaded.
     pub(crate) locked: BTreeSet<String>,
     /// The references of all keys that exist.
     pub(crate) keys: BTreeSet<String>,
-    /// Why no key can be had.
+    /// If set, every attempt to load a key fails with this failure.
     pub(crate) key_failure: Option<Failure>,
 }
 
-/// The simulated host. Its clones are the same host, so that an agent finds what an earlier one has left.
+/// The simulated host. All clones of this value share one state, so a new agent finds what an earlier agent left behind.
 #[derive(Clone, Default)]
 pub(crate) struct SimHost(Arc<HostState>);
 
@@ -134,7 +134,7 @@ impl Deref for SimHost {
 #[derive(Default)]
 pub(crate) struct HostState {
     pub(crate) world: Mutex<World>,
-    /// After so many further elementary acts, the agent is killed.
+    /// The agent is killed after this many more elementary acts.
     pub(crate) acts_before_kill: Mutex<Option<usize>>,
     /// Checks what must hold before each elementary act and each write to the store.
     pub(crate) check: Mutex<Option<Box<dyn Fn() + Send>>>,
@@ -144,24 +144,24 @@ pub(crate) struct HostState {
     pub(crate) reboots: Mutex<usize>,
     /// How often a pool and dataset were observed.
     pub(crate) storage_looks: Mutex<usize>,
-    /// Ports whose address no interface has.
+    /// Ports whose address is not configured on any interface.
     pub(crate) missing_addresses: Mutex<BTreeSet<u16>>,
-    /// The claims of pools, by name.
+    /// The ownership claim of each pool, by pool name.
     pub(crate) claims: Mutex<BTreeMap<String, String>>,
     /// The disks and the address of a pool that can move.
     pub(crate) shelf: Mutex<Shelf>,
-    /// An import takes until this is free.
+    /// A pool import blocks while a test holds this lock.
     pub(crate) import_ends: tokio::sync::Mutex<()>,
     /// Receives the host's events.
     pub(crate) event_receiver: Mutex<Option<UnboundedSender<HostEvent>>>,
     /// How often a snapshot was searched for in a whole pool.
     pub(crate) snapshot_searches: Mutex<usize>,
-    /// An elementary act that fails, how many more times, and how.
+    /// An injected fault: the name of the elementary act, how many more times it fails, and the failure.
     pub(crate) failing_act: Mutex<Option<(&'static str, usize, Failure)>>,
     pub(crate) keys: SimKeys,
 }
 
-/// What the host has of a pool that can move.
+/// The shared disks and the IP address of a movable pool, as this host sees them.
 #[derive(Debug, Default)]
 pub(crate) struct Shelf {
     /// The GUID of the pool on the disks.
@@ -219,7 +219,7 @@ impl SimHost {
         host
     }
 
-    /// A power cut, and the next boot.
+    /// Simulates a power cut and the next boot.
     pub(crate) fn reboot(&self) {
         *self.reboots.lock().unwrap() += 1;
         let mut world = self.world.lock().unwrap();
@@ -236,7 +236,7 @@ impl SimHost {
         world.locked = encrypted.map(|(name, _)| name.clone()).collect();
     }
 
-    /// Missing addresses appear. Their ports are held before the agent is notified.
+    /// Configures the missing addresses. Their ports are held before the agent is notified.
     pub(crate) fn add_missing_addresses(&self) {
         self.hold_ports(&PortGroup::shared(PortKind::Plain))
             .unwrap();
@@ -249,7 +249,7 @@ impl SimHost {
             .unwrap();
     }
 
-    /// Somebody removes all namespaces by hand.
+    /// Simulates an administrator who removes all namespaces by hand.
     pub(crate) fn lose_namespaces(&self) {
         let mut world = self.world.lock().unwrap();
         for subsystem in world.subsystems.values_mut() {
@@ -259,7 +259,7 @@ impl SimHost {
         world.protected.clear();
     }
 
-    /// Records an elementary act. The agent may be killed before it.
+    /// Records an elementary act. Fails instead if the agent was killed, or if a fault was injected for this act.
     pub(crate) fn record(&self, what: String) -> Result<(), Failure> {
         if let Some(check) = &*self.check.lock().unwrap() {
             check();

@@ -16,9 +16,9 @@ use crate::store::{Error, ObjectList, Objects, Store, Watch};
 /// Objects of one kind.
 pub(crate) struct Kind<T> {
     objects: Mutex<BTreeMap<String, T>>,
-    /// The next so many calls of `list` fail.
+    /// How many of the next calls of `list` fail.
     pub(crate) lists_to_fail: Mutex<u32>,
-    /// Is told of each write, and can kill the agent before it.
+    /// Records each write as an act, so that the agent can be killed before it.
     host: SimHost,
 }
 
@@ -100,13 +100,14 @@ impl<T: Object> Kind<T> {
         self.put_as_is(object);
     }
 
-    /// Puts an object with the metadata that it has.
+    /// Stores an object without changing its metadata.
     pub(crate) fn put_as_is(&self, object: T) {
         let name = object.metadata().name.clone();
         self.objects.lock().unwrap().insert(name, object);
     }
 
-    /// Changes an object as its clients and the controller do, but keeps its version, so that the agent's next write is no conflict.
+    /// Changes an object as a client or the controller would. It keeps the resource version, so that the agent's next write does not
+    /// conflict.
     pub(crate) fn change(&self, name: &str, change: impl FnOnce(&mut T)) {
         change(self.objects.lock().unwrap().get_mut(name).unwrap());
     }

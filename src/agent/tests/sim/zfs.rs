@@ -1,4 +1,4 @@
-//! Snapshots, clones and promotions, which behave as those of ZFS do.
+//! Simulates ZFS snapshots, clones and promotions.
 
 use zvolt_kernel::zfs::{self, CloneSpec, Destroy, Properties, SnapshotAndClones};
 
@@ -158,7 +158,8 @@ impl World {
         Ok(())
     }
 
-    /// Never recursive. An origin whose destruction was deferred goes with its last clone.
+    /// Destroys a zvol, never recursively. If this was the last clone of a snapshot that is marked for deferred destruction, destroys
+    /// that snapshot too.
     pub(super) fn destroy(&mut self, dataset: &str) -> Result<(), Failure> {
         let Some(zvol) = self.zvols.get(dataset) else {
             return Ok(());

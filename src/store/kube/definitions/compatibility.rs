@@ -1,5 +1,5 @@
-//! Tests that the definitions accept and refuse what those of commit 911c8b5 did. Clusters have objects that were written
-//! with them. Optional fields and values of enums may be added; nothing else may change.
+//! Tests that the definitions accept and reject the same objects as at commit 911c8b5, because existing clusters hold objects that were
+//! written with those definitions. Optional fields and enum values may be added; nothing else may change.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{RULES, fields, schema, schema_in};
 
-/// What the API server checks of each field, by its path.
+/// The validation rules of each field, by the field's path.
 type Checks = BTreeMap<String, Value>;
 
 fn earlier() -> Checks {
@@ -53,7 +53,7 @@ fn changed(earlier: &Checks, current: &Checks) -> Vec<String> {
 }
 
 #[test]
-fn what_was_accepted_or_refused_still_is() {
+fn the_validation_of_existing_fields_is_unchanged() {
     let changed = changed(&earlier(), &current());
     assert!(changed.is_empty(), "differ from 911c8b5.yaml: {changed:?}");
 }

@@ -1,8 +1,8 @@
 //! Generates the custom resource definitions. Fields, limits and descriptions come from the types of the model. This file
 //! adds what only Kubernetes has: short names, printer columns and CEL rules. `cli::reference` writes them to `deploy/crds/`.
 //!
-//! kube's `CustomResource` derive is not used, because it declares the object's type itself, with the metadata of
-//! Kubernetes. The model also serves the store of files.
+//! We do not use kube's `CustomResource` derive, because it declares the object's type itself, with Kubernetes metadata. The directory
+//! store uses the same model types.
 
 mod compatibility;
 mod schema;
@@ -40,7 +40,7 @@ pub(crate) fn all() -> [Value; 5] {
 
 fn volume() -> Value {
     let mut schema = schema::of::<Volume>();
-    // The controller takes back an expansion that ZFS has refused, so the capacity may go down to the actual size.
+    // The controller reverts an expansion that ZFS has rejected, so the capacity may go down to the actual size.
     schema[RULES] = json!([{
         "rule": "self.spec.capacity >= oldSelf.spec.capacity || (has(oldSelf.status) && \
                  has(oldSelf.status.actualCapacity) && self.spec.capacity >= oldSelf.status.actualCapacity)",
@@ -78,7 +78,7 @@ fn volume() -> Value {
             "self.type != 'filesystem' || (has(self.nfsExportCIDRs) && size(self.nfsExportCIDRs) > 0)",
         ),
     ]);
-    // It is a copy of a value that was checked already.
+    // `tuningBefore` is a copy of values that were already validated, so it does not need the pattern.
     let before = &mut spec["properties"]["tuningBefore"]["properties"];
     schema::remove(&mut before["keyRetention"], &["pattern"]);
     let columns = [
@@ -114,7 +114,8 @@ fn volume_import() -> Value {
         {"rule": "self == oldSelf", "message": "spec is immutable"},
         rule("deletionPolicy", "must be Retain", "self.deletionPolicy == 'Retain'"),
     ]);
-    // This status was published with other limits than its types have elsewhere, and stored objects must stay valid.
+    // This status was first released with different limits than the same types have elsewhere. Keep those limits, so that stored
+    // objects stay valid.
     let status = &mut schema["properties"]["status"]["properties"];
     schema::remove(&mut status["actualCapacity"], &["minimum"]);
     let condition = &mut status["conditions"]["items"]["properties"];
@@ -161,13 +162,13 @@ fn rule(field: &str, message: &str, rule: &str) -> Value {
     json!({"rule": rule, "message": format!("spec.{field} {message}"), "fieldPath": format!(".{field}")})
 }
 
-/// For a field that is required or has a default.
+/// The immutability rule for a field that is required or has a default.
 fn immutable(field: &str) -> Value {
     let same = format!("self.{field} == oldSelf.{field}");
     rule(field, "is immutable", &same)
 }
 
-/// For a field that may be absent. It can be neither added nor removed.
+/// The immutability rule for a field that may be absent. The field can be neither added nor removed.
 fn immutable_optional(field: &str) -> Value {
     let (new, old) = (format!("self.{field}"), format!("oldSelf.{field}"));
     let same = format!("has({new}) == has({old}) && (!has({new}) || {new} == {old})");

@@ -64,7 +64,8 @@ fn convert(schema: &mut Value, path: &[&str]) {
         Some("uint32" | "uint64") => schema["format"] = "int64".into(),
         _ => {}
     }
-    // The API server writes defaults into the objects. Only the spec's own fields need that, for the CEL rules and kubectl.
+    // Keep defaults only for the spec's top-level fields, where the CEL rules and kubectl need them. The API server writes every
+    // default into the stored objects.
     if !matches!(path, ["spec", _]) {
         remove(schema, &["default"]);
     }
@@ -79,7 +80,7 @@ fn convert(schema: &mut Value, path: &[&str]) {
     }
 }
 
-/// schemars allows null for an `Option`. The model leaves such a field out instead.
+/// Removes the null that schemars allows for an `Option`. The model omits such a field instead.
 fn remove_null(schema: &mut Value) {
     if schema["type"][1] == "null" {
         schema["type"] = schema["type"][0].take();
@@ -101,7 +102,7 @@ fn explain_variants(schema: &mut Value) {
     schema["description"] = description.into();
 }
 
-/// The rest of a doc comment is for those who read the code.
+/// The first paragraph of a doc comment, on one line. The other paragraphs are only for readers of the code.
 fn first_paragraph(comment: &str) -> String {
     let lines = comment.lines().take_while(|line| !line.is_empty());
     lines.collect::<Vec<_>>().join(" ")

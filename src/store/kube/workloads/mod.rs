@@ -1,4 +1,4 @@
-//! Follows the pods, claims, PersistentVolumes and Nodes of the whole cluster, for direct attach.
+//! Watches the pods, PVCs, PersistentVolumes and Nodes of the whole cluster, for direct attach.
 
 mod parse;
 
@@ -17,7 +17,7 @@ use crate::model::DRIVER_NAME;
 use crate::model::workload::{ClusterUpdate, Deletion, Node, Pod, PodRef, Update};
 use crate::store::Error;
 
-/// How many objects one answer of a list has. A whole answer is in memory at once.
+/// Number of objects in one page of a list. A whole page is in memory at once.
 const PAGE: usize = 200;
 /// Leaves out the pods that have no node yet, and those that have ended.
 const RUNNING_PODS: &str =
@@ -69,7 +69,7 @@ impl KubeStore {
         Ok(found.filter(|pod| pod.id.uid == id.uid))
     }
 
-    /// Deletes this very pod, and no later one with its name. Returns false if it was gone already.
+    /// Deletes the pod with this uid, and never a later pod with the same name. Returns false if the pod was already gone.
     pub async fn delete_pod(&self, id: &PodRef, deletion: Deletion) -> Result<bool, Error> {
         let path = format!("/api/v1/namespaces/{}/pods/{}", id.namespace, id.name);
         let options = json!({
@@ -96,7 +96,7 @@ impl KubeStore {
     async fn summary<T: ApiObject>(&self, path: &str) -> Result<Option<T::Summary>, Error> {
         match api::read_as::<T>(&self.client, path).await {
             Ok(object) => Ok(object.summarize()),
-            // A proxy in front of the API server may answer 404 too, but not with this reason.
+            // Check the reason and not the status code, because a proxy in front of the API server may answer 404 too.
             Err(Error::Refused { reason, .. }) if reason == "NotFound" => Ok(None),
             Err(error) => Err(error),
         }

@@ -19,11 +19,11 @@ pub(super) trait ApiObject:
     /// The kind, for the log.
     const KIND: &'static str;
 
-    /// The key by which others refer to it.
+    /// The key by which other objects refer to this one.
     fn key(&self) -> String {
         self.as_ref().name.clone()
     }
-    /// What matters of it; `None` if it does not concern the driver.
+    /// Extracts the fields that the driver needs; `None` if the object is irrelevant to the driver.
     fn summarize(self) -> Option<Self::Summary>;
 }
 
@@ -82,7 +82,7 @@ struct PodVolume {
     name: String,
     persistent_volume_claim: Option<ClaimSource>,
     ephemeral: Option<IgnoredAny>,
-    /// A volume has only one source, so those of network storage share a field.
+    /// Any inline network storage. A pod volume has only one source, so all these source types can share this field.
     #[serde(
         alias = "awsElasticBlockStore",
         alias = "azureDisk",
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_counts_while_it_has_a_node_and_claims_and_has_not_ended() {
+    fn a_pod_is_tracked_while_it_has_a_node_and_claims_and_has_not_ended() {
         let pod = json!({
             "metadata": {"namespace": "shop", "name": "db", "uid": "1", "creationTimestamp": null},
             "spec": {"nodeName": "a", "volumes": [
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_storage_counts_unless_it_is_read_only() {
+    fn only_writable_inline_storage_is_reported() {
         for (volume, counts) in [
             (json!({"nfs": {"server": "s"}}), true),
             (json!({"csi": {"driver": "d"}}), true),
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_cache_concerns_those_that_write_over_the_network() {
+    fn a_lost_write_cache_affects_only_nodes_that_write_over_the_network() {
         let volume = summary::<ApiVolume>(&json!({"spec": {"ownerNode": "s"}, "status": {
             "conditions": [{"type": "Ready"}, {"type": "WritesLost", "lastTransitionTime": "then"}],
             "mappedInitiators": [
