@@ -50,17 +50,17 @@ pub(super) struct Options {
     output: Output,
 }
 
-/// The times of a step, or of an attach or detach as a whole.
+/// The times of a step, or of a whole attach or detach.
 #[derive(Debug, Serialize)]
 struct Row {
     /// `attach` or `detach`.
     work: &'static str,
-    /// The name of the step; absent for the whole.
+    /// The name of the step; absent in the row for the total.
     #[serde(skip_serializing_if = "Option::is_none")]
     step: Option<String>,
-    /// Median of the driver in nanoseconds; `None` when it does not have this step.
+    /// The driver's median time in nanoseconds; `None` when the driver does not run this step.
     driver: Option<u64>,
-    /// The same for bare system calls.
+    /// The median time of the bare system calls, which is the lower bound.
     floor: Option<u64>,
 }
 
@@ -84,7 +84,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     };
     let mut samples = Vec::new();
     rounds::run(&job, &mut |sample| {
-        // The volume is free until the next attach, so that a node may have been admitted to it.
+        // Check again after each detach: while the volume is not mounted, a node may be admitted to it.
         if sample.what == "detach" {
             refuse_if_used(&inspect(&options.kubelet, Some(&subject))?, handle)?;
         }
@@ -101,8 +101,8 @@ pub(super) fn run(options: &Options) -> Result<()> {
     }
 }
 
-/// The volume is mounted for writing, so nothing else may have it: neither this machine nor, when this machine is its
-/// storage host, any node (rule 4).
+/// Fails if the volume is in use on this machine or, on its storage host, if any node may connect to it. The benchmark mounts the volume
+/// for writing, so it must be the only user (rule 4).
 fn refuse_if_used(machine: &Machine, handle: &str) -> Result<()> {
     let found = machine.find(&Subject::Handle(handle.to_owned()));
     let mut volumes = found.iter().filter_map(|found| found.node);
@@ -158,7 +158,7 @@ fn work(handle: &str, published: &Published, node_id: &str, kubelet_dir: &Path) 
     }
 }
 
-/// A row for the whole, and then one for each step, in the order in which the steps first appear.
+/// A row for the total, and then one for each step, in the order in which the steps first appear.
 fn rows(work: &'static str, samples: &[Sample]) -> Vec<Row> {
     let samples_of = |side| {
         samples

@@ -1,5 +1,5 @@
-//! `zvolt attach`, `publish`, `unpublish` and `detach`: the calls of an orchestrator, made by hand. The command
-//! observes and plans as the driver does, in its own process; the driver need not run.
+//! `zvolt attach`, `publish`, `unpublish` and `detach`: make the CSI node calls by hand. Each command runs the driver's code in its own
+//! process, so the driver need not be running.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -121,7 +121,7 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
         target,
     };
     let outcome = caller.node.stage(&request, Instant::now() + TIMEOUT);
-    // Until the volume was mounted, the agent may have allowed a node to connect. So this is checked again.
+    // Check again, and unmount if the check fails: the agent may have admitted a node before our mount was complete.
     if outcome.is_ok()
         && matches!(request.target, Published::Device(_))
         && let Err(error) = inspect_for(common)
@@ -197,7 +197,7 @@ pub(super) fn detach(options: &Detach) -> Result<Exit> {
     let deadline = Instant::now() + TIMEOUT;
     let outcome = caller.node.unstage(volume, &staging, deadline);
     if outcome.is_ok() && options.path.is_none() {
-        // `zvolt attach` has created it. If somebody has put files there, this fails, and they stay.
+        // Remove the default mount point, which `zvolt attach` created. If somebody has put files there, this fails and they are kept.
         drop(fs::remove_dir(&path));
     }
     caller.report(outcome, || {
@@ -209,7 +209,7 @@ pub(super) fn detach(options: &Detach) -> Result<Exit> {
 struct Caller {
     node: Arc<Node>,
     node_id: String,
-    /// What was on this machine before the call.
+    /// The volumes on this machine before the call.
     machine: Machine,
     journal: Journal,
     output: Output,
@@ -229,7 +229,7 @@ impl Caller {
         })
     }
 
-    /// Prints the steps that were run, as `zvolt trace` does, and then the error or what `success` says.
+    /// Prints the steps that were run, as `zvolt trace` does, and then the error or the message from `success`.
     fn report(
         &self,
         outcome: Result<(), node::Error>,
@@ -253,7 +253,8 @@ fn inspect_for(common: &Common) -> Result<Machine> {
     inspect(&Kubelet::default(), Some(&subject))
 }
 
-/// A volume that a pod of this machine uses is not mounted a second time: the pod would lose what is changed there.
+/// Fails if the volume is already mounted at another path on this machine. A pod may be using it there, and would lose the changes made
+/// through a second mount.
 fn refuse_if_mounted_elsewhere(machine: &Machine, volume: &str, path: &Path) -> Result<()> {
     for found in machine.find(&Subject::Handle(volume.to_owned())) {
         let mut places = found.node.iter().flat_map(|volume| &volume.places);
@@ -267,7 +268,8 @@ fn refuse_if_mounted_elsewhere(machine: &Machine, volume: &str, path: &Path) -> 
     Ok(())
 }
 
-/// One writer (rule 4): a node that may connect may be writing, and this host would not notice.
+/// Fails if any node may connect to the volume. That node could be writing without this host noticing, and there must be only one writer
+/// (rule 4).
 pub(super) fn refuse_if_nodes_allowed(machine: &Machine, volume: &str) -> Result<()> {
     for found in machine.find(&Subject::Handle(volume.to_owned())) {
         let mut exports = found.export.iter().flat_map(|volume| &volume.exports);
@@ -281,8 +283,8 @@ pub(super) fn refuse_if_nodes_allowed(machine: &Machine, volume: &str) -> Result
     Ok(())
 }
 
-/// Whether the volume is mounted read-only on `path`, as `zvolt attach --read-only` does. A publish that expected to write
-/// would mount it anew for writing (rule 5).
+/// Whether the volume is mounted read-only on `path`, as after `zvolt attach --read-only`. `publish` must then request read-only staging
+/// too. Otherwise the node's code would mount the volume again for writing (rule 5).
 fn is_read_only_at(machine: &Machine, volume: &str, path: &Path) -> bool {
     let found = machine.find(&Subject::Handle(volume.to_owned()));
     let volumes = found.iter().filter_map(|found| found.node);

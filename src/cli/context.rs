@@ -1,5 +1,4 @@
-//! The publish context of a volume, which ControllerPublishVolume returns for a node: for commands that do by hand what
-//! the orchestrator does with it.
+//! Finds the publish context of a volume, which ControllerPublishVolume normally returns. Commands that make node calls by hand need it.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -39,7 +38,7 @@ pub(super) struct SecretSource {
 }
 
 impl SecretSource {
-    /// The secret that the volume asks for, if there is a folder.
+    /// Reads the secret that the volume requires; `None` if it requires none, or without `--node-secrets`.
     pub(super) fn secret_for(&self, target: &Published) -> Result<Option<NodeSecret>> {
         let (Some(folder), Some(name)) = (&self.node_secrets, target.secret_name()) else {
             return Ok(None);
@@ -52,7 +51,8 @@ impl SecretSource {
 }
 
 impl ContextSource {
-    /// Where the volume is, and what must be found there.
+    /// Returns the publish context from `--context`. Without that option, it is built from a zvol on this host, or else requested from the
+    /// running driver.
     pub(super) fn published(&self, volume: &str, node_id: &str) -> Result<Published> {
         match &self.context {
             Some(file) => {
@@ -68,7 +68,7 @@ impl ContextSource {
         }
     }
 
-    /// The same for commands that are for block volumes only.
+    /// Like `published`, but fails for a filesystem volume.
     pub(super) fn target(&self, volume: &str, node_id: &str) -> Result<Target> {
         match self.published(volume, node_id)? {
             Published::Device(target) => Ok(target),
@@ -80,7 +80,7 @@ impl ContextSource {
     }
 }
 
-/// How to mount a volume: read-only if it was published so, or if the command asks for it.
+/// How to mount a volume: read-only if it was published read-only, or if the command asks for it.
 pub(super) fn access(read_only: bool, published: ReadOnly) -> Access {
     match read_only || published.is_set() {
         true => Access::ReadOnly,
@@ -114,7 +114,7 @@ fn parse(text: &str) -> Result<Published> {
     Ok(Published::from_context(&context)?)
 }
 
-/// The publish context that direct attach has given this node.
+/// Asks the running driver for the publish context that it received through direct attach.
 fn context_from_driver(volume: &str) -> Option<HashMap<String, String>> {
     let channel = DriverSocket::default().channel(Path::new(KUBELET_DIR))?;
     let admission = channel
@@ -124,7 +124,7 @@ fn context_from_driver(volume: &str) -> Option<HashMap<String, String>> {
     Some(admission.publish_context).filter(|context| !context.is_empty())
 }
 
-/// Reads the target from the properties of the zvol, on the storage host itself.
+/// Builds the publish context from the properties of the zvol. Works only on the volume's storage host.
 fn target_from_zvol(volume: &str, node_id: &str) -> Result<Target> {
     let missing = || {
         anyhow!(

@@ -1,4 +1,5 @@
-//! The driver that runs on this machine, for what its kernel cannot tell: the waits of pods, and the channel of direct attach.
+//! Asks the driver that runs on this machine for what the kernel cannot report: how long pods waited for their volumes, and the state of
+//! the direct-attach channel.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::ops::Operation;
 
 /// The socket of a driver that systemd has started.
 const USUAL_SOCKET: &str = "/run/zvolt/csi.sock";
-/// The commands that ask also work without an answer.
+/// How long to wait for the driver. This is short, because the commands also work without its answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit in bytes for an answer. tonic's default is 4 MiB; a full journal is a few hundred KiB.
 pub(super) const MAX_ANSWER: usize = 64 << 20;
@@ -36,9 +37,9 @@ impl DriverSocket {
         if let Some(endpoint) = &self.endpoint {
             return Ok(endpoint.clone());
         }
-        let of_chart = kubelet_dir.join(format!("plugins/{DRIVER_NAME}/csi.sock"));
-        match !Path::new(USUAL_SOCKET).exists() && of_chart.exists() {
-            true => of_chart.to_string_lossy().parse(),
+        let chart_socket = kubelet_dir.join(format!("plugins/{DRIVER_NAME}/csi.sock"));
+        match !Path::new(USUAL_SOCKET).exists() && chart_socket.exists() {
+            true => chart_socket.to_string_lossy().parse(),
             false => USUAL_SOCKET.parse(),
         }
     }
@@ -51,7 +52,7 @@ impl DriverSocket {
         })
     }
 
-    /// The waits of pods that the driver keeps, oldest first.
+    /// The driver's records of how long pods waited for their volumes, oldest first.
     pub(super) fn pod_waits(&self, kubelet_dir: &Path) -> Vec<Operation> {
         let answer = self.ask(kubelet_dir, async |mut client| {
             let answer = client
@@ -68,12 +69,12 @@ impl DriverSocket {
     fn ask<T>(
         &self,
         kubelet_dir: &Path,
-        question: impl AsyncFnOnce(TraceClient<transport::Channel>) -> Option<T>,
+        call: impl AsyncFnOnce(TraceClient<transport::Channel>) -> Option<T>,
     ) -> Option<T> {
         let endpoint = self.endpoint(kubelet_dir).ok()?;
         let answer = async {
             let client = TraceClient::new(endpoint.connect(TIMEOUT).await.ok()?);
-            question(client.max_decoding_message_size(MAX_ANSWER)).await
+            call(client.max_decoding_message_size(MAX_ANSWER)).await
         };
         let in_time = async { tokio::time::timeout(TIMEOUT, answer).await.ok()? };
         current_thread_runtime().ok()?.block_on(in_time)

@@ -1,4 +1,4 @@
-//! `zvolt import`: makes a volume of a zvol or dataset that zvolt has not made.
+//! `zvolt import`: turns an existing zvol or dataset, which zvolt did not create, into a volume.
 
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     Ok(Exit::success_if(status.state == ImportState::Ready))
 }
 
-/// Writes the import, and waits for what the agent makes of it.
+/// Creates the VolumeImport object, and waits until the agent has accepted or refused it, or until the timeout.
 async fn import<S: Store>(store: &S, options: &Options) -> Result<VolumeImport> {
     let name = names::import_handle(&options.path).with_context(|| {
         format!(
@@ -138,7 +138,8 @@ async fn import<S: Store>(store: &S, options: &Options) -> Result<VolumeImport> 
     };
     let mut changes = store.imports().watch(Some(&name));
     let mut last = store.imports().get(&name).await?;
-    // What was given back can be imported again. So can what was refused, once the reason is gone.
+    // Replace an old VolumeImport if its volume has since been deleted, if it failed (the cause may be fixed by now), or if it is still
+    // pending with other options.
     let is_volume = store.volumes().get(&name).await?.is_some();
     if let Some(old) = last.take_if(|last| match last.status.state {
         ImportState::Ready => !is_volume,

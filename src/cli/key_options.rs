@@ -103,7 +103,7 @@ impl KeyOptions {
     }
 }
 
-/// Parses the URL of a server. Keys go over this connection, so it must have TLS, unless it stays on this host.
+/// Parses the URL of a server. Keys go over this connection, so it must use TLS, unless the server is on this host.
 fn parse_server(text: &str) -> Result<String, &'static str> {
     const EXPECTED: &str = "expected https://HOST:PORT";
     let uri: Uri = text.parse().map_err(|_| EXPECTED)?;

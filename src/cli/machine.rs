@@ -41,16 +41,16 @@ impl NodeIdentity {
     }
 }
 
-/// What a machine has of volumes, as a node and as a storage host.
+/// The volumes on this machine, in its roles as a node and as a storage host.
 #[derive(Debug, Default)]
 pub(super) struct Machine {
     /// The volumes that are attached or mounted here.
     pub(super) node: Survey,
-    /// The volumes of the pools of this host; empty when it is no storage host.
+    /// The volumes of the pools of this host; empty when it is not a storage host.
     pub(super) exports: Vec<inventory::Volume>,
 }
 
-/// What this machine has of one volume.
+/// One volume on this machine: how it is attached here (`node`), and how it is exported from here (`export`).
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct FoundVolume<'a> {
     pub(super) handle: Option<&'a str>,
@@ -58,8 +58,7 @@ pub(super) struct FoundVolume<'a> {
     pub(super) export: Option<&'a inventory::Volume>,
 }
 
-/// Reads the volumes of this machine. A handle in `subject` helps to find a pooled volume: its device has only a digest
-/// of the handle.
+/// Reads the volumes of this machine. A handle in `subject` helps to find a pooled volume: its device carries only a digest of the handle.
 pub(super) fn inspect(kubelet: &Kubelet, subject: Option<&Subject>) -> Result<Machine> {
     let roots = node::Roots::default();
     let mut known: Vec<String> = match subject {

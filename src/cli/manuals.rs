@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_in_packages_are_those_of_their_commands() {
+    fn each_packaged_env_file_lists_only_variables_of_its_command() {
         for mode in ["standalone", "agent", "node"] {
             let file = format!(
                 "{}/deploy/packages/settings/{mode}.env",

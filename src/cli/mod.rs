@@ -265,7 +265,7 @@ pub fn command() -> clap::Command {
 
 /// Parses the command line and runs its command.
 pub fn run() -> ExitCode {
-    // The agent starts this process for work on keys. Whoever types it gets an answer that says so.
+    // The agent runs this binary as its key helper. A user who runs the helper by hand gets a message that explains this.
     if std::env::args_os()
         .nth(1)
         .is_some_and(|word| word == KEY_HELPER)
@@ -275,7 +275,7 @@ pub fn run() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // It fails only when the output is closed, and then nobody would read about it.
+            // Printing fails only when the output is closed, and then there is nowhere to report the failure.
             let _ = error.print();
             return exit(if error.use_stderr() {
                 Exit::Usage

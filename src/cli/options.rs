@@ -1,4 +1,4 @@
-//! The options of the commands that serve: standalone, controller, agent and node; and parsers for option values.
+//! The options of the server commands (standalone, controller, agent and node), and parsers for option values.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -136,14 +136,14 @@ pub(super) struct Cluster {
 pub(super) enum CsiEndpoint {
     /// The command line names this socket.
     Explicit(Endpoint),
-    /// The command line names none: the socket in `CSI_ENDPOINT`, which the CSI specification lets the orchestrator
-    /// set, or this one when that is not set.
+    /// The command line names no socket. Use `CSI_ENDPOINT`, which the CSI specification lets the orchestrator set. If that is not set, use
+    /// this socket.
     Default(Endpoint),
 }
 
 impl CsiEndpoint {
-    /// The socket to serve on. A `CSI_ENDPOINT` that is no Unix socket is an error: the orchestrator would not find the
-    /// driver at any other place.
+    /// The socket to serve on. A `CSI_ENDPOINT` that is not a Unix socket is an error. We do not fall back to the default, because the
+    /// orchestrator would not look there.
     pub(super) fn resolve(&self) -> anyhow::Result<Endpoint> {
         self.resolve_with(std::env::var_os("CSI_ENDPOINT"))
     }
@@ -498,7 +498,7 @@ pub(super) fn parse_portal(text: &str) -> Result<SocketAddr, &'static str> {
     Ok(portal)
 }
 
-/// Parses `POOL=ADDRESS/PREFIX`, perhaps with `@INTERFACE`.
+/// Parses `POOL=ADDRESS/PREFIX`, optionally followed by `@INTERFACE`.
 fn parse_pool_address(text: &str) -> Result<(String, OwnAddress), &'static str> {
     let (pool, address) = text
         .split_once('=')

@@ -1,4 +1,5 @@
-//! `zvolt orphans`: finds what volumes have left behind on this machine though nothing uses it, and removes it.
+//! `zvolt orphans`: finds unused mounts, directories, connections and exports that volumes have left behind on this machine. With `--fix`,
+//! it removes them.
 
 use std::io::{BufRead, Write};
 use std::time::{Duration, Instant};
@@ -72,7 +73,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         if options.fix && (options.yes || is_confirmed()?) {
             match (leftover.remove)() {
                 Ok(()) => removed += 1,
-                // One that is in use must not keep the others.
+                // Report the error and continue: a leftover that is in use must not block the removal of the others.
                 Err(error) => eprintln!("zvolt: {error:#}"),
             }
         }
@@ -123,8 +124,8 @@ fn export_leftover<'a>(volume: &'a inventory::Volume, kubelet: &'a Kubelet) -> L
     }
 }
 
-/// Fails unless a leftover is still as it was found. The answer to the question may come long after, when the volume is in use again
-/// (rule 15).
+/// Fails if a leftover has changed since it was found. The user may answer the prompt much later, when the volume is in use again (rule
+/// 15).
 fn check_unchanged<T: PartialEq>(volume: &str, found: &T, now: &[T]) -> Result<()> {
     if !now.contains(found) {
         bail!(

@@ -15,8 +15,8 @@ pub(super) enum Output {
     Json,
 }
 
-/// Writes to standard output, with colours only on a terminal. It is no error when the reader has closed the pipe, as
-/// in `zvolt trace | head`.
+/// Writes to standard output, with colours only on a terminal. It is not an error when the reader has closed the pipe, as in
+/// `zvolt trace | head`.
 pub(super) fn print(text: &str) -> Result<()> {
     try_print(text).map(drop)
 }
@@ -78,7 +78,7 @@ pub(super) fn align_columns(rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Escapes a text that has control characters: a terminal would act on them.
+/// Escapes control characters, so that a terminal does not interpret them.
 fn escape_control(text: &str) -> String {
     match text.contains(char::is_control) {
         true => text.escape_debug().to_string(),
@@ -89,8 +89,8 @@ fn escape_control(text: &str) -> String {
 /// Columns of wrapped text.
 const WIDTH: usize = 80;
 
-/// Wraps `text` behind `head`, and indents further lines by the width of `head`. Words are never broken: they may be
-/// parts of commands or paths.
+/// Wraps `text`, starting the first line with `head`, and indents the other lines by the width of `head`. Words are never broken: they may
+/// be parts of commands or paths.
 pub(super) fn wrap(head: &str, text: &str) -> String {
     let words: Vec<_> = text.split_whitespace().map(escape_control).collect();
     let indent = " ".repeat(head.chars().count());

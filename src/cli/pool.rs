@@ -114,7 +114,7 @@ async fn move_pool(store: &impl Store, wanted: &Move) -> Result<()> {
         &store.storage_nodes().list().await?.objects,
         &wanted.to,
     )?;
-    // An agent that has given up a move tries again when the spec has changed.
+    // To retry a move, first reset the owner to the current host. An agent that has given up tries again only when the spec changes.
     let host = pool.status.node.clone();
     if pool.spec.owner_node == wanted.to && !host.is_empty() {
         pool = set_owner(store, pool, &host).await?;
@@ -155,9 +155,10 @@ async fn set_owner(store: &impl Store, mut pool: Pool, node: &str) -> Result<Poo
     Ok(pool)
 }
 
-/// Fails if the agent of this host has stopped renewing its Lease. Its last report would still say that it can take the pool.
+/// Fails if the agent of this host has stopped renewing its Lease. Its StorageNode is no evidence, because that still says that the host
+/// can take the pool.
 async fn check_agent_runs(store: &KubeStore, node: &str) -> Result<()> {
-    // An older agent has no Lease, and a user may have no right to read them.
+    // Skip the check if the Lease cannot be read: an older agent has none, and the user may lack the permission.
     let renewal = async || store.renewals().await.ok()?.remove(node);
     let Some(first) = renewal().await else {
         return Ok(());
@@ -165,7 +166,7 @@ async fn check_agent_runs(store: &KubeStore, node: &str) -> Result<()> {
     if first >= time::micros(SystemTime::now() - LEASE_DURATION) {
         return Ok(());
     }
-    // The clock of that host may be behind.
+    // The Lease looks expired, but that host's clock may be behind. Wait and see whether the Lease is renewed.
     sleep_until(Instant::now() + RENEWAL_PERIOD * 3 / 2).await;
     if renewal().await.as_ref() == Some(&first) {
         bail!(
@@ -177,8 +178,8 @@ async fn check_agent_runs(store: &KubeStore, node: &str) -> Result<()> {
 
 /// The pool with this name or GUID.
 fn find(pools: Vec<Pool>, wanted: &str) -> Result<Pool> {
-    let is_it = |pool: &Pool| pool.status.name == wanted || pool.spec.pool_guid == wanted;
-    let mut found: Vec<Pool> = pools.into_iter().filter(is_it).collect();
+    let is_wanted = |pool: &Pool| pool.status.name == wanted || pool.spec.pool_guid == wanted;
+    let mut found: Vec<Pool> = pools.into_iter().filter(is_wanted).collect();
     match found.len() {
         0 => bail!("no pool {wanted} has volumes: see zvolt pool list"),
         1 => Ok(found.remove(0)),
@@ -214,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_is_not_sent_where_nobody_can_serve_it() {
+    fn a_pool_is_not_moved_to_a_host_that_cannot_serve_it() {
         let mut pool = Pool::new("7", "a");
         (pool.status.name, pool.status.node) = ("tank".into(), "a".into());
         let mut host = StorageNode::new("b");

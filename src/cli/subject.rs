@@ -1,4 +1,4 @@
-//! The volume, claim, path or device that a command is asked about.
+//! Parses the argument that selects a volume for commands such as `zvolt explain`: a handle, a claim (PVC), a path or a device.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub(super) struct SubjectArgs {
 }
 
 impl SubjectArgs {
-    /// The subject; for a claim, its volume.
+    /// Returns the subject, with a claim resolved to the handle of its volume.
     pub(super) fn resolve(&self) -> Result<Subject> {
         let Subject::Claim(namespace, name) = &self.subject else {
             return Ok(self.subject.clone());
@@ -53,8 +53,8 @@ impl SubjectArgs {
 
     fn find_claim_in_cluster(&self, namespace: &str, name: &str) -> Result<String> {
         let exists = Path::new(KUBELET_KUBECONFIG).exists();
-        let of_kubelet = || exists.then(|| KUBELET_KUBECONFIG.into());
-        let kubeconfig = self.kubeconfig.clone().or_else(of_kubelet);
+        let kubelet_kubeconfig = || exists.then(|| KUBELET_KUBECONFIG.into());
+        let kubeconfig = self.kubeconfig.clone().or_else(kubelet_kubeconfig);
         let answer = async {
             let found = volume_of_claim(kubeconfig.as_deref(), namespace, name);
             tokio::time::timeout(TIMEOUT, found).await

@@ -67,7 +67,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     })
 }
 
-/// Prints `operations`, and then each that ends, until the reader closes the pipe.
+/// Prints `operations`, and then each new operation as it finishes, until the reader closes the pipe.
 async fn follow(
     options: &Options,
     mut process: Process,
@@ -87,7 +87,7 @@ async fn follow(
     }
 }
 
-/// Measures what it costs to record a step that does nothing, with its share of starting and finishing the operation.
+/// Measures the cost of recording an empty step, including its share of the cost of starting and finishing the operation.
 fn measure_overhead() -> Duration {
     const OPERATIONS: u32 = 10_000;
     const STEPS: u32 = 10;

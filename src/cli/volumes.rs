@@ -1,4 +1,4 @@
-//! `zvolt volumes`: lists the volumes on this machine, as its kernel has them.
+//! `zvolt volumes`: lists the volumes on this machine, as its kernel reports them.
 
 use anyhow::Result;
 use clap::Args;
@@ -75,8 +75,8 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// Fits 80 columns when handles have the form that Kubernetes gives them, no volume has a problem, and pods have short
-/// names.
+/// Formats the listing. It fits 80 columns if the handles are Kubernetes' usual `pvc-UUID`, no volume has a problem, and pod names are
+/// short.
 fn table(listing: &Listing<'_>) -> String {
     let mut tables = Vec::new();
     if !listing.volumes.is_empty() {

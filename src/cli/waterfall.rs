@@ -1,5 +1,5 @@
-//! Operations as text of at most 80 columns: a line for each operation, its steps below as a waterfall chart, and at
-//! the end the total time of each kind of step.
+//! Formats operations as text of at most 80 columns: a line for each operation, its steps below as a waterfall chart, and at the end the
+//! total time of each kind of step.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ const INDENT: usize = 2 + 9 + 1 + 9 + 2 + BAR + 2;
 pub(super) fn render(operations: &[Operation]) -> String {
     let mut out: String = operations.iter().map(render_operation).collect();
     let mut totals: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-    // The wait of a pod consists of the other operations.
+    // Leave pod waits out of the totals. They span the other operations, whose time would be counted twice.
     let own = operations
         .iter()
         .filter(|operation| operation.pod.is_none());
@@ -72,7 +72,8 @@ pub(super) fn render_operation(operation: &Operation) -> String {
     out
 }
 
-/// Says how long a pod has waited, from when, and whose the parts were, the longest first; `None` for other operations.
+/// Describes a pod's wait: how long it took, when it began, and how much of it each component accounts for, largest share first. `None` for
+/// other operations.
 pub(super) fn describe_wait(operation: &Operation) -> Option<String> {
     let pod = operation.pod.as_ref()?;
     let since = match operation.since.as_deref()? {
@@ -184,7 +185,7 @@ NodeStageVolume  pvc-1  120.00 ms  ok
     }
 
     #[test]
-    fn the_wait_of_a_pod_is_summed_by_owner_and_not_among_the_steps() {
+    fn a_pod_wait_is_summed_by_component_and_left_out_of_the_step_totals() {
         let wait = Operation {
             name: "pod.wait".into(),
             pod: Some("shop/db-0".into()),

@@ -1,4 +1,4 @@
-//! What ZFS says of the write cache of a zvol, for the commands that do not ask the store.
+//! Reads the write cache mode of a zvol from its ZFS properties, for the commands that do not use the store.
 
 use serde::Serialize;
 use zvolt_kernel::zfs::Zfs;
@@ -13,7 +13,7 @@ use crate::model::write_cache::CacheMode;
 pub(super) struct WriteCache {
     pub(super) dataset: String,
     pub(super) mode: CacheMode,
-    /// When the agent last found that the cache was lost while nodes had the volume, RFC 3339.
+    /// When the agent last found that the cache was lost while nodes were using the volume, in RFC 3339 format.
     #[serde(skip_serializing_if = "Option::is_none")]
     lost_at: Option<String>,
 }

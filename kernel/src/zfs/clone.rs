@@ -11,9 +11,8 @@ use super::props::{Creation, PropertyList};
 use super::{Error, Zfs, error, name};
 use crate::error::SysError;
 
-/// A clone of a snapshot. All of it is set in a single `lzc_clone`. The clone has the
-/// `volblocksize` of its origin, and also the size if no `volsize` is given, but none of the user
-/// properties or local settings.
+/// A clone to create. All properties are set in a single `lzc_clone`. The clone gets the `volblocksize` of its origin, and also the
+/// origin's size if no `volsize` is given. It gets none of the origin's user properties or local settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CloneSpec {
     /// Full dataset name.
@@ -31,11 +30,9 @@ impl Zfs {
     /// Creates a clone with all its properties in a single `lzc_clone`. [`Error::NotFound`] names
     /// the origin or the parent, whichever is missing; [`Error::Exists`] names the clone.
     ///
-    /// When the kernel cannot set a property, it destroys the new clone, but not if udev already
-    /// has the device open. So sizes and space are checked first, and a clone that is left over is
-    /// destroyed here. If that also fails, the error says so, and the clone has all properties
-    /// except those that failed. So `volsize` and `refreservation` of an existing clone must be
-    /// read back.
+    /// If the kernel cannot set a property, it destroys the new clone, unless udev already has the device open. So we check sizes and space
+    /// first, and destroy a leftover clone ourselves. If that also fails, the error says so, and the clone remains with all properties
+    /// except those that failed. A caller that finds an existing clone must therefore read back `volsize` and `refreservation`.
     pub fn create_clone(&self, spec: &CloneSpec) -> Result<(), Error> {
         let (dataset, origin) = (name::dataset(&spec.dataset)?, name::snapshot(&spec.origin)?);
         name::same_pool("lzc_clone", &spec.dataset, &spec.origin)?;
@@ -57,7 +54,7 @@ impl Zfs {
         let error = error::create_failed("lzc_clone", &spec.dataset, &names, code);
         Err(match code {
             libc::ENOENT => self.not_found_or(&spec.origin, error),
-            // If the clean-up gives no answer, the next call finds out whether a clone is left over.
+            // If the clean-up times out, return that error. The caller's retry will find any leftover clone.
             _ if error::may_leave_a_clone(code) => match self.destroy_leftover(spec)? {
                 Ok(()) => error,
                 Err(code) => error::with_leftover_clone(error, code),
@@ -67,7 +64,7 @@ impl Zfs {
     }
 
     /// Checks that the clone of a zvol is not smaller than its origin, because the kernel would cut off data, and that its size is a
-    /// multiple of the block size. Returns what the clone will be.
+    /// multiple of the block size. Returns whether the clone will be a zvol or a filesystem.
     fn check_size_of_clone(&self, spec: &CloneSpec) -> Result<Kind, Error> {
         let origin = self.snapshot_info(&spec.origin)?;
         let Some(volsize) = origin.volsize else {
@@ -78,8 +75,8 @@ impl Zfs {
                     .into()),
             };
         };
-        let Some(asked) =
-            property_of(spec, "volsize").filter(|asked| **asked != volsize.to_string())
+        let Some(requested) =
+            property_of(spec, "volsize").filter(|requested| **requested != volsize.to_string())
         else {
             return Ok(Kind::Volume);
         };
@@ -88,11 +85,11 @@ impl Zfs {
         let block = dataset
             .get("volblocksize")
             .and_then(|text| text.parse().ok());
-        check_sizes(spec, asked, (volsize, block.unwrap_or_default()))?;
+        check_sizes(spec, requested, (volsize, block.unwrap_or_default()))?;
         Ok(Kind::Volume)
     }
 
-    /// Checks that the parent has the space that the clone is to reserve.
+    /// Checks that the parent has enough free space for the clone's reservation.
     fn check_space(&self, spec: &CloneSpec) -> Result<(), Error> {
         let given = |name| property_of(spec, name).and_then(|text| text.parse().ok());
         let wanted: u64 = given("refreservation")
@@ -112,8 +109,8 @@ impl Zfs {
         }
     }
 
-    /// Destroys the clone that a failed `lzc_clone` has left behind. The caller has checked that it
-    /// did not exist before the call. The inner error is the code of the kernel.
+    /// Destroys the clone that a failed `lzc_clone` has left behind. The caller has checked that the clone did not exist before. The inner
+    /// error is the kernel's error code.
     fn destroy_leftover(&self, spec: &CloneSpec) -> Result<Result<(), c_int>, Error> {
         let found = if_found(self.properties(&spec.dataset))?.unwrap_or_default();
         if found.get("origin") != Some(&spec.origin) {
@@ -126,8 +123,8 @@ impl Zfs {
         }
     }
 
-    /// Promotes a clone (`lzc_promote`): its origin and all older snapshots of the same dataset
-    /// move to the clone, with their GUIDs, and that dataset becomes a clone of it.
+    /// Promotes a clone (`lzc_promote`): the origin snapshot and all older snapshots move to the clone, and keep their GUIDs. The dataset
+    /// that they came from becomes a clone of the promoted one.
     ///
     /// [`Error::Exists`] names a snapshot of the clone that has the same name as one that would
     /// move. `EINVAL` when the dataset is not a clone. [`Error::NoSpace`] when a quota of the clone
@@ -150,11 +147,11 @@ fn property_of<'a>(spec: &'a CloneSpec, property: &str) -> Option<&'a str> {
 
 fn check_sizes(
     spec: &CloneSpec,
-    asked: &str,
+    requested: &str,
     (volsize, volblocksize): (u64, u64),
 ) -> Result<(), Error> {
-    never_shrinks(&spec.dataset, Some(volsize), asked)?;
-    check_size(&spec.dataset, asked.parse().unwrap_or(0), volblocksize)
+    never_shrinks(&spec.dataset, Some(volsize), requested)?;
+    check_size(&spec.dataset, requested.parse().unwrap_or(0), volblocksize)
 }
 
 #[cfg(test)]

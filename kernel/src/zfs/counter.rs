@@ -17,26 +17,24 @@ pub struct Counter {
     pub dataset: String,
     /// Name of the user property, with a `:`.
     pub property: String,
-    /// The first number, for a property that was never set. A lower value in the property is an
-    /// error.
+    /// The number to start from if the property was never set. A lower value in the property is an error.
     pub first: u32,
 }
 
 const SET_PROP: &str = "zfs.sync.set_prop";
 
-/// One above the last number that can be assigned: `u32::MAX` itself never is.
+/// The exclusive upper bound: `u32::MAX` itself is never assigned.
 const LIMIT: u32 = u32::MAX;
 
 impl Zfs {
     /// Reserves `count` consecutive numbers that this counter has never returned before. None is
     /// above `u32::MAX - 1`.
     ///
-    /// The kernel reads, adds and writes in one transaction group, and the call returns when that
-    /// is on disk. So concurrent callers in any process get different numbers. A crash may skip
-    /// numbers, but never repeats one.
+    /// The kernel increments the counter in one transaction group, and the call returns when that group is on disk. So concurrent callers
+    /// in any process get different numbers. A crash may skip numbers, but never repeats one.
     ///
-    /// [`Error::BadProperty`] when the property is inherited, received or not a number, because the
-    /// numbers that are in use are then unknown. [`Error::NoSpace`] when fewer numbers are left.
+    /// [`Error::BadProperty`] when the property is inherited, received or not a number, because the numbers that are in use are then
+    /// unknown. [`Error::NoSpace`] when fewer than `count` numbers are left.
     pub fn reserve_numbers(&self, counter: &Counter, count: u32) -> Result<Range<u32>, Error> {
         match self.advance(counter, count) {
             Err(Error::NotFound { name }) if name == counter.dataset && name.contains('/') => {
@@ -51,8 +49,7 @@ impl Zfs {
         let dataset = name::dataset(&counter.dataset)?;
         let pool = name::dataset(name::pool(&counter.dataset))?;
         let (property, _) = name::user_property(&counter.dataset, &counter.property, "")?;
-        // The Lua interpreter does not accept unsigned numbers from a list, so numbers are passed
-        // as text.
+        // Pass the numbers as text, because ZFS's Lua interpreter does not accept unsigned numbers in an nvlist.
         let text = |number: u32| CString::new(number.to_string()).unwrap_or_default();
         let pairs = [
             (c"dataset", dataset),
@@ -81,8 +78,7 @@ impl Zfs {
         }
     }
 
-    /// Adds the property's value to the error. The program cannot return it, since it returns
-    /// numbers only.
+    /// Reads the property and adds its value to the error. The channel program cannot supply the value, because it returns only numbers.
     fn with_found_value(&self, mut error: Error) -> Error {
         if let Error::BadProperty {
             name,
@@ -101,8 +97,8 @@ impl Zfs {
     }
 }
 
-/// Returns the first of the new numbers, or a negative code that [`reserved_range`] explains. Reads
-/// back what it has set.
+/// The channel program that increments the counter and reads it back. Returns the first of the new numbers, or a negative code that
+/// [`reserved_range`] translates.
 const ADVANCE: &CStr = c"
     local arg = ...
     local dataset, property = arg['dataset'], arg['property']

@@ -14,7 +14,7 @@ use super::props::{self, Creation, PropertyList};
 use super::{Error, Zfs, error, name};
 use crate::error::SysError;
 
-/// A zvol to create. All of it is set in a single `lzc_create`.
+/// A zvol to create. All properties are set in a single `lzc_create`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZvolSpec {
     /// Full dataset name.
@@ -23,14 +23,14 @@ pub struct ZvolSpec {
     pub volsize: u64,
     /// `volblocksize` in bytes.
     pub volblocksize: u64,
-    /// Native properties by name and text value, such as `compression`=`zstd-3`, `volmode`=`dev`,
-    /// `snapdev`=`hidden` or `refreservation`=bytes. The tables of libzfs convert the values.
+    /// Native properties by name and text value, such as `compression`=`zstd-3`, `volmode`=`dev`, `snapdev`=`hidden` or
+    /// `refreservation`=bytes. The values are converted with libzfs's property tables.
     pub properties: Vec<(String, String)>,
     /// User properties (names with a `:`).
     pub user_properties: Vec<(String, String)>,
 }
 
-/// A filesystem to create. All of it is set in a single `lzc_create`.
+/// A filesystem to create. All properties are set in a single `lzc_create`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FilesystemSpec {
     /// Full dataset name.
@@ -41,10 +41,9 @@ pub struct FilesystemSpec {
     pub user_properties: Vec<(String, String)>,
 }
 
-/// The properties of a dataset: name to text value. Native numbers are plain decimal, in bytes.
-/// User properties are only those that are set on this dataset, not inherited or received ones.
-/// Native properties may be missing when they have their default value. `type` is `volume` or
-/// `filesystem`.
+/// The properties of a dataset: name to text value. Native numbers are plain decimal, in bytes. A user property is included only if it is
+/// set on this dataset, not if it is inherited or received. Native properties may be missing when they have their default value. `type` is
+/// `volume` or `filesystem`.
 pub type Properties = BTreeMap<String, String>;
 
 /// The dataset whose key must be loaded (`zfs load-key`) before the dataset with these properties
@@ -71,8 +70,7 @@ pub struct DatasetProperties {
 pub struct DatasetLookup {
     /// The pool.
     pub pool: PoolState,
-    /// `None` when the dataset does not exist, and also when the pool is [`SUSPENDED`], so that
-    /// nothing could be read.
+    /// `None` when the dataset does not exist, and also when it could not be read because the pool is [`SUSPENDED`].
     pub dataset: Option<DatasetProperties>,
 }
 
@@ -194,10 +192,9 @@ impl Zfs {
         })
     }
 
-    /// Renames a dataset within its pool (`lzc_rename`), together with its descendants and
-    /// snapshots. Nothing is mounted or shared again. Names of more than 255 bytes are refused,
-    /// also those that snapshots would get. [`Error::NotFound`] names the dataset or the new
-    /// parent, [`Error::Exists`] the new name.
+    /// Renames a dataset within its pool (`lzc_rename`), together with its descendants and snapshots. Nothing is mounted or shared again.
+    /// The rename is refused if any new name, including that of a snapshot, would exceed 255 bytes. [`Error::NotFound`] names the dataset
+    /// or the new parent, [`Error::Exists`] the new name.
     ///
     /// An open zvol can be renamed. Its device stays the same and reports the new name.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), Error> {
@@ -237,8 +234,8 @@ impl Zfs {
         }
     }
 
-    /// The error for a dataset or snapshot that the kernel did not find: [`Error::NotFound`] with
-    /// its name only when its pool is imported, and otherwise with the name of the pool.
+    /// Builds the error after the kernel did not find a dataset or snapshot. [`Error::NotFound`] names `subject` only if its pool is
+    /// imported, and otherwise names the pool. If `subject` exists by now, the error is `EAGAIN`.
     pub(super) fn not_found(&self, subject: &str) -> Error {
         let created = SysError::new("zfs_open", subject, Errno::EAGAIN)
             .with_detail("it was created during this call: try again");
@@ -254,10 +251,9 @@ impl Zfs {
         }
     }
 
-    /// The properties of a dataset. They include `guid`, `volsize`, `volblocksize`, `available`,
-    /// `used`, `logicalused`, `written`, `usedbysnapshots`, `refreservation` and, for a clone,
-    /// `origin`. `available` is what this dataset can still allocate within the quotas and
-    /// reservations of itself and its ancestors.
+    /// The properties of a dataset. They include `guid`, `volsize`, `volblocksize`, `available`, `used`, `logicalused`, `written`,
+    /// `usedbysnapshots`, `refreservation` and, for a clone, `origin`. `available` is what this dataset can still allocate given its own
+    /// quotas and reservations and those of its ancestors.
     pub fn properties(&self, dataset: &str) -> Result<Properties, Error> {
         self.read_dataset(dataset, props::read)
     }
@@ -273,7 +269,7 @@ impl Zfs {
         self.read_dataset(dataset, props::received)
     }
 
-    /// Opens a filesystem or volume, and returns what `read` finds in it.
+    /// Opens a filesystem or volume, and calls `read` on it.
     pub(super) fn read_dataset<T: Send + 'static>(
         &self,
         dataset: &str,
@@ -282,7 +278,7 @@ impl Zfs {
         self.with_dataset("zfs_open", name::dataset(dataset)?, |open| Ok(read(open)))
     }
 
-    /// Opens a dataset or snapshot on a thread of its pool, and runs `job` with it. Errors name `call`.
+    /// Opens a dataset or snapshot on one of its pool's worker threads, and runs `job` on it. `call` is the name to use in errors.
     pub(super) fn with_dataset<T: Send + 'static>(
         &self,
         call: &'static str,
@@ -303,9 +299,11 @@ impl Zfs {
         Ok(found.map(|(pool, dataset)| DatasetLookup { pool, dataset }))
     }
 
-    /// The pool of a dataset or snapshot, and what `read` finds in that. It only counts as missing
-    /// when the same pool was imported before and after the attempt to open it. Nothing is opened in
-    /// a suspended pool, because that would hang.
+    /// Opens a dataset or snapshot, and returns the state of its pool and the result of `read`. The outer `None` means that the pool is not
+    /// imported.
+    ///
+    /// The inner `None` means that the dataset is missing, or that the pool is suspended: then we open nothing, because the call would
+    /// hang. A dataset is reported as missing only if the same pool was imported both before and after we tried to open it.
     fn find_in_pool<T: Send + 'static>(
         &self,
         subject: &str,
@@ -382,7 +380,7 @@ impl Zfs {
         self.read_children(parent, |child| Ok(Some(child.name())))
     }
 
-    /// Like [`Self::children`], with what `read` finds in each of them.
+    /// Like [`Self::children`], but calls `read` on each child, and collects the results that are not `None`.
     pub(super) fn read_children<T: Send + 'static>(
         &self,
         parent: &str,
@@ -433,7 +431,7 @@ fn describe(open: &Dataset<'_>) -> DatasetProperties {
 const BLOCK_MIN: u64 = 512;
 const BLOCK_MAX: u64 = 16 << 20;
 
-/// Checks the sizes of a zvol. For wrong ones the kernel only returns `EINVAL` or `EDOM`.
+/// Checks the sizes of a zvol. This gives a better error than the kernel, which returns only `EINVAL` or `EDOM`.
 pub(super) fn check_size(name: &str, volsize: u64, volblocksize: u64) -> Result<(), Error> {
     let bad = |property, n: u64, why| Err(Error::bad_property(name, property, &n.to_string(), why));
     if !volblocksize.is_power_of_two() || !(BLOCK_MIN..=BLOCK_MAX).contains(&volblocksize) {
@@ -449,11 +447,11 @@ pub(super) fn check_size(name: &str, volsize: u64, volblocksize: u64) -> Result<
 
 /// Refuses a `volsize` below `current`, which is the size in bytes of the volume or of the origin
 /// of a clone.
-pub(super) fn never_shrinks(dataset: &str, current: Option<u64>, asked: &str) -> Result<(), Error> {
-    let bad = |why: &str| Error::bad_property(dataset, "volsize", asked, why);
+pub(super) fn never_shrinks(dataset: &str, current: Option<u64>, requested: &str) -> Result<(), Error> {
+    let bad = |why: &str| Error::bad_property(dataset, "volsize", requested, why);
     let current = current.ok_or_else(|| bad("the dataset has no volsize"))?;
-    match asked.parse::<u64>() {
-        Ok(asked) if asked >= current => Ok(()),
+    match requested.parse::<u64>() {
+        Ok(requested) if requested >= current => Ok(()),
         Ok(_) => Err(bad(&format!(
             "the volume has {current} bytes, and shrinking would cut off data"
         ))),
@@ -489,8 +487,8 @@ mod tests {
         let current = Some(1 << 30);
         assert!(never_shrinks("t/x", current, "1073741824").is_ok());
         assert!(never_shrinks("t/x", current, "2147483648").is_ok());
-        for asked in ["1073741823", "0", "1G", ""] {
-            assert!(never_shrinks("t/x", current, asked).is_err(), "{asked}");
+        for requested in ["1073741823", "0", "1G", ""] {
+            assert!(never_shrinks("t/x", current, requested).is_err(), "{requested}");
         }
         assert!(never_shrinks("t/x", None, "1").is_err());
     }

@@ -1,4 +1,4 @@
-//! Pool events of the kernel, the same that zed and `zpool events` read.
+//! Listens for the kernel's pool events, the same ones that zed and `zpool events` read.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -14,7 +14,7 @@ use crate::error::SysError;
 /// How many waits in a row may fail. A wait also fails when the process is stopped and continued.
 const MAX_FAILURES: usize = 8;
 
-/// The subject of an event.
+/// The kind of change that an event reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PoolEvent {
     /// A pool was imported or exported, or the pool or one of its devices has changed its state or
@@ -25,9 +25,8 @@ pub enum PoolEvent {
 }
 
 impl PoolEvent {
-    /// The kind of event for a class (zpool-events(8), `sys/sysevent/eventdefs.h`,
-    /// `sys/fm/fs/zfs.h`). `None` for events that report no such change: every single error of a
-    /// disk causes one.
+    /// The kind of event for a class (zpool-events(8), `sys/sysevent/eventdefs.h`, `sys/fm/fs/zfs.h`). `None` for all other events, such as
+    /// the one that is sent for every single disk error.
     fn of(class: &str) -> Option<Self> {
         if let Some(what) = class.strip_prefix("sysevent.fs.zfs.") {
             return match what {
@@ -45,9 +44,8 @@ impl PoolEvent {
 }
 
 impl Zfs {
-    /// Calls `on_event` for every later event, on a thread of its own, until it returns `false`.
-    /// Between events the thread blocks in the kernel, even while the process ends. After an error,
-    /// which is also passed to `on_event`, there are no more calls.
+    /// Starts a thread that calls `on_event` for every new event, until `on_event` returns `false`. Between events the thread blocks in the
+    /// kernel, even while the process is exiting. An error is also passed to `on_event`, and stops the thread.
     pub fn on_pool_event(
         &self,
         on_event: impl FnMut(Result<PoolEvent, Error>) -> bool + Send + 'static,
@@ -71,8 +69,7 @@ impl Zfs {
     }
 }
 
-/// A libzfs handle, and an open `/dev/zfs`, for which the kernel keeps the position in the event
-/// queue.
+/// A libzfs handle and an open `/dev/zfs`. The kernel tracks our position in the event queue per open file.
 struct Listener {
     handle: Handle,
     device: File,
@@ -86,7 +83,7 @@ impl Listener {
             .write(true)
             .open(DEVICE)
             .map_err(|e| SysError::io("open", DEVICE.as_ref(), &e))?;
-        // A signal that is delivered to this thread would interrupt a wait.
+        // Block all signals on this thread, because they would interrupt the wait for an event.
         SigSet::all()
             .thread_block()
             .map_err(|errno| SysError::new("pthread_sigmask", "zpool-events", errno))?;

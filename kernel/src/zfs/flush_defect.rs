@@ -1,5 +1,5 @@
-//! Releases of OpenZFS whose zvols answer a flush of the NVMe target without doing it (openzfs/zfs issues 17131 and 17761).
-//! A zvol with `sync=always` needs no flush, and is safe there.
+//! Detects OpenZFS releases whose zvols acknowledge a flush from the NVMe target without performing it (openzfs/zfs issues 17131 and
+//! 17761). A zvol with `sync=always` needs no flushes, so it is safe even on those releases.
 
 use std::fmt;
 use std::path::Path;
@@ -11,9 +11,9 @@ use crate::{attr, module};
 pub struct FlushDefect {
     /// The version of the module.
     pub version: String,
-    /// The first release of its series that has no such defect.
+    /// The release in the same series that fixes the defect.
     pub mended_in: &'static str,
-    /// Whether it has the defect only because `zvol_use_blk_mq` is on.
+    /// Whether the module has the defect only because `zvol_use_blk_mq` is on.
     pub is_of_blk_mq: bool,
 }
 
@@ -26,18 +26,18 @@ impl FlushDefect {
             .flatten();
         let uses_blk_mq = blk_mq.is_some_and(|value| value != "0");
         let numbers = super::release_numbers(&version)?;
-        let is_always = matches!(numbers, [2, 2, 7] | [2, 3, 0 | 1]);
+        let is_always_affected = matches!(numbers, [2, 2, 7] | [2, 3, 0 | 1]);
         let mended_in = match numbers {
             [2, 2, ..9] if uses_blk_mq => "2.2.9",
             [2, 3, ..5] if uses_blk_mq => "2.3.5",
-            [2, 2, _] if is_always => "2.2.8",
-            _ if is_always => "2.3.2",
+            [2, 2, _] if is_always_affected => "2.2.8",
+            _ if is_always_affected => "2.3.2",
             _ => return None,
         };
         Some(Self {
             version,
             mended_in,
-            is_of_blk_mq: !is_always,
+            is_of_blk_mq: !is_always_affected,
         })
     }
 }

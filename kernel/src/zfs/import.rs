@@ -1,10 +1,9 @@
-//! Pools that are on the disks of this machine, and which machine has them: labels, import and
-//! export.
+//! Imports and exports pools, and reads disk labels to find out which machine last imported a pool.
 //!
-//! Two machines that see the same disks must never have a pool imported at the same time. With the
-//! pool property `multihost=on`, the kernel checks for some 30 seconds whether another machine writes
-//! to a pool that was last there (`spa_activity_check`). Nothing here skips that check, and a pool that
-//! another machine may have is imported only after it.
+//! Two machines that see the same disks must never have a pool imported at the same time. If a pool has `multihost=on` and was last
+//! imported on another machine, the kernel watches it for about 30 seconds to see whether that machine still writes to it
+//! (`spa_activity_check`). We never skip that check. A pool that another machine may still be using is imported only after the check has
+//! passed.
 
 use std::ffi::{CStr, CString};
 #[cfg(debug_assertions)]
@@ -32,20 +31,20 @@ pub struct Label {
     pub pool: String,
     /// The pool's GUID.
     pub guid: u64,
-    /// The machine that had the pool last; `None` when it was exported.
+    /// The machine that last imported the pool; `None` when the pool was exported.
     pub host: Option<String>,
-    /// Whether that is this machine, by its name and its host ID.
+    /// Whether `host` is this machine: both the name and the host ID match.
     pub is_own: bool,
 }
 
-/// Which machine had a pool last, by its host ID.
+/// Which machine last imported a pool, according to the host ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LastHost {
     /// This one.
     This,
     /// Another one.
     Other {
-        /// The disks that it may still write to, and that this machine cannot open. None if it has exported the pool.
+        /// The disks that the other machine may still write to, and that this machine cannot open. Empty if the pool was exported.
         unseen: Vec<String>,
     },
 }
@@ -55,31 +54,30 @@ const EXPORTED: u64 = 1;
 /// `POOL_STATE_DESTROYED`.
 const DESTROYED: u64 = 2;
 
-/// `mmp_state_t`: another machine has the pool.
+/// The first of three results of the activity check (`mmp_state_t`): another machine is using the pool.
 const ACTIVE: u64 = 0;
-/// The check has found that no other machine has it.
+/// No other machine is using the pool.
 const INACTIVE: u64 = 1;
-/// The check needs a host ID of this machine.
+/// The check could not run, because this machine has no host ID.
 const NO_HOST_ID: u64 = 2;
 
 impl Zfs {
-    /// The label on a disk or a partition; `None` if it cannot be read, or is that of a destroyed pool.
+    /// The label on a disk or a partition; `None` if it cannot be read, or belongs to a destroyed pool.
     pub fn label(&self, device: PathBuf) -> Option<Label> {
-        // The page cache would not have what another machine has written.
+        // Use `O_DIRECT`, because the page cache would not reflect what another machine has written.
         let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
         let file = rustix::fs::open(&device, flags, Mode::empty()).ok()?;
         let label = self.libraries.read_label(file.as_raw_fd())?;
         parse_label(device, label.as_ref(), &OwnHost::read())
     }
 
-    /// Imports the pool with this GUID from these folders or devices, without mounting anything, and
-    /// without noting it for the next boot (`cachefile=none`). Nothing happens when it is imported
-    /// already.
+    /// Imports the pool with this GUID from these directories or devices. Mounts nothing, and does not record the pool for import at the
+    /// next boot (`cachefile=none`). Does nothing if the pool is already imported.
     ///
-    /// [`Error::InUse`] when another machine has the pool, or may have it. No import begins after the deadline.
+    /// [`Error::InUse`] when another machine is using the pool, or may be. No import begins after the deadline.
     ///
-    /// `fence` runs after ZFS has found that no other machine writes to the pool, and before this one does. If it returns a reason, the
-    /// pool counts as in use. The kernel checks again if the pool has changed in between.
+    /// `fence` runs after ZFS has found that no other machine writes to the pool, and before this machine starts writing. If `fence` fails,
+    /// its message is returned as an `InUse` error. The kernel checks again if the pool has changed in between.
     pub fn import(
         &self,
         pool: &str,
@@ -109,7 +107,7 @@ impl Zfs {
             let vdevs =
                 root.map_or_else(Vec::new, |root| describe(root, handle.libraries()).children);
             let last = check_last_host(&own, configuration, &vdevs, &OwnHost::read())?;
-            // The caller may have stopped waiting, and left the pool to another machine.
+            // Do not continue after the deadline: the caller may have stopped waiting, and left the pool to another machine.
             let check_deadline = || match Instant::now() < deadline {
                 true => Ok(()),
                 false => Err(SysError::new("zpool_search_import", &own, Errno::ETIMEDOUT)),
@@ -130,9 +128,8 @@ impl Zfs {
         pending.wait(deadline)
     }
 
-    /// Exports a pool, after unmounting its filesystems. [`Error::Busy`] when one of them is in use. The
-    /// kernel waits until every zvol is closed, and the pool cannot be used meanwhile: make sure first
-    /// that nobody has one open for long.
+    /// Exports a pool, after unmounting its filesystems. [`Error::Busy`] when one of them is in use. The kernel waits until every zvol is
+    /// closed, and the pool cannot be used meanwhile: make sure first that nothing keeps a zvol open for long.
     pub fn export(&self, pool: &str) -> Result<(), Error> {
         let name = name::dataset(pool)?;
         let own = pool.to_owned();
@@ -164,7 +161,8 @@ fn parse_label(device: PathBuf, label: NvRef<'_>, own: &OwnHost) -> Option<Label
 
 #[cfg(debug_assertions)]
 impl Label {
-    /// Reads the label of a device, and what an import would look at ([`crate::fuzz`]); `None` when there is none.
+    /// An entry point for [`crate::fuzz`]. Reads the label of a device, and parses the fields that an import would use; `None` when there
+    /// is no label.
     ///
     /// # Panics
     ///
@@ -185,7 +183,7 @@ impl Label {
     }
 }
 
-/// What ZFS writes into pools of this machine.
+/// This machine's host ID and name, which ZFS records in the pools that it imports.
 struct OwnHost {
     id: Option<u64>,
     name: String,
@@ -201,8 +199,8 @@ impl OwnHost {
     }
 }
 
-/// Refuses a pool that another machine has, or may have: one that it has not exported, and that has
-/// passed no activity check.
+/// Refuses a pool that another machine is using, or may be. That includes a pool that the other machine has not exported, unless the
+/// activity check has found it inactive.
 fn check_last_host(
     pool: &str,
     configuration: NvRef<'_>,
@@ -223,7 +221,7 @@ fn check_last_host(
     let is_exported = configuration.number("state") == Some(EXPORTED);
     let host_id = configuration.number("hostid");
     let has_own_id = host_id.is_some() && host_id == own.id;
-    // The kernel checks nothing when the IDs are the same: it takes the other machine for this one.
+    // Refuse a pool of another machine that has our host ID. The kernel would mistake that machine for this one, and skip the check.
     if has_own_id && !is_exported && text(configuration, "hostname") != own.name {
         return Err(in_use(
             "it has the same host ID as this machine, so ZFS cannot tell them apart: give each an ID of its own (zgenhostid -f)",
@@ -256,8 +254,7 @@ fn unavailable(vdevs: &[Vdev]) -> Vec<String> {
     vdevs.iter().flat_map(of).collect()
 }
 
-/// The host ID of this machine, as the kernel reads it (`zone_get_hostid`): the parameter of its
-/// module, or else `/etc/hostid`.
+/// The host ID of this machine, as the kernel reads it (`zone_get_hostid`): the `spl_hostid` module parameter, or else `/etc/hostid`.
 pub fn host_id() -> Option<u64> {
     own_host_id(Path::new("/"))
 }
@@ -282,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_id_is_that_of_the_module_or_of_the_file() {
+    fn the_host_id_comes_from_the_module_parameter_or_else_from_etc_hostid() {
         let root = tempfile::tempdir().unwrap();
         let write = |file: &str, bytes: &[u8]| {
             let path = root.path().join(file);

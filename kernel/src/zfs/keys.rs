@@ -1,6 +1,6 @@
-//! Keys of encrypted datasets (zfs-load-key(8)). ZFS encrypts the data of an encryption root, its
-//! clones and its children with a master key, and that with a wrapping key, which has to be loaded
-//! before any of them can be read. ZFS forgets it when the pool is exported.
+//! Keys of encrypted datasets (zfs-load-key(8)). ZFS encrypts the data of an encryption root, its clones and its children with a master
+//! key. The master key is encrypted with a wrapping key, which must be loaded before any of these datasets can be read. ZFS unloads the
+//! wrapping key when the pool is exported.
 
 use std::ffi::{CStr, CString};
 use std::fmt;
@@ -26,7 +26,7 @@ impl WrappingKey {
     /// `WRAPPING_KEY_LEN` (`sys/zio_crypt.h`).
     pub const LENGTH: u32 = 32;
 
-    /// A key of these bytes; `None` when they are too few or too many.
+    /// Copies a key from these bytes; `None` when the length is wrong.
     pub fn new(bytes: &[u8]) -> Option<Self> {
         let mut key = Self(Zeroizing::default());
         if bytes.len() != key.0.len() {
@@ -57,17 +57,17 @@ impl fmt::Debug for WrappingKey {
 pub struct Encryption {
     /// The wrapping key.
     pub key: WrappingKey,
-    /// `keylocation`: `prompt`, or the URL of a file or a web page. ZFS itself never looks there. It
-    /// keeps the text with the encryption root, also when a promotion makes a clone the root.
+    /// `keylocation`: `prompt`, or the URL of a file or a web page. We pass the key directly, so ZFS never reads from that location. It
+    /// stores the text with the encryption root, and moves it when a promotion makes a clone the root.
     pub location: String,
 }
 
-/// A dataset that names a key.
+/// A dataset that refers to a key, in its `keylocation` or in a user property.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyMention {
     /// Full dataset name.
     pub dataset: String,
-    /// `keylocation`, which is `none` for a dataset that is no encryption root.
+    /// `keylocation`, which is `none` for a dataset that is not an encryption root.
     pub location: String,
     /// The value of the user property, also when it is inherited or received.
     pub value: Option<String>,
@@ -76,8 +76,7 @@ pub struct KeyMention {
 }
 
 impl Zfs {
-    /// Loads the wrapping key of an encryption root (`lzc_load_key`). Does nothing when one is
-    /// loaded.
+    /// Loads the wrapping key of an encryption root (`lzc_load_key`). Does nothing if a key is already loaded.
     pub fn load_key(&self, root: &str, key: WrappingKey) -> Result<(), Error> {
         match self.offer_key(root, key, KeyUse::Load)? {
             true => Ok(()),
@@ -85,7 +84,7 @@ impl Zfs {
         }
     }
 
-    /// Whether this is the wrapping key of an encryption root, be that loaded or not.
+    /// Whether `key` is the correct wrapping key of an encryption root. Works whether or not a key is loaded.
     pub fn has_key(&self, root: &str, key: WrappingKey) -> Result<bool, Error> {
         self.offer_key(root, key, KeyUse::Try)
     }
@@ -117,9 +116,9 @@ impl Zfs {
 
     /// All datasets of a pool that have `text` in their `keylocation` or in this user property.
     ///
-    /// The answer is whole and of one moment, or an error. libzfs cannot give that: its walk ends
-    /// without an error when a dataset is renamed or the pool is exported. While a channel program
-    /// runs, no dataset is made, renamed, promoted or destroyed.
+    /// The result is either complete and consistent, or an error. libzfs cannot guarantee that: its iteration stops early, without an
+    /// error, when a dataset is renamed or the pool is exported. So we use a channel program, during which no dataset can be created,
+    /// renamed, promoted or destroyed.
     pub fn key_mentions(
         &self,
         pool: &str,
@@ -145,9 +144,10 @@ impl Zfs {
     }
 }
 
-/// Returns `location`, `value` and `source` for the name of each dataset that mentions the text.
+/// A channel program that maps the name of each dataset that mentions the text to its `location`, `value` and `source`.
 ///
-/// A dataset has no `keylocation` if its object set cannot be read. Listing its children would make ZFS panic (`zcp_iter.c`).
+/// A dataset has no `keylocation` if its object set cannot be read. The program then fails, because listing that dataset's children would
+/// make ZFS panic (`zcp_iter.c`).
 const MENTIONS: &CStr = c"
     local arg = ...
     local found, open = {}, {arg['pool']}

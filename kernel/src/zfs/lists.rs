@@ -1,4 +1,4 @@
-//! Lists in user properties, with the newest entries first.
+//! Stores space-separated lists in user properties, newest entry first.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
@@ -8,9 +8,9 @@ use super::{Error, Zfs, name};
 use crate::error::{Errno, SysError};
 
 impl Zfs {
-    /// Puts text and a space before the value that a user property has on each of these datasets of `pool`, and keeps the first
-    /// `limit` bytes. A value that has the text already stays as it is, and one that is inherited or received counts as empty. A
-    /// dataset that does not exist is skipped.
+    /// Prepends text and a space to a user property, and truncates the value to `limit` bytes. `additions` maps datasets of `pool` to their
+    /// text. The text is not added if the value already contains it. An inherited or received value is treated as empty. A dataset that
+    /// does not exist is skipped.
     ///
     /// All datasets change in one transaction group, and the call returns when that is on disk. After an error, some may have changed.
     pub fn prepend_to_lists(
@@ -46,7 +46,8 @@ impl Zfs {
 
 const CALL: &str = "zfs.sync.set_prop";
 
-/// Each argument whose name does not begin with `@` is a dataset. Returns the last errno, or 0.
+/// The channel program. Each argument whose name does not begin with `@` maps a dataset to the text to prepend. Returns the last errno, or
+/// 0.
 const PREPEND: &CStr = c"
     local arg = ...
     local property, limit = arg['@property'], tonumber(arg['@limit'])

@@ -1,29 +1,26 @@
 //! ZFS through libzfs_core and libzfs, which are loaded at run time. On a machine without ZFS the
 //! same binary runs, and [`Zfs::load`] returns [`Error::NotInstalled`].
 //!
-//! Each pool has its own threads, and each thread its own libzfs handle (`worker`), so a pool
-//! that hangs does not delay the others. Calls end after a minute, or by the deadline of
-//! [`Zfs::with_deadline`]. Information that is available without a lock of ZFS is read from
-//! `/proc/spl/kstat/zfs` (`pool`), and no call is made on a suspended pool.
+//! Each pool has its own threads, and each thread its own libzfs handle (`worker`), so a pool that hangs does not delay the others. Calls
+//! time out after a minute, or at the deadline of [`Zfs::with_deadline`]. Where possible, a pool's state is read from `/proc/spl/kstat/zfs`
+//! (`pool`), which takes no ZFS lock. No call is made on the datasets of a suspended pool.
 //!
-//! All pools share one lock in the kernel, `spa_namespace_lock`. Every call takes it for a moment
-//! to find its pool. Two hold it for longer:
+//! All pools share one lock in the kernel, `spa_namespace_lock`. Every call takes it for a moment to find its pool. Two operations hold it
+//! for longer:
 //!
 //! - `zfs_ioc_pool_stats`, while it waits for its pool (`spa_config_generate`). That takes long
 //!   only while `zpool clear` or `online` waits for a disk that does not respond. libzfs makes this
 //!   call for each dataset that it opens.
-//! - The first open of a zvol's device (`zvol_open`), while it reads from the pool. If that is
+//! - The first open of a zvol's device (`zvol_open`), while it reads from the pool. If the pool is
 //!   suspended, the open can hang, and with it all pools and `zpool clear`.
 //!
-//! Supports OpenZFS 2.1 to 2.4. Needs `CAP_SYS_ADMIN` and `/dev/zfs`. Nothing here mounts, shares
-//! or runs a program. Every change is on disk when the call returns.
+//! Supports OpenZFS 2.1 to 2.4. Needs `CAP_SYS_ADMIN` and `/dev/zfs`. Nothing here mounts or shares a dataset, or starts an external
+//! program. Every change is on disk when the call returns.
 //!
-//! After a crash: the kernel creates a dataset in one transaction group and sets its properties in
-//! the next ones (`zfs_ioc_create`), the user properties last. If the machine stops between them,
-//! it has a zvol of the right size without user properties. The same holds for a clone
-//! (`zfs_ioc_clone`), which then may still have the size of its origin. A snapshot is created
-//! together with its properties; promote, rename, rollback and destroy each are a single
-//! transaction group.
+//! After a crash: the kernel creates a dataset in one transaction group and sets its properties in the next ones (`zfs_ioc_create`), the
+//! user properties last. A crash in between leaves a zvol of the right size without user properties. The same holds for a clone
+//! (`zfs_ioc_clone`), which then may still have the size of its origin. A snapshot is created together with its properties; promote,
+//! rename, rollback and destroy each are a single transaction group.
 
 mod clone;
 mod counter;
@@ -82,8 +79,7 @@ pub enum Error {
         "this zvolt is a single file, which cannot load the libraries of ZFS: for work on pools, run the one of the package"
     )]
     SingleFile,
-    /// A system call failed, or a call of a ZFS library with an errno; also when `/dev/zfs` or the
-    /// module is missing.
+    /// A system call or a ZFS library call failed with an errno. Also returned when `/dev/zfs` or the module is missing.
     #[error(transparent)]
     Sys(#[from] SysError),
     /// The dataset, snapshot or pool does not exist.
@@ -103,7 +99,7 @@ pub enum Error {
     Busy {
         /// Dataset or snapshot.
         name: String,
-        /// What holds it: clones, snapshots, holds, openers.
+        /// What keeps it busy: clones, snapshots, holds, or a process that has it open.
         detail: String,
     },
     /// The pool has suspended all I/O. A call would block until the pool resumes.
@@ -114,7 +110,7 @@ pub enum Error {
         /// Pool.
         pool: String,
     },
-    /// Another machine has the pool, or may have it.
+    /// Another machine is using the pool, or may be.
     #[error("pool {pool} was last used by {host}: {detail}")]
     InUse {
         /// Pool.
@@ -124,8 +120,8 @@ pub enum Error {
         /// Why it may not be imported.
         detail: String,
     },
-    /// A call has not returned by its deadline. It may still take effect, and no other call is made
-    /// on the pool until it returns.
+    /// A call has not returned by its deadline. It may still take effect, so no other call of the same kind (on the pool's datasets, or on
+    /// the pool itself) starts until it returns.
     #[error(
         "pool {pool} does not answer: {call} has not returned for {} s (zpool status {pool}, dmesg)",
         time.as_secs()
@@ -226,7 +222,7 @@ impl Zfs {
         })
     }
 
-    /// A copy whose calls end by `deadline`, with [`Error::Stuck`] if ZFS has not answered.
+    /// A copy whose calls fail with [`Error::Stuck`] if ZFS has not answered by `deadline`.
     pub fn with_deadline(&self, deadline: Instant) -> Self {
         Self {
             libraries: self.libraries,
@@ -240,8 +236,7 @@ impl Zfs {
             .unwrap_or_else(|| Instant::now() + DEFAULT_TIMEOUT)
     }
 
-    /// Runs `job` with a libzfs handle, on a thread of the pool that `subject` is in. Errors name
-    /// `call`.
+    /// Runs `job` with a libzfs handle, on a worker thread of the pool that contains `subject`. `call` is the name to use in errors.
     fn with_handle<T: Send + 'static>(
         &self,
         call: &'static str,
@@ -263,7 +258,8 @@ impl Zfs {
         self.run(call, subject, move |_| Ok(job(libraries)))
     }
 
-    /// Only `job` may return [`Error::NotFound`]: callers take that as proof that a dataset does not exist.
+    /// Runs `job` on a worker thread, unless the pool is suspended. This function must never produce [`Error::NotFound`] itself, only pass
+    /// it on from `job`: callers take it as proof that a dataset does not exist.
     fn run<T: Send + 'static>(
         &self,
         call: &'static str,
@@ -296,8 +292,7 @@ const NO_MODULE: &str = "the zfs module is not loaded (modprobe zfs), or /dev is
 const SYS: &str = "/sys";
 const PROC: &str = "/proc";
 
-/// How long a call without a deadline may take. A transaction group of a busy pool on slow disks
-/// takes some seconds.
+/// How long a call without a deadline may take. A transaction group of a busy pool on slow disks takes several seconds.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The three numbers of a version of ZFS, such as `2.3.9-0+deb13u1`.

@@ -42,7 +42,7 @@ pub(super) fn dataset_or_snapshot(name: &str) -> Result<CString, Error> {
     }
 }
 
-/// Checks `dataset` by the rules, and the length of `name`, which contains it.
+/// Checks the length of the full `name`, and the syntax of its `dataset` part.
 fn check(call: &'static str, name: &str, dataset: &str) -> Result<CString, Error> {
     if name.len() >= DATASET_MAX {
         return Err(bad(call, name, "longer than 255 bytes"));

@@ -42,8 +42,7 @@ pub struct Pool {
     pub vdevs: Vec<Vdev>,
 }
 
-/// The identity and health of a pool: whether it is the expected one, and whether calls on it can
-/// succeed.
+/// The identity and health of a pool. This is enough to check that it is the expected pool, and that calls on it can succeed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PoolState {
     /// Name.
@@ -85,8 +84,8 @@ impl Zfs {
         self.submit_pool(name)?.wait(self.deadline())
     }
 
-    /// The identity and health of an imported pool; `None` when no pool of this name is imported.
-    /// Takes no lock of ZFS in most cases, so it answers even when the pool hangs.
+    /// The identity and health of an imported pool; `None` when no pool of this name is imported. Takes no ZFS lock in most cases, so it
+    /// answers even when the pool hangs.
     pub fn pool_state(&self, name: &str) -> Result<Option<PoolState>, Error> {
         let pool = name::dataset(name)?;
         match kstat_state(Path::new(PROC), name)? {
@@ -102,8 +101,8 @@ impl Zfs {
         }
     }
 
-    /// All imported pools, sorted by name. A pool that is suspended, or does not answer within some
-    /// seconds, only has name, GUID and health, and does not delay the others.
+    /// All imported pools, sorted by name. For a pool that is suspended, or does not answer within a few seconds, only name, GUID and
+    /// health are set. Such a pool does not delay the others.
     pub fn pools(&self) -> Result<Vec<Pool>, Error> {
         let deadline = self.deadline().min(Instant::now() + LIST_TIMEOUT);
         let replies: Vec<_> = imported_pools(Path::new(PROC))?
@@ -141,7 +140,7 @@ impl Zfs {
         pending.map(PoolReply::Pending)
     }
 
-    /// Starts `job` on the lane of the pool itself, where it does not wait for calls on datasets.
+    /// Queues `job` in `Lane::Pool`, so that it does not wait behind calls on datasets.
     pub(super) fn submit<T: Send + 'static>(
         &self,
         call: &'static str,
@@ -183,7 +182,7 @@ pub(super) fn open_pool<'h>(handle: &'h Handle, name: &CStr) -> Result<PoolHandl
     handle.open_pool(name).map_err(failed)
 }
 
-/// A reply about a pool, which may need a call that is still running.
+/// The details of a pool: either known already, or the result of a call that is still running.
 enum PoolReply {
     Known(Pool),
     Pending(PendingCall<Pool, Handle>),
@@ -210,7 +209,7 @@ impl From<PoolState> for Pool {
     }
 }
 
-/// libzfs does not check its multiplications for an overflow.
+/// The largest size that we pass to libzfs, which does not check its multiplications for overflow.
 const VOLSIZE_MAX: u64 = 1 << 60;
 
 fn read_pool(open: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, Error> {
@@ -238,7 +237,7 @@ fn has_checkpoint(root: NvRef<'_>) -> bool {
     matches!(stats, Some(Value::Numbers(stats)) if stats.first() == Some(&CS_CHECKPOINT_EXISTS))
 }
 
-/// Makes no call to the kernel, which returned this when the pool was opened.
+/// Reads the state from the configuration that libzfs fetched when it opened the pool. Makes no call to the kernel.
 fn state(open: &PoolHandle<'_>) -> Result<PoolState, Error> {
     let guid = config(open)?.number("pool_guid");
     Ok(PoolState {
@@ -326,13 +325,12 @@ fn read_kstat(proc: &Path, pool: &str, name: &str) -> Result<String, SysError> {
 
 const KSTATS: &str = "spl/kstat/zfs";
 
-/// What `/proc/spl/kstat/zfs` says about a pool. Reading it takes no lock of ZFS.
+/// What `/proc/spl/kstat/zfs` says about a pool. Reading it takes no ZFS lock.
 #[derive(Debug, PartialEq, Eq)]
 enum KstatState {
     /// No such pool is imported.
     NotImported,
-    /// The rest needs a call: the pool is being imported or exported, or ZFS is 2.1, which has no
-    /// GUID there.
+    /// A libzfs call is needed: the pool is being imported or exported, or this is ZFS 2.1, whose kstats lack the GUID.
     Incomplete,
     Complete(PoolState),
 }
@@ -351,8 +349,8 @@ fn kstat_state(proc: &Path, pool: &str) -> Result<KstatState, SysError> {
     })
 }
 
-/// The names of the imported pools, sorted. A pool that `zpool import` only examines has a name
-/// with a `$`.
+/// The names of the imported pools, sorted. Skips pools that `zpool import` is only examining: their names contain a `$`, so they fail the
+/// name check.
 fn imported_pools(proc: &Path) -> Result<Vec<String>, SysError> {
     let stats = proc.join(KSTATS);
     let failed = |e: std::io::Error| SysError::io("readdir", &stats, &e);
@@ -372,8 +370,7 @@ fn imported_pools(proc: &Path) -> Result<Vec<String>, SysError> {
     Ok(names)
 }
 
-/// The imported pools that have suspended all I/O, sorted by name; none when ZFS is not loaded.
-/// Takes no lock of ZFS.
+/// The imported pools that have suspended all I/O, sorted by name; none when ZFS is not loaded. Takes no ZFS lock.
 pub fn suspended_pools(proc: &Path) -> Result<Vec<String>, SysError> {
     let imported = match imported_pools(proc) {
         Err(error) if error.errno == Errno::ENOENT => return Ok(Vec::new()),
@@ -402,8 +399,7 @@ pub(super) fn refuse_suspended(proc: &Path, pool: &str) -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    /// A `/proc` with the given pools as `(name, state, guid)`. Between their directories is a file
-    /// about ZFS itself.
+    /// A `/proc` with the given pools as `(name, state, guid)`. Next to their directories is `arcstats`, which belongs to no pool.
     fn proc(pools: &[(&str, &str, Option<&str>)]) -> tempfile::TempDir {
         let proc = tempfile::tempdir().unwrap();
         let stats = proc.path().join(KSTATS);

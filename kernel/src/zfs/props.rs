@@ -12,7 +12,7 @@ use super::{Error, Properties, name};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Creation {
     New(Kind),
-    /// A clone. It takes the properties that can only be set at creation from its origin.
+    /// A clone. Properties that can only be set at creation come from its origin.
     Clone(Kind),
 }
 
@@ -110,7 +110,7 @@ impl<'a> PropertyList<'a> {
         Ok(())
     }
 
-    /// Adds how the wrapping key is given, and where it comes from.
+    /// Adds `keyformat` and `keylocation`.
     pub(super) fn encryption(&mut self, encryption: &Encryption) -> Result<(), Error> {
         self.native("keyformat", "raw")?;
         self.native("keylocation", &encryption.location)
@@ -124,8 +124,7 @@ impl<'a> PropertyList<'a> {
         Ok(())
     }
 
-    /// The list, and the names in it. Errors show the names, because the kernel does not say which
-    /// property it refused.
+    /// Returns the list, and the names of its properties for use in errors, because the kernel does not say which property it refused.
     pub(super) fn finish(self) -> (NvList, String) {
         (self.list, self.names.join(", "))
     }
@@ -168,7 +167,7 @@ pub(super) fn read(dataset: &Dataset<'_>) -> Properties {
         return Properties::new();
     };
     let mut properties = texts(dataset, all.lists());
-    // `type` in the list is a number of the DMU, so it is replaced.
+    // Replace `type` with a name: the list contains the DMU's numeric object set type.
     if let Some(kind) = dataset.kind() {
         properties.insert("type".to_owned(), kind_name(kind).to_owned());
     }
@@ -233,9 +232,8 @@ pub(super) fn names_of(all: NvRef<'_>, property: &str) -> Option<Vec<String>> {
     Some(names.pairs().map(|(name, _)| name).collect())
 }
 
-/// The value of a user property, if it has the source `from`. For local properties, that is the
-/// name of the dataset itself. The source of an inherited value is an ancestor, and that of a
-/// received one is [`RECEIVED`]; neither proves whose the dataset is.
+/// The value of a user property, if its source is `from`. The source of a local value is the name of the dataset itself. The source of an
+/// inherited value is an ancestor, and that of a received value is [`RECEIVED`]. Only a local value proves who owns the dataset.
 fn user_text(entry: NvRef<'_>, from: &str) -> Option<String> {
     let is_from = entry.text("source")? == from;
     entry.text("value").filter(|_| is_from)

@@ -23,7 +23,7 @@ pub struct Snapshot {
     pub guid: u64,
     /// The transaction group in which it was created; the same for all snapshots of a group.
     pub createtxg: u64,
-    /// Creation time by the clock of ZFS, in Unix seconds.
+    /// Creation time as recorded by ZFS, in Unix seconds.
     pub creation: i64,
     /// Space that destroying it would free, in bytes.
     pub used: u64,
@@ -40,7 +40,7 @@ pub struct Snapshot {
     pub user_properties: Properties,
 }
 
-/// A snapshot, and the full dataset names of its clones. To find those takes ZFS longer the more there are.
+/// A snapshot, and the full dataset names of its clones. The more clones there are, the longer ZFS takes to list them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotAndClones {
     /// The snapshot.
@@ -62,7 +62,7 @@ impl Deref for SnapshotAndClones {
 pub enum Destroy {
     /// Destroy it now, or fail.
     Now,
-    /// Destroy it now if possible; otherwise the kernel does so with the last clone or hold.
+    /// Destroy it now if possible; otherwise the kernel destroys it when its last clone or hold is gone.
     Deferred,
 }
 
@@ -154,7 +154,7 @@ impl Zfs {
 
     /// A single snapshot. [`Error::NotFound`] when it does not exist.
     ///
-    /// libzfs would find all of its clones, too. A channel program reads only what is needed here.
+    /// Uses a channel program that reads only what we need, because libzfs would also list all clones of the snapshot.
     pub fn snapshot_info(&self, snapshot: &str) -> Result<Snapshot, Error> {
         let call = "lzc_channel_program_nosync";
         let mut arguments = self.program_arguments(snapshot)?;
@@ -188,8 +188,7 @@ impl Zfs {
         self.confirm_not_found(snapshot, found)
     }
 
-    /// Passes on a result, but confirms [`Error::NotFound`]: it only applies when the pool is
-    /// imported.
+    /// Returns `found`, but double-checks an [`Error::NotFound`]: `subject` is only known to be missing if its pool is imported.
     fn confirm_not_found<T>(&self, subject: &str, found: Result<T, Error>) -> Result<T, Error> {
         match found {
             Err(Error::NotFound { .. }) => Err(self.not_found(subject)),
@@ -223,9 +222,8 @@ impl Zfs {
     /// Rolls a dataset back to its newest snapshot, which must be `snapshot`. [`Error::Busy`] when
     /// the dataset is open or mounted.
     ///
-    /// `lzc_rollback_to` would change an open zvol while it is in use. A channel program refuses
-    /// that, and it checks which snapshot is the newest in the same transaction group as the
-    /// rollback.
+    /// Uses a channel program, because `lzc_rollback_to` would roll back a zvol even while it is open. The program refuses to do that. It
+    /// also checks, in the same transaction group as the rollback, that `snapshot` is the newest.
     pub fn rollback_to(&self, snapshot: &str) -> Result<(), Error> {
         let mut arguments = self.program_arguments(snapshot)?;
         let pool = name::dataset(name::pool(snapshot))?;
@@ -251,8 +249,8 @@ impl Zfs {
     }
 }
 
-/// Returns a snapshot's properties, and below `user` the user properties that are set on the snapshot itself; `false` if it does
-/// not exist.
+/// A channel program that returns a snapshot's properties, or `false` if the snapshot does not exist. The `user` table contains the user
+/// properties that are set on the snapshot itself.
 const READ: &CStr = c"
     local arg = ...
     local name = arg['snapshot']
@@ -277,7 +275,7 @@ const READ: &CStr = c"
     return found
 ";
 
-/// Returns an errno, or 0 on success. `prevsnap` is the newest snapshot of the dataset.
+/// The channel program for a rollback. Returns an errno, or 0 on success. `prevsnap` is the newest snapshot of the dataset.
 const ROLLBACK: &CStr = c"
     local arg = ...
     if not zfs.exists(arg['dataset']) then
@@ -291,8 +289,7 @@ const ROLLBACK: &CStr = c"
     return errno
 ";
 
-/// Checks the names for [`Zfs::snapshot`] and returns the first. For a wrong group, the kernel only
-/// returns `EXDEV`.
+/// Checks the names for [`Zfs::snapshot`] and returns the first. This gives a better error than the kernel, which returns only `EXDEV`.
 fn check_group(names: &[String]) -> Result<&str, Error> {
     let call = "lzc_snapshot";
     let bad = |name: &str, errno, detail: &str| {
@@ -316,8 +313,8 @@ fn check_group(names: &[String]) -> Result<&str, Error> {
     Ok(first)
 }
 
-/// The first name, in the order of the request, that the kernel refused, and why. `EAGAIN` does not
-/// count: it remains from an earlier transaction group in which another snapshot was created.
+/// The first name, in the order of the request, that the kernel refused, and why. `EAGAIN` is ignored: it is left over from an earlier
+/// transaction group in which another snapshot was created.
 fn first_refused<'a>(names: &'a [String], refusal: &Refusal) -> (&'a str, c_int) {
     let refused = |name: &&String| {
         let reported = refusal.names.iter().find(|(n, _)| n == *name);

@@ -5,8 +5,8 @@
 //! `spa_config_enter`, and nothing can interrupt it. So the caller waits for a thread, with a
 //! deadline, and the thread waits for the kernel.
 //!
-//! A call whose caller has given up may still take effect. No other call begins on that pool until
-//! it has returned, so that no decision is based on a state that is about to change.
+//! A call is "given up" when its caller stops waiting for it. Such a call may still take effect. No other call begins in the same lane of
+//! that pool until it has returned, so that no decision is based on a state that is about to change.
 
 use std::cell::OnceCell;
 use std::collections::{HashMap, VecDeque};
@@ -22,14 +22,12 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use super::Error;
 use crate::error::SysError;
 
-/// How many calls run at the same time on one pool. Calls that wait for the same transaction group
-/// end together. By default, the agent creates or deletes eight volumes at a time, and the calls for
-/// eight others need not wait for them.
+/// How many calls run at the same time in one lane of a pool. Calls that wait for the same transaction group end together. By default, the
+/// agent creates or deletes eight volumes at a time, so this leaves eight threads for calls on other volumes.
 const THREADS: usize = 16;
 /// How long an idle thread and its handle are kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a call that was given up may run before later calls fail at once. Until then they wait
-/// for it.
+/// How long a call that was given up may run before later calls fail at once. Before that, later calls wait for it to return.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 /// What a call is about. Calls in one lane never wait for those in the other.
@@ -64,7 +62,7 @@ impl<H: 'static> Workers<H> {
     /// The worker of a pool, created when it is first needed.
     pub(super) fn of(&self, pool: &str, lane: Lane) -> Arc<Worker<H>> {
         let mut by_pool = self.by_pool.lock().unwrap_or_else(PoisonError::into_inner);
-        // Forget workers without threads and callers: only this map refers to them.
+        // Drop the workers that only this map refers to: they have no threads and no callers.
         by_pool.retain(|_, worker| Arc::strong_count(worker) > 1);
         by_pool
             .entry((pool.to_owned(), lane))
@@ -179,9 +177,8 @@ impl<H: 'static> Worker<H> {
         }
     }
 
-    /// Queues `job` for a thread of the pool; [`PendingCall::wait`] returns its result.
-    /// [`Error::Stuck`] at once when an earlier call was given up and has not returned for a long
-    /// time.
+    /// Queues `job` for a thread of the pool; [`PendingCall::wait`] returns its result. Fails immediately with [`Error::Stuck`] when an
+    /// earlier call was given up and has not returned for a long time.
     pub(super) fn submit<T: Send + 'static>(
         self: Arc<Self>,
         call: String,
@@ -282,8 +279,7 @@ pub(super) struct PendingCall<T, H> {
 }
 
 impl<T, H: 'static> PendingCall<T, H> {
-    /// Waits for the result until `deadline`, and then fails with [`Error::Stuck`]. A call that has
-    /// not begun by then never does.
+    /// Waits for the result until `deadline`, and then fails with [`Error::Stuck`]. A call that has not started by then is cancelled.
     pub(super) fn wait(self, deadline: Instant) -> Result<T, Error> {
         let left = deadline.saturating_duration_since(Instant::now());
         match self.answered.recv_timeout(left) {
@@ -321,10 +317,9 @@ impl<T, H: 'static> PendingCall<T, H> {
 
 /// Ends this thread if its process was killed during a call.
 ///
-/// When ZFS starts kernel threads, as for a rename or an import, it clears the flag that says that
-/// the caller has a signal (`spl_kthread_create`). The caller would outlive all other threads, and
-/// keep the socket and the locks of the process from its successor. The signal itself is still
-/// pending, and the kernel finds it again when the signal mask changes.
+/// When ZFS starts kernel threads, as for a rename or an import, it clears the calling thread's signal-pending flag (`spl_kthread_create`).
+/// That thread would then outlive all others, and keep holding the socket and the locks that the next process needs. The signal itself is
+/// still pending, so we change the signal mask, which makes the kernel notice it again.
 fn end_if_killed() {
     // These calls fail only for an invalid argument.
     if let Ok(mask) = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK) {
@@ -345,8 +340,8 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_millis(50);
-    const LATE: Duration = Duration::from_secs(30);
+    const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
     fn workers() -> Workers<()> {
         Workers::new(|| Ok(()))
@@ -355,18 +350,18 @@ mod tests {
     fn ask<T: Send + 'static>(
         workers: &Workers<()>,
         pool: &str,
-        patience: Duration,
+        timeout: Duration,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let worker = workers.of(pool, Lane::Datasets);
         let answer = worker.submit(format!("call {pool}/x"), |_| Ok(job()))?;
-        answer.wait(Instant::now() + patience)
+        answer.wait(Instant::now() + timeout)
     }
 
     /// Starts a call that returns when the sender is dropped, and gives it up.
     fn hang(workers: &Workers<()>, pool: &str) -> mpsc::Sender<()> {
         let (end, ended) = mpsc::channel::<()>();
-        let error = ask(workers, pool, SOON, move || ended.recv().is_err()).unwrap_err();
+        let error = ask(workers, pool, SHORT_TIMEOUT, move || ended.recv().is_err()).unwrap_err();
         assert!(is_stuck(&error, pool), "{error}");
         end
     }
@@ -387,10 +382,10 @@ mod tests {
     fn rule_10_a_pool_that_hangs_does_not_delay_others() {
         let workers = workers();
         let _hangs = hang(&workers, "sick");
-        assert_eq!(ask(&workers, "tank", LATE, || 1).unwrap(), 1);
+        assert_eq!(ask(&workers, "tank", LONG_TIMEOUT, || 1).unwrap(), 1);
         let state = workers.of("sick", Lane::Pool);
         let answer = state.submit("state".to_owned(), |_| Ok(2)).unwrap();
-        assert_eq!(answer.wait(Instant::now() + LATE).unwrap(), 2);
+        assert_eq!(answer.wait(Instant::now() + LONG_TIMEOUT).unwrap(), 2);
     }
 
     #[test]
@@ -399,12 +394,12 @@ mod tests {
         let end = hang(&workers, "sick");
         age(&workers, "sick");
         let before = Instant::now();
-        let error = ask(&workers, "sick", LATE, || ()).unwrap_err();
+        let error = ask(&workers, "sick", LONG_TIMEOUT, || ()).unwrap_err();
         assert!(is_stuck(&error, "sick"), "{error}");
-        assert!(before.elapsed() < LATE / 2);
+        assert!(before.elapsed() < LONG_TIMEOUT / 2);
         drop(end);
-        while ask(&workers, "sick", LATE, || ()).is_err() {
-            assert!(before.elapsed() < LATE, "it has returned");
+        while ask(&workers, "sick", LONG_TIMEOUT, || ()).is_err() {
+            assert!(before.elapsed() < LONG_TIMEOUT, "it has returned");
             std::thread::yield_now();
         }
     }
@@ -415,20 +410,20 @@ mod tests {
         let done = Arc::new(AtomicUsize::new(0));
         let (end, ended) = mpsc::channel::<()>();
         let first = done.clone();
-        let error = ask(&workers, "tank", SOON, move || {
+        let error = ask(&workers, "tank", SHORT_TIMEOUT, move || {
             assert!(ended.recv().is_err());
             first.fetch_add(1, Ordering::SeqCst);
         });
         error.unwrap_err();
         // A call that has not begun when its caller gives up never begins.
         let never = done.clone();
-        let gone = ask(&workers, "tank", SOON, move || {
+        let gone = ask(&workers, "tank", SHORT_TIMEOUT, move || {
             never.fetch_add(10, Ordering::SeqCst)
         });
         assert!(is_stuck(&gone.unwrap_err(), "tank"));
         let (asking, seen) = (workers.clone(), done.clone());
         let next = std::thread::spawn(move || {
-            ask(&asking, "tank", LATE, move || seen.load(Ordering::SeqCst))
+            ask(&asking, "tank", LONG_TIMEOUT, move || seen.load(Ordering::SeqCst))
         });
         std::thread::yield_now();
         drop(end);
@@ -443,7 +438,7 @@ mod tests {
             .map(|_| {
                 let (workers, all) = (workers.clone(), all.clone());
                 std::thread::spawn(move || {
-                    ask(&workers, "tank", LATE, move || all.wait().is_leader())
+                    ask(&workers, "tank", LONG_TIMEOUT, move || all.wait().is_leader())
                 })
             })
             .collect();
@@ -465,7 +460,7 @@ mod tests {
         let ask = |job: fn(&ThreadHandle<ThreadId>) -> Result<bool, Error>| {
             let worker = workers.of("tank", Lane::Datasets);
             let answer = worker.submit("call".to_owned(), job).unwrap();
-            answer.wait(Instant::now() + LATE)
+            answer.wait(Instant::now() + LONG_TIMEOUT)
         };
         assert!(ask(|_| Ok(true)).unwrap());
         assert_eq!(created.load(Ordering::SeqCst), 0);

@@ -1,5 +1,5 @@
-//! `zvolt adopt`: brings the objects of volumes and snapshots in line with the pools of this host. It creates objects
-//! that are lost, and corrects those whose pool has moved, has another GUID, or is a replica.
+//! `zvolt adopt`: brings the objects of volumes and snapshots in line with the pools of this host. It recreates lost objects, and corrects
+//! objects whose pool has moved, has a new GUID, or is a replica.
 
 mod objects;
 mod output;
@@ -98,12 +98,11 @@ struct DatasetReport {
     state: State,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// What the pool does not say, and what was assumed instead.
+    /// Information that the pool does not record, and what was assumed instead.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
     snapshots: usize,
-    /// The state of each Snapshot object of this dataset, by name. A snapshot of several volumes is listed with each of
-    /// them.
+    /// The state of each Snapshot object of this dataset, by name. A group snapshot is listed under each of its volumes.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     snapshot_states: BTreeMap<String, State>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,7 +148,7 @@ async fn adopt_all<S: Store>(
     adopter: Adopter,
     node: &str,
 ) -> Result<Vec<DatasetReport>> {
-    // With the rights of an older release, a cluster may not say which one it is.
+    // Ignore an error: the RBAC rules of an older release may not allow reading the cluster's identity.
     let identity = store.identity().await.ok();
     let foreign = match &identity {
         Some(identity) => foreign_pools(&datasets, identity)?,
@@ -207,7 +206,7 @@ async fn adopt_dataset<S: Store>(
     let mut volume = volume.clone();
     match (state, stored) {
         (State::Refused, _) => {}
-        // An object that exists keeps its spec, so nothing is assumed for it.
+        // An object that exists keeps its spec, so the notes about assumed values do not apply.
         (State::Known, Some(stored)) => volume.spec = stored.spec,
         (_, Some(stored)) if stored.status.was_ready => {
             volume.spec = VolumeSpec {
@@ -225,7 +224,7 @@ async fn adopt_dataset<S: Store>(
     Ok(report)
 }
 
-/// Adopts a snapshot, unless a dataset that has a member of it was refused, and adds it to the reports of those datasets.
+/// Adopts a snapshot, and adds it to the reports of its members' datasets. Does nothing if one of those datasets was refused.
 async fn adopt_snapshot<S: Store>(
     store: &S,
     found: &FoundSnapshot,

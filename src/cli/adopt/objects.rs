@@ -1,4 +1,4 @@
-//! Compares stored objects with what the pools have, and writes those that are missing or wrong.
+//! Compares stored objects with the contents of the pools, and writes those that are missing or wrong.
 
 use super::State;
 use crate::agent::adopt::BackingDataset;
@@ -7,17 +7,17 @@ use crate::model::snapshot::Snapshot;
 use crate::model::volume::{Admission, Volume, VolumeStatus, WriteProtect};
 use crate::store::{self, Objects};
 
-/// How often to try to write an object that another process changes at the same time.
+/// How many times to try to write an object that another process changes at the same time.
 const MAX_ATTEMPTS: usize = 8;
 
-/// Adopts volumes and snapshots as far as it is allowed to.
+/// Adopts volumes and snapshots, within the limits that `--yes` and `--replica` set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Adopter {
-    /// Whether objects may be written; else it only reports what it would write.
+    /// Whether objects may be written; otherwise this is a dry run.
     pub(super) may_write: bool,
     /// Whether a replica may replace a dataset that is lost.
     pub(super) may_use_replicas: bool,
-    /// Whether this host still serves the dataset to all these nodes, or why that is not known.
+    /// Checks whether this host still serves the dataset to the nodes of all these admissions. An error says why that is unknown.
     pub(super) is_served: fn(&str, &[Admission]) -> Result<bool, String>,
 }
 
@@ -78,8 +78,7 @@ impl Adopter {
             .await
     }
 
-    /// Reads the object, decides by `compare` what to do, and does it. Starts again when another process has changed
-    /// the object.
+    /// Reads the object, calls `compare` to decide what to do, and does it. Starts again when another process has changed the object.
     async fn converge<T: Object + Clone>(
         self,
         objects: &impl Objects<T>,
@@ -109,7 +108,7 @@ impl Adopter {
                 None => objects.create((*next).clone()).await?,
             };
             match write(objects, stored, &next).await {
-                // The agent writes, too: until the status is there, it reports the dataset as foreign.
+                // Retry. The agent also writes this object: until our status is stored, it reports the dataset as foreign.
                 Err(store::Error::Conflict(..)) => {}
                 written => {
                     return written.map(|()| Outcome {
@@ -140,13 +139,13 @@ impl Adopter {
             };
         }
         let pool_guid = old.pool_guid.as_deref().and_then(|guid| guid.parse().ok());
-        let is_its_own = pool_guid.is_some_and(|guid| {
+        let is_same_dataset = pool_guid.is_some_and(|guid| {
             Some(stored.identity(guid, backing.guid).nguid_hex()) == old.device_guid
         });
-        let is_replica = !is_its_own
+        let is_replica = !is_same_dataset
             && (stored.spec.volume_mode, old.filesystem_uuid)
                 == (volume.spec.volume_mode, new.filesystem_uuid);
-        if !is_its_own && !is_replica {
+        if !is_same_dataset && !is_replica {
             return Action::Refuse(FOREIGN.into());
         }
         if stored.spec.pool != volume.spec.pool {
@@ -163,7 +162,7 @@ impl Adopter {
         } else if is_replica {
             "a replica, in place of the volume's own dataset".to_owned()
         } else if !has_same_owner {
-            // To its nodes, it is the same volume. They go on when they reach this host.
+            // If the pool GUID is unchanged, the nodes see the same volume, and resume I/O once they reach this host.
             stay_admitted = old.pool_guid == new.pool_guid;
             let advice = if stay_admitted { "" } else { EXPORTED };
             format!(
@@ -197,7 +196,7 @@ impl Adopter {
                 admissions: stored.admissions(),
                 ..old.clone()
             },
-            // Nodes must be admitted again: writes that they still hold for the former dataset must not reach this one.
+            // Nodes must be admitted again: their pending writes for the former dataset must not reach this one.
             false => VolumeStatus {
                 admissions: Vec::new(),
                 published_initiators: Vec::new(),

@@ -10,7 +10,7 @@ use super::{DatasetReport, State};
 use crate::model::persistent_volume::{persistent_volume, set_node_secret};
 use crate::model::volume::Volume;
 
-/// Fits 80 columns when handles have the form that Kubernetes gives them.
+/// Formats the reports as a table. It fits 80 columns if the handles are Kubernetes' usual `pvc-UUID`.
 pub(super) fn table(datasets: &[DatasetReport], has_written: bool) -> String {
     let mut text = String::new();
     if datasets.is_empty() {
@@ -68,7 +68,7 @@ pub(super) fn table(datasets: &[DatasetReport], has_written: bool) -> String {
     text
 }
 
-/// The List of the PersistentVolumes of all Volumes that exist, and what its reader has to know. `secret` is the namespace and the
+/// Returns a Kubernetes List with a PersistentVolume for each existing Volume, and warnings for the user. `secret` is the namespace and
 /// name of the Secret with which nodes authenticate.
 pub(super) fn persistent_volumes(
     datasets: &[DatasetReport],

@@ -1,5 +1,5 @@
-//! Finds volumes on which LVM, multipathd or software RAID of this machine has assembled a device by itself. They do so
-//! when the data on a volume looks like theirs.
+//! Finds volumes on which LVM, multipathd or software RAID of this machine has assembled a device by itself. This happens when the data on
+//! a volume looks like their metadata.
 
 use zvolt_kernel::block::{Stacked, stacked};
 use zvolt_kernel::preflight::Finding;
@@ -8,7 +8,7 @@ use super::machine::Machine;
 
 const HARM: &str = "it can be neither mounted nor deleted, and its data may get two writers";
 
-/// A finding for each volume below a device that was not created for a pod.
+/// A finding for each device that was assembled automatically on top of a volume.
 pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     let stacked = stacked(&machine.roots.sys).unwrap_or_default();
     let findings = stacked.iter().filter_map(|device| {

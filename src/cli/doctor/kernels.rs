@@ -12,7 +12,7 @@ type Version = (u32, u32, u32);
 struct Bug {
     check: &'static str,
     severity: Severity,
-    /// The affected versions: from the first of a pair up to, but not including, the second, which has the fix.
+    /// The affected versions, as half-open ranges: the first affected version, and the first fixed one.
     ranges: &'static [(Version, Version)],
     problem: &'static str,
     harm: &'static str,
@@ -67,7 +67,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
         None => Vec::new(),
     };
     if let Some(zfs) = machine.zfs_version()
-        && takes_grown_zvol_for_removed(&machine.release, &zfs.module)
+        && treats_grown_zvol_as_removed(&machine.release, &zfs.module)
     {
         findings.push(Finding::warning(
             "kernel.grown-zvol",
@@ -82,9 +82,8 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     findings
 }
 
-/// The kernel.org version that a distribution's kernel is based on. Ubuntu has it in `/proc/version_signature`, Debian
-/// in the output of `uname -v`. It is unknown for distributions that keep the first version of a series in the release
-/// for years while they add fixes (`5.14.0-611.el9`).
+/// The kernel.org version that a distribution's kernel is based on. Ubuntu reports it in `/proc/version_signature`, Debian in the output of
+/// `uname -v`. It is unknown for distributions that backport fixes for years without changing the version number (`5.14.0-611.el9`).
 fn upstream(release: &str, signature: &str, build: &str) -> Option<Version> {
     if let Some(version) = signature.split_whitespace().last() {
         return parse(version);
@@ -129,8 +128,9 @@ fn bugs_of(version: Version, release: &str) -> Vec<Finding> {
     BUGS.iter().filter_map(finding).collect()
 }
 
-/// Kernels of Enterprise Linux 9 from build 611 on have block layer changes that OpenZFS 2.2 does not support.
-fn takes_grown_zvol_for_removed(release: &str, zfs: &str) -> bool {
+/// Whether the kernel treats a zvol that grows as removed. Enterprise Linux 9 kernels from build 611 on do so with OpenZFS 2.2, which does
+/// not support their block layer changes.
+fn treats_grown_zvol_as_removed(release: &str, zfs: &str) -> bool {
     let build = release
         .strip_prefix("5.14.0-")
         .and_then(|rest| rest.split('.').next());
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn on_debian_the_package_version_counts() {
+    fn on_debian_the_package_version_is_used() {
         for (release, build, expected) in [
             (
                 "6.1.0-5-amd64",
@@ -222,12 +222,12 @@ mod tests {
     #[test]
     fn an_el9_kernel_with_zfs_2_2_is_found() {
         let el9 = "5.14.0-611.5.1.el9_7.x86_64";
-        assert!(takes_grown_zvol_for_removed(el9, "2.2.10-1"));
-        assert!(!takes_grown_zvol_for_removed(el9, "2.3.9-1"));
-        assert!(!takes_grown_zvol_for_removed(
+        assert!(treats_grown_zvol_as_removed(el9, "2.2.10-1"));
+        assert!(!treats_grown_zvol_as_removed(el9, "2.3.9-1"));
+        assert!(!treats_grown_zvol_as_removed(
             "5.14.0-570.1.el9.x86_64",
             "2.2.10-1"
         ));
-        assert!(!takes_grown_zvol_for_removed("6.12.57", "2.2.10-1"));
+        assert!(!treats_grown_zvol_as_removed("6.12.57", "2.2.10-1"));
     }
 }

@@ -13,7 +13,7 @@ use zvolt_kernel::zfs::{self, Pool, Zfs};
 use super::Role;
 use crate::model::names::{self, NQN_PREFIX};
 
-/// A machine as its kernel shows it. What cannot be read is taken as absent: the preflight checks report why.
+/// The state of this machine, read from its kernel. Whatever cannot be read is treated as absent; the preflight checks report why.
 #[derive(Debug)]
 pub(super) struct Machine {
     pub(super) roots: Roots,
@@ -58,8 +58,9 @@ impl Machine {
         }
     }
 
-    /// Detects the roles of this machine. A storage host has subsystems or datasets of zvolt, or a pool and an NVMe
-    /// target; and it has libzfs, which the pod of a node lacks. It is a node as well when kubelet runs on it.
+    /// Detects the roles of this machine. It is a storage host if it has ZFS with libzfs (which a node's pod lacks), and also either
+    /// zvolt's subsystems or datasets, or a pool and an NVMe target. A storage host is also a node if kubelet runs on it. Any other machine
+    /// is a node.
     pub(super) fn roles(&self) -> Vec<Role> {
         let has_zfs = !matches!(self.zfs, None | Some(Err(zfs::Error::NotInstalled { .. })));
         let exports = self.target.subsystems().unwrap_or_default();
@@ -100,8 +101,8 @@ impl Machine {
         portals
     }
 
-    /// The ports of this host's target that have a subsystem of zvolt, by number. The kernel listens only on ports with
-    /// a linked subsystem.
+    /// The ID and address of each NVMe target port that is linked to one of zvolt's subsystems. The kernel listens only on ports with a
+    /// linked subsystem.
     pub(super) fn served(&self) -> Vec<(u16, SocketAddr)> {
         let mut ports = self.target.tcp_ports().unwrap_or_default();
         ports.retain(|(id, _)| {
@@ -124,7 +125,7 @@ impl Machine {
     }
 }
 
-/// Reads a configuration file without its `#` comments. A missing file counts as empty.
+/// Reads a configuration file without its `#` comments. A missing file is treated as empty.
 pub(super) fn read_settings(path: &Path) -> String {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let lines = text

@@ -80,7 +80,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     if roles.contains(&Role::Node) {
         findings.extend(node::findings(&machine));
     }
-    // Whatever the roles: a storage host that has not used a volume yet is not taken for a node.
+    // Check the channel regardless of the roles: a storage host that has not used a volume yet is not detected as a node.
     let channel = options.socket.channel(&machine.kubelet_dir);
     findings.extend(channel.as_ref().and_then(channel::finding));
     findings.extend(probes.iter().filter_map(portals::PortalProbe::finding));
@@ -119,7 +119,7 @@ pub(super) fn preflight_findings(
 }
 
 fn unsynchronised_clock() -> Option<Finding> {
-    // If the kernel refuses to tell, nothing is reported.
+    // If the state of the clock cannot be read, report nothing.
     let is_unsynchronised = clock::is_synchronised().is_ok_and(|synchronised| !synchronised);
     is_unsynchronised.then(|| {
         Finding::warning(

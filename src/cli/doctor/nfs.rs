@@ -7,7 +7,7 @@ use super::machine::Machine;
 use crate::agent::{has_nfs_shares, is_nfs_server_taken};
 use crate::model::names;
 
-/// The packages that have the modules where they are not in that of the kernel.
+/// How to install the NFS modules on distributions that ship them separately from the kernel package.
 const PACKAGE: &str = "apt install linux-modules-extra-$(uname -r)  # Ubuntu\n\
                        dnf install kernel-modules-extra  # Fedora, RHEL";
 
@@ -22,7 +22,7 @@ pub(super) fn on_storage_host(machine: &Machine) -> Vec<Finding> {
     let harm = "volumes of type filesystem cannot be served";
     let mut findings = Vec::new();
     findings.extend(missing_module(machine, "module.nfsd", "nfsd", harm));
-    // Without such volumes, the server may well be somebody else's.
+    // Another user of the NFS server is a problem only if this host has filesystem volumes.
     let has_volumes = machine
         .pools
         .iter()
@@ -43,8 +43,8 @@ pub(super) fn on_storage_host(machine: &Machine) -> Vec<Finding> {
     findings
 }
 
-/// A node keeps what it has read of a file until the file's change attribute differs. Where ZFS has no counter for that
-/// (`STATX_CHANGE_COOKIE`), the server takes the time of the last change, which advances only with each tick of the kernel's clock.
+/// Warns if ZFS has no change counter for files (`STATX_CHANGE_COOKIE`). An NFS client caches a file until the file's change attribute
+/// changes. Without a counter, the server uses the ctime, which advances only with each tick of the kernel's clock.
 fn coarse_changes(version: &str) -> Option<Finding> {
     (zvolt_kernel::zfs::release_numbers(version)? < [2, 4, 1]).then(|| {
         Finding::warning(
@@ -57,7 +57,7 @@ fn coarse_changes(version: &str) -> Option<Finding> {
     })
 }
 
-/// The kernel loads these modules by itself, so only one that is not there is a fault.
+/// Warns if a module is neither loaded nor installed. It need not be loaded, because the kernel loads the NFS modules on demand.
 fn missing_module(
     machine: &Machine,
     check: &'static str,
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zfs_without_a_counter_of_changes_is_named() {
+    fn zfs_without_a_change_counter_is_reported() {
         for old in ["2.1.11-1+deb12u1", "2.2.11-1", "2.3.9-1", "2.4.0-rc5"] {
             assert_eq!(coarse_changes(old).unwrap().check, "nfs.change-attribute");
         }

@@ -1,4 +1,4 @@
-//! Checks of a machine that uses volumes: connections, filesystems, and its identity towards kubelet and storage hosts.
+//! Checks of a machine that uses volumes: connections, filesystems, registration with kubelet, and the host NQN.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -100,8 +100,8 @@ fn read_only_filesystems(machine: &Machine) -> Vec<Finding> {
     findings.collect()
 }
 
-/// One mount of each filesystem that the kernel has made read-only after an error. It leaves the mounts as they are (ext4
-/// with `errors=remount-ro`, XFS after a shutdown).
+/// One mount of each filesystem that the kernel has made read-only after an error. In that case the filesystem is read-only but its mounts
+/// are still read-write (ext4 with `errors=remount-ro`, XFS after a shutdown).
 fn turned_read_only(process: &Path) -> Vec<Mount> {
     let mut mounts = mount::mounts(process).unwrap_or_default();
     mounts.retain(|m| !m.options.mount_is_read_only() && m.options.filesystem_is_read_only());

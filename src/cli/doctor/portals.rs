@@ -26,7 +26,7 @@ pub(super) struct PortalProbe {
     echo: Echo,
 }
 
-/// What the report says of a portal that answers.
+/// The report's entry for a portal that answers.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ReachablePortal {
@@ -136,7 +136,7 @@ impl PortalProbe {
         }
     }
 
-    /// The portal as the report has it, if it answers.
+    /// The report's entry for this portal, if it answers.
     pub(super) fn reachable(&self) -> Option<ReachablePortal> {
         let (Ok(route), Ok(took)) = (&self.route, self.connect) else {
             return None;

@@ -155,7 +155,7 @@ impl Report {
     }
 }
 
-/// Says which pools of these are not on this host, one on each line.
+/// Returns a line for each of these pools that is not imported on this host.
 pub(in crate::cli) fn describe_elsewhere(pools: &[SeenPool]) -> String {
     let elsewhere = pools.iter().filter(|pool| !pool.is_here);
     let lines = elsewhere.map(|pool| match &pool.host {

@@ -11,9 +11,9 @@ use super::machine::{Machine, read_settings};
 use super::nfs;
 use crate::model::names;
 
-/// Percentage of a pool in use from which there is a warning.
+/// Pool usage, in percent, at which we report a warning.
 const NEARLY_FULL: u64 = 80;
-/// Percentage of a pool in use from which it is a fault.
+/// Pool usage, in percent, at which we report a fault.
 const FULL: u64 = 95;
 
 pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
@@ -64,7 +64,8 @@ fn version_mismatch(version: &Version) -> Option<Finding> {
     })
 }
 
-/// ZFS handles the requests of all zvols with the same threads (`zvol_threads`, `module/os/linux/zfs/zvol_os.c`).
+/// Warns if a host with several pools has few zvol threads. The zvols of all pools share these threads (`zvol_threads`,
+/// `module/os/linux/zfs/zvol_os.c`).
 fn few_zvol_threads(machine: &Machine) -> Option<Finding> {
     let threads = module::parameter(&machine.roots.sys, "zfs", "zvol_threads").ok()??;
     let threads: u32 = threads.parse().ok()?;
@@ -130,7 +131,8 @@ fn pool_findings(pool: &Pool) -> Vec<Finding> {
     findings
 }
 
-/// Checks the dataset that contains the volumes, or the pool itself while it has no such dataset.
+/// Reports an encryption key that is not loaded. Checks the parent dataset of the volumes, or the pool's root dataset if that parent does
+/// not exist yet.
 fn missing_key(zfs: &Zfs, pool: &Pool) -> Option<Finding> {
     let container = zfs.properties(&names::block_parent(&pool.name));
     let properties = container.or_else(|_| zfs.properties(&pool.name)).ok()?;
@@ -162,7 +164,7 @@ fn capacity(pool: &Pool) -> Option<Finding> {
     })
 }
 
-/// The udev rules of ZFS are missing or broken: udevd has handled zvols, and has linked none of them.
+/// Detects missing or broken ZFS udev rules: udevd has processed zvols, but has created no link in `/dev/zvol` for any of them.
 fn unlinked_zvols(machine: &Machine) -> Option<Finding> {
     let zvols = block::list(&machine.roots.sys, "zd").ok()?;
     let handled: Vec<_> = zvols
@@ -222,8 +224,8 @@ fn lvm_scans_zvols(machine: &Machine) -> Option<Finding> {
     })
 }
 
-/// Whether LVM's settings allow it to scan zvols. A devices file keeps it away, and so does a filter that names zvols
-/// or rejects all other devices.
+/// Whether LVM's settings allow it to scan zvols. A devices file prevents that, and so does a filter that mentions zvols or rejects all
+/// other devices.
 fn may_scan_zvols(conf: &str, has_devices: bool) -> bool {
     let is_set = |setting: &str| {
         let mut words = conf
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_or_a_list_of_devices_keeps_lvm_off_zvols() {
+    fn a_filter_or_a_devices_file_stops_lvm_from_scanning_zvols() {
         for (conf, has_devices, expected) in [
             ("", false, true),
             ("", true, false),

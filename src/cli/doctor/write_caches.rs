@@ -13,15 +13,15 @@ use crate::cli::write_cache::WriteCache;
 use crate::model::names::{self, NQN_PREFIX};
 use crate::model::write_cache::CacheMode;
 
-/// The zvols of this host's volumes that are not write-through. Imports are among them while a node has them.
+/// The zvols of this host's volumes that are not write-through. Imported zvols are included while they are exported to a node.
 pub(super) fn cached_zvols(machine: &Machine) -> Vec<WriteCache> {
     let Some(Ok(zfs)) = &machine.zfs else {
         return Vec::new();
     };
     let parents = machine.pools.iter().map(|p| names::block_parent(&p.name));
-    let made = parents.flat_map(|parent| zfs.children(&parent).unwrap_or_default());
-    let mut datasets: BTreeSet<String> = made.collect();
-    // To open a zvol might hang.
+    let created = parents.flat_map(|parent| zfs.children(&parent).unwrap_or_default());
+    let mut datasets: BTreeSet<String> = created.collect();
+    // Skip this if any pool is suspended, because it opens zvols, which could then hang.
     if machine.pools.iter().all(|pool| pool.health != SUSPENDED) {
         datasets.extend(exported_zvols(machine));
     }
@@ -74,7 +74,7 @@ fn ignored_flushes(defect: &FlushDefect, cached: &[WriteCache]) -> Finding {
     }
 }
 
-/// A pool that has its intent log on hard disks.
+/// Warns if a pool has hard disks and no log device, so that its intent log is on the hard disks.
 fn slow_log(sys: &Path, pool: &Pool) -> Option<Finding> {
     let name = &pool.name;
     let has_log = pool.vdevs.iter().any(|vdev| vdev.is_log);
@@ -92,14 +92,14 @@ fn slow_log(sys: &Path, pool: &Pool) -> Option<Finding> {
 fn has_hard_disk(sys: &Path, vdev: &Vdev) -> bool {
     let device = Path::new(&vdev.name).canonicalize().unwrap_or_default();
     let name = device.file_name().unwrap_or_default().to_string_lossy();
-    // Virtual disks say that they turn, whatever is behind them.
+    // Ignore virtual disks, which report themselves as rotational whatever backs them.
     let is_physical = name.starts_with("sd") || name.starts_with("dm-");
     let folder = sys.join("class/block").join(&*name);
-    // A partition has the queue of its disk.
-    let turns = ["queue/rotational", "../queue/rotational"]
+    // For a partition, `queue` is in the directory of the parent disk.
+    let rotational_flag = ["queue/rotational", "../queue/rotational"]
         .into_iter()
         .find_map(|file| std::fs::read_to_string(folder.join(file)).ok());
-    is_physical && turns.is_some_and(|value| value.trim() == "1")
+    is_physical && rotational_flag.is_some_and(|value| value.trim() == "1")
         || vdev.children.iter().any(|child| has_hard_disk(sys, child))
 }
 
@@ -112,10 +112,10 @@ mod tests {
     #[test]
     fn a_pool_of_hard_disks_needs_a_log_device() {
         let root = tempfile::tempdir().unwrap();
-        let disk = |name: &str, turns: &str| {
+        let disk = |name: &str, rotational_flag: &str| {
             let queue = root.path().join(format!("class/block/{name}/queue"));
             fs::create_dir_all(&queue).unwrap();
-            fs::write(queue.join("rotational"), turns).unwrap();
+            fs::write(queue.join("rotational"), rotational_flag).unwrap();
             fs::write(root.path().join(name), "").unwrap();
             Vdev {
                 name: root.path().join(name).display().to_string(),

@@ -1,5 +1,5 @@
-//! The links that direct attach adds on a node: its channel to the controller, and its admission to the volume. Pure functions of what
-//! the driver has said.
+//! Checks the two links that direct attach adds on a node: the channel to the controller, and the node's admission to the volume. These are
+//! pure functions of the driver's answer.
 
 use std::time::Duration;
 
@@ -10,15 +10,17 @@ use super::chain::Link;
 use crate::cli::driver::seconds;
 use crate::node::survey::{self, VolumePath};
 
-/// How long an admission may be ending without a fault: kubelet has 10 s to unstage the volume, and then the node does that.
+/// How long an admission may stay in the state `Ending` before we report a fault. kubelet gets 10 s to unstage the volume, and then the
+/// driver unstages it itself.
 const RELEASE_TIME: Duration = Duration::from_secs(20);
 
 pub(super) fn admission_of<'a>(channel: &'a Channel, handle: &str) -> Option<&'a Admission> {
     channel.admissions.iter().find(|a| a.volume == handle)
 }
 
-/// Checks both links of a volume that has these paths on the node.
+/// Checks the channel and the admission. `places` are the volume's paths on this node.
 pub(super) fn check_admission(channel: &Channel, handle: &str, places: &[VolumePath]) -> Vec<Link> {
+    // A path with nothing mounted on it means that kubelet is waiting for the volume.
     let is_awaited = places
         .iter()
         .any(|place| place.state == survey::State::Empty);
@@ -123,11 +125,11 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_channel_or_admission_is_a_fault_only_of_a_volume_that_kubelet_waits_for() {
-        let of_another = connected(State::Admitted, 0);
+    fn a_missing_channel_or_admission_is_a_fault_only_if_kubelet_waits_for_the_volume() {
+        let admitted_to_another_volume = connected(State::Admitted, 0);
         for (channel, expected) in [
             (Channel::default(), "ChannelDown"),
-            (of_another, "NotAdmitted"),
+            (admitted_to_another_volume, "NotAdmitted"),
         ] {
             assert_eq!(
                 reason(&channel, "pvc-2", survey::State::Empty),

@@ -1,4 +1,5 @@
-//! Checks the links between a zvol and its pods. Pure functions of what was found on this machine.
+//! Checks each link in the chain from a zvol to its pods, such as the namespace, the connection and the mounts. These are pure functions of
+//! the state that was read from this machine.
 
 use std::net::IpAddr;
 
@@ -21,9 +22,9 @@ const NO_NODE: &str = "no node is let in: the controller does that when a pod ne
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(in crate::cli) enum Verdict {
-    /// The link is in order.
+    /// The link works.
     Fine,
-    /// The chain ends here, and nothing says that it should go further.
+    /// The chain ends here. That is not a fault, because nothing seems to need the rest.
     Idle,
     /// The link should be there, and is missing or does not work.
     Broken,
@@ -93,7 +94,7 @@ pub(super) fn zvol_without_device(dataset: &str, properties: &Properties) -> Lin
             "KeyNotLoaded",
             format!("{dataset} cannot be read: the key of {root} is not loaded"),
             match properties.contains_key(&format!("{PROPERTY_PREFIX}:{}", KEY_PROPERTY)) {
-                // The agent gets it from OpenBao or a key file, and has written down what keeps it from that.
+                // zvolt manages this key. The agent fetches it from OpenBao or a key file, and its trace shows why that fails.
                 true => format!(
                     "zvolt trace {}",
                     dataset.rsplit('/').next().unwrap_or_default()
@@ -110,8 +111,8 @@ pub(super) fn zvol_without_device(dataset: &str, properties: &Properties) -> Lin
     }
 }
 
-/// Checks the links on a storage host, from the zvol to the nodes that may connect. `here` is what the same host has of
-/// the volume when it uses it itself, and `restart_agent` the command that restarts its agent.
+/// Checks the links on a storage host, from the zvol to the nodes that may connect. `here` is the volume's local device and mounts, if the
+/// host uses the volume itself. `restart_agent` is the command that restarts the host's agent.
 pub(in crate::cli) fn check_export(
     volume: &inventory::Volume,
     here: Option<&survey::Volume>,
@@ -120,7 +121,7 @@ pub(in crate::cli) fn check_export(
     if let Some(shared) = &volume.shared {
         return shared_links(shared);
     }
-    // The node makes the device read-only when this host itself has the volume mounted read-only.
+    // A read-only zvol is expected if this host has mounted the volume read-only: the node driver then makes the device read-only.
     let is_reader = here.is_some_and(|here| here.places.iter().any(|place| place.read_only));
     let mut chain = vec![match &volume.zvol {
         Some(found) => zvol_link(found, is_reader),
@@ -155,7 +156,7 @@ fn shared_links(shared: &SharedDataset) -> Vec<Link> {
     ]
 }
 
-/// The link of a dataset that no node has.
+/// The link for a filesystem volume to which no node is admitted.
 pub(super) fn unused_dataset(dataset: &str) -> Link {
     Link::idle("dataset", format!("{dataset}: {NO_NODE}"))
 }
@@ -503,8 +504,7 @@ fn place_link(link: &'static str, handle: &str, place: &VolumePath) -> Link {
     }
 }
 
-/// The command that stops the first pod whose name is known. When none is, the command that shows what holds the
-/// volume.
+/// The command that deletes the first pod whose name is known. If no name is known, the command that shows what holds the volume.
 fn stop_pods(handle: &str, places: &[VolumePath]) -> String {
     let mut pods = places.iter().filter_map(|place| place.pod.as_ref());
     let named = pods.find_map(|pod| pod.name.as_ref()?.split_once('/'));

@@ -1,5 +1,5 @@
-//! `zvolt explain`: checks each link between the zvol of a volume and its pods, as far as this machine has them, and
-//! shows which is broken.
+//! `zvolt explain`: checks each link between the zvol of a volume and its pods, as far as it is visible from this machine, and shows which
+//! link is broken.
 
 mod admission;
 mod chain;
@@ -41,7 +41,7 @@ use portal::{PortalAnswer, probe_portal};
 /// The socket of an agent in a cluster. An agent that is part of `zvolt standalone` has none.
 const AGENT_SOCKET: &str = "/run/zvolt/agent.sock";
 
-/// How many waits of pods are shown for a volume. `zvolt trace` has the others.
+/// How many pod wait times are shown for a volume. `zvolt trace` shows the others.
 const WAITS_SHOWN: usize = 3;
 
 /// Options of `zvolt explain`.
@@ -74,7 +74,7 @@ struct Explanation<'a> {
     /// What the call in `--as` would do, for each path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     plans: Vec<Plan>,
-    /// The last waits of pods for it, oldest first.
+    /// How long the most recent pods waited for this volume, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     waits: Vec<&'a Operation>,
 }
@@ -85,7 +85,8 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     let channel = options.socket.channel(&options.kubelet.kubelet_dir);
     let waits = options.socket.pod_waits(&options.kubelet.kubelet_dir);
     let mut volumes = machine.find(&subject);
-    // A pod that waits for its admission may have nothing in the kernel or in its directory yet.
+    // Add the volumes that only the driver knows about. While a pod waits for admission, there may be no trace of its volume in the kernel
+    // or in the pod's directory.
     for admission in channel.iter().flat_map(|channel| &channel.admissions) {
         let handle = Some(&*admission.volume);
         if is_about(&subject, admission) && volumes.iter().all(|v| v.handle != handle) {
@@ -104,7 +105,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         if chain.is_empty() {
             continue;
         }
-        // It is a property of the zvol, whose link comes first.
+        // Show the write cache with the zvol, which is the first link.
         if let Some(cache) = find_write_cache(volume) {
             chain[0].found.push_str(&format!("; {}", cache.describe()));
         }
@@ -160,8 +161,8 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         }
         return Ok(Exit::NotFound);
     }
-    let is_whole = explanations.iter().all(|volume| volume.reason.is_none());
-    Ok(Exit::success_if(is_whole))
+    let is_all_fine = explanations.iter().all(|volume| volume.reason.is_none());
+    Ok(Exit::success_if(is_all_fine))
 }
 
 /// Whether the subject is the volume of this admission, or the directory of one of its pods.
@@ -178,7 +179,7 @@ fn is_about(subject: &Subject, admission: &Admission) -> bool {
 fn add_admission(chain: &mut Vec<Link>, channel: &Channel, volume: &FoundVolume<'_>) {
     let Some(handle) = volume.handle else { return };
     let places = volume.node.map_or(&[][..], |node| &node.places);
-    // A storage host is a node, too, but most of its volumes are those of other nodes.
+    // Skip volumes that this machine does not use itself. A storage host is also a node, but exports most volumes only to other nodes.
     if places.is_empty() && admission_of(channel, handle).is_none() {
         return;
     }
@@ -195,14 +196,15 @@ fn last_waits<'a>(waits: &'a [Operation], handle: Option<&str>) -> Vec<&'a Opera
     own.split_off(own.len().saturating_sub(WAITS_SHOWN))
 }
 
-/// The write cache of a volume whose zvol is on this machine, if ZFS tells in time.
+/// The write cache of a volume whose zvol is on this machine, if ZFS answers in time.
 fn find_write_cache(volume: &FoundVolume<'_>) -> Option<WriteCache> {
     let zvol = volume.export?.zvol.as_ref()?;
     let deadline = Instant::now() + Duration::from_secs(2);
     WriteCache::of(&Zfs::load().ok()?.with_deadline(deadline), &zvol.dataset)
 }
 
-/// Asks ZFS for the dataset of a volume: the kernel shows only zvols that have a device, and filesystems that a node has.
+/// Asks ZFS for the dataset of a volume that `inspect` did not find. `inspect` sees only zvols that have a device, and filesystems that are
+/// shared with a node.
 fn find_hidden_dataset(handle: &str) -> Option<Link> {
     if !Path::new("/dev/zfs").exists() {
         return None;

@@ -1,4 +1,4 @@
-//! `--as CALL`: the steps that the driver would run if it got that call, as its own planner gives them.
+//! `--as CALL`: asks the driver's own planner which steps it would run for that CSI call.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,4 @@
-//! Tries whether anything listens at a portal. This tells a storage host that is down from one whose target is not up
-//! yet.
+//! Checks whether anything listens at a portal. This distinguishes a storage host that is down from one whose NVMe target is not up yet.
 
 use std::io::ErrorKind;
 use std::net::TcpStream;

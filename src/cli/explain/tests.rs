@@ -1,4 +1,4 @@
-//! The checks of links, on made-up machines.
+//! Tests of the link checks, with made-up machine states.
 
 use std::path::PathBuf;
 
@@ -67,7 +67,7 @@ fn volume(device: Option<Device>, places: Vec<VolumePath>) -> survey::Volume {
     }
 }
 
-/// The reasons of the broken links. Each of them, and no other link, must name a next command.
+/// The reasons of the broken links. Also asserts that a link suggests a next command if and only if it is broken.
 fn reasons(chain: &[Link]) -> Vec<&'static str> {
     for link in chain {
         let is_broken = link.verdict == Verdict::Broken;
@@ -261,7 +261,7 @@ fn each_problem_of_an_export_has_its_reason() {
 }
 
 #[test]
-fn only_a_key_of_another_owner_is_to_be_loaded_by_hand() {
+fn zfs_load_key_is_suggested_only_for_keys_that_zvolt_does_not_manage() {
     let locked = |own: &str| {
         let properties = [
             ("keystatus", "unavailable"),
@@ -275,6 +275,6 @@ fn only_a_key_of_another_owner_is_to_be_loaded_by_hand() {
         locked("org.example:key").unwrap(),
         "zfs load-key tank/zvolt/pvc-1"
     );
-    let of_zvolt = format!("{PROPERTY_PREFIX}:{}", KEY_PROPERTY);
-    assert_eq!(locked(&of_zvolt).unwrap(), "zvolt trace pvc-1");
+    let zvolt_property = format!("{PROPERTY_PREFIX}:{}", KEY_PROPERTY);
+    assert_eq!(locked(&zvolt_property).unwrap(), "zvolt trace pvc-1");
 }

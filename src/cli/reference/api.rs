@@ -1,11 +1,11 @@
-//! The custom resources: their fields and rules, from their definitions.
+//! Generates the reference of the custom resources, with their fields and validation rules, from the CRDs.
 
 use serde_json::Value;
 
 use super::{code, format_table};
 use crate::store::kube::definitions::{self, RULES, fields, schema_in};
 
-/// The fields of these are left out: conditions are those of Kubernetes, and `tuningBefore` repeats fields of the spec.
+/// Objects whose fields are not listed. Conditions are standard in Kubernetes, and `tuningBefore` repeats fields of the spec.
 const NOT_EXPANDED: [&str; 2] = ["conditions[]", "tuningBefore."];
 
 pub(super) fn sections() -> String {

@@ -1,4 +1,4 @@
-//! The values of the Helm chart: their defaults and comments in values.yaml, and what its schema allows.
+//! Generates the table of Helm chart values. Defaults and comments come from values.yaml, and the allowed values from its schema.
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ const SCHEMA: &str = include_str!("../../../deploy/chart/values.schema.json");
 #[derive(Debug, PartialEq)]
 struct Entry {
     path: Vec<String>,
-    /// As it stands in values.yaml; empty for a group of values.
+    /// As written in values.yaml; empty for a group of values.
     default: String,
     comment: String,
 }
@@ -35,7 +35,7 @@ pub(super) fn table() -> String {
             "{name} has no comment in values.yaml, and no description in its schema"
         );
         rows.push([code(&name), code(&entry.default), allowed(about), meaning]);
-        // An empty list shows no reader what its items have.
+        // An empty default does not show which fields the list's items have, so take them from the schema.
         if entry.default == "[]" {
             let items = about["items"]["properties"].as_object();
             let items = items.into_iter().flatten();
@@ -53,7 +53,7 @@ pub(super) fn table() -> String {
     format_table(["value", "default", "allowed", "meaning"], rows)
 }
 
-/// Reads values.yaml line by line, because parsers of YAML drop comments. The file has one value on a line.
+/// Reads values.yaml line by line, because parsers of YAML drop comments. Assumes one value per line.
 fn entries(text: &str) -> Vec<Entry> {
     let mut entries = Vec::new();
     let (mut parents, mut comment): (Vec<(usize, String)>, Vec<&str>) = Default::default();
@@ -104,8 +104,10 @@ fn description(schema: &Value) -> String {
         .to_owned()
 }
 
-/// The values that the schema allows, where a default does not show it. A second list repeats texts as numbers: YAML takes an
-/// unquoted version for one, and Helm 4.2 rejects a schema that has both in one list.
+/// The values or the range that the schema allows.
+///
+/// Of an `anyOf`, only the first list is used. The second repeats the same strings as numbers, because YAML parses an unquoted version as a
+/// number, and Helm 4.2 rejects a schema that mixes both types in one list.
 fn allowed(schema: &Value) -> String {
     let first = schema["anyOf"].get(0).unwrap_or(schema);
     let values = first["enum"].as_array().into_iter().flatten();

@@ -1,13 +1,13 @@
-//! The options and environment variables of all commands.
+//! Generates the reference of all commands, with their options and environment variables.
 
 use clap::{Arg, Command};
 
 use super::{code, format_table};
 
-/// The commands that serve. They share most of their options, which therefore stand in one table.
+/// The server commands. They share most of their options, so one table covers all four.
 const SERVING: [&str; 4] = ["standalone", "controller", "agent", "node"];
 
-/// An option as a row of a table, but for the commands that have it.
+/// The table row for an option, without the column that lists the commands that accept it.
 #[derive(PartialEq)]
 struct Row([String; 4]);
 

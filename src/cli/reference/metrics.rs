@@ -1,4 +1,4 @@
-//! The metrics, as a process reports them that has all.
+//! Generates the table of metrics from the `/metrics` output of a made-up process that has every collector.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! What is generated from the code: parts of the pages in docs/, and the custom resource definitions in deploy/crds/.
-//! A test compares them with the files, and writes them when it is asked to.
+//! Generates parts of the pages in docs/, and the custom resource definitions in deploy/crds/, from the code. A test checks that the files
+//! are up to date, or rewrites them if `ZVOLT_WRITE_DOCS` is set.
 
 mod api;
 mod chart;
@@ -18,7 +18,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const SWITCH: &str = "ZVOLT_WRITE_DOCS";
 const WRITE: &str = "ZVOLT_WRITE_DOCS=1 cargo test --lib pages_are_current";
 
-/// A part of a page between two marks that have its name.
+/// A generated part of a page. It goes between two marker comments that contain its name.
 struct Part {
     page: &'static str,
     name: &'static str,
@@ -40,7 +40,7 @@ fn parts() -> Vec<Part> {
     .into()
 }
 
-/// Puts the part between its marks. `None` if the page has none.
+/// Replaces the text between the part's markers. `None` if the page lacks these markers.
 fn insert(page: &str, part: &Part) -> Option<String> {
     let begin = format!("<!-- {}: made from the code by `{WRITE}` -->\n", part.name);
     let end = format!("<!-- end of {} -->\n", part.name);

@@ -1,10 +1,10 @@
-//! The parameters of classes.
+//! Generates the tables of StorageClass parameters and of supported mkfs options.
 
 use super::{code, format_table};
 use crate::model::mkfs;
 use crate::model::parameters::{Given, TABLE};
 
-/// The table, and below it what does not fit into a cell.
+/// The table of parameters, followed by the notes that are too long for a cell.
 pub(super) fn table() -> String {
     let rows = TABLE.iter().map(|known| {
         let given = match known.given {

@@ -1,4 +1,4 @@
-//! The reasons of conditions and Events.
+//! Generates the tables of the reasons that conditions and Events can have.
 
 use super::{code, format_table};
 use crate::model::reason::Reason;
@@ -30,7 +30,7 @@ pub(super) fn of_imports() -> String {
     format_table(["reason", "what is wrong", "remedy"], rows)
 }
 
-/// A single sentence has no full stop in a table.
+/// Formats a table cell: drops the final full stop if the text is a single sentence.
 fn sentence(text: &str) -> String {
     let text = text.trim();
     match text.strip_suffix('.') {

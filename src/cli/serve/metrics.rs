@@ -21,9 +21,9 @@ pub(super) const NODE_CALLS: [&str; 4] = [
     "NodeUnstageVolume",
 ];
 
-/// All metrics that a process can have: those of its operations, of the connections of a node, of the pools of a
-/// storage host, and of a cluster's agents. Every mode gets its metrics here, but for that of a node's channel, so that
-/// docs/observability.md lists all of them.
+/// Builds the metrics of a process: its operations and, if given, a node's connections, a storage host's pools and a cluster's agents.
+/// Every mode calls this function, and so does the generator of docs/observability.md, which therefore lists them all. Only the metrics of
+/// a node's channel and of failover are added by the callers.
 pub(in crate::cli) fn metrics(
     journal: &Journal,
     controllers: Option<Controllers>,

@@ -1,5 +1,5 @@
-//! The commands that serve: `standalone`, `controller`, `agent` and `node`. Each checks the machine, starts what it
-//! needs, serves until a signal arrives, and stops its parts in order.
+//! The server commands: `standalone`, `controller`, `agent` and `node`. Each checks the machine, starts what it needs, serves until a
+//! signal arrives, and stops its parts in order.
 
 mod agent;
 pub(super) mod metrics;
@@ -43,9 +43,9 @@ use crate::telemetry::spans::ServiceInstance;
 
 /// How many operations the journal keeps for `zvolt trace`.
 const JOURNAL_CAPACITY: usize = 1024;
-/// The maximum number of blocking threads. Each call that waits for the kernel occupies one, and after a reboot all
-/// volumes of a node are staged at once. With tokio's default of 512, further calls, and the work of the agent that the
-/// first ones wait for, would not start.
+/// The maximum number of blocking threads. Each call that waits for the kernel occupies one, and after a reboot all volumes of a node are
+/// staged at once. With tokio's default of 512, further calls would not start. Neither would the agent's work, which the running calls are
+/// waiting for.
 const MAX_BLOCKING_THREADS: usize = 4096;
 /// How long an idle blocking thread is kept. It is long because starting a thread on the publish path would delay the
 /// call.
@@ -58,7 +58,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
     preflight::load_node_modules(&Roots::default());
     preflight::load_agent_modules(&Roots::default());
     let findings = preflight_findings(&Roots::default(), &options.node.kubelet_dir, &roles);
-    if !is_fit(&findings) {
+    if !passes_preflight(&findings) {
         return Ok(Exit::Preflight);
     }
     prepare_kubelet_dir(&options.node.kubelet_dir)?;
@@ -103,7 +103,7 @@ pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
     let (channel, options) = (options.channel, options.node);
     let endpoint = options.endpoint.resolve()?;
     preflight::load_node_modules(&Roots::default());
-    if !is_fit(&preflight::node(&Roots::default(), &options.kubelet_dir)) {
+    if !passes_preflight(&preflight::node(&Roots::default(), &options.kubelet_dir)) {
         return Ok(Exit::Preflight);
     }
     prepare_kubelet_dir(&options.kubelet_dir)?;
@@ -130,11 +130,11 @@ pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
     })
 }
 
-/// Creates the kubelet directory if it is missing, and has systemd unmount the volumes below it before it stops the
-/// network.
+/// Creates the kubelet directory if it is missing, and tells systemd to unmount the volumes below it before stopping the network at
+/// shutdown.
 fn prepare_kubelet_dir(dir: &Path) -> Result<()> {
     preflight::make_kubelet_dir(dir)?;
-    // Through process 1, because a container has a /run of its own.
+    // Reach the host's /run through PID 1, because a container has its own /run.
     let units = Path::new("/proc/1/root/run/systemd/system");
     let dir = dir
         .canonicalize()
@@ -205,7 +205,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
 /// Serves the agent of a storage host in a cluster.
 pub(super) fn agent(options: options::Agent) -> Result<Exit> {
     preflight::load_agent_modules(&Roots::default());
-    if !is_fit(&preflight::agent(&Roots::default())) {
+    if !passes_preflight(&preflight::agent(&Roots::default())) {
         return Ok(Exit::Preflight);
     }
     set_priority(&options.priority);
@@ -219,7 +219,7 @@ pub(super) fn agent(options: options::Agent) -> Result<Exit> {
             journal.clone(),
             &options.timeouts,
         );
-        // The socket comes first: a second agent on this host fails to bind it, and ends before it changes anything.
+        // Bind the socket first, so that a second agent on this host fails here, before it changes anything.
         let server = Server::start(services, options.endpoint).await?;
         let (leases, node) = (store.clone(), options.node_id.clone());
         let (reporter, reports) = options
@@ -320,7 +320,7 @@ fn services<S>(
 }
 
 /// Whether the machine can serve. If not, prints what it lacks and how to fix that.
-fn is_fit(findings: &[Finding]) -> bool {
+fn passes_preflight(findings: &[Finding]) -> bool {
     if findings.is_empty() {
         return true;
     }
@@ -347,11 +347,11 @@ fn set_priority(options::Priority { nice }: &options::Priority) {
     }
 }
 
-/// Runs `serve` on a runtime of its own. Signals are caught from the start, so that an early one also stops all parts
-/// in order.
+/// Runs `serve` on a runtime of its own. Signals are caught from the start, so that a signal during startup also leads to an orderly
+/// shutdown.
 ///
-/// The runtime has one thread, since all that waits for the kernel runs on blocking threads. More threads would answer no call
-/// sooner, and need 1 MiB more memory.
+/// The runtime has one thread, because everything that waits for the kernel runs on blocking threads. More threads would not make any call
+/// faster, and would use 1 MiB more memory.
 fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Result<Exit> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()

@@ -37,11 +37,11 @@ impl SideServices {
             services.add(async { served.await.context("--healthz") });
         }
         if let Some((socket, kubelet_dir)) = registration {
-            let offer = DriverInfo {
+            let driver_info = DriverInfo {
                 csi: csi.clone(),
                 kubelet_dir: kubelet_dir.clone(),
             };
-            services.register(socket.clone(), offer).await?;
+            services.register(socket.clone(), driver_info).await?;
         }
         Ok(services)
     }
@@ -72,13 +72,13 @@ impl SideServices {
         self.tasks.spawn(service);
     }
 
-    async fn register(&mut self, socket: Endpoint, offer: DriverInfo) -> Result<()> {
+    async fn register(&mut self, socket: Endpoint, driver_info: DriverInfo) -> Result<()> {
         let bound = socket.clone();
         let listening = spawn_blocking(move || ListeningSocket::bind(&bound)).await?;
         let socket = RecreatedSocket::new(socket, listening.context("--kubelet-registration")?);
         self.registration_socket = Some(socket.clone());
         self.tasks.spawn(async {
-            let served = registration::serve(socket, offer).await;
+            let served = registration::serve(socket, driver_info).await;
             served.context("--kubelet-registration")
         });
         Ok(())
@@ -98,7 +98,7 @@ impl SideServices {
         }
     }
 
-    /// Removes the registration socket, by which kubelet learns that the driver stops.
+    /// Removes the registration socket, which tells kubelet that the driver is stopping.
     pub(super) fn deregister(&mut self) {
         if let Some(socket) = self.registration_socket.take() {
             socket.close();
@@ -106,7 +106,7 @@ impl SideServices {
     }
 }
 
-/// Listens on the address that `option` has set.
+/// Listens on `address`. `option` is the command-line option that set it, for the error message.
 pub(super) async fn listen(address: &Address, option: &str) -> Result<TcpListener> {
     let advice = || format!("listen on {address}: choose another address or port by {option}");
     address.listen().await.with_context(advice)

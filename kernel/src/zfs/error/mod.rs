@@ -71,7 +71,7 @@ impl Error {
     }
 }
 
-/// The error of a failed `lzc_create` or `lzc_clone`. `names` are the properties that it was given.
+/// The error of a failed `lzc_create` or `lzc_clone`. `names` lists the properties that were passed to the call.
 pub(super) fn create_failed(call: &'static str, dataset: &str, names: &str, code: c_int) -> Error {
     let bad = |property: &str, why: &str| {
         let detail = format!("{why} ({})", code_name(code));
@@ -109,7 +109,7 @@ pub(super) fn may_leave_a_clone(code: c_int) -> bool {
     )
 }
 
-/// Adds to an error that the clone was created nevertheless and could not be destroyed.
+/// Appends a note to the error: the clone was created anyway, and could not be destroyed.
 pub(super) fn with_leftover_clone(mut error: Error, code: c_int) -> Error {
     if let Error::NoSpace { detail, .. } | Error::BadProperty { detail, .. } = &mut error {
         detail.push_str(&format!(
@@ -123,7 +123,7 @@ pub(super) fn with_leftover_clone(mut error: Error, code: c_int) -> Error {
 /// The error of a failed `lzc_destroy`, when the dataset exists and is not in use.
 pub(super) fn destroy_failed(dataset: &str, code: c_int) -> Error {
     match code {
-        // The children are never destroyed with it, because they may belong to somebody else.
+        // We never destroy recursively, because the children may belong to somebody else.
         libc::EEXIST => Error::busy(dataset, "it has children (zfs list -r -t all)"),
         _ => lzc_failed("lzc_destroy", dataset, code),
     }
@@ -143,7 +143,7 @@ pub(super) fn why_dataset_is_busy(snapshots: Option<&[SnapshotAndClones]>) -> St
     }
 }
 
-/// Lists the first names, and how many more there are.
+/// Joins the first few names, and says how many more there are.
 fn some_of<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     const SHOWN: usize = 3;
     let more = names.len().saturating_sub(SHOWN);
@@ -174,7 +174,7 @@ pub(super) fn rename_failed(from: &str, to: &str, code: c_int) -> Error {
     }
 }
 
-/// The error of a failed channel program, when its subject exists. `message` is that of the interpreter, and may be empty.
+/// The error of a failed channel program, when its subject exists. `message` comes from the Lua interpreter, and may be empty.
 pub(super) fn program_failed(
     call: &'static str,
     subject: &str,
@@ -187,6 +187,7 @@ pub(super) fn program_failed(
     }
 }
 
+/// Converts the error codes that mean the same for every libzfs_core call.
 pub(super) fn lzc_failed(call: &'static str, dataset: &str, code: c_int) -> Error {
     let name = dataset.to_owned();
     match code {
@@ -194,7 +195,7 @@ pub(super) fn lzc_failed(call: &'static str, dataset: &str, code: c_int) -> Erro
         libc::ENOSPC | libc::EDQUOT => Error::no_space(dataset, code_name(code)),
         libc::EBUSY => Error::busy(dataset, code_name(code)),
         zfs_errno::EXPORT_IN_PROGRESS => Error::busy(dataset, "the pool is being exported"),
-        // The pool was suspended after the look that precedes every call.
+        // Every call first checks that the pool is not suspended, so it must have been suspended after that check.
         libc::EAGAIN => Error::Suspended {
             pool: name::pool(dataset).to_owned(),
         },
@@ -258,7 +259,7 @@ pub(super) fn set_property_failed(
     failure: Failure,
 ) -> Error {
     match failure.code {
-        // There is no space for a reservation, or for a size whose reservation grows with it.
+        // The reservation does not fit. Raising `volsize` can cause this too, because the reservation grows with the size.
         ezfs::PROPSPACE if matches!(property, "reservation" | "refreservation" | "volsize") => {
             Error::no_space(dataset, failure.description)
         }

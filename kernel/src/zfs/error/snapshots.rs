@@ -44,8 +44,8 @@ pub(in crate::zfs) fn snapshot_failed(snapshot: &str, code: c_int) -> Error {
     }
 }
 
-/// The error of a failed `lzc_promote`, when the dataset exists. `conflict` is the part after the
-/// `@` that a snapshot on either side has.
+/// The error of a failed `lzc_promote`, when the dataset exists. `conflict` is the snapshot name (the part after the `@`) that both the
+/// clone and its origin dataset use.
 pub(in crate::zfs) fn promote_failed(dataset: &str, conflict: &str, code: c_int) -> Error {
     let call = "lzc_promote";
     match code {

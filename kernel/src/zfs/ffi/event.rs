@@ -1,4 +1,4 @@
-//! Pool events through a libzfs handle. Like the handle, they stay on one thread.
+//! Bindings for reading pool events. They use a libzfs handle, and must be called on the handle's thread.
 
 use std::ffi::{c_int, c_uint, c_void};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -45,7 +45,7 @@ impl Handle {
             )
         };
         self.outcome(code)?;
-        // SAFETY: the call gives the list away.
+        // SAFETY: the call transfers ownership of the list to us.
         Ok(unsafe { NvList::from_raw(self.libraries(), list) })
     }
 }

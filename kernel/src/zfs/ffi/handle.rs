@@ -38,9 +38,9 @@ const SNAPSHOT: c_int = 1 << 1;
 pub(in crate::zfs) struct Failure {
     /// `zfs_error_t`.
     pub(in crate::zfs) code: c_int,
-    /// "cannot open 'tank/x'".
+    /// What failed, such as "cannot open 'tank/x'".
     pub(in crate::zfs) action: String,
-    /// "dataset does not exist".
+    /// Why it failed, such as "dataset does not exist".
     pub(in crate::zfs) description: String,
 }
 
@@ -52,7 +52,7 @@ pub(in crate::zfs) struct Handle {
 
 impl Handle {
     pub(in crate::zfs) fn init(libraries: &'static Libraries) -> Result<Self, Errno> {
-        // SAFETY: fills the tables of properties and opens /dev/zfs.
+        // SAFETY: fills the property tables and opens /dev/zfs.
         let raw = unsafe { (libraries.zfs.libzfs_init)() };
         let raw = NonNull::new(raw).ok_or_else(Errno::last)?;
         // SAFETY: the handle is live.
@@ -83,7 +83,7 @@ impl Handle {
         }
     }
 
-    /// The result of a call that returns 0 for success.
+    /// Converts the return code of a libzfs call, where 0 means success.
     pub(super) fn outcome(&self, code: c_int) -> Result<(), Failure> {
         match code {
             0 => Ok(()),
@@ -106,7 +106,7 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // SAFETY: everything opened by it borrows it, and so is closed.
+        // SAFETY: every dataset and pool that was opened through this handle borrows it, so they are all closed by now.
         unsafe { (self.libraries.zfs.libzfs_fini)(self.raw.as_ptr()) };
     }
 }
@@ -138,8 +138,7 @@ impl<'h> Dataset<'h> {
             .find(|kind| kind.zfs_type() == number)
     }
 
-    /// All properties that do not have their default value. Each name leads to a list with `value`
-    /// and `source`.
+    /// All properties that do not have their default value. Each name maps to a list with `value` and `source`.
     pub(in crate::zfs) fn properties(&self) -> Option<NvRef<'_>> {
         let libraries = self.handle.libraries;
         // SAFETY: the handle is live.
@@ -164,7 +163,7 @@ impl<'h> Dataset<'h> {
         self.handle.outcome(code)
     }
 
-    /// The filesystems and volumes directly below.
+    /// The filesystems and volumes directly below this dataset.
     pub(in crate::zfs) fn children(&self) -> Result<Vec<Dataset<'h>>, Failure> {
         let zfs = &self.handle.libraries.zfs;
         self.walk(|walk| {
@@ -183,6 +182,7 @@ impl<'h> Dataset<'h> {
         })
     }
 
+    /// Runs a libzfs iterator, and collects the datasets that it passes to `visit`.
     fn walk(&self, each: impl FnOnce(*mut c_void) -> c_int) -> Result<Vec<Dataset<'h>>, Failure> {
         let mut walk = Walk {
             handle: self.handle,
@@ -211,7 +211,7 @@ unsafe extern "C" fn visit(dataset: *mut c_void, walk: *mut c_void) -> c_int {
     // SAFETY: `Dataset::walk` passes its own `Walk`, which nothing else uses meanwhile.
     let walk = unsafe { &mut *walk.cast::<Walk<'_>>() };
     let handle = walk.handle;
-    // The callback owns the handle.
+    // We own the dataset handle that libzfs passed in. `Dataset` closes it when dropped.
     walk.found
         .extend(NonNull::new(dataset).map(|raw| Dataset { handle, raw }));
     0

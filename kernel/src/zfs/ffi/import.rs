@@ -1,4 +1,4 @@
-//! Import and export of pools. These calls find disks, and so belong to libzutil, which libzfs loads.
+//! Bindings for importing and exporting pools. The calls that scan disks are in libzutil, which libzfs loads.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
@@ -17,7 +17,7 @@ functions!(Functions {
     fn zpool_read_label(c_int, *mut *mut c_void, *mut c_int) -> c_int;
 });
 
-/// `importargs_t`, whose first fields are the same from 2.1 to 2.4. All others are zero.
+/// `importargs_t`. Its first fields are the same from OpenZFS 2.1 to 2.4. We leave the remaining fields (`rest`) zero.
 #[repr(C)]
 struct ImportArguments {
     paths: *mut *mut c_char,
@@ -44,7 +44,7 @@ struct SearchHandle {
     rest: [u64; 8],
 }
 
-/// `zpool_search_import`, which has had two forms.
+/// `zpool_search_import`, whose signature changed in OpenZFS 2.2.
 enum Search {
     /// 2.1.
     WithLibzfs(
@@ -54,13 +54,13 @@ enum Search {
     WithOwnHandle(unsafe extern "C" fn(*mut SearchHandle, *mut ImportArguments) -> *mut c_void),
 }
 
-/// The search, and the functions of libzfs that it calls (`libzfs_config_ops`).
+/// `zpool_search_import`, and the table of libzfs callbacks that it needs (`libzfs_config_ops`).
 pub(super) struct Finder {
     search: Search,
     operations: *const c_void,
 }
 
-// SAFETY: the pointer leads to a constant of the library, which is never unloaded.
+// SAFETY: the pointer refers to a constant in the library, which is never unloaded.
 unsafe impl Send for Finder {}
 // SAFETY: as above.
 unsafe impl Sync for Finder {}
@@ -82,12 +82,14 @@ impl Finder {
     }
 }
 
-/// `ZFS_IMPORT_ANY_HOST`: the caller has checked which host had the pool last. The kernel still refuses a pool that is active.
+/// `ZFS_IMPORT_ANY_HOST`. We pass it because the caller has already checked which host last imported the pool. The kernel still refuses a
+/// pool that is active on another host.
 const ANY_HOST: c_int = 2;
 
 impl Handle {
-    /// The configurations of the pools on these paths (folders or devices) that have this GUID and are not imported here. The
-    /// kernel reads each pool for that. If another host may have it, this includes the activity check of `multihost`.
+    /// Searches these paths (directories or devices) for pools that have this GUID and are not imported here, and returns their
+    /// configurations. The kernel does a trial import of each pool. If another host may be using the pool, that includes the `multihost`
+    /// activity check.
     pub(in crate::zfs) fn find_pool(&self, guid: u64, paths: &[&CStr]) -> Option<NvList> {
         let libraries = self.libraries();
         let mut paths: Vec<*mut c_char> = paths.iter().map(|p| p.as_ptr().cast_mut()).collect();
@@ -161,7 +163,7 @@ impl PoolHandle<'_> {
 }
 
 impl Libraries {
-    /// The label of ZFS on an open device; `None` when there is none.
+    /// Reads the ZFS label of an open device; `None` when there is none.
     pub(in crate::zfs) fn read_label(&'static self, device: c_int) -> Option<NvList> {
         let (mut label, mut count) = (null_mut(), 0);
         // SAFETY: the descriptor is open; the list is given to the caller.

@@ -50,7 +50,7 @@ const NEW_KEY: u64 = 2;
 const INSTRUCTIONS: u64 = 10_000_000;
 const MEMORY: u64 = 10 << 20;
 
-/// The error of a call on several names. Nothing was done.
+/// The error of a call that takes several snapshot names. The call has changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::zfs) struct Refusal {
     /// The result of the call.
@@ -63,7 +63,7 @@ pub(in crate::zfs) struct Refusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::zfs) enum KeyUse {
     Load,
-    /// Only checks whether it is the right one.
+    /// Only checks whether the key is correct, without loading it.
     Try,
 }
 
@@ -83,9 +83,9 @@ fn outcome(code: c_int) -> Result<(), c_int> {
 }
 
 impl Libraries {
-    /// Opens `/dev/zfs` for the lzc calls; it stays open as long as the process.
+    /// Opens `/dev/zfs` for the lzc calls; it stays open until the process exits.
     pub(in crate::zfs) fn init_core(&self) -> Result<(), Errno> {
-        // SAFETY: takes its own lock, counts its users.
+        // SAFETY: the function takes its own lock, and keeps a reference count.
         outcome(unsafe { (self.core.libzfs_core_init)() }).map_err(Errno::from_raw)
     }
 
@@ -151,7 +151,7 @@ impl Libraries {
         outcome(unsafe { (self.core.lzc_destroy)(dataset.as_ptr()) })
     }
 
-    /// `lzc_exists`: `true` is certain, but `false` can be any failure.
+    /// `lzc_exists`. `true` is reliable, but `false` is also returned for any error.
     pub(in crate::zfs) fn surely_exists(&self, dataset: &CStr) -> bool {
         // SAFETY: the name is valid for the call.
         unsafe { (self.core.lzc_exists)(dataset.as_ptr()) != 0 }
@@ -170,7 +170,7 @@ impl Libraries {
         properties: &mut NvList,
     ) -> Result<(), Refusal> {
         let mut errors = std::ptr::null_mut();
-        // SAFETY: both lists are valid for the call; writes null or a list of ours to the pointer.
+        // SAFETY: both lists are valid for the call. It sets `errors` to null, or to a list that we then own.
         let code = unsafe {
             (self.core.lzc_snapshot)(names.as_mut_ptr(), properties.as_mut_ptr(), &raw mut errors)
         };
@@ -184,7 +184,7 @@ impl Libraries {
         is_deferred: bool,
     ) -> Result<(), Refusal> {
         let mut errors = std::ptr::null_mut();
-        // SAFETY: the list is valid for the call; writes null or a list of ours to the pointer.
+        // SAFETY: the list is valid for the call. It sets `errors` to null, or to a list that we then own.
         let code = unsafe {
             (self.core.lzc_destroy_snaps)(
                 names.as_mut_ptr(),
@@ -195,8 +195,9 @@ impl Libraries {
         self.per_name(code, errors)
     }
 
+    /// Converts the return code of a call, and the list of per-name errors that it returned.
     fn per_name(&'static self, code: c_int, errors: *mut c_void) -> Result<(), Refusal> {
-        // SAFETY: the call gave the list away.
+        // SAFETY: the call transferred ownership of the list to us.
         let errors = unsafe { NvList::from_raw(self, errors) };
         outcome(code).map_err(|code| Refusal {
             code,
@@ -223,12 +224,10 @@ impl Libraries {
         })
     }
 
-    /// `lzc_promote`. With `EEXIST` it returns the part after the `@` of the snapshot name that
-    /// both sides have.
+    /// `lzc_promote`. With `EEXIST` it also returns the conflicting snapshot name (the part after the `@`).
     pub(in crate::zfs) fn promote(&self, dataset: &CStr) -> Result<(), (c_int, String)> {
         let mut name = [0_u8; NAME_MAX];
-        // SAFETY: the name is valid for the call; the buffer has the size that is told, less one byte
-        // that stays zero.
+        // SAFETY: the name is valid for the call; the buffer is one byte longer than the size that we pass, and that byte stays zero.
         let code = unsafe {
             (self.core.lzc_promote)(
                 dataset.as_ptr(),
@@ -239,8 +238,8 @@ impl Libraries {
         outcome(code).map_err(|code| (code, text(name.as_ptr().cast()).unwrap_or_default()))
     }
 
-    /// `lzc_channel_program`: runs a program in one transaction group and returns its numeric
-    /// result. An error is the code of the call, with the message of the interpreter.
+    /// `lzc_channel_program`: runs a program in one transaction group and returns its numeric result. On failure, returns the error code
+    /// and the Lua interpreter's message.
     pub(in crate::zfs) fn run_program(
         &'static self,
         pool: &CStr,
@@ -254,8 +253,8 @@ impl Libraries {
         }
     }
 
-    /// `lzc_channel_program_nosync`: runs a program that changes nothing, without waiting for a transaction group. Its result is
-    /// the pair `return` in the list. An error is the code of the call, with the message of the interpreter.
+    /// `lzc_channel_program_nosync`: runs a read-only program, without waiting for a transaction group. The program's result is under
+    /// `return` in the returned list. On failure, returns the error code and the Lua interpreter's message.
     pub(in crate::zfs) fn read_by_program(
         &'static self,
         pool: &CStr,
@@ -275,9 +274,9 @@ impl Libraries {
     ) -> Result<NvList, (c_int, String)> {
         let (pool, program, list) = (pool.as_ptr(), program.as_ptr(), arguments.as_mut_ptr());
         let mut answer = std::ptr::null_mut();
-        // SAFETY: the strings and the list are valid for the call; writes null or a list of ours.
+        // SAFETY: the strings and the list are valid for the call. It sets `answer` to null, or to a list that we then own.
         let code = unsafe { run(pool, program, INSTRUCTIONS, MEMORY, list, &raw mut answer) };
-        // SAFETY: the call gave the list away.
+        // SAFETY: the call transferred ownership of the list to us.
         let answer = unsafe { NvList::from_raw(self, answer) };
         if code != 0 {
             let message = answer.and_then(|list| list.as_ref().text("error"));

@@ -1,9 +1,9 @@
 //! libnvpair, libzfs_core and libzfs of OpenZFS 2.1 to 2.4. They are loaded at run time by soname,
 //! so that one binary works with all of these versions.
 //!
-//! The prototypes are those of `sys/nvpair.h`, `libzfs_core.h`, `libzfs.h` and `zfs_prop.h`.
-//! Between these versions only `const` has changed in them. No layout of a struct is assumed, except
-//! by the search for pools to import.
+//! The prototypes are those of `sys/nvpair.h`, `libzfs_core.h`, `libzfs.h` and `zfs_prop.h`. They differ between these versions only in
+//! `const` qualifiers. The exception is the search for importable pools (`import`), which is also the only binding that depends on the
+//! layout of a C struct.
 
 mod event;
 pub(super) mod handle;
@@ -27,8 +27,8 @@ const LIBZFS: [&str; 3] = ["libzfs.so.7", "libzfs.so.6", "libzfs.so.4"];
 const LIBZFS_CORE: &str = "libzfs_core.so.3";
 const LIBNVPAIR: &str = "libnvpair.so.3";
 const LIBUUTIL: &str = "libuutil.so.3";
-/// The container image has the libraries of further release series in folders such as `zfs-2.4`
-/// here. They cannot be beside its usual ones, because most have the same names.
+/// Where the container image keeps the libraries of additional release series, in subdirectories such as `zfs-2.4`. They cannot share a
+/// directory with the default libraries, because most of the file names are the same.
 const BUNDLED: &str = "/usr/lib/zvolt";
 
 functions!(Tables {
@@ -94,7 +94,7 @@ pub(super) struct Libraries {
     pub(super) userland: String,
 }
 
-/// Loads the libraries once. A failure is not remembered, because they may be installed later.
+/// Loads the libraries once. A failure is not cached, because the libraries may be installed later.
 pub(super) fn libraries(module_version: Option<&str>) -> Result<&'static Libraries, Error> {
     static LIBRARIES: OnceLock<Libraries> = OnceLock::new();
     if cfg!(target_feature = "crt-static") {
@@ -122,6 +122,7 @@ fn load(module_version: Option<&str>) -> Result<Libraries, Error> {
             }
             Ok(libraries) if first.is_err() => first = Ok(libraries),
             Ok(_) => {}
+            // If no library loads, report the error of just one soname.
             Err(error) if first.is_err() && soname == LIBZFS[1] => first = Err(error),
             Err(_) => {}
         }
@@ -151,19 +152,19 @@ fn load_one(soname: &'static str, module_version: Option<&str>) -> Result<Librar
         pool: pool::Functions::resolve(&zfs).map_err(lacks(soname))?,
         event: event::Functions::resolve(&zfs).map_err(lacks(soname))?,
     };
-    // Never unloaded: the functions above live as long as the process.
+    // Never unload the libraries: the function pointers above must stay valid until the process exits.
     std::mem::forget((zfs, core, nv));
     Ok(libraries)
 }
 
-/// Opens libzfs in [`BUNDLED`], if it is there for the version of the module.
+/// Opens the libzfs in [`BUNDLED`] that matches the kernel module's release series, if there is one.
 fn open_bundled(soname: &str, module_version: &str) -> Result<Option<Library>, Error> {
     let path = |name: &str| format!("{BUNDLED}/zfs-{}/{name}", super::series(module_version));
     if !Path::new(&path(soname)).exists() {
         return Ok(None);
     }
-    // The dynamic linker does not search for a soname that is loaded already. So libzfs gets these,
-    // and keeps them loaded.
+    // Load the bundled dependencies first. The dynamic linker does not search for a soname that is already loaded, so libzfs links to these
+    // copies, and keeps them loaded.
     let needed = [LIBNVPAIR, LIBUUTIL, LIBZFS_CORE].into_iter();
     let _needed = needed
         .map(|name| open(&path(name)))
@@ -189,12 +190,12 @@ fn not_installed(library: &str, reason: &str) -> Error {
     }
 }
 
-/// The version of the userland. 2.0 to 2.1 fill the buffer of the caller and return nothing; later
-/// versions ignore the buffer and return a string. libzfs.so.4 can be either, and with the C
-/// calling conventions one call works for both.
+/// The version of the userland libraries. In OpenZFS 2.0 and 2.1, `zfs_version_userland` fills the caller's buffer and returns nothing.
+/// Later versions ignore the buffer and return a string. libzfs.so.4 can be either kind, and the C calling conventions let one call work
+/// for both.
 fn userland(tables: &Tables) -> String {
     let mut buffer = [0_u8; 128];
-    // SAFETY: the buffer has the size that is told, less one byte that stays zero.
+    // SAFETY: the buffer is one byte longer than the size that we pass, and that byte stays zero.
     let returned = unsafe { (tables.zfs_version_userland)(buffer.as_mut_ptr().cast(), 127) };
     let text = match CStr::from_bytes_until_nul(&buffer) {
         Ok(text) if !text.is_empty() => text.to_string_lossy().into_owned(),
@@ -203,7 +204,7 @@ fn userland(tables: &Tables) -> String {
     text.trim_start_matches("zfs-").to_owned()
 }
 
-/// Copies a C string of the library.
+/// Copies a C string that the library returned.
 fn text(pointer: *const c_char) -> Option<String> {
     if pointer.is_null() {
         return None;
@@ -284,8 +285,7 @@ impl std::fmt::Debug for Libraries {
     }
 }
 
-/// The control device of ZFS. It is checked before `libzfs_init`, which would run modprobe if the
-/// module is missing.
+/// The control device of ZFS. We check that it exists before calling `libzfs_init`, which would run modprobe if the module is missing.
 pub(super) const DEVICE: &str = "/dev/zfs";
 
 /// The version of the loaded module (`<sys>/module/zfs/version`), such as `2.3.9-1`; `None` when it

@@ -45,11 +45,11 @@ pub(in crate::zfs) struct NvList {
     raw: NonNull<c_void>,
 }
 
-// SAFETY: libnvpair keeps a list in the heap and nothing of it by thread (nvpair.c); `NvRef`s borrow it.
+// SAFETY: libnvpair keeps a list on the heap, with no thread-local state (nvpair.c); `NvRef`s borrow the list.
 unsafe impl Send for NvList {}
 
 impl NvList {
-    /// An empty list. Here and below, errors name `subject`.
+    /// An empty list. Here and below, `subject` is the dataset or pool to name in errors.
     pub(in crate::zfs) fn new(
         libraries: &'static Libraries,
         subject: &str,
@@ -76,7 +76,7 @@ impl NvList {
         Ok(list)
     }
 
-    /// A list that a call gave away; `None` when it gave none.
+    /// Takes ownership of a list that a library call returned; `None` when `raw` is null.
     ///
     /// # Safety
     ///
@@ -86,7 +86,7 @@ impl NvList {
     }
 
     pub(in crate::zfs) fn as_ref(&self) -> NvRef<'_> {
-        // SAFETY: the list is live, and changes only by what borrows it mutably.
+        // SAFETY: the list is live, and can only be changed through a mutable borrow.
         unsafe { NvRef::new(self.libraries, self.raw) }
     }
 
@@ -165,7 +165,7 @@ pub(in crate::zfs) struct NvRef<'a> {
 impl<'a> NvRef<'a> {
     /// # Safety
     ///
-    /// `raw` is a list that stays as it is for `'a`.
+    /// `raw` is a list that stays valid and unchanged for `'a`.
     pub(super) unsafe fn new(libraries: &'static Libraries, raw: NonNull<c_void>) -> Self {
         Self {
             libraries,
@@ -261,7 +261,7 @@ impl<'a> NvRef<'a> {
         // SAFETY: the pair is live and of this type; the list is part of it.
         let code = unsafe { (self.libraries.nv.nvpair_value_nvlist)(pair, &raw mut list) };
         let list = NonNull::new(list).filter(|_| code == 0)?;
-        // SAFETY: it lives as long as the list that it is in.
+        // SAFETY: a nested list lives as long as the list that contains it.
         Some(unsafe { NvRef::new(self.libraries, list) })
     }
 
@@ -274,7 +274,7 @@ impl<'a> NvRef<'a> {
         if code != 0 || first.is_null() {
             return None;
         }
-        // SAFETY: so many are there, aligned, and they stay while they are copied.
+        // SAFETY: `first` points to `count` aligned numbers, which stay valid while they are copied.
         Some(unsafe { std::slice::from_raw_parts(first, count as usize) }.to_vec())
     }
 
@@ -287,12 +287,12 @@ impl<'a> NvRef<'a> {
         if code != 0 || first.is_null() {
             return None;
         }
-        // SAFETY: so many pointers are there, aligned, and they stay while they are copied.
+        // SAFETY: `first` points to `count` aligned pointers, which stay valid while they are copied.
         let pointers = unsafe { std::slice::from_raw_parts(first, count as usize) };
         pointers
             .iter()
             .map(|&list| {
-                // SAFETY: it lives as long as the list that it is in.
+                // SAFETY: a nested list lives as long as the list that contains it.
                 NonNull::new(list).map(|list| unsafe { NvRef::new(self.libraries, list) })
             })
             .collect()
@@ -304,7 +304,7 @@ fn number<T: Default>(
     pair: *const c_void,
 ) -> Option<T> {
     let mut number = T::default();
-    // SAFETY: the pair is live and of the type that `read` is for, which its caller has seen.
+    // SAFETY: the pair is live and the caller has checked that it has the type that `read` expects.
     let code = unsafe { read(pair, &raw mut number) };
     (code == 0).then_some(number)
 }

@@ -1,4 +1,4 @@
-//! Pools through a libzfs handle. Like the handle, they stay on one thread.
+//! Bindings for reading the state of a pool. They use a libzfs handle, and must be called on the handle's thread.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::NonNull;
@@ -110,7 +110,7 @@ impl Libraries {
     /// The text that `zpool status` shows for a `vdev_state_t` and a `vdev_aux_t`.
     pub(in crate::zfs) fn vdev_state(&self, state: u64, aux: u64) -> String {
         let number = |value| c_int::try_from(value).unwrap_or(c_int::MAX);
-        // SAFETY: any number has a word; the string is a constant.
+        // SAFETY: the function returns a name for any input; the string is a constant.
         text(unsafe { (self.pool.zpool_state_to_name)(number(state), number(aux)) })
             .unwrap_or_default()
     }
