@@ -1,4 +1,4 @@
-//! Decides which acts bring a volume's shares to what they should be. Pure.
+//! Plans the acts that bring a volume's NFS shares to the desired state. Pure.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use crate::agent::host::site::Site;
 use crate::model::share::Share;
 use crate::model::volume::{Admission, ShareAdmission, Volume};
 
-/// A volume's shares, as they are and as they should be.
+/// The observed and the desired state of a volume's NFS shares.
 pub struct NfsExport<'a> {
     volume: &'a Volume,
     observed: &'a ObservedShares,
@@ -42,7 +42,7 @@ impl<'a> NfsExport<'a> {
         }
     }
 
-    /// What the host of an admission should have.
+    /// The export that this admission should result in.
     fn wanted(&self, admission: &ShareAdmission) -> SharedVolume {
         let spec = &self.volume.spec;
         let mut mapped = self.volume.status.mapped_initiators.iter();
@@ -51,7 +51,7 @@ impl<'a> NfsExport<'a> {
         SharedVolume {
             share: admission.share.clone(),
             dataset: self.volume.dataset(),
-            // What cannot be read admits nobody.
+            // Skip a network that cannot be parsed, so that it gives nobody access.
             networks: networks.filter_map(|text| text.parse().ok()).collect(),
             rights: match reads || spec.nfs_export_access_mode != "rw" {
                 true => Rights::ReadOnly,
@@ -111,7 +111,7 @@ impl Export for NfsExport<'_> {
         needs_server.then_some(NfsAct::Serve).into_iter().collect()
     }
 
-    /// Clients see a new quota by themselves.
+    /// There is nothing to do, because NFS clients see a new quota without being notified.
     fn resize(&self, _bytes: u64) -> Vec<NfsAct> {
         Vec::new()
     }

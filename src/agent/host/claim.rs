@@ -1,6 +1,6 @@
-//! Whose pool it is: a pool with volumes names the store (the cluster) that they belong to, the storage host that serves it, and how
-//! many have served it before. So two clusters never work on the same volumes, and of two hosts that report a pool, everybody knows
-//! which one has it now.
+//! Records who owns a pool. A pool with volumes stores a claim, which names the store (the cluster) that the volumes belong to and the
+//! storage host that serves the pool. The claim also has a counter that rises with each new owner. This keeps two clusters from working on
+//! the same volumes. If two hosts report the same pool, the higher counter identifies the current owner.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -10,21 +10,21 @@ use crate::model::volume::reason;
 use crate::ops::Locked as _;
 use crate::store::time;
 
-/// What a pool says of its owner.
+/// The owner of a pool, as recorded in the pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Claim {
-    /// The identity of the store with the pool's volumes.
+    /// The ID of the store that the pool's volumes belong to.
     pub(crate) store: String,
-    /// The storage host that serves it.
+    /// The storage host that serves the pool.
     pub(crate) node: String,
-    /// The number of this host among all that have served the pool, from 1.
+    /// A counter that starts at 1 and rises each time the pool gets a new owner.
     pub(crate) tenure: u64,
-    /// Since when, RFC 3339.
+    /// When this host claimed the pool (RFC 3339).
     pub(crate) since: String,
 }
 
 impl Claim {
-    /// The text in the pool's property.
+    /// The value to store in the pool's property.
     pub(crate) fn to_text(&self) -> String {
         format!(
             "{} {} {} {}",
@@ -32,7 +32,7 @@ impl Claim {
         )
     }
 
-    /// The tenure that `node` has, or gets when it claims a pool with this claim.
+    /// The tenure of `node` if `claim` is its own, and otherwise the tenure that it would get by claiming the pool.
     pub(crate) fn tenure_of(claim: Option<&Self>, node: &str) -> u64 {
         match claim {
             Some(claim) if claim.node == node => claim.tenure,
@@ -42,7 +42,7 @@ impl Claim {
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (store, rest) = text.split_once(' ')?;
-        // The name of a node may have blanks.
+        // Split from the right, because a node name may contain spaces.
         let mut words = rest.rsplitn(3, ' ');
         let (since, tenure, node) = (words.next()?, words.next()?, words.next()?);
         Some(Self {
@@ -54,9 +54,9 @@ impl Claim {
     }
 }
 
-/// Pools with their claims. All calls block.
+/// Reads and writes the claims of pools. All calls block.
 pub trait ClaimedPools {
-    /// Whether the pool has the dataset below which all volumes are.
+    /// Whether the parent dataset of all volumes exists in the pool.
     fn has_container(&self, pool: &str) -> Result<bool, Failure>;
     /// Whether the pool has any volume.
     fn has_volumes(&self, pool: &str) -> Result<bool, Failure>;
@@ -66,12 +66,12 @@ pub trait ClaimedPools {
     fn write_claim(&self, pool: &str, claim: &str) -> Result<(), Failure>;
 }
 
-/// The claims of this host, as they were last read, by the pool's GUID.
+/// A cache of this host's claims, by pool GUID.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(Mutex<HashMap<u64, Claim>>);
 
 impl Claims {
-    /// Reads all claims again when they are next needed: a pool may have been elsewhere.
+    /// Clears the cache, because a pool may have been on another host in the meantime.
     pub(crate) fn forget(&self) {
         self.0.locked().clear();
     }
@@ -81,7 +81,7 @@ impl Claims {
         self.0.locked().get(&guid).cloned()
     }
 
-    /// Refuses a pool with volumes of another store. Writes nothing.
+    /// Fails if the pool contains volumes of another store. Writes nothing.
     pub(crate) fn check(
         &self,
         host: &impl ClaimedPools,
@@ -104,8 +104,8 @@ impl Claims {
         ))
     }
 
-    /// Claims a pool with volumes for this host, unless it has claimed it already; `None` if the pool has no place for volumes yet, or
-    /// belongs to another store.
+    /// Claims a pool for this host, unless it is already claimed by this host. Returns `None` if the parent dataset of volumes does not
+    /// exist yet, or if the pool belongs to another store.
     pub(crate) fn claim(
         &self,
         host: &impl ClaimedPools,
@@ -124,7 +124,7 @@ impl Claims {
     }
 }
 
-/// The claim of another store on a pool that has volumes.
+/// The pool's claim, if it names another store and the pool contains volumes.
 pub(crate) fn foreign_claim(
     host: &impl ClaimedPools,
     store: &str,
@@ -137,7 +137,7 @@ pub(crate) fn foreign_claim(
     }
 }
 
-/// Claims a pool for this store and host, whoever had it.
+/// Claims a pool for this store and host, regardless of its previous owner.
 pub(crate) fn take(
     host: &impl ClaimedPools,
     (store, node): (&str, &str),
@@ -161,7 +161,7 @@ pub(crate) fn read_claim(host: &impl ClaimedPools, pool: &str) -> Result<Option<
     Ok(host.read_claim(pool)?.and_then(|text| Claim::parse(&text)))
 }
 
-/// Reads a claim, and writes that of the next host ([`crate::fuzz`]).
+/// Checks that a claim survives a round trip through its text form ([`crate::fuzz`]).
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz(text: &str) {
     let claim = Claim::parse(text).unwrap_or_else(|| Claim {
@@ -181,7 +181,7 @@ mod tests {
     const POOL: (&str, u64) = ("tank", 77);
 
     #[test]
-    fn each_further_host_has_a_higher_tenure_and_another_store_is_refused() {
+    fn each_new_host_gets_a_higher_tenure_and_another_store_is_refused() {
         let host = SimHost::with_pool();
         let claim = |store: &str, node: &str| {
             let claims = Claims::default();

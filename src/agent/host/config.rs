@@ -10,10 +10,10 @@ use zvolt_kernel::net::OwnAddress;
 
 use super::port_group::{PortGroup, PortKind};
 
-/// The port of NVMe/TCP.
+/// The standard TCP port for NVMe/TCP.
 const DEFAULT_PORT: u16 = 4420;
 
-/// The roots of the kernel's file trees.
+/// The paths of the kernel's pseudo-filesystems.
 #[derive(Debug, Clone)]
 pub struct Roots {
     /// `/sys`.
@@ -45,33 +45,32 @@ pub struct AgentConfig {
     pub has_multipath: bool,
     /// The addresses that belong to pools and move with them, by the pool's name.
     pub pool_addresses: BTreeMap<String, Vec<OwnAddress>>,
-    /// Whether to take over such a pool when its host does not answer.
+    /// Whether to take over a pool in `pool_addresses` when its host does not answer.
     pub take_over: bool,
-    /// Whether to reserve the disks of such a pool before importing it.
+    /// Whether to reserve the disks of a pool in `pool_addresses` before importing it.
     pub reserve_disks: bool,
-    /// The configfs number of the first portal's port; the other portals have the numbers after it.
+    /// The configfs ID of the first portal's port. The other portals get the following IDs.
     pub port_id_base: u16,
-    /// The roots of the kernel's file trees.
+    /// The paths of the kernel's pseudo-filesystems.
     pub roots: Roots,
     /// How many volumes of a pool are reconciled at a time.
     pub parallel: usize,
-    /// How long start-up keeps the ports from answering while an attached volume cannot be exported, because its pool is
-    /// missing or the kernel fails.
+    /// How long start-up keeps the ports closed while an attached volume cannot be exported, because its pool is missing or a kernel call
+    /// fails.
     pub await_pools: Duration,
-    /// How many namespaces a node's subsystem for pooled volumes can have, 1 to 1,024. A node with more volumes has
-    /// several.
+    /// The maximum number of namespaces in a node's pooled subsystem, 1 to 1,024. A node with more volumes gets several subsystems.
     pub namespaces: u32,
     /// The network domain from which the portals can be reached; `None` means from everywhere.
     pub network_domain: Option<String>,
-    /// The folder in which the kernel's NFS server notes its clients.
+    /// The folder in which the kernel's NFS server records its clients.
     pub nfs_state: PathBuf,
     /// Where the keys of encrypted volumes come from.
     pub keys: KeySettings,
-    /// The folder with the secrets from which the keys of nodes are derived that must authenticate.
+    /// The folder with the secrets from which the nodes' authentication keys are derived.
     pub node_secrets: Option<PathBuf>,
     /// The TCP port on which the target serves encrypted volumes, at the addresses of the portals.
     pub encrypted_port: u16,
-    /// The TCP port on which it serves volumes with TLS; those that are also encrypted at rest have the next one.
+    /// The TCP port for volumes with TLS. Volumes that are also encrypted at rest use this port plus one.
     pub tls_port: Option<u16>,
 }
 
@@ -87,13 +86,13 @@ impl AgentConfig {
         };
         let mut all = BTreeMap::new();
         let plain_port = self.portals.first().map_or(DEFAULT_PORT, SocketAddr::port);
-        let of_pools = self.pool_addresses.iter().map(|(pool, addresses)| {
+        let pool_portals = self.pool_addresses.iter().map(|(pool, addresses)| {
             let portals = addresses
                 .iter()
                 .map(|address| SocketAddr::new(address.ip, plain_port));
             (Some(pool.clone()), portals.collect())
         });
-        for (pool, plain) in [(None, self.portals.clone())].into_iter().chain(of_pools) {
+        for (pool, plain) in [(None, self.portals.clone())].into_iter().chain(pool_portals) {
             for kind in PortKind::ALL {
                 let mut portals = plain.clone();
                 match own_port(kind) {
@@ -118,7 +117,7 @@ pub struct KeySettings {
     pub folder: Option<PathBuf>,
 }
 
-/// An OpenBao server, or one of HashiCorp Vault, which has the same API.
+/// The settings of an OpenBao server, or of a HashiCorp Vault server, which has the same API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenBao {
     /// Its URL, without a path.
@@ -127,7 +126,7 @@ pub struct OpenBao {
     pub login: Login,
     /// The certificates of the CAs to trust, as PEM; `None` means those of the system.
     pub ca: Option<PathBuf>,
-    /// The namespace of the paths below.
+    /// The OpenBao namespace that contains the `transit` and `kv` paths.
     pub namespace: Option<String>,
     /// The path of the transit engine.
     pub transit: String,

@@ -1,4 +1,4 @@
-//! What is observed of a dataset and its pool.
+//! The observed state of a dataset and its pool.
 
 use uuid::Uuid;
 use zvolt_kernel::zfs::{PoolState, Properties, locked_by};
@@ -13,7 +13,7 @@ use crate::model::write_cache::CacheMode;
 /// Pool and dataset of a volume.
 #[derive(Debug, Clone, Default)]
 pub struct Storage {
-    /// The pool; `None` when none of that name is imported.
+    /// The pool; `None` if no pool of that name is imported.
     pub pool: Option<PoolState>,
     /// The dataset; `None` when it does not exist, or was not looked for because its pool is suspended.
     pub dataset: Option<Dataset>,
@@ -30,7 +30,7 @@ pub enum Format {
     Raw,
     /// The zvol has this filesystem, which was made on it or cloned with it.
     Made(FsType, Uuid),
-    /// The dataset is a filesystem itself, and its root directory has its owner and mode.
+    /// The dataset is a ZFS filesystem, and the owner and mode of its root directory have been set.
     Dataset,
     /// A record that this version does not know.
     Unknown(String),
@@ -71,9 +71,9 @@ impl Format {
 pub enum Reserved {
     /// None: the zvol is thin.
     Nothing,
-    /// Less than a full zvol of its size takes.
+    /// Less than the zvol needs when it is full.
     Part,
-    /// All that a full zvol of its size takes: the zvol is thick.
+    /// All the space that the zvol needs when it is full: the zvol is thick.
     All,
 }
 
@@ -90,9 +90,9 @@ pub struct Dataset {
     pub refquota: Option<u64>,
     /// How much of its space is reserved.
     pub reserved: Reserved,
-    /// When it puts writes on disk.
+    /// When it writes data to disk, according to its `sync` property.
     pub cache: CacheMode,
-    /// The properties that are set on the dataset itself, not those that are inherited or received.
+    /// The properties that are set locally on the dataset, without inherited or received ones.
     pub own: Properties,
     /// The snapshot that it is a clone of.
     pub origin: Option<String>,
@@ -102,15 +102,15 @@ pub struct Dataset {
     pub uid: Option<String>,
     /// Its format record.
     pub format: Format,
-    /// The dataset whose encryption key has to be loaded before this one can be read; `None` when it can be read.
+    /// The dataset whose encryption key must be loaded before this dataset can be read; `None` if it is readable.
     pub locked_by: Option<String>,
-    /// The dataset that has the key of this one; `None` for a dataset that is not encrypted.
+    /// Its encryption root; `None` if it is not encrypted.
     pub encryption_root: Option<String>,
 }
 
 impl Dataset {
-    /// Evaluates the properties of the dataset `name`, of which `own` are set on the dataset itself. `full` gives the
-    /// `refreservation` of a thick zvol with this size and block size, all in bytes.
+    /// Parses the properties of the dataset `name`. `own` are the ones that are set locally. `full` computes the `refreservation` of a
+    /// thick zvol from its size and block size, all in bytes.
     pub fn from_properties(
         name: &str,
         properties: &Properties,
@@ -163,7 +163,7 @@ impl Dataset {
         })
     }
 
-    /// The type of volume that it can be.
+    /// The volume type that matches this kind of dataset.
     pub fn volume_type(&self) -> VolumeType {
         match self.volsize {
             Some(_) => VolumeType::Block,
@@ -181,13 +181,13 @@ impl Dataset {
         self.volsize.or(self.refquota)
     }
 
-    /// Whether its size is its `quota`, as other drivers may set it, and not its `refquota`.
+    /// Whether its size is limited by `quota` rather than `refquota`, as some other drivers do it.
     pub fn has_quota(&self) -> bool {
         let is_set = |property: &str| self.own.get(property).is_some_and(|bytes| bytes != "0");
         is_set("quota") && !is_set("refquota")
     }
 
-    /// The `encryptionKeyRef` of the volume that it was made for.
+    /// The `encryptionKeyRef` of the volume that it was created for.
     pub fn key_reference(&self) -> Option<&str> {
         self.property(KEY).map(reference_in)
     }
@@ -206,7 +206,7 @@ pub fn pool_of(dataset: &str) -> &str {
     dataset.split('/').next().unwrap_or_default()
 }
 
-/// The datasets of a pool below which volumes are, and what is kept of deleted ones.
+/// The parent datasets of a pool's block volumes, filesystem volumes, and deleted volumes that are kept for their snapshots.
 pub fn volume_parents(pool: &str) -> [String; 3] {
     [
         names::block_parent(pool),
@@ -215,7 +215,7 @@ pub fn volume_parents(pool: &str) -> [String; 3] {
     ]
 }
 
-/// Whether a dataset is what was kept of a deleted volume.
+/// Whether a dataset belongs to a deleted volume, and is only kept for its snapshots.
 pub fn is_deleted(dataset: &str) -> bool {
     names::is_below(dataset, &names::deleted_parent(pool_of(dataset)))
 }

@@ -1,11 +1,11 @@
-//! Why something could not be done, as the status of an object reports it.
+//! The agent's error type, which is reported in the status of an object.
 
 use zvolt_kernel::{SysError, nvmet};
 
 use crate::model::reason::is_declared;
 use crate::model::volume::reason;
 
-/// Whether a failure may pass by itself.
+/// Whether a failure may be temporary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
     /// Somebody has to act, and the volume's state becomes Error.
@@ -14,7 +14,7 @@ pub enum Class {
     Transient,
 }
 
-/// Why a volume or snapshot is not what its spec asks for.
+/// Why a volume or snapshot does not match its spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
@@ -22,7 +22,7 @@ pub struct Failure {
     pub reason: &'static str,
     /// What was found, and what to do.
     pub message: String,
-    /// Whether it may pass by itself.
+    /// Whether the failure may be temporary.
     pub class: Class,
 }
 
@@ -44,18 +44,18 @@ impl Failure {
         Self::new(Class::Permanent, reason, message)
     }
 
-    /// A failure that may pass by itself.
+    /// A failure that may go away on a retry.
     pub fn transient(reason: &'static str, message: impl Into<String>) -> Self {
         Self::new(Class::Transient, reason, message)
     }
 
-    /// The failure of a system call, or of something else for which the API has no reason.
+    /// The failure of a system call, or any other failure that has no specific reason code in the API.
     pub fn kernel(error: impl std::fmt::Display) -> Self {
         Self::transient(reason::KERNEL, error.to_string())
     }
 }
 
-// There is none for ZFS' errors: what they mean for a volume depends on the call.
+// ZFS errors have no such conversion, because their meaning for a volume depends on the call.
 impl From<SysError> for Failure {
     fn from(error: SysError) -> Self {
         Self::kernel(error)

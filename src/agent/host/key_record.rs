@@ -1,6 +1,7 @@
-//! Where the data key of an encryption root is, as ZFS keeps it in `keylocation`. It holds the key only in encrypted form.
+//! The key record of an encryption root, which says how to get its data key. It is stored in the ZFS property `keylocation`, and never
+//! contains the key in plain text.
 
-/// ZFS accepts an absolute path there, and never looks at it by itself.
+/// The prefix that makes a record a valid `keylocation`. ZFS accepts any absolute path, and never opens it on its own.
 const LOCATION: &str = "file:///zvolt/1/";
 
 /// How to get a data key: `<encryptionKeyRef>#<wrapped>`.
@@ -8,12 +9,12 @@ const LOCATION: &str = "file:///zvolt/1/";
 pub(crate) struct KeyRecord {
     /// The `encryptionKeyRef`.
     pub(crate) reference: String,
-    /// What the source needs besides: the encrypted data key, or the version of a secret.
+    /// What the key source needs in addition to the reference: the encrypted data key, or the version of a KV secret.
     pub(crate) wrapped: String,
 }
 
 impl KeyRecord {
-    /// Parses a record, with or without the beginning that makes it a `keylocation`.
+    /// Parses a record, with or without the `keylocation` prefix.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let record = text.strip_prefix(LOCATION).unwrap_or(text);
         let (reference, wrapped) = record.split_once('#')?;
@@ -40,7 +41,7 @@ impl std::fmt::Display for KeyRecord {
     }
 }
 
-/// The version in what is recorded of a secret (`3`) or in a ciphertext of the transit engine (`vault:v3:…`).
+/// Extracts the version from the wrapped form of a KV secret (`3`) or from a ciphertext of the transit engine (`vault:v3:…`).
 pub(crate) fn version_in(wrapped: &str) -> Option<u64> {
     let number = match wrapped.split(':').nth(1) {
         Some(version) => version.strip_prefix('v')?,
@@ -49,8 +50,8 @@ pub(crate) fn version_in(wrapped: &str) -> Option<u64> {
     number.parse().ok()
 }
 
-/// The `encryptionKeyRef` in the user property `key` of a dataset. It has the whole record; older versions of zvolt gave a clone only
-/// the reference.
+/// Extracts the `encryptionKeyRef` from a dataset's user property `key`. The property normally contains the whole record, but older
+/// versions of zvolt stored only the reference on clones.
 pub(crate) fn reference_in(property: &str) -> &str {
     property.split('#').next().unwrap_or_default()
 }

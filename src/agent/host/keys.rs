@@ -1,4 +1,4 @@
-//! The keys of encrypted datasets.
+//! The interface to the keys of encrypted datasets.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,19 +12,20 @@ use crate::model::volume::reason;
 
 /// The keys of the storage host's datasets. All calls block.
 pub trait KeyHost {
-    /// The locks of keys, by `encryptionKeyRef`.
+    /// One lock for each key, by `encryptionKeyRef`.
     fn key_locks(&self) -> &PoolLocks;
-    /// All datasets of the pool that name this key, wherever they are and whoever has made them.
+    /// All datasets in the pool that refer to this key, including the ones that zvolt did not create.
     fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure>;
-    /// Whether the pool can be rewound to a checkpoint, whose datasets have the keys of that time.
+    /// Whether the pool has a checkpoint. After a rewind to it, datasets would need the keys that they had at that time.
     fn has_checkpoint(&self, pool: &str) -> Result<bool, Failure>;
-    /// The pool's notes, by name.
+    /// The pool's key notes, by name. They record unfinished work on keys (see `agent::keys::notes`).
     fn key_notes(&self, pool: &str) -> Result<Properties, Failure>;
     /// Writes a note; `None` removes it, if it exists.
     fn write_key_note(&self, pool: &str, name: &str, text: Option<&str>) -> Result<(), Failure>;
-    /// Gives the dataset's encryption root a new data key, and all datasets of that root its record. The caller has the key's lock.
+    /// Gives the dataset's encryption root a new data key, and copies the new record to all datasets of that root. The caller must hold the
+    /// key's lock.
     fn rotate_key(&self, dataset: &str, reference: &str, deadline: Instant) -> Result<(), Failure>;
-    /// Records the text by which the user has asked for the dataset's present key.
+    /// Records the label with which the user requested the dataset's current key.
     fn label_key(&self, dataset: &str, label: &str) -> Result<(), Failure>;
     /// Destroys the versions of a key that are older than the one in this record, except for those that are `kept`.
     fn retire_key(
@@ -35,13 +36,13 @@ pub trait KeyHost {
     ) -> Result<(), Failure>;
     /// Deletes a key at its source.
     fn shred_key(&self, reference: &str, deadline: Instant) -> Result<(), Failure>;
-    /// Gives each dataset of the pool the record of its encryption root, where a crash or an older version has left another.
+    /// Copies each encryption root's key record to its datasets, where a crash or an older version of zvolt has left a different record.
     fn complete_key_records(&self, pool: &str) -> Result<(), Failure>;
-    /// Loads the keys of these datasets, as far as that is possible now.
+    /// Loads the keys of these datasets. If one key fails, the others are still tried.
     fn load_keys(&self, datasets: Vec<String>, deadline: Instant) -> Result<(), Failure>;
 }
 
-/// Where a key is.
+/// The kind of source that a key comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SourceKind {
     File,
@@ -57,8 +58,8 @@ impl SourceKind {
     }
 }
 
-/// Locks a key. Whoever changes it, destroys versions of it, writes its record or promotes one of its datasets has this lock. A lock
-/// of the pool is taken before it.
+/// Locks a key. Hold this lock to rotate the key, destroy its versions, write its record, or promote one of its datasets. If you also need
+/// the pool's lock, take the pool's lock first.
 pub(crate) fn lock_key(
     host: &impl KeyHost,
     reference: &str,
@@ -70,10 +71,10 @@ pub(crate) fn lock_key(
     })
 }
 
-/// How long work on a key may take that has no deadline from a reconcile.
+/// The time limit for key operations that get no deadline from a reconcile.
 pub(crate) const KEY_WORK_LIMIT: Duration = Duration::from_secs(60);
 
-/// The dataset with the notes of a pool. It has no children, which would inherit them.
+/// The dataset that stores a pool's key notes. It has no children, so nothing inherits them.
 pub(crate) fn notes_dataset(pool: &str) -> String {
     format!("{}/keys", crate::model::names::container(pool))
 }

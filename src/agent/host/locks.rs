@@ -1,7 +1,8 @@
-//! One lock for each pool, held by a reconcile that moves snapshots or searches for them.
+//! Named locks with a deadline. There is one for each pool, held by a reconcile that moves snapshots or searches for them. The same type is
+//! used to lock keys and the login to OpenBao.
 //!
-//! A promotion moves snapshots from one zvol to another. Two deletions at once could promote each other's zvol for
-//! ever, and a search through a whole pool could miss a snapshot that is moved meanwhile.
+//! A promotion moves snapshots from one zvol to another. Without the pool's lock, two concurrent deletions could promote each other's zvol
+//! forever, and a search through the pool could miss a snapshot that moves during the search.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_for_one_pool_and_passes_to_the_next_that_waits() {
+    fn each_pool_has_its_own_lock_and_a_waiter_gets_it_after_the_unlock() {
         let locks = PoolLocks::default();
         let soon = || Instant::now() + Duration::from_secs(20);
         let lock = locks.lock("tank", soon()).unwrap();

@@ -1,4 +1,4 @@
-//! The machine as a whole, and the events that it sends.
+//! Machine-wide facts about the storage host, and the events that it sends to the agent.
 
 use std::sync::OnceLock;
 
@@ -8,7 +8,7 @@ use zvolt_kernel::zfs::FlushDefect;
 /// An event of the storage host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostEvent {
-    /// This zvol has a device, after it was looked for while its pool was not imported.
+    /// The device of this zvol has appeared. The agent had looked for it while its pool was not imported.
     ZvolAppeared(String),
     /// The address of a port has appeared, so that the target can listen on it.
     AddressAppeared,
@@ -16,13 +16,13 @@ pub enum HostEvent {
     Pools,
     /// Datasets of a pool have changed.
     Datasets,
-    /// The NFS server, or a mount that it serves, needs a step.
+    /// The NFS server, or a mount that it serves, needs to be repaired by a reconcile.
     Shares,
     /// The filesystem on this zvol had errors, and was repaired.
     FilesystemRepaired(String),
 }
 
-/// Sends the storage host's events to the agent, once there is one.
+/// Sends the storage host's events to the agent, once the agent has subscribed.
 #[derive(Debug, Default)]
 pub struct HostEventSender(OnceLock<UnboundedSender<HostEvent>>);
 
@@ -33,20 +33,20 @@ impl HostEventSender {
         drop(self.0.set(receiver));
     }
 
-    /// Sends an event. It is dropped while there is no agent.
+    /// Sends an event, or drops it if no agent has subscribed yet.
     pub fn send(&self, event: HostEvent) {
         if let Some(receiver) = self.0.get() {
-            // An error says that the agent has ended.
+            // Sending fails only if the agent has stopped.
             drop(receiver.send(event));
         }
     }
 }
 
-/// The machine as a whole. All calls block.
+/// Machine-wide facts and events. All calls block.
 pub trait Machine: Send + Sync + 'static {
     /// Sends all further events of the host to `receiver`.
     fn send_events_to(&self, receiver: UnboundedSender<HostEvent>);
-    /// Tells this boot of this host from all others.
+    /// The unique ID of this host's current boot.
     fn boot_id(&self) -> String;
     /// Why this host's ZFS ignores the flushes of zvols; `None` if it does not.
     fn flush_defect(&self) -> Option<FlushDefect>;

@@ -1,7 +1,7 @@
-//! The storage host, as one small trait for each subject of its kernel.
+//! The agent's interface to the storage host, with one small trait for each area: ZFS, the NVMe target, NFS, keys and so on.
 //!
-//! Each module here has a trait, what can be observed through it, and the acts that it carries out. [`real`] implements the traits on the
-//! kernel, and `tests::sim` simulates them.
+//! Each area's module defines its trait, the types that it observes, and the acts (changes to the kernel) that it carries out. [`real`]
+//! implements the traits on the real kernel, and `tests::sim` simulates them.
 
 pub(crate) mod claim;
 pub(crate) mod config;

@@ -1,4 +1,4 @@
-//! The NFS server.
+//! The interface to the storage host's NFS server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +13,15 @@ use crate::ops;
 /// How a node may use a filesystem volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedVolume {
-    /// The path that the node has for it.
+    /// The path by which the node mounts the volume.
     pub share: Share,
     /// The full name of its dataset.
     pub dataset: String,
-    /// From where it can be mounted.
+    /// The client networks that may mount it.
     pub networks: Vec<Network>,
     /// Whether the node may write.
     pub rights: Rights,
-    /// Whether it needs a TLS connection with a certificate of its own.
+    /// Whether the node must connect with TLS and present its own certificate.
     pub needs_tls: bool,
 }
 
@@ -30,13 +30,13 @@ pub struct SharedVolume {
 pub enum NfsAct {
     /// Mount the dataset at the path of a share, and admit clients to it.
     Export(SharedVolume),
-    /// Start the server, unless it runs.
+    /// Start the server, unless it is running.
     Serve,
     /// Refuse all further requests to a share.
     Withdraw(Share),
     /// Unmount a share that was withdrawn.
     Remove(Share),
-    /// Have the kernel let go of datasets that it has served, so that somebody else can unmount or destroy them.
+    /// Make the kernel drop its references to datasets that it has served, so that they can be unmounted or destroyed.
     Release,
 }
 
@@ -52,24 +52,24 @@ impl ops::Step for NfsAct {
     }
 }
 
-/// What is known of a volume's shares.
+/// The observed state of a volume's shares.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedShares {
     /// The shares that clients can mount.
     pub exported: BTreeMap<Share, SharedVolume>,
-    /// Shares of an earlier agent without an admission. The kernel may still serve them.
+    /// Shares without a recorded admission, such as those of an earlier agent. The kernel may still serve them.
     pub stale: BTreeSet<Share>,
     /// Withdrawn shares that must be removed.
     pub left: BTreeSet<Share>,
     /// Admissions that the status does not record yet.
     pub pending: Vec<ShareAdmission>,
-    /// Whether the kernel's server runs for this agent, or must not be started yet.
+    /// Whether `Serve` is unnecessary: the kernel's server is already running for this agent, or it must not be started yet.
     pub is_served: bool,
 }
 
 /// The storage host's NFS server. All calls block.
 pub trait NfsServer {
-    /// At start, reads in who may use filesystem volumes.
+    /// At start-up, loads the admissions of filesystem volumes.
     fn load_shares(&self, volumes: &[&Volume]) -> Result<(), Failure>;
     /// Observes how nodes reach a filesystem volume.
     fn shares(&self, volume: &Volume) -> ObservedShares;

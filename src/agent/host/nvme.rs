@@ -1,4 +1,4 @@
-//! The NVMe target. Each act is idempotent, and has a public name that does not change.
+//! The interface to the NVMe target. Each act is idempotent, and has a public name that does not change.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -26,7 +26,7 @@ pub enum NvmeAct {
     },
     /// Create and enable a namespace, once the zvol's device has appeared.
     Namespace(ZvolNamespace),
-    /// Have the target read the size of the zvol behind a namespace again.
+    /// Make the target reread the size of the zvol behind a namespace.
     Revalidate {
         /// Subsystem NQN.
         nqn: String,
@@ -37,7 +37,7 @@ pub enum NvmeAct {
         /// The size that the zvol must have: `volsize` in bytes.
         bytes: u64,
     },
-    /// Have the target refuse writes to a namespace. To switch that, the agent connects for a moment through a loop port.
+    /// Write-protect a namespace. To do so, the agent briefly connects to its own target through a loop port.
     WriteProtect {
         /// Subsystem NQN.
         nqn: String,
@@ -50,7 +50,7 @@ pub enum NvmeAct {
         nqn: String,
         /// Host NQN.
         host: String,
-        /// How the target asks it to authenticate; `None` if it does not.
+        /// How the host must authenticate; `None` if it need not.
         authentication: Option<Authentication>,
     },
     /// Link the subsystem to a port.
@@ -97,8 +97,8 @@ pub enum NvmeAct {
         /// Full name of the dataset behind it; `None` for a namespace that was never enabled.
         dataset: Option<String>,
     },
-    /// Remove a subsystem whose namespaces are inaccessible, once the pool has finished the requests that the target accepted for
-    /// them; also the entries of its hosts that no other subsystem allows.
+    /// Remove a subsystem whose namespaces are inaccessible, once the pool has finished the requests that the target accepted for them.
+    /// Also remove the entries of its hosts, unless another subsystem allows them.
     Teardown {
         /// Subsystem NQN.
         nqn: String,
@@ -142,7 +142,7 @@ impl ops::Step for NvmeAct {
     }
 }
 
-/// What to do when this host has none.
+/// The error message for a volume that needs authentication on a storage host without node secrets.
 pub const NO_NODE_SECRETS: &str = "this storage host has no secrets for nodes, and the volume asks them to authenticate: set --node-secrets";
 
 /// The storage host's NVMe target. All calls block.
@@ -151,20 +151,21 @@ pub trait NvmeTarget {
     fn ports(&self, group: &PortGroup) -> Vec<u16>;
     /// The number of the port through which the agent connects to its own target.
     fn loop_port(&self) -> u16;
-    /// Makes the target's ports: those of the portals, and those of other addresses that nodes still use.
+    /// Creates the target's ports for the configured portals, and for other addresses that nodes still use.
     fn converge_ports(&self, in_use: &[SocketAddr]) -> Result<(), Failure>;
-    /// Keeps the ports of this group that do not listen yet from answering. Returns whether any port is held.
+    /// Holds the ports of this group that are not listening yet: their replies are dropped until `open_ports`. Returns whether any port is
+    /// held.
     fn hold_ports(&self, group: &PortGroup) -> Result<bool, Failure>;
     /// Lets all held ports of this group answer.
     fn open_ports(&self, group: &PortGroup) -> Result<(), Failure>;
-    /// Observes a subsystem with only this one of its namespaces.
+    /// Observes a subsystem, and lists only this one of its namespaces.
     fn observe_subsystem(&self, nqn: &str, nsid: u32)
     -> Result<Option<ObservedSubsystem>, Failure>;
     /// Observes all subsystems of zvolt with all their namespaces. This is slow, and only for start-up.
     fn subsystems(&self) -> Result<Vec<ObservedSubsystem>, Failure>;
     /// Allocates a namespace ID that no other namespace of this pool (by name and GUID) has ever had.
     fn allocate_namespace_id(&self, pool: &str, guid: u64) -> Result<u32, Failure>;
-    /// How a host that is admitted now must authenticate.
+    /// The authentication settings for a new admission.
     fn new_authentication(&self, method: Method) -> Result<Authentication, Failure>;
     /// The dataset of the zvol behind a namespace (`BLKZNAME`); `None` when its device does not exist.
     fn zvol_behind(&self, namespace: &ObservedNamespace) -> Result<Option<String>, Failure>;

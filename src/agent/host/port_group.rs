@@ -1,6 +1,7 @@
-//! The ports of the target, by the volumes that they serve. After a boot, those of encrypted volumes stay silent until the volumes'
-//! keys are there, and the others answer at once. Ports with TLS accept no connection without. A pool that can move to another
-//! storage host has ports of its own, at an address of its own.
+//! Groups the target's ports by the volumes that they serve, so that each group can be opened separately.
+//!
+//! After a boot, the ports of encrypted volumes stay closed until the keys are loaded, while the other ports open at once. TLS ports accept
+//! only TLS connections. A pool that can move to another storage host has its own address and its own ports.
 
 use crate::model::authentication::Method;
 use crate::model::volume::{Volume, VolumeType};
@@ -10,11 +11,11 @@ use crate::model::volume::{Volume, VolumeType};
 pub enum PortKind {
     /// For volumes that need no key.
     Plain,
-    /// The same, with TLS.
+    /// For volumes that need no key and use TLS.
     Tls,
     /// For volumes that are encrypted at rest.
     Encrypted,
-    /// The same, with TLS.
+    /// For volumes that are encrypted at rest and use TLS.
     EncryptedTls,
 }
 
@@ -22,7 +23,8 @@ impl PortKind {
     /// All kinds, in the order in which their ports are opened.
     pub const ALL: [Self; 4] = [Self::Plain, Self::Tls, Self::Encrypted, Self::EncryptedTls];
 
-    /// The ports through which nodes reach the volume. Filesystem volumes need none: clients of NFS wait for an answer.
+    /// The kind of port through which nodes reach the volume. Filesystem volumes are always `Plain`: they need no closed port, because NFS
+    /// clients wait for an answer.
     pub fn of(volume: &Volume) -> Self {
         let is_encrypted = volume.is_encrypted();
         let has_tls = volume.spec.authentication == Some(Method::Tls);
@@ -45,10 +47,10 @@ impl PortKind {
     }
 }
 
-/// Ports that are held and opened together.
+/// Ports that are held (kept from answering) and opened together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortGroup {
-    /// The name of the pool that has these ports for itself; `None` for the ports of all pools without an address of their own.
+    /// The pool that owns these ports; `None` for the ports shared by all pools that have no address of their own.
     pub pool: Option<String>,
     /// What the volumes need.
     pub kind: PortKind,

@@ -2,11 +2,11 @@
 
 use crate::model::names::PROPERTY_PREFIX;
 
-/// The user property of a dataset with its key's reference.
+/// The user property with the record of a dataset's key (see `key_record`).
 pub const KEY: &str = "key";
-/// The user property with the label of the last change of the key.
+/// The user property with the label of the last key rotation.
 pub(crate) const KEY_ROTATION: &str = "key-rotation";
-/// The user property with the time for which old versions of the key are kept.
+/// The user property that says how long old versions of the key are kept.
 pub(crate) const KEY_RETENTION: &str = "key-retention";
 
 /// The full name of the user property `key` of zvolt.
@@ -14,18 +14,18 @@ pub fn property_name(key: &str) -> String {
     format!("{PROPERTY_PREFIX}:{key}")
 }
 
-/// Lists the admissions of a dataset that have ended: a digest for each, the newest first.
+/// The user property that lists a dataset's ended admissions, as one digest each, newest first.
 pub const ENDED: &str = "ended";
-/// How many admissions that list keeps.
+/// The maximum number of admissions in that list.
 pub const ENDED_MAX_ENTRIES: usize = 256;
 pub const ENDED_MAX_BYTES: usize = ENDED_MAX_ENTRIES * (ENDED_DIGITS + 1) - 1;
-/// The hex digits of each digest.
+/// The number of hex digits in each digest.
 pub const ENDED_DIGITS: usize = 12;
-/// The record of a write cache: the boot ID of the host that has it in memory, or [`FLUSHED`].
+/// The user property with the state of a zvol's write cache: the boot ID of the host that holds the cache in memory, or [`FLUSHED`].
 pub const WRITE_CACHE: &str = "write-cache";
-/// The record of a zvol whose cache was written to disk after its nodes were cut off.
+/// The value of `WRITE_CACHE` for a zvol whose cache was written to disk after its nodes were cut off.
 pub const FLUSHED: &str = "flushed";
-/// The user property that says when a lost cache was last found, for the commands that do not ask the store.
+/// The user property that says when the loss of a write cache was last detected. It is for commands that do not read the store.
 pub const CACHE_LOST_AT: &str = "write-cache-lost";
 
 /// Properties with their full names and their values, in the order in which they are set.

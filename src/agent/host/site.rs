@@ -1,4 +1,4 @@
-//! What plans know about this storage host.
+//! The facts about this storage host that plans need, such as its portals and its boot ID.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use super::port_group::{PortGroup, PortKind};
 use crate::model::names;
 use crate::model::volume::{Admission, Volume};
 
-/// What plans need to know about this storage host, and what of it the Volumes' statuses record.
+/// The facts about this storage host that plans need. Some of them are copied to the statuses of Volumes.
 #[derive(Debug, Clone, Default)]
 pub struct Site {
     /// Name of the storage host's node.
@@ -28,9 +28,9 @@ pub struct Site {
     pub loop_port: u16,
     /// The network domain that reaches the portals; `None` when every domain does.
     pub network_domain: Option<String>,
-    /// Which range of NVMe controller IDs this host's target gives out.
+    /// Which range of NVMe controller IDs this host's target assigns.
     pub controller_range: u16,
-    /// Tells this boot of this host from all others.
+    /// The unique ID of this host's current boot.
     pub boot_id: String,
     /// Why this host's ZFS ignores the flushes of zvols; `None` if it does not.
     pub flush_defect: Option<FlushDefect>,
@@ -73,8 +73,8 @@ impl Site {
         }
     }
 
-    /// Whether a node reaches the volume by the address of a storage host, though its pool has one of its own now. It keeps that path
-    /// until it is fenced.
+    /// Whether a node still reaches the volume through a storage host's address, although the pool now has its own address. The node keeps
+    /// using the old address until it is fenced.
     pub(crate) fn has_former_portal(&self, volume: &Volume) -> bool {
         let Some(addresses) = self.pool_addresses.get(&volume.spec.pool) else {
             return false;
@@ -87,7 +87,7 @@ impl Site {
         })
     }
 
-    /// The ports at which nodes that have the volume wait for it.
+    /// The ports that the volume's admitted nodes connect to.
     pub(crate) fn ports_in_use(&self, volume: &Volume) -> PortGroup {
         match self.has_former_portal(volume) {
             true => PortGroup::shared(PortKind::of(volume)),
@@ -109,7 +109,7 @@ impl Site {
             .unwrap_or_default()
     }
 
-    /// The further portals of a zvol, if nodes are to use all of them.
+    /// The portals of a zvol other than the first; empty without multipath.
     pub(crate) fn other_portals(&self, volume: &Volume) -> Vec<String> {
         let portals = self.portals.get(&self.port_group(volume));
         let portals = portals.filter(|_| self.has_multipath);

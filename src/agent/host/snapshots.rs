@@ -1,4 +1,4 @@
-//! ZFS' snapshots, and who needs them.
+//! The interface to ZFS snapshots, and helpers that find out who owns a snapshot and what depends on it.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use super::zfs::Datasets;
 use crate::model::names;
 use crate::ops;
 
-/// ZFS' snapshots. All calls block. A snapshot is only said to be missing while its pool is imported; otherwise the call fails.
+/// Operations on ZFS snapshots. All calls block. If the pool is not imported, a call fails instead of reporting a missing snapshot.
 pub trait Snapshots: Datasets {
     /// A dataset's snapshots, oldest first. A dataset that does not exist has none.
     fn snapshots(&self, dataset: &str) -> Result<Vec<SnapshotAndClones>, Failure>;
     /// One snapshot, by `dataset@component`; `None` when it does not exist.
     fn snapshot(&self, path: &str) -> Result<Option<zfs::Snapshot>, Failure>;
-    /// The snapshots `…@component` of all zvols of volumes in this pool, also of deleted volumes.
+    /// The snapshots `…@component` of all volumes in this pool, including deleted volumes.
     fn snapshots_named(&self, pool: &str, component: &str) -> Result<Vec<zfs::Snapshot>, Failure>;
     /// Takes or destroys snapshots.
     fn act_on_snapshots(&self, act: &SnapshotAct) -> Result<(), Failure>;
@@ -28,8 +28,8 @@ pub trait Snapshots: Datasets {
 pub struct Dependents {
     /// Oldest first.
     pub snapshots: Vec<SnapshotAndClones>,
-    /// Clones that zvolt has not made, of the newest snapshot that has clones. One of that snapshot's clones is promoted
-    /// next, so those of the others do not matter yet.
+    /// The clones that zvolt did not create, of the newest snapshot that has clones. One of that snapshot's clones is promoted next, so the
+    /// clones of older snapshots do not matter yet.
     pub foreign_clones: BTreeSet<String>,
 }
 
@@ -40,7 +40,7 @@ pub enum Owner {
     Object,
     /// A volume that is a clone of it, or is about to be.
     Clone,
-    /// Somebody else: zvolt has not taken it.
+    /// Somebody else: zvolt did not take this snapshot.
     Foreign,
 }
 
@@ -62,11 +62,11 @@ impl Dependents {
     }
 }
 
-/// Whether a dataset is the zvol of a volume, or was kept of a deleted one.
+/// Whether a dataset belongs to a zvolt volume, or was kept from a deleted one.
 pub fn is_ours(name: &str, dataset: Option<&Dataset>) -> bool {
     let parents = volume_parents(pool_of(name));
     let is_placed = parents.iter().any(|parent| names::is_below(name, parent));
-    // A clone that has gone meanwhile is in nobody's way, so it does not count as foreign.
+    // A clone that was destroyed in the meantime blocks nothing, so we do not treat it as foreign.
     is_placed && dataset.is_none_or(|d| d.handle.is_some())
 }
 
@@ -136,7 +136,7 @@ impl ops::Step for SnapshotAct {
     }
 }
 
-/// The size that a volume needs to be restored from this snapshot of `dataset`: that of the zvol, or that of a filesystem's data.
+/// The size that a volume needs to restore this snapshot of `dataset`: the zvol's size, or the size of a filesystem's data.
 pub fn restore_size(snapshot: &zfs::Snapshot, dataset: &str) -> Option<u64> {
     let data = names::is_filesystem(dataset).then_some(snapshot.referenced);
     snapshot.volsize.or(data)

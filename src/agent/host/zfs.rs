@@ -1,4 +1,4 @@
-//! ZFS' pools and datasets, and the devices of zvols.
+//! The interface to ZFS pools and datasets, and to the block devices of zvols.
 
 use std::time::Instant;
 
@@ -15,35 +15,36 @@ use crate::zvols::Opened;
 
 /// The block devices of zvols. All calls block.
 pub trait ZvolDevices {
-    /// Whether udev has linked the zvol's device.
+    /// Whether udev has created the symlink to the zvol's device.
     fn is_linked(&self, dataset: &str) -> bool;
-    /// Opens a zvol; `None` when its device is not where it was last or where its link points.
+    /// Opens a zvol; `None` if its device is neither at its last known path nor where its symlink points.
     fn open_zvol(&self, dataset: &str) -> Option<Opened>;
-    /// Opens a zvol for the time of an admission or of its format; `None` also while a pool is suspended, since the open might hang.
+    /// Opens a zvol to keep it open while it is being admitted or formatted. Also returns `None` while a pool is suspended, because the
+    /// open might hang.
     fn hold_zvol(&self, dataset: &str) -> Option<Opened>;
 }
 
-/// ZFS' pools and datasets. All calls block. A dataset is only said to be missing while its pool is imported; otherwise the call fails.
+/// Operations on ZFS pools and datasets. All calls block. If the pool is not imported, a call fails instead of reporting a missing dataset.
 pub trait Datasets {
-    /// The pool; `None` when none of that name is imported.
+    /// The pool; `None` if no pool of that name is imported.
     fn pool(&self, name: &str) -> Result<Option<PoolState>, Failure>;
     /// All imported pools, with their free space.
     fn pools(&self) -> Result<Vec<PoolStatus>, Failure>;
     /// A dataset; `None` when it does not exist.
     fn dataset(&self, dataset: &str) -> Result<Option<Dataset>, Failure>;
-    /// The full names of the zvols that were kept of deleted volumes.
+    /// The full names of the datasets of deleted volumes that are kept for their snapshots.
     fn deleted_zvols(&self, pool: &str) -> Result<Vec<String>, Failure>;
     /// Observes the dataset and its pool.
     fn storage(&self, dataset: &str) -> Result<Storage, Failure>;
-    /// Adds an entry to the dataset's record of admissions that have ended. Observations have it at once, the disk soon.
+    /// Adds an entry to the dataset's record of ended admissions. Observations include it at once, and it is written to disk soon after.
     fn record_ended(&self, dataset: &str, entry: String);
-    /// Waits until these entries are on disk, as far as their pools take them.
+    /// Waits until the entries from `record_ended` are on disk, or their pools have failed to write them.
     fn flush_ended(&self, deadline: Instant);
     /// Carries out an act on a zvol or a filesystem. Every wait inside it ends by `deadline`.
     fn act_on_dataset(&self, act: &DatasetAct, deadline: Instant) -> Result<(), Failure>;
 }
 
-/// What is done to a zvol or a filesystem.
+/// One act on a zvol or a ZFS filesystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DatasetAct {
     /// Create the zvol with all its properties, and its parent datasets if they are missing.
@@ -67,7 +68,7 @@ pub enum DatasetAct {
         /// Full dataset name.
         dataset: String,
     },
-    /// Give the root directory of a new filesystem its owner and mode.
+    /// Set the owner and mode of a new filesystem's root directory.
     SetRoot {
         /// Full dataset name.
         dataset: String,
@@ -90,7 +91,7 @@ pub enum DatasetAct {
         /// Full dataset name.
         dataset: String,
     },
-    /// Make the filesystem, on a zvol that is blank or that an interrupted `Format` has left.
+    /// Make the filesystem, on a zvol that is blank or contains the remains of an interrupted `Format`.
     Format {
         /// Full dataset name.
         dataset: String,
@@ -126,7 +127,7 @@ pub enum DatasetAct {
         /// Full dataset name.
         dataset: String,
     },
-    /// Fail if an imported zvol ends with data that is not its filesystem's.
+    /// Fail if the end of an imported zvol contains data that does not belong to its filesystem.
     CheckEnd {
         /// Full dataset name.
         dataset: String,
@@ -149,7 +150,7 @@ pub enum DatasetAct {
     Clone {
         /// All properties except `refreservation`.
         spec: Box<CloneSpec>,
-        /// For a thick zvol, its `volblocksize` in bytes: the space that it takes when it is full is reserved.
+        /// For a thick zvol, its `volblocksize` in bytes, from which the reservation is computed. `None` for a thin one.
         thick: Option<u64>,
     },
     /// Move the origin of a clone, and all older snapshots, to the clone.

@@ -1,4 +1,4 @@
-//! What a plan can do to a key.
+//! The acts on encryption keys that a plan can contain.
 
 use zvolt_kernel::zfs::PoolState;
 
@@ -7,7 +7,7 @@ use crate::model::encryption::KeyRef;
 use crate::model::volume::Volume;
 use crate::ops;
 
-/// What is done to a key.
+/// One act on a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyAct {
     /// Give the dataset's encryption root a new key.
@@ -16,12 +16,12 @@ pub enum KeyAct {
         dataset: String,
         /// Its `encryptionKeyRef`.
         reference: String,
-        /// The text by which the user asked for it. It is recorded with the dataset.
+        /// The label with which the user requested the rotation. It is recorded on the dataset.
         label: String,
     },
-    /// Note in the pool that a dataset with this key is destroyed next.
+    /// Write a note to the pool, saying that a dataset with this key is about to be destroyed.
     Note(OwnKey),
-    /// Remove such a note, which a deletion has left that failed before the volume was to be retained.
+    /// Remove the note that a failed deletion has left, because the volume is now to be retained.
     Retain {
         /// The volume's pool.
         pool: String,
@@ -32,11 +32,11 @@ pub enum KeyAct {
     Shred(OwnKey, Proof),
 }
 
-/// A key that zvolt has made for one volume and its copies.
+/// A key that zvolt created for one volume and its copies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnKey {
     pub(super) pool: String,
-    /// The GUID that the pool had when the dataset was looked at.
+    /// The pool's GUID at the time when the dataset was observed.
     pub(super) pool_guid: u64,
     /// Its `encryptionKeyRef`.
     pub(super) reference: String,
@@ -45,8 +45,8 @@ pub struct OwnKey {
 }
 
 impl OwnKey {
-    /// The key of a dataset; `None` if it is one that stays when its volumes go. `owner` is the uid of the dataset's Volume, or
-    /// anything else that no other dataset has.
+    /// The key of a dataset; `None` if it is a shared key, which outlives its volumes. `owner` is the uid of the dataset's Volume, or any
+    /// other text that is unique to the dataset.
     pub fn new(pool: &PoolState, reference: &str, owner: &str) -> Option<Self> {
         is_own(reference).then(|| Self {
             pool: pool.name.clone(),
@@ -61,23 +61,23 @@ pub(super) fn is_own(reference: &str) -> bool {
     KeyRef::parse(reference).is_some_and(KeyRef::is_of_one_volume)
 }
 
-/// What is known of the dataset of a deleted volume.
+/// What we know about the dataset of a deleted volume. This decides whether its key may be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proof {
-    /// The step before has destroyed its dataset.
+    /// The previous step destroyed the dataset.
     Destroyed,
-    /// The same, but this dataset, which zvolt has not made, was its encryption root.
+    /// The previous step destroyed the dataset, but its encryption root was this other dataset, which zvolt did not create.
     ForeignRoot(String),
-    /// The key was made for this volume, which was never Ready: nobody has written anything with it.
+    /// The key was created for this volume, which was never Ready, so no data was written with it.
     NeverUsed,
-    /// Its dataset is missing. Only the note can tell that the agent has destroyed it.
+    /// The dataset is missing. Only a note can prove that the agent destroyed it.
     Missing,
-    /// The same of a copy that was never Ready, and may never have had a dataset.
+    /// Like `Missing`, but for a copy that was never Ready, and may never have had a dataset.
     NeverCopied,
 }
 
 impl KeyAct {
-    /// What keeps the key of a volume that is retained; `None` if it has no key that could be deleted.
+    /// The act that keeps the key of a retained volume; `None` if the volume has no key that could be deleted.
     pub fn retain(volume: &Volume) -> Option<Self> {
         let reference = volume.spec.encryption_key_ref.as_deref()?;
         is_own(reference).then(|| Self::Retain {

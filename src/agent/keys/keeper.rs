@@ -1,7 +1,7 @@
-//! Changes keys and deletes them (rule 15).
+//! Rotates and deletes keys (rule 15).
 //!
-//! The agent writes a [note](notes) into the pool, destroys the dataset, deletes the key, and removes the note. A dataset that
-//! is merely missing proves nothing, so without the note the key stays.
+//! To delete a key, the agent writes a [note](notes) to the pool, destroys the dataset, deletes the key, and removes the note. A missing
+//! dataset does not prove that it was destroyed, so without the note the key is kept.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -22,10 +22,10 @@ use crate::model::names;
 use crate::model::volume::reason;
 use crate::store::{Objects, Store};
 
-/// Why nothing is destroyed for now.
+/// The reason that we report for keeping a key, or its old versions, while the pool has a checkpoint.
 const CHECKPOINT: &str = "its pool has a checkpoint, whose datasets may need it";
 
-/// Whether anything is left to do.
+/// Whether a pool's notes still ask for any work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notes {
     Done,
@@ -40,7 +40,7 @@ pub(crate) struct KeyKeeper<'a, S, H> {
     /// The name of this host's node.
     pub(crate) node: &'a str,
     pub(crate) pool_locks: &'a PoolLocks,
-    /// Is set when something is left for a later [`Self::collect`].
+    /// Set when work is left for a later [`Self::collect`].
     pub(crate) needs_collection: &'a AtomicBool,
 }
 
@@ -61,14 +61,15 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                     self.host
                         .write_key_note(pool, &notes::unused_name(owner), None)
                 }
-                // The note goes when the pool is back, because its dataset is found then.
+                // The pool is missing or suspended. When it is back, `collect` finds the dataset and removes the note.
                 _ => Ok(()),
             },
             KeyAct::Shred(key, proof) => self.shred(key, proof, deadline),
         }
     }
 
-    /// A failure must not keep a volume from being deleted: the pool may be full. At worst the key stays.
+    /// Writes the note for a key. A failure is only logged, because a volume must be deletable even on a full pool. At worst the key is
+    /// kept.
     fn note_unused(&self, key: &OwnKey) {
         let (pool, reference) = (&key.pool, key.reference.as_str());
         let write = |()| self.host.write_key_note(pool, &key.note, Some(reference));
@@ -100,7 +101,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             return Ok(());
         }
         match self.carry_out(key, &verdict, deadline) {
-            // The source has most likely refused to make it, too.
+            // The source refuses to delete the key, and has most likely refused to create it too. So do not block the volume's deletion.
             Err(failure) if *proof == Proof::NeverUsed && failure.reason == reason::KEY_REFUSED => {
                 self.report_kept(reference, &format!("stays, if it was made: {failure}"));
                 Ok(())
@@ -109,12 +110,12 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
     }
 
-    /// Searches the whole pool, and then the store.
+    /// Decides whether a key may be deleted, by searching the whole pool and then the store for its users.
     fn judge(&self, key: &OwnKey) -> Result<Verdict, Failure> {
         let found = self.host.key_mentions(&key.pool, &key.reference);
         self.check_pool_of(key)?;
         let verdict = match found.map(|found| proof::by_datasets(&found)) {
-            // One damaged dataset must not keep all other volumes from being deleted.
+            // Postpone the decision instead of failing, so that one damaged dataset does not block the deletion of all other volumes.
             Err(error) => Verdict::Later(format!("its pool cannot be searched: {error}")),
             Ok(Some(verdict)) => verdict,
             Ok(None) => self.naming(&key.reference)?.verdict((self.node, &key.pool)),
@@ -155,7 +156,8 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
         let naming = self.naming(reference)?;
         let mut old = self.old_versions(pool, reference)?;
-        // Before the change: afterwards nothing says which versions replicas have, and a search that fails would repeat the change.
+        // Search before the rotation. Afterwards, nothing shows which versions replicas use, and a failed search would cause a second
+        // rotation.
         let found = self.host.key_mentions(pool, reference)?;
         if naming.retention() > 0 {
             let in_use = proof::versions_in_use(&found, reference).into_iter();
@@ -169,7 +171,8 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         self.host.label_key(dataset, label)
     }
 
-    /// Destroys the versions of a key that no dataset of the pool has, and whose time is over. The caller has the key's lock.
+    /// Destroys the versions of a key that no dataset in the pool uses, and whose retention time is over. The caller must hold the key's
+    /// lock.
     fn retire(
         &self,
         pool: &str,
@@ -221,7 +224,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         self.host.write_key_note(pool, &name, text.as_deref())
     }
 
-    /// Does what the notes of a pool ask for, as far as that is due, and completes the records of its keys.
+    /// Does the work in a pool's notes that is due, and repairs the key records of its datasets.
     pub(crate) fn collect(&self, pool: &str) -> Notes {
         let mut left = Notes::Done;
         let mut count = |outcome: Result<Notes, Failure>| {
@@ -250,7 +253,8 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
 
     fn collect_unused(&self, pool: &str, note: &str) -> Result<Notes, Failure> {
         let deadline = Instant::now() + KEY_WORK_LIMIT;
-        // Whoever collects the zvol of a deleted volume has this lock from the note to the destruction.
+        // Lock the pool. The garbage collection of a deleted volume's zvol holds this lock from writing the note until the zvol is
+        // destroyed.
         let _lock = self.pool_locks.lock(pool, deadline)?;
         let pool_guid = self.pool_guid(pool)?;
         let Some(reference) = self.host.key_notes(pool)?.remove(note) else {
@@ -259,7 +263,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         let volumes = self.naming(&reference)?.volumes;
         let mut owners = volumes.iter().map(|v| notes::unused_name(&v.metadata.uid));
         if owners.any(|owner| owner == note) {
-            return Ok(Notes::Done); // The deletion of that volume goes on by itself.
+            return Ok(Notes::Done); // That volume's own reconcile handles the note.
         }
         let key = OwnKey {
             pool: pool.to_owned(),
@@ -276,7 +280,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
     }
 
     fn collect_old(&self, pool: &str, text: &str) -> Result<Notes, Failure> {
-        // The next change of the key reports a note that cannot be read.
+        // Skip a note that cannot be parsed. The next rotation of the key reports it.
         let Some(OldVersions { reference, until }) = OldVersions::parse(text) else {
             return Ok(Notes::Done);
         };
@@ -291,18 +295,18 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
     }
 
     fn naming(&self, reference: &str) -> Result<Naming, Failure> {
-        let unlisted = |error| Failure::kernel(format!("the store: {error}"));
+        let list_failure = |error| Failure::kernel(format!("the store: {error}"));
         let volumes = self.runtime.block_on(self.store.volumes().list());
-        let mut volumes = volumes.map_err(unlisted)?;
+        let mut volumes = volumes.map_err(list_failure)?;
         let snapshots = self.runtime.block_on(self.store.snapshots().list());
-        let mut snapshots = snapshots.map_err(unlisted)?;
-        let is_it = |key: &Option<String>| key.as_deref() == Some(reference);
+        let mut snapshots = snapshots.map_err(list_failure)?;
+        let matches_key = |key: &Option<String>| key.as_deref() == Some(reference);
         volumes
             .objects
-            .retain(|v| is_it(&v.spec.encryption_key_ref));
+            .retain(|v| matches_key(&v.spec.encryption_key_ref));
         snapshots.objects.retain(|snapshot| {
             let mut members = snapshot.spec.members.iter();
-            members.any(|member| is_it(&member.encryption_key_ref))
+            members.any(|member| matches_key(&member.encryption_key_ref))
         });
         Ok(Naming {
             volumes: volumes.objects,
@@ -316,7 +320,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         found.map(|found| found.guid).ok_or_else(|| went_away(pool))
     }
 
-    /// Fails if another pool has taken the name of the key's. What is missing there says nothing.
+    /// Fails if the key's pool is gone, or another pool was imported under its name. That the other pool lacks a dataset proves nothing.
     fn check_pool_of(&self, key: &OwnKey) -> Result<(), Failure> {
         match self.pool_guid(&key.pool)? == key.pool_guid {
             true => Ok(()),
@@ -324,7 +328,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
     }
 
-    /// The volume is gone or about to go, so the Event is about the storage host.
+    /// Reports that a key was kept. The Event is attached to the storage host, because the volume is gone or about to go.
     fn report_kept(&self, reference: &str, what: &str) {
         let note = format!("the key {reference} {what}");
         tracing::warn!("{note}");

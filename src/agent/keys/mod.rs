@@ -1,4 +1,4 @@
-//! Decides when the key of an encrypted volume is changed or deleted (rule 15). The host does the work on the keys themselves.
+//! Decides when the key of an encrypted volume is rotated or deleted (rule 15). `host::keys` carries out the operations on keys.
 
 pub(crate) mod acts;
 pub(crate) mod keeper;

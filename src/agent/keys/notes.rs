@@ -1,5 +1,5 @@
-//! What the agent still has to do about keys. It is written into the pool, as user properties of `<pool>/csi/keys`, so that it
-//! outlives a crash and moves with the pool.
+//! Notes record the agent's unfinished work on keys. They are stored as user properties of `<pool>/csi/keys`, so that they survive a crash
+//! and move with the pool.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::agent::host::properties::property_name;
 const UNUSED: &str = "unused-key.";
 const OLD: &str = "old-versions.";
 
-/// The name of the note that the agent destroys a dataset of this owner. Its value is the dataset's `encryptionKeyRef`.
+/// The name of the note that says the agent is destroying this owner's dataset. Its value is the dataset's `encryptionKeyRef`.
 pub(crate) fn unused_name(owner: &str) -> String {
     name(UNUSED, owner)
 }
@@ -20,7 +20,7 @@ pub(crate) fn old_name(reference: &str) -> String {
     name(OLD, reference)
 }
 
-/// Names of properties have only some of the characters that the subject may have.
+/// Uses a digest of `subject`, which may contain characters that are not allowed in property names.
 fn name(kind: &str, subject: &str) -> String {
     let digest = Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes());
     property_name(&format!("{kind}{}", digest.simple()))
@@ -63,7 +63,7 @@ impl std::fmt::Display for OldVersions {
     }
 }
 
-/// Reads a text as a note and as the record of a key ([`crate::fuzz`]).
+/// Parses a text both as a note and as a key record ([`crate::fuzz`]).
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz(text: &str) {
     if let Some(old) = OldVersions::parse(text) {

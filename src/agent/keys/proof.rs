@@ -11,20 +11,20 @@ use crate::model::object::Object;
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::{DeletionPolicy, Volume};
 
-/// What becomes of a key after a dataset that had it is gone.
+/// What to do with a key after a dataset that used it is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Nothing needs it.
     Delete,
-    /// Other datasets of zvolt have it. It is deleted with the last of them.
+    /// Other zvolt datasets use it. It is deleted with the last of them.
     Shared,
-    /// It stays for now, for this reason, and is looked at again.
+    /// Keep it for now, for this reason, and check again later.
     Later(String),
-    /// It stays, for this reason.
+    /// Keep it permanently, for this reason.
     Keep(String),
 }
 
-/// The verdict if any of the pool's datasets has the key; `None` if none has.
+/// The verdict if any dataset in the pool uses the key; `None` if none does.
 pub(crate) fn by_datasets(found: &[KeyMention]) -> Option<Verdict> {
     let first = &found.first()?.dataset;
     Some(match found.iter().any(|f| is_ours(&f.dataset, None)) {
@@ -33,12 +33,12 @@ pub(crate) fn by_datasets(found: &[KeyMention]) -> Option<Verdict> {
     })
 }
 
-/// The objects of the store that name one key.
+/// The Volumes and Snapshots in the store that refer to one key.
 #[derive(Debug, Default)]
 pub(crate) struct Naming {
     pub(crate) volumes: Vec<Volume>,
     pub(crate) snapshots: Vec<Snapshot>,
-    /// The names of objects that cannot be read, and so may name it.
+    /// The names of objects that cannot be read, and so might refer to the key.
     pub(crate) unreadable: Vec<String>,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Naming {
 pub(crate) type Place<'a> = (&'a str, &'a str);
 
 impl Naming {
-    /// The verdict on a key that no dataset of the pool has.
+    /// The verdict on a key that no dataset in the pool uses.
     pub(crate) fn verdict(&self, place: Place<'_>) -> Verdict {
         if let Some(other) = self.elsewhere(place) {
             return Verdict::Keep(format!("{other} of another pool names it"));
@@ -59,25 +59,25 @@ impl Naming {
             .map(|v| (describe(v), v.status.was_ready))
             .chain(snapshots.map(|s| (describe(s), s.status.was_ready)))
             .collect();
-        // Its data was taken out of the pool, and may come back.
+        // An object that was Ready once has data, which was moved out of the pool and may come back. Keep the key.
         if let Some((lost, _)) = staying.iter().find(|(_, was_ready)| *was_ready) {
             return Verdict::Keep(format!("{lost} names it"));
         }
-        // A copy whose source is gone will fail, and be deleted.
+        // An object that was never Ready is a copy whose source is gone. It will fail and be deleted, so check again later.
         if let Some((new, _)) = staying.first() {
             return Verdict::Later(format!("{new} names it"));
         }
         self.doubt().map_or(Verdict::Delete, Verdict::Later)
     }
 
-    /// Why the pool's datasets may not be all that need versions of the key; `None` if they are.
+    /// Why something outside this pool may need old versions of the key; `None` if only the pool's datasets can need them.
     pub(crate) fn other_users(&self, place: Place<'_>) -> Option<String> {
         let other = self.elsewhere(place);
         let other = other.map(|other| format!("{other} of another pool names it"));
         other.or_else(|| self.doubt())
     }
 
-    /// For how long a version is kept after it was replaced, in seconds: as long as any of the volumes asks for.
+    /// How long a version is kept after it was replaced, in seconds. This is the longest retention that any of the volumes asks for.
     pub(crate) fn retention(&self) -> u64 {
         let asked = self.volumes.iter().map(|v| &v.spec.tuning.key_retention);
         let asked = asked.filter(|text| !text.is_empty());
@@ -103,8 +103,8 @@ fn describe<T: Object>(object: &T) -> String {
     format!("{} {}", T::KIND, object.metadata().name)
 }
 
-/// The newest record of this key that the datasets have, and all versions that they name. A replica in the same pool has an older one
-/// than its source.
+/// The newest record of this key among the datasets, and all versions that they use. The records can differ, because a replica in the same
+/// pool may have an older one than its source.
 pub(crate) fn versions_in_use(
     found: &[KeyMention],
     reference: &str,

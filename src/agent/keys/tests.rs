@@ -1,4 +1,4 @@
-//! What is deleted, and on which evidence (rule 15), with an agent on a simulated host.
+//! Tests when keys are deleted and when they are kept (rule 15), with an agent on a simulated host.
 
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
@@ -52,7 +52,7 @@ impl SimAgent {
         self.store.volumes.find(&name).unwrap()
     }
 
-    /// Returns the volume if it is still there.
+    /// Deletes a volume, and returns it if it still exists afterwards.
     fn remove(&self, name: &str) -> Option<Volume> {
         self.store.volumes.ask_to_delete(name);
         self.reconcile::<Volume>(name);
@@ -84,7 +84,7 @@ impl SimAgent {
         !self.host.keys.notes.lock().unwrap().is_empty()
     }
 
-    /// The notes of the Events about keys that were kept.
+    /// The messages of all Events about keys that were kept.
     fn kept(&self) -> String {
         let events = self.store.events.lock().unwrap();
         let kept = events
@@ -101,7 +101,7 @@ impl SimAgent {
 
 #[test]
 fn rule_15_a_clone_that_fails_leaves_the_key_of_its_source() {
-    // The source is renamed aside, or is in a pool whose name another one has taken.
+    // The source was renamed, or its pool was exported and another pool has taken the name.
     for aside in ["tank/aside", "exported/csi/block/a"] {
         let agent = with_a();
         let source = agent.world().zvols.remove(A).unwrap();
@@ -128,7 +128,7 @@ fn rule_15_a_key_stays_for_any_dataset_of_the_pool() {
 }
 
 #[test]
-fn rule_15_a_key_stays_for_a_volume_whose_dataset_is_away() {
+fn rule_15_a_key_stays_for_a_volume_whose_dataset_is_missing() {
     let agent = with_a();
     agent.make(clone_of_a("b"));
     let mut world = agent.world();
@@ -143,7 +143,7 @@ fn rule_15_a_key_stays_for_a_volume_whose_dataset_is_away() {
 }
 
 #[test]
-fn rule_15_a_key_outlives_a_copy_that_is_still_asked_for_and_no_longer() {
+fn rule_15_a_key_is_kept_until_a_pending_copy_is_deleted() {
     let agent = with_a();
     agent.store.volumes.put(clone_of_a("b"));
     assert_eq!(agent.remove("a"), None);
@@ -236,7 +236,7 @@ fn crash_rule_15_a_key_goes_after_its_last_dataset_and_never_before() {
 }
 
 #[test]
-fn rule_15_a_pool_that_takes_the_name_during_a_deletion_proves_nothing() {
+fn rule_15_a_key_stays_if_its_pool_is_replaced_during_the_deletion() {
     let agent = with_a();
     let host = agent.host.clone();
     *agent.host.check.lock().unwrap() = Some(Box::new(move || {
@@ -280,7 +280,7 @@ fn rule_15_a_damaged_dataset_keeps_keys_as_they_are_and_holds_up_no_deletion() {
 }
 
 #[test]
-fn rule_15_a_deletion_that_failed_proves_nothing_once_the_volume_is_retained() {
+fn rule_15_a_key_stays_if_its_volume_is_retained_after_a_failed_deletion() {
     let agent = with_a();
     let busy = Failure::transient(reason::BUSY, "busy");
     *agent.host.failing_act.lock().unwrap() = Some(("zfs.destroy", 1, busy));
@@ -288,7 +288,7 @@ fn rule_15_a_deletion_that_failed_proves_nothing_once_the_volume_is_retained() {
     let retain = |volume: &mut Volume| volume.spec.deletion_policy = DeletionPolicy::Retain;
     agent.store.volumes.change("a", retain);
     assert_eq!(agent.remove("a"), None);
-    // Its administrator takes the dataset to another pool.
+    // An administrator moves the dataset to another pool.
     agent.world().zvols.remove(A).unwrap();
     agent.collect();
     assert!(agent.has_key());
@@ -326,7 +326,7 @@ fn rule_15_a_volume_that_was_never_ready_waits_for_the_pool_that_has_its_zvol() 
 }
 
 #[test]
-fn rule_15_only_what_a_deletion_has_put_there_is_collected() {
+fn rule_15_only_datasets_that_a_deletion_renamed_are_collected() {
     let agent = with_a();
     let zvol = agent.world().zvols[A].clone();
     let names = ["a", "a.bak", "b.0a1b2c3d", "a.0a1b2c3d"].map(|n| format!("tank/csi/deleted/{n}"));
@@ -386,7 +386,7 @@ fn rule_15_old_versions_stay_for_the_longest_time_that_a_volume_of_the_key_asks_
         change(&mut old);
         notes.insert(name.clone(), old.to_string());
     };
-    // The time of the first version is over, and then that of the second.
+    // Let the retention of the first version expire, and then that of the second.
     change(&|old| {
         assert_eq!(old.until.keys().collect::<BTreeSet<_>>(), [&1, &2].into());
         old.until.insert(1, 0);

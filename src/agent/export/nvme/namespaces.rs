@@ -1,8 +1,8 @@
-//! The namespaces that this host's target has for volumes, and those that are about to be made.
+//! Tracks which NVMe namespaces belong to which volume, and assigns namespaces to new admissions.
 //!
-//! A Volume's status records each admission with the namespace that the host was given. [`Namespaces`] holds that, the
-//! admissions that no status records yet, and what only the target knows: a fence that still waits for its pool, or an agent
-//! that died before it could write the status. It is rebuilt at every start.
+//! A Volume's status records each admission with its namespace. [`Namespaces`] indexes the recorded namespaces, the pending admissions that
+//! are not recorded yet, and the namespaces that exist only in the target. The last kind occurs when a fence is still waiting for its pool,
+//! or when an agent died before it could write the status. The index is rebuilt at every start.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -18,41 +18,41 @@ use crate::model::subsystem::{FIRST_ENCRYPTED, Subsystem};
 use crate::model::volume::{AttachMode, MappedInitiator, NamespaceAdmission, Volume};
 use crate::ops::Locked as _;
 
-/// How many namespaces one subsystem can have (`NVMET_MAX_NAMESPACES`).
+/// The maximum number of namespaces in one subsystem (`NVMET_MAX_NAMESPACES`).
 pub const MAX_NAMESPACES: u32 = 1024;
 
 /// What identifies a namespace on this target: its subsystem's NQN and its namespace ID.
 pub type NamespaceKey = (String, u32);
 
-/// What the target has of a volume, and the admissions that are about to be made.
+/// The state of a volume in the NVMe target, and its pending admissions.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedExport {
     /// Numbers of the target's ports that subsystems can be linked to.
     pub ports: Vec<u16>,
-    /// The volume's namespaces: those that exist, that the status records, or that are to be made.
+    /// The volume's namespaces, whether they exist, are recorded in the status, or are about to be created.
     pub namespaces: BTreeMap<NamespaceKey, NamespaceState>,
     /// Admissions that the status does not record yet.
     pub pending: Vec<NamespaceAdmission>,
-    /// Why a host that should have the volume cannot be admitted.
+    /// Why a host that should have access cannot be admitted.
     pub admission_failure: Option<Failure>,
 }
 
-/// One namespace as it is.
+/// The observed state of one namespace.
 #[derive(Debug, Clone, Default)]
 pub struct NamespaceState {
-    /// Its subsystem, with no other namespace in it; `None` when the subsystem does not exist.
+    /// Its subsystem, listing only this namespace; `None` if the subsystem does not exist.
     pub subsystem: Option<ObservedSubsystem>,
     /// The zvol behind it, by `BLKZNAME`.
     pub backing: BackingDevice,
 }
 
-/// What is behind a namespace.
+/// The device that backs a namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum BackingDevice {
     /// Not observed yet.
     #[default]
     Unknown,
-    /// The namespace has no device, or one that does not exist.
+    /// The namespace has no device, or its device does not exist.
     Missing,
     /// The zvol of this dataset.
     Zvol(String),
@@ -80,7 +80,7 @@ impl ObservedExport {
 /// The namespaces of all volumes.
 #[derive(Debug)]
 pub struct Namespaces {
-    /// How many namespaces a node has in one subsystem, 1 to [`MAX_NAMESPACES`].
+    /// The maximum number of namespaces that we put in one of a node's subsystems, 1 to [`MAX_NAMESPACES`].
     limit: u32,
     index: Mutex<Index>,
 }
@@ -102,7 +102,7 @@ impl Namespaces {
         }
     }
 
-    /// At start, reads in what the target has and what the statuses record.
+    /// At start-up, fills the index from the target's subsystems and from the volumes' statuses.
     pub fn begin<'a>(
         &self,
         volumes: impl IntoIterator<Item = &'a Volume>,
@@ -122,7 +122,7 @@ impl Namespaces {
         }
     }
 
-    /// Observes a volume's export, after giving a namespace to each host that should have the volume and has none.
+    /// Observes a volume's export. First assigns a namespace to each host that should have access and has no namespace yet.
     pub fn observe(
         &self,
         target: &impl NvmeTarget,
@@ -146,7 +146,8 @@ impl Namespaces {
             let subsystem = target.observe_subsystem(&key.0, key.1)?;
             let admissions = || recorded.iter().chain(&pending);
             let is_wanted = admissions().any(|a| namespace_key(a) == key);
-            // After a lost write cache, a volume's own subsystem has another namespace than the one that it was made for.
+            // After the loss of a write cache, a per-volume subsystem gets a new namespace. If the old one is gone, drop it from the index,
+            // so that the subsystem is not torn down as a leftover.
             let is_replaced = admissions().any(|a| a.target_nqn == key.0)
                 && subsystem.as_ref().is_none_or(|s| s.namespaces.is_empty());
             if !is_wanted && (is_replaced || !has_remains(subsystem.as_ref())) {
@@ -170,7 +171,7 @@ impl Namespaces {
         self.index.locked().pending.remove(&tag);
     }
 
-    /// Makes a pending admission for each host that should have the volume and has no recorded one.
+    /// Creates a pending admission for each host that should have access and has no recorded admission.
     fn admit_missing(
         &self,
         target: &impl NvmeTarget,
@@ -219,8 +220,8 @@ impl Namespaces {
         Ok(())
     }
 
-    /// For a further reader, an admission to the namespace that the other readers have; `None` when there is no such namespace.
-    /// It may be shared because it refuses writes: no old ones can arrive there.
+    /// Admits another reader to the namespace that the existing readers use; `None` if there is no such namespace. Sharing it is safe
+    /// because it is write-protected, so stale writes cannot reach the volume.
     fn share_with_readers(
         &self,
         volume: &Volume,
@@ -246,7 +247,7 @@ impl Namespaces {
 }
 
 impl Index {
-    /// Admits a host to a namespace of its own, with an ID that no host has ever had.
+    /// Admits a host to a new namespace. `nsid` must never have been used before.
     fn new_admission(
         &self,
         volume: &Volume,
@@ -274,7 +275,7 @@ impl Index {
         NamespaceAdmission::new(&initiator.initiator_id, subsystem.nqn(), handle, pool, nsid)
     }
 
-    /// The number of the node's first subsystem for this pool and these ports that has room for another namespace.
+    /// The number of the node's first subsystem, for this pool and this kind of port, that has room for another namespace.
     fn first_with_room(&self, pool: u64, node: &str, limit: u32, ports: PortKind) -> u32 {
         let first = match ports.is_encrypted() {
             false => 0,
@@ -287,7 +288,7 @@ impl Index {
             let used = self.by_subsystem.get(&nqn);
             used.is_none_or(|used| used.len() < limit)
         };
-        // So many subsystems are never full.
+        // The default is never used: billions of subsystems cannot all be full.
         (first..=u32::MAX).find(has_room).unwrap_or_default()
     }
 
@@ -318,18 +319,18 @@ pub fn namespace_key(admission: &NamespaceAdmission) -> NamespaceKey {
     (admission.target_nqn.clone(), admission.nsid)
 }
 
-/// Whether this is a subsystem of ours that serves several volumes, so that no single volume may take it down.
+/// Whether this is a pooled zvolt subsystem. It serves several volumes, so it must not be removed together with one of them.
 pub(super) fn is_for_many_volumes(nqn: &str) -> bool {
     Subsystem::parse(nqn).is_some_and(|s| s.has_many_volumes())
 }
 
-/// Whether there is anything to remove for a namespace that nobody should have: the namespace, or the whole subsystem where
-/// that serves this volume alone.
+/// Whether an unwanted namespace has left anything to remove: the namespace itself, or a subsystem that serves only this volume.
 fn has_remains(subsystem: Option<&ObservedSubsystem>) -> bool {
     subsystem.is_some_and(|s| !is_for_many_volumes(&s.nqn) || !s.namespaces.is_empty())
 }
 
-/// The volumes in a subsystem, by tag, with their namespace IDs. A namespace that was never enabled does not say whose it is.
+/// The tags and namespace IDs of the volumes in a subsystem. In a pooled subsystem, disabled namespaces are skipped, because a namespace
+/// that was never enabled does not identify its volume.
 fn volumes_in(subsystem: &ObservedSubsystem) -> Vec<(Tag, u32)> {
     match Subsystem::parse(&subsystem.nqn).map(|parsed| parsed.only_namespace()) {
         None => Vec::new(),
@@ -343,9 +344,9 @@ fn volumes_in(subsystem: &ObservedSubsystem) -> Vec<(Tag, u32)> {
     }
 }
 
-/// What the agent removes at start from the subsystems that serve several volumes: disabled namespaces that no status records,
-/// which remain when an agent dies before it enables one or after it disables one; and subsystems that are empty then. Between
-/// starts an empty subsystem stays, with the controller of its node, for the next volume.
+/// Plans the cleanup of pooled subsystems at start-up. It removes disabled namespaces that no status records, which are left when an agent
+/// dies before enabling one or after disabling one. It also removes subsystems that are empty after that. While the agent runs, an empty
+/// subsystem is kept, so that the node's controller stays connected for the next volume.
 pub fn plan_startup_cleanup<'a>(
     volumes: impl IntoIterator<Item = &'a Volume>,
     subsystems: &[ObservedSubsystem],

@@ -1,8 +1,8 @@
-//! Decides which acts bring a volume's namespaces to what they should be. Pure.
+//! Plans the acts that bring a volume's NVMe namespaces to the desired state. Pure.
 //!
-//! A writer has a namespace of its own, in a subsystem that no other node has. The readers of a volume share one namespace that
-//! refuses writes (Namespace Write Protect), and it refuses them before the first reader is allowed. The consumer on the
-//! storage host itself uses the zvol directly and needs no namespace.
+//! A writer gets its own namespace, in a subsystem that no other node can use. The readers of a volume share one namespace with Namespace
+//! Write Protect, which is switched on before the first reader is allowed to connect. A consumer on the storage host itself uses the zvol
+//! directly and needs no namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ use crate::model::storage_node::{controller_ids, controller_ids_with};
 use crate::model::subsystem::Subsystem;
 use crate::model::volume::{Admission, MappedInitiator, NamespaceAdmission, Volume, WriteProtect};
 
-/// The hosts that should have the volume over the network.
+/// The hosts that should have access to the volume over the network.
 pub(super) fn remote_hosts(volume: &Volume) -> impl Iterator<Item = &MappedInitiator> {
     let local = volume.local_consumer();
     let mapped = volume.status.mapped_initiators.iter();
@@ -34,14 +34,14 @@ pub fn is_for_readers(admission: &NamespaceAdmission) -> bool {
     matches!(subsystem, Some(Subsystem::Readers { .. }))
 }
 
-/// A volume's namespaces, as they are and as they should be.
+/// The observed and the desired state of a volume's namespaces.
 pub struct NvmeExport<'a> {
     volume: &'a Volume,
     observed: &'a ObservedExport,
     site: &'a Site,
     /// The admissions that the status records.
     recorded: Vec<NamespaceAdmission>,
-    /// The hosts that should have the volume over the network, and whether each may only read.
+    /// The hosts that should have access over the network, and whether each one is read-only.
     wanted: BTreeMap<&'a str, bool>,
 }
 
@@ -71,8 +71,8 @@ impl<'a> NvmeExport<'a> {
         subsystem.map_or(&[], |s| &s.allowed_hosts)
     }
 
-    /// Whether a recorded admission remains. One whose namespace is inaccessible does not, even when its host is wanted again: the
-    /// fence is completed, and the host is then admitted again.
+    /// Whether a recorded admission stays in place. If its namespace is already inaccessible, the admission ends even if the host should
+    /// have access again: we complete the fence, and then admit the host anew.
     fn remains(&self, admission: &NamespaceAdmission) -> bool {
         let namespace = self.state(admission).and_then(NamespaceState::namespace);
         let wanted = self.wanted.get(admission.initiator_id.as_str());
@@ -95,7 +95,7 @@ impl<'a> NvmeExport<'a> {
         }
     }
 
-    /// The existing namespaces of this volume that no admission is for.
+    /// The existing namespaces of this volume that belong to no admission.
     fn unwanted(&self) -> impl Iterator<Item = (&NamespaceKey, &ObservedSubsystem)> {
         let admissions = self.recorded.iter().chain(&self.observed.pending);
         let wanted: BTreeSet<NamespaceKey> = admissions.map(namespace_key).collect();
@@ -104,7 +104,7 @@ impl<'a> NvmeExport<'a> {
         observed
             .filter(move |(key, _)| !wanted.contains(key))
             .filter_map(|(key, state)| Some((key, state.subsystem.as_ref()?)))
-            // In a subsystem of several volumes, a wrong status may have led to another volume's namespace.
+            // In a pooled subsystem, a wrong status may point to another volume's namespace. Skip such a namespace.
             .filter(move |((nqn, _), subsystem)| {
                 let is_own = Subsystem::parse(nqn).is_some_and(|s| !s.has_many_volumes());
                 let mut namespaces = subsystem.namespaces.iter();
@@ -112,8 +112,7 @@ impl<'a> NvmeExport<'a> {
             })
     }
 
-    /// Whether the namespace of an admission belongs to this volume. Another volume's is never touched, whatever the status
-    /// says.
+    /// Whether the namespace of an admission belongs to this volume. We never touch another volume's namespace, whatever the status says.
     fn is_of_this_volume(
         &self,
         admission: &NamespaceAdmission,
@@ -131,11 +130,11 @@ impl<'a> NvmeExport<'a> {
         ports.filter(|port| *port != self.site.loop_port).collect()
     }
 
-    /// Ends the access of `leaving`, who share a namespace.
+    /// Fences the admissions in `leaving`, which all use the same namespace.
     fn cut_off(&self, nqn: &str, leaving: &[&NamespaceAdmission]) -> Vec<NvmeAct> {
         let first = leaving.first();
         let Some((first, subsystem)) = first.and_then(|a| Some((a, self.subsystem(a)?))) else {
-            return Vec::new(); // The target was set up again without it, after a reboot, say.
+            return Vec::new(); // The subsystem is gone, for example after a reboot.
         };
         if !self.is_of_this_volume(first, subsystem) {
             return Vec::new();
@@ -150,7 +149,7 @@ impl<'a> NvmeExport<'a> {
             }
         }
         if !is_for_many_volumes(&subsystem.nqn) {
-            // Also a host that somebody has unlinked by hand: its entry below `hosts/` must go too.
+            // Do this even if somebody has already unlinked the host by hand, because its entry in `hosts/` must be removed too.
             acts.extend(leaving.iter().map(|a| NvmeAct::DisallowHost {
                 nqn: nqn(),
                 host: a.connecting_nqn(),
@@ -166,7 +165,7 @@ impl<'a> NvmeExport<'a> {
         acts
     }
 
-    /// Removes a namespace that nobody should have, together with its subsystem where that is the volume's own.
+    /// Removes an unwanted namespace. If its subsystem serves only this volume, removes the subsystem too.
     fn remove(&self, key: &NamespaceKey, subsystem: &ObservedSubsystem) -> Vec<NvmeAct> {
         let (nqn, nsid) = key.clone();
         let namespace = subsystem.namespaces.first();
@@ -185,7 +184,7 @@ impl<'a> NvmeExport<'a> {
         acts
     }
 
-    /// Whether the host's namespace is enabled with the identifiers that its admission gives.
+    /// Whether the admission's namespace is enabled and accessible, and has the identifiers that the admission records.
     fn has_namespace(&self, admission: &NamespaceAdmission) -> bool {
         let namespace = self.state(admission).and_then(NamespaceState::namespace);
         namespace.is_some_and(|n| {
@@ -196,14 +195,14 @@ impl<'a> NvmeExport<'a> {
         })
     }
 
-    /// Whether every admitted host finds the volume once it reaches the ports.
+    /// Whether every admitted host is allowed and has its namespace, so that only the links to the ports may be missing.
     pub fn is_built(&self) -> bool {
         let mut remaining = self.remaining();
         remaining
             .all(|a| self.has_namespace(a) && self.allowed_hosts(a).contains(&a.connecting_nqn()))
     }
 
-    /// The namespaces that hosts were given to write to, and that the target does not have.
+    /// The namespaces of admitted writers that are missing from the target.
     pub fn missing_writable_namespaces(&self) -> Vec<NamespaceKey> {
         let is_writer =
             |a: &&NamespaceAdmission| self.wanted.get(a.initiator_id.as_str()) == Some(&false);
@@ -212,7 +211,7 @@ impl<'a> NvmeExport<'a> {
         Self::by_namespace(missing.collect()).into_keys().collect()
     }
 
-    /// Whether the host also reaches the right zvol there, as far as that was observed.
+    /// Whether the namespace exists and is backed by the right zvol. A device that was not observed is assumed to be right.
     fn is_backed(&self, admission: &NamespaceAdmission) -> bool {
         self.has_namespace(admission)
             && self.state(admission).is_some_and(|s| match &s.backing {
@@ -233,7 +232,7 @@ impl<'a> NvmeExport<'a> {
         groups
     }
 
-    /// Whether the target must refuse writes to a subsystem's namespace: all hosts that have it may only read (rule 5).
+    /// Whether the subsystem's namespace must be write-protected, because all of its hosts are read-only (rule 5).
     fn needs_write_protection(&self, nqn: &str) -> bool {
         let all = self.remaining().chain(&self.observed.pending);
         let mut here = all.filter(|a| a.target_nqn == nqn).peekable();
@@ -242,7 +241,7 @@ impl<'a> NvmeExport<'a> {
         here.peek().is_some() && here.all(is_reader)
     }
 
-    /// Builds what is missing of a namespace for the hosts that share it.
+    /// Creates the missing parts of one namespace's export, for all admissions that share the namespace.
     fn build_namespace(
         &self,
         key: &NamespaceKey,
@@ -278,7 +277,7 @@ impl<'a> NvmeExport<'a> {
         }
         let needs_protection = self.needs_write_protection(nqn);
         if is_missing && needs_protection {
-            // Nobody may reach the new namespace before it refuses writes.
+            // Unlink the ports first, so that nobody can reach the new namespace before it is write-protected.
             let ports = subsystem.map(|s| self.network_ports(s)).unwrap_or_default();
             acts.extend(ports.into_iter().map(|port| NvmeAct::Unlink {
                 nqn: nqn.clone(),
@@ -311,8 +310,8 @@ impl<'a> NvmeExport<'a> {
         acts
     }
 
-    /// Whether the namespace in a readers' subsystem certainly refuses writes. The order of the steps shows that: a subsystem
-    /// is linked to the network only after the agent has switched the protection on and disconnected again.
+    /// Whether the namespace in a readers' subsystem is known to be write-protected. We infer this from the order of the steps: the agent
+    /// links a subsystem to the network only after it has switched the protection on and disconnected again.
     fn is_write_protected(&self, subsystem: Option<&ObservedSubsystem>) -> bool {
         let agent = self.site.agent();
         subsystem.is_some_and(|s| {
@@ -322,8 +321,7 @@ impl<'a> NvmeExport<'a> {
         }) && self.volume.status.write_protect != WriteProtect::Changing
     }
 
-    /// Links a subsystem to the ports that it is not linked to, including those from which [`Self::build_namespace`] unlinks
-    /// it.
+    /// Links a subsystem to the ports where its link is missing, including the ports that [`Self::build_namespace`] is about to unlink.
     fn link_subsystem(&self, (nqn, _): &NamespaceKey, first: &NamespaceAdmission) -> Vec<NvmeAct> {
         let is_unlinked = self.needs_write_protection(nqn) && !self.is_backed(first);
         let linked = match self.subsystem(first) {

@@ -1,4 +1,4 @@
-//! The storage host on the real kernel: one folder for each subject.
+//! Implements the storage host's traits on the real kernel, with one module for each area.
 
 pub(crate) mod keys;
 pub(crate) mod nfs;
@@ -46,9 +46,9 @@ pub struct KernelHost {
     namespace_ids: Arc<NamespaceIds>,
     pub(crate) ended_admissions: Arc<EndedAdmissions>,
     host_events: Arc<HostEventSender>,
-    /// The pools that have the parent datasets of zvols, by name, with the GUID that the pool had then.
+    /// The name and GUID of each pool in which the parent datasets of zvols are known to exist.
     parent_datasets: Mutex<HashMap<String, u64>>,
-    /// What a full GiB takes in a pool, by block size. The key is the pool's GUID and its size.
+    /// A cache of the space that a full GiB takes in a pool, by block size. The key is the pool's GUID and size.
     costs: Mutex<HashMap<(u64, u64), BTreeMap<u64, u64>>>,
 }
 
@@ -71,7 +71,7 @@ impl KernelHost {
     /// Loads ZFS and subscribes to the kernel's events.
     pub fn new(config: &AgentConfig) -> Result<Self, Failure> {
         let Roots { sys, dev, .. } = &config.roots;
-        // First, because it waits while the host's nodes are being cut off.
+        // Do this first, because it waits while the shutdown script is cutting off the nodes.
         let shutdown_lock = shutdown::install();
         let boot_id = attr::read("/proc/sys/kernel/random/boot_id".as_ref());
         let host_events = Arc::new(HostEventSender::default());

@@ -1,12 +1,12 @@
-//! What ZFS' errors mean for a volume.
+//! Converts ZFS errors into failures of a volume.
 
 use zvolt_kernel::zfs;
 
 use crate::agent::host::failure::Failure;
 use crate::model::volume::reason;
 
-/// Takes the destruction of a dataset or snapshot for done if that does not exist. An error that names its pool means that
-/// the pool is not imported, and says nothing about `name`.
+/// Treats a destroy as successful if the dataset or snapshot `name` does not exist. If the error names the pool instead, the pool is not
+/// imported, so `name` may still exist and the error is kept.
 pub(crate) fn succeed_if_gone(
     name: &str,
     destroyed: Result<(), zfs::Error>,
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rule_02_nothing_is_taken_for_destroyed_while_its_pool_is_not_imported() {
+    fn rule_02_nothing_is_treated_as_destroyed_while_its_pool_is_not_imported() {
         let destroy = |missing: &str| {
             let name = missing.to_owned();
             succeed_if_gone("tank/csi/block/v", Err(zfs::Error::NotFound { name }))

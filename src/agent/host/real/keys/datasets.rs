@@ -1,4 +1,4 @@
-//! What the agent does with the keys of its host's datasets.
+//! Implements `KeyHost` on the real ZFS, and keeps the key records of clones in sync with their encryption roots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -93,7 +93,7 @@ impl KeyHost for KernelHost {
         else {
             return Ok(());
         };
-        // Every reference has a slash.
+        // Searching for "/" finds all keys, because every reference contains a slash.
         for found in outdated(&self.key_mentions(pool, "/")?) {
             let _lock = self.lock_key_of(&found.dataset)?;
             self.record_key(&found.dataset)?;
@@ -102,11 +102,11 @@ impl KeyHost for KernelHost {
         Ok(())
     }
 
-    /// Loads the keys of these datasets, with a job for each source, so that one that fails delays no other.
+    /// Runs a separate job for each key source, so that a failing source does not keep the other's keys from being loaded.
     fn load_keys(&self, datasets: Vec<String>, deadline: Instant) -> Result<(), Failure> {
         let mut jobs: BTreeMap<SourceKind, Vec<String>> = BTreeMap::new();
         for dataset in datasets {
-            // The job says what is wrong with a dataset that cannot be read.
+            // Ignore the error here. If the dataset cannot be read, the job reports that.
             let reference = self.reference_of(&dataset).ok().flatten();
             let source = SourceKind::of(&reference.unwrap_or_default());
             jobs.entry(source).or_default().push(dataset);
@@ -117,20 +117,21 @@ impl KeyHost for KernelHost {
     }
 }
 
-/// The datasets whose own record may not be that of their encryption root.
+/// The datasets whose local key record may differ from the record of their encryption root.
 fn outdated(found: &[KeyMention]) -> impl Iterator<Item = &KeyMention> {
     let is_root = |found: &KeyMention| found.location != "none";
-    // A replica in the same pool has the same reference, and can have the record that the clones of its source had before.
-    let mut of_roots: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+    // Several roots can share a reference: a replica in the same pool is a root too, and its record may equal the outdated record of its
+    // source's clones. So a match proves a record current only if its reference has a single root.
+    let mut root_records: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
     for value in found.iter().filter(|f| is_root(f)).flat_map(|f| &f.value) {
-        of_roots.entry(reference_in(value)).or_default().push(value);
+        root_records.entry(reference_in(value)).or_default().push(value);
     }
     found.iter().filter(move |found| {
         let Some(value) = found.value.as_ref().filter(|_| found.is_local) else {
             return false;
         };
-        let is_of_only_root = of_roots.get(reference_in(value)) == Some(&vec![value]);
-        KeyRecord::parse(value).is_none() || !(is_root(found) || is_of_only_root)
+        let matches_only_root = root_records.get(reference_in(value)) == Some(&vec![value]);
+        KeyRecord::parse(value).is_none() || !(is_root(found) || matches_only_root)
     })
 }
 
@@ -147,8 +148,8 @@ impl KernelHost {
             .run(source, Job::Create { reference, dataset }, deadline)
     }
 
-    /// Gives a clone that is about to be made the whole record of its key, so that a replica of the clone alone can be opened. Loads
-    /// the key, unless it is loaded: ZFS makes no clone without, and that of a deleted volume is not loaded at start.
+    /// Adds the full key record to the spec of a new clone, so that a replica of just the clone can be unlocked. Also loads the key if
+    /// necessary: ZFS cannot clone without it, and the keys of deleted volumes are not loaded at start-up.
     pub(crate) fn prepare_key_of_clone(
         &self,
         clone: &mut CloneSpec,
@@ -169,7 +170,7 @@ impl KernelHost {
         Ok(())
     }
 
-    /// Corrects the record of a new clone if its key was changed while it was made.
+    /// Corrects the key record of a new clone, in case the key was rotated while the clone was being created.
     pub(crate) fn confirm_key_of_clone(&self, clone: &CloneSpec) {
         let mut properties = clone.user_properties.iter();
         if !properties.any(|(name, _)| *name == property_name(KEY)) {
@@ -181,14 +182,14 @@ impl KernelHost {
         }
     }
 
-    /// Locks the key of a dataset; `None` for one without a key of zvolt.
+    /// Locks the key of a dataset; `None` if the dataset has no key that zvolt manages.
     pub(crate) fn lock_key_of(&self, dataset: &str) -> Result<Option<PoolLock>, Failure> {
         let lock = |reference: String| lock_key(self, &reference, Instant::now() + KEY_WORK_LIMIT);
         self.reference_of(dataset)?.map(lock).transpose()
     }
 
-    /// Gives a dataset that has a key of zvolt the record of its encryption root. ZFS keeps that in the root's `keylocation`, but a
-    /// replica can rely only on user properties. The caller has the key's lock.
+    /// Copies the key record of a dataset's encryption root to the dataset's user property, if zvolt manages its key. ZFS has the record in
+    /// the root's `keylocation`, but a replica can rely only on user properties. The caller must hold the key's lock.
     pub(crate) fn record_key(&self, dataset: &str) -> Result<(), Failure> {
         let found = match self.zfs.properties(dataset) {
             Err(zfs::Error::NotFound { .. }) => return Ok(()),
@@ -207,8 +208,9 @@ impl KernelHost {
         }
     }
 
-    /// The record of the encryption root of the dataset with these properties. Where the root's property and its `keylocation` differ,
-    /// either may be the right one. A promotion hands on only the `keylocation`, so it is the property that clones get.
+    /// The key record of the encryption root of the dataset with these properties. If the root's user property and its `keylocation`
+    /// differ, either may be the right one. We prefer the user property: a promotion transfers only the `keylocation`, so a promoted clone
+    /// then has both records.
     fn record_of_root(&self, found: &Properties) -> Result<Option<KeyRecord>, Failure> {
         let Some(root) = found.get("encryptionroot").filter(|root| !root.is_empty()) else {
             return Ok(None);
@@ -229,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dataset_is_looked_at_unless_it_has_the_record_of_its_only_root() {
+    fn a_record_is_outdated_unless_it_matches_the_only_root_of_its_key() {
         let outdated = |all: &[(&str, &str, &str)]| -> Vec<String> {
             let mention = |(dataset, location, value): &(&str, &str, &str)| KeyMention {
                 dataset: (*dataset).to_owned(),

@@ -1,4 +1,4 @@
-//! The helper process. It alone has data keys in its memory: between their source and ZFS.
+//! The helper process, which passes data keys from their source to ZFS. No other zvolt process has a data key in its memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -13,7 +13,7 @@ use super::source::{KeySource, Sources, refused};
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::properties::{KEY, property_name};
 
-/// What a dataset without content refers to at most, in bytes. With a filesystem or data it is more.
+/// The maximum `logicalreferenced` of an empty dataset, in bytes. One that contains a filesystem or data is larger.
 const MAX_BLANK: u64 = 128 << 10;
 
 /// Reads a job from standard input, does it, and writes the outcomes to standard output.
@@ -78,7 +78,7 @@ fn create(
         location: record.location(),
     };
     let mut dataset = dataset.clone();
-    // A replica does not get keylocation, but it gets user properties.
+    // Store the record in a user property too, because a replica gets user properties but not `keylocation`.
     dataset
         .user_properties
         .push((property_name(KEY), record.to_string()));
@@ -86,7 +86,7 @@ fn create(
         Err(zfs::Error::Exists { .. }) => {
             let found = zfs.properties(&dataset.name)?;
             if found.keys().any(|property| property.contains(':')) {
-                return Ok(()); // The agent's next observation decides whose it is.
+                return Ok(()); // The agent's next observation decides who owns it.
             }
             let received = zfs.received_properties(&dataset.name)?;
             check_blank(&dataset.name, reference, &found, &received)?;
@@ -97,8 +97,8 @@ fn create(
     }
 }
 
-/// Asks the source for a new key again before ZFS gets it. ZFS keeps a loaded key, so one that the source does not give back would be
-/// missed only after the next boot.
+/// Checks that the source can return a new key again, before the key is given to ZFS. ZFS keeps keys loaded, so we would otherwise notice
+/// an unrecoverable key only after the next boot.
 fn read_back(source: &dyn KeySource, key: &WrappingKey, wrapped: &str) -> Result<(), Problem> {
     let found = source.find(wrapped).map_err(Problem::after_write)?;
     match found.bytes() == key.bytes() {
@@ -142,9 +142,9 @@ fn create_dataset(
     }
 }
 
-/// Fails unless this is the rest of a creation that a power cut has ended before its properties were written. The key of such a
-/// dataset is lost, and nobody can have written to it. One that `zfs create` or `zfs receive` has made always has a `keylocation`
-/// or received properties (rule 15).
+/// Fails unless the dataset is left over from a creation that a power cut interrupted before its properties were written. The key of such a
+/// dataset is lost, and nobody can have written to it. A dataset made by `zfs create` or `zfs receive` fails this check, because it always
+/// has a `keylocation` or received properties (rule 15).
 fn check_blank(
     name: &str,
     reference: &str,
@@ -202,8 +202,8 @@ fn load_root(zfs: &Zfs, sources: &mut Sources, root: &str) -> Result<(), Problem
     }
 }
 
-/// The records of a root's key, the likeliest last. They differ when a change of the key was cut short, and a replica has only the
-/// property.
+/// The candidate key records of an encryption root, the likeliest last. They differ if a key rotation was interrupted. A replica has only
+/// the user property.
 fn find_records(found: &Properties, received: &Properties) -> Vec<KeyRecord> {
     let property = property_name(KEY);
     let texts = [
@@ -220,8 +220,8 @@ fn find_records(found: &Properties, received: &Properties) -> Vec<KeyRecord> {
     records
 }
 
-/// The record of the key that an encryption root has now; `None` if that key is not zvolt's.
-fn present_record(
+/// The record of an encryption root's current key; `None` if zvolt does not manage that key.
+fn current_record(
     zfs: &Zfs,
     sources: &mut Sources,
     root: &str,
@@ -229,7 +229,8 @@ fn present_record(
     let found = zfs.properties(root)?;
     let read = |property: &str| found.get(property).and_then(|text| KeyRecord::parse(text));
     match (read("keylocation"), read(&property_name(KEY))) {
-        // The replica of a clone has no location. Neither has a dataset to which its administrator has given a passphrase.
+        // There is no record in `keylocation`. Either this is the replica of a clone, or an administrator has set a passphrase. Ask ZFS
+        // whether the recorded key is still the right one.
         (None, Some(record)) => {
             let key = sources.find(&record.reference)?.find(&record.wrapped)?;
             Ok(zfs.has_key(root, key)?.then_some(record))
@@ -241,7 +242,7 @@ fn present_record(
 fn change(zfs: &Zfs, sources: &mut Sources, dataset: &str) -> Result<(), Problem> {
     let found = zfs.properties(dataset)?;
     let root = found.get("encryptionroot").map_or(dataset, String::as_str);
-    let old = present_record(zfs, sources, root)?.ok_or_else(|| {
+    let old = current_record(zfs, sources, root)?.ok_or_else(|| {
         refused(format!(
             "zvolt has not made the key of {root}: zfs change-key {root} changes it"
         ))
@@ -262,7 +263,7 @@ fn retire(sources: &mut Sources, record: &str, kept: &BTreeSet<u64>) -> Result<(
     let parsed = KeyRecord::parse(record).and_then(|r| Some((r.version()?, r)));
     let (newest, record) = parsed.ok_or_else(|| refused(format!("{record:?} has no version")))?;
     let source = sources.find(&record.reference)?;
-    // Nothing is destroyed unless the version that replaces it is there.
+    // Before destroying old versions, check that the version that replaces them is readable.
     source.find(&record.wrapped).map_err(Problem::after_write)?;
     source.retire(newest, kept)
 }
@@ -329,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_that_zfs_changes_with_the_key_is_the_likeliest() {
+    fn the_record_in_keylocation_is_tried_first() {
         let record = |wrapped: &str| format!("file/a#{wrapped}");
         let found = Properties::from([
             (

@@ -1,4 +1,4 @@
-//! What the agent asks the helper process to do. Nothing here is secret.
+//! The messages between the agent and the key helper process. They contain no secrets.
 
 use std::collections::BTreeSet;
 
@@ -7,19 +7,19 @@ use zvolt_kernel::zfs::{FilesystemSpec, ZvolSpec};
 
 use crate::agent::host::config::KeySettings;
 
-/// A job, and what it needs.
+/// The input of the helper process: a job, its settings and its time limit.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(super) settings: KeySettings,
-    /// The time for the job, in milliseconds.
+    /// The time limit of the job, in milliseconds.
     pub(super) millis: u64,
     pub(super) job: Job,
 }
 
-/// A job.
+/// An operation for the helper process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Job {
-    /// Create a dataset with a new data key. An existing one is left alone, unless it is the blank rest of an earlier try.
+    /// Create a dataset with a new data key. An existing dataset is left alone, unless it is an empty leftover of an earlier attempt.
     Create {
         /// Its `encryptionKeyRef`.
         reference: String,
@@ -28,7 +28,7 @@ pub(crate) enum Job {
     },
     /// Load the keys of these datasets' encryption roots.
     Load(Vec<String>),
-    /// Give a dataset's encryption root a new data key. The old one still works.
+    /// Give a dataset's encryption root a new data key. The old key stays available at its source.
     Change(String),
     /// Destroy the versions of a key that are older than the one in a record.
     Retire {
@@ -75,7 +75,7 @@ impl From<&FilesystemSpec> for NewDataset {
     }
 }
 
-/// Why a part of a job has failed.
+/// Why a job, or a part of it, has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Problem {
     pub(super) kind: ProblemKind,
@@ -84,19 +84,19 @@ pub(crate) struct Problem {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProblemKind {
-    /// The source of keys does not answer. Others will have the same problem.
+    /// The key source is unavailable, so other jobs will fail too.
     Away,
-    /// The source has not this key yet, or not the newest state of it.
+    /// The source does not have this key yet, or does not have its newest state yet.
     NotYet,
-    /// The source of keys refuses.
+    /// The source refuses the request, for example because of a policy or a wrong setting.
     Refused,
-    /// The source has not the key or the version, or calls the request wrong for another reason.
+    /// The source does not have the key or the version, or considers the request invalid for another reason.
     Rejected,
     /// The source refuses the login.
     Login,
-    /// The source calls the secret of an AppRole wrong, and counts how often.
+    /// The source rejects the secret of an AppRole. It counts these failures, and locks the role after too many.
     WrongSecret,
-    /// There is no space.
+    /// The pool is out of space.
     NoSpace,
     /// ZFS does not accept a property.
     BadProperty,
@@ -119,7 +119,7 @@ impl Problem {
         Self { kind, message }
     }
 
-    /// The problem of a request about something that was written just before. A standby server may answer from older data.
+    /// Turns `Rejected` into `NotYet`, for a request about something that was just written. A standby server may answer from stale data.
     pub(super) fn after_write(self) -> Self {
         match self.kind {
             ProblemKind::Rejected => Self::new(ProblemKind::NotYet, self.message),
@@ -128,5 +128,5 @@ impl Problem {
     }
 }
 
-/// The outcome of each part of a job: of each dataset, or of the whole.
+/// A job's results: one for each dataset, or a single one for the whole job.
 pub(crate) type Outcomes = Vec<Result<(), Problem>>;

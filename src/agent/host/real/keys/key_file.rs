@@ -1,5 +1,5 @@
-//! Key files: a source of keys that needs no server. The file's key encrypts the data keys (AES-256-GCM), which are kept with the
-//! datasets in that form.
+//! Key files, a key source that needs no server. A key derived from the file encrypts the data keys (AES-256-GCM), and the encrypted data
+//! keys are stored with the datasets.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use zvolt_kernel::zfs::WrappingKey;
 use super::job::{Problem, ProblemKind};
 use super::source::{KeySource, refused};
 
-/// The shortest content of a key file, in bytes.
+/// The minimum length of a key file's content, in bytes.
 const MIN_LENGTH: usize = 32;
 
 /// A key file.
@@ -31,11 +31,11 @@ impl KeyFile {
         }
     }
 
-    /// The key that encrypts data keys. A line end after the content makes no difference, since editors add one.
+    /// The key that encrypts data keys. Trailing whitespace in the file is ignored, because editors add a newline.
     fn key(&self) -> Result<LessSafeKey, Problem> {
         let path = self.path.display();
         let content = std::fs::read(&self.path).map_err(|error| match error.kind() {
-            // The key may come later, as when a Secret is changed.
+            // The file may appear later, for example when a Kubernetes Secret is updated.
             ErrorKind::NotFound => Problem {
                 kind: ProblemKind::NotYet,
                 message: format!("key file {path} does not exist: put it back; without it, its volumes cannot be read"),
@@ -53,7 +53,7 @@ impl KeyFile {
         let derived = Salt::new(HKDF_SHA256, b"zvolt key file").extract(secret);
         let key = derived.expand(&[b"data keys"], &AES_256_GCM);
         Ok(LessSafeKey::new(UnboundKey::from(
-            key.map_err(|_| broken())?,
+            key.map_err(|_| crypto_error())?,
         )))
     }
 }
@@ -63,10 +63,10 @@ impl KeySource for KeyFile {
         let key = self.key()?;
         let data_key = random_key()?;
         let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| broken())?;
+        SystemRandom::new().fill(&mut nonce).map_err(|_| crypto_error())?;
         let mut text = data_key.bytes().to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text)
-            .map_err(|_| broken())?;
+            .map_err(|_| crypto_error())?;
         let wrapped = BASE64_STANDARD.encode([&nonce[..], &text].concat());
         Ok((data_key, wrapped))
     }
@@ -93,12 +93,12 @@ pub(super) fn random_key() -> Result<WrappingKey, Problem> {
     let mut bytes = Zeroizing::new([0; WrappingKey::LENGTH as usize]);
     SystemRandom::new()
         .fill(&mut *bytes)
-        .map_err(|_| broken())?;
-    WrappingKey::new(&*bytes).ok_or_else(broken)
+        .map_err(|_| crypto_error())?;
+    WrappingKey::new(&*bytes).ok_or_else(crypto_error)
 }
 
-/// The library gives no reasons.
-fn broken() -> Problem {
+/// The error for any failure in `ring`, which gives no details.
+fn crypto_error() -> Problem {
     let message = "the kernel gives no random numbers, or the key cannot be used";
     Problem::new(ProblemKind::Kernel, message)
 }

@@ -1,8 +1,8 @@
-//! The keys of encrypted volumes.
+//! Creates, loads, rotates and deletes the keys of encrypted volumes.
 //!
-//! Each volume is encrypted with a data key. A [source](source::KeySource) makes it, and gives it again after a reboot; ZFS keeps in
-//! `keylocation` how to ask for it (`host::key_record`). The agent never has a data key: a [helper process](helper) takes it from the
-//! source to ZFS and ends, and its memory is gone with it (rule 11).
+//! Each volume is encrypted with a data key. A [source](source::KeySource) generates the key, and returns it again after a reboot. The ZFS
+//! property `keylocation` records how to ask for it (`host::key_record`). The agent never sees a data key: a short-lived [helper
+//! process](helper) passes it from the source to ZFS, and the key leaves memory when that process exits (rule 11).
 
 mod datasets;
 pub(crate) mod helper;
@@ -26,13 +26,13 @@ use crate::agent::host::keys::SourceKind;
 use crate::agent::host::locks::PoolLocks;
 use crate::model::volume::reason;
 
-/// The argument that makes this program the helper process.
+/// The command-line argument that makes this program run as the helper process.
 pub const HELPER: &str = "key-helper";
 /// How long a job may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How much longer its process may take to end.
+/// The extra time that the helper process gets to exit.
 const GRACE: Duration = Duration::from_secs(3);
-/// How often the token in a file is renewed.
+/// How often an OpenBao token from a file is renewed.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs jobs on keys in helper processes.
@@ -41,12 +41,12 @@ pub(crate) struct KeyJobs {
     settings: KeySettings,
     pause: Pause,
     locks: PoolLocks,
-    /// The GUIDs of the pools in which all datasets have the records of their keys.
+    /// The GUIDs of the pools that `complete_key_records` has already finished.
     completed_pools: Mutex<BTreeSet<u64>>,
 }
 
 impl KeyJobs {
-    /// Renews the token in a file, if there is one, for as long as the result exists.
+    /// If the OpenBao token comes from a file, starts a thread that renews it until the result is dropped.
     pub(crate) fn start(settings: KeySettings) -> Arc<Self> {
         let openbao = settings.openbao.as_ref();
         let has_token_file = openbao.is_some_and(|o| matches!(o.login, Login::TokenFile(_)));
@@ -94,7 +94,7 @@ impl KeyJobs {
             job,
         };
         let input = serde_json::to_vec(&order).map_err(Failure::kernel)?;
-        // The process ends by itself in time, unless the kernel keeps it.
+        // The helper enforces its own time limit. This deadline is for a helper that is stuck in the kernel.
         let output = process::run(HELPER, &input, Instant::now() + time + GRACE);
         serde_json::from_slice(&output.map_err(Failure::kernel)?).map_err(Failure::kernel)
     }

@@ -1,7 +1,8 @@
-//! When OpenBao is not asked: for a moment after it did not answer or refused the login, and for long after it has called the secret
-//! of an AppRole wrong. Jobs fail at once then, with the last reason.
+//! A circuit breaker for OpenBao. After a timeout or a refused login, we back off for 3 seconds. After OpenBao rejects an AppRole secret
+//! twice, we back off for 16 minutes, or until the secret's files change. While we back off, jobs fail at once with the last error.
 //!
-//! OpenBao locks a role for 15 minutes, on all hosts, after five wrong secrets with less than 15 minutes between them.
+//! The long back-off is needed because OpenBao locks a role for 15 minutes, on all hosts, after five wrong secrets with less than 15
+//! minutes between them.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Mutex;
@@ -14,20 +15,20 @@ use crate::agent::host::locks::PoolLocks;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
 
-/// For how long a server that did not answer, or has refused the login, is not asked again.
+/// How long we back off after the server did not answer or refused the login.
 const PAUSE: Duration = Duration::from_secs(3);
-/// How often a wrong secret is tried. A standby server may not know a new one yet.
+/// How many times we try a rejected secret. One try is not enough, because a standby server may not know a new secret yet.
 const TRIES: u32 = 2;
-/// For how long it is not tried again after that. The server has forgotten the failures by then.
-const LONG_PAUSE: Duration = Duration::from_secs(16 * 60);
-/// For how long after a login jobs may log in at the same time.
+/// How long we back off after those tries. By then, the server has reset its count of failures.
+const WRONG_SECRET_PAUSE: Duration = Duration::from_secs(16 * 60);
+/// How long after a successful login jobs may log in concurrently.
 const TRUST: Duration = Duration::from_secs(10);
 
-/// Decides whether a job may ask OpenBao.
+/// Decides whether a job may contact OpenBao.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     state: Mutex<State>,
-    /// Held by the one job that tries a secret which may have become wrong.
+    /// Lets only one job at a time try an AppRole secret that was not accepted recently.
     first_login: PoolLocks,
 }
 
@@ -43,7 +44,7 @@ struct State {
 struct Outage {
     asked_at: Instant,
     failure: Failure,
-    /// Whether a job is finding out if it is over.
+    /// Whether a job is already checking if the server is back.
     is_probed: bool,
 }
 
@@ -55,7 +56,7 @@ struct WrongSecret {
     failure: Failure,
 }
 
-/// Changes when the files of an AppRole do. The agent does not read them.
+/// The inodes and ctimes of an AppRole's two files. With these, the agent detects a new secret without reading the files.
 type Stamp = [Option<(u64, i64, i64)>; 2];
 
 fn stamp(login: &Login) -> Option<Stamp> {
@@ -69,8 +70,8 @@ fn stamp(login: &Login) -> Option<Stamp> {
 }
 
 impl Pause {
-    /// Runs a job that needs OpenBao, unless there is a pause. After one, a single job finds out whether the server is back, and the
-    /// others still fail at once: they must not keep the agent from its other volumes.
+    /// Runs a job that needs OpenBao, unless we are backing off. After a back-off, a single job checks whether the server is back. Other
+    /// jobs still fail at once in the meantime, so that they do not delay the agent's work on other volumes.
     pub(super) fn run(
         &self,
         login: &Login,
@@ -78,14 +79,14 @@ impl Pause {
         job: impl FnOnce() -> Result<Outcomes, Failure>,
     ) -> Result<Outcomes, Failure> {
         let stamp = stamp(login);
-        let is_doubtful = || stamp.is_some_and(|stamp| !self.state.locked().trusts(stamp));
+        let is_unverified = || stamp.is_some_and(|stamp| !self.state.locked().trusts(stamp));
         let mut turn = None;
-        if is_doubtful() {
+        if is_unverified() {
             self.state.locked().check(stamp, Instant::now())?;
-            let late = "the login to OpenBao takes long: it is tried again";
+            let timeout_message = "the login to OpenBao takes long: it is tried again";
             let lock = self.first_login.lock("", deadline);
-            let lock = lock.map_err(|_| Failure::transient(reason::KEY_SOURCE, late))?;
-            turn = Some(lock).filter(|_| is_doubtful());
+            let lock = lock.map_err(|_| Failure::transient(reason::KEY_SOURCE, timeout_message))?;
+            turn = Some(lock).filter(|_| is_unverified());
         }
         self.state.locked().begin(stamp, Instant::now())?;
         let outcomes = job();
@@ -106,7 +107,7 @@ impl State {
         if let Some(wrong) = &self.wrong_secret
             && Some(wrong.stamp) == stamp
             && wrong.tries >= TRIES
-            && now < wrong.tried_at + LONG_PAUSE
+            && now < wrong.tried_at + WRONG_SECRET_PAUSE
         {
             return Err(wrong.failure.clone());
         }

@@ -1,4 +1,4 @@
-//! The sources of data keys, behind one trait.
+//! The trait that all sources of data keys implement, and the lookup of a source by `encryptionKeyRef`.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -13,22 +13,22 @@ use super::openbao::transit::TransitKey;
 use crate::agent::host::config::KeySettings;
 use crate::model::encryption::KeyRef;
 
-/// Gives the data key of a volume, and gives it again. Only the helper process calls it.
+/// Generates the data key of a volume, and returns it again later. Only the helper process uses this trait.
 pub(super) trait KeySource {
-    /// Makes a data key. The text says how [`Self::find`] gets it again, and is no secret.
+    /// Generates a data key. Also returns its wrapped form, which is not secret, and from which [`Self::find`] recovers the key.
     fn generate(&self) -> Result<(WrappingKey, String), Problem>;
-    /// The data key that was generated with this text.
+    /// Recovers a data key from its wrapped form.
     fn find(&self, wrapped: &str) -> Result<WrappingKey, Problem>;
-    /// Makes a data key that is to replace the `live` one. That one goes on working, however often this is tried.
+    /// Generates a data key to replace the `live` one. The live key keeps working, however often this is called.
     fn rotate(&self, _live: &str) -> Result<(WrappingKey, String), Problem> {
         self.generate()
     }
-    /// Makes the data keys of versions below `newest` useless, except for those that are `kept`. Does nothing where other volumes may
-    /// have such.
+    /// Makes the data keys of versions below `newest` unrecoverable, except for the versions in `kept`. Does nothing if other volumes may
+    /// share the source's key.
     fn retire(&self, _newest: u64, _kept: &BTreeSet<u64>) -> Result<(), Problem> {
         Ok(())
     }
-    /// Makes all data keys useless. Does nothing where other volumes have such, and when that was done before.
+    /// Makes all data keys unrecoverable. Does nothing if other volumes share the source's key, or if it was already shredded.
     fn shred(&self) -> Result<(), Problem> {
         Ok(())
     }
@@ -38,7 +38,7 @@ pub(super) trait KeySource {
 pub(super) struct Sources {
     settings: KeySettings,
     deadline: Instant,
-    /// What the one login of this job has led to.
+    /// The result of this job's only login.
     openbao: Option<Result<Client, Problem>>,
 }
 
@@ -79,7 +79,7 @@ impl Sources {
         })
     }
 
-    /// Logs in to OpenBao, unless that was tried: the server locks a role after a few logins that fail.
+    /// Logs in to OpenBao at most once per job, because the server locks a role after a few failed logins.
     fn openbao(&mut self, reference: &str) -> Result<&Client, Problem> {
         let settings = self.settings.openbao.as_ref().ok_or_else(|| {
             refused(format!(
@@ -91,7 +91,7 @@ impl Sources {
         client.as_ref().map_err(Clone::clone)
     }
 
-    /// Renews the token in a file.
+    /// Renews an OpenBao token that comes from a file.
     pub(super) fn renew_token(&mut self) -> Result<(), Problem> {
         self.openbao("its token")?.renew_token()
     }

@@ -1,4 +1,4 @@
-//! Answers the upcalls of the kernel's server, and gives the answers again that it has lost or must not keep.
+//! Answers the upcalls of the kernel's NFS server, and refreshes cached answers that were lost or are outdated.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,32 +17,32 @@ use crate::agent::host::machine::HostEvent;
 use crate::model::share::Share;
 use crate::ops::Locked as _;
 
-/// How long the kernel keeps an answer: longer than any agent is away. The agent takes back what does not hold any more.
+/// How long the kernel caches an answer. This is longer than any downtime of the agent, which revokes outdated answers itself.
 pub(super) const KEPT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// How long it keeps a refusal.
+/// How long the kernel caches a refusal.
 pub(super) const REFUSED: Duration = Duration::from_secs(30);
 /// How many connections the server may have. A node has four by default, and at most 16.
 const CONNECTIONS: u32 = 65_536;
 
-/// The kernel's server, once this agent answers for it.
+/// The kernel's NFS server, once this agent answers its upcalls.
 #[derive(Debug)]
 pub(super) struct Attached {
     pub(super) server: Server,
     pub(super) upcalls: Upcalls,
-    /// Upcalls that nobody can answer yet. Locked while an answer is decided and given.
+    /// Upcalls that cannot be answered yet. This lock is also held while any answer is decided and written to the kernel.
     open: Mutex<Vec<Upcall>>,
-    /// Whether the kernel may still have answers of an earlier agent. They keep that agent's mounts, and so the datasets, busy.
+    /// Whether the kernel may still cache answers of an earlier agent. They keep that agent's mounts busy, and so the datasets too.
     pub(super) has_old_answers: AtomicBool,
-    /// Whether the kernel has asked about a client that somebody else has put into a domain.
+    /// Whether the kernel has asked about a client that another daemon has assigned to an auth domain.
     pub(super) has_foreign_clients: AtomicBool,
 }
 
 impl KernelServer {
-    /// Answers for the server from now on, for as long as the process runs.
+    /// Starts answering the server's upcalls, for as long as the process runs.
     ///
-    /// The kernel's answers lead to the mounts of the agent that gave them. If that ran in a container, no share is mounted below its
-    /// root any more, and no node could mount another volume. So each answer is replaced as soon as this agent knows it: that of the
-    /// root now, that of a share when it is exported. Until then the old one serves the node.
+    /// The kernel's cached answers point to the mounts of the agent that gave them. If that agent ran in a container, no share is mounted
+    /// below its root any more, and no node could mount another volume. So we replace each answer as soon as we can: the root's answer now,
+    /// and a share's answer when the share is exported. Until then, the old answer keeps serving the node.
     pub(super) fn attach(self: &Arc<Self>, server: Server) -> Result<&Attached, Failure> {
         self.make_root()?;
         server.allow_connections(CONNECTIONS)?;
@@ -83,19 +83,19 @@ impl KernelServer {
         }
     }
 
-    /// Answers these upcalls and the open ones.
+    /// Answers the `new` upcalls, and retries the ones that could not be answered before.
     pub(super) fn answer(&self, new: Vec<Upcall>) {
         let Some(attached) = self.attached.get() else {
             return;
         };
         let mut open = attached.open.locked();
-        // The kernel asks again every two minutes.
+        // Drop duplicates: the kernel repeats an unanswered upcall every two minutes.
         open.retain(|upcall| !new.contains(upcall));
         open.extend(new);
         open.retain(|upcall| !self.try_answer(attached, upcall));
     }
 
-    /// Gives the answers about these handles without being asked, as far as they are known.
+    /// Writes the answers for these file handles to the kernel without waiting for upcalls. Skips handles that have no answer yet.
     pub(super) fn renew(&self, attached: &Attached, handles: BTreeSet<Handle>) {
         for handle in handles.into_iter().filter(|h| h.domain.starts_with(DOMAIN)) {
             let _turn = attached.open.locked();
@@ -103,14 +103,14 @@ impl KernelServer {
         }
     }
 
-    /// Has the kernel forget all paths, and so let go of all mounts. It gets those back that nodes may use.
+    /// Flushes all paths from the kernel's cache, which drops its references to all mounts. Then restores the answers that nodes need.
     pub(super) fn renew_all(&self, attached: &Attached) -> Result<(), Failure> {
         attached.upcalls.forget_paths()?;
         self.restore(attached).map(drop)
     }
 
-    /// Gives the answers again that nodes need and the kernel does not have, because somebody has emptied its caches or has answered
-    /// otherwise. Without them, nodes would wait whenever the agent is away. Returns whether any was missing.
+    /// Restores the answers that nodes need and that the kernel no longer caches, because somebody has flushed or overwritten them. Without
+    /// them, nodes would hang whenever the agent is down. Returns whether any answer was missing.
     pub(super) fn restore(&self, attached: &Attached) -> Result<bool, Failure> {
         let mut missing = self.shares.locked().granted();
         if missing.is_empty() {
@@ -135,7 +135,7 @@ impl KernelServer {
 
     /// Returns whether the upcall needs no further answer.
     fn try_answer(&self, attached: &Attached, upcall: &Upcall) -> bool {
-        // A host on which no node has a filesystem volume may have got an NFS server of its own.
+        // If no node uses a filesystem volume here, the host may run its own NFS server by now. Leave new clients to that server.
         let is_unused = || {
             let shares = self.shares.locked();
             let is_refused = self.needs_serve.load(Ordering::Relaxed);
@@ -154,7 +154,8 @@ impl KernelServer {
                 return true;
             }
         };
-        // Without its dataset, the kernel would serve the share's empty folder, and the node would lose its open files.
+        // Pin the share's mount while we answer. If the dataset were not mounted, the kernel would serve the empty mount point, and the
+        // node would lose its open files.
         let held = share.as_ref().map(|share| self.hold_mount(share));
         if let Some(None) = held {
             return false;
@@ -164,7 +165,7 @@ impl KernelServer {
         }
         match give(&attached.upcalls, &answer) {
             Ok(()) => {}
-            // Its domain was forgotten meanwhile, or it is about a mount of an earlier agent.
+            // The client's domain has been flushed in the meantime, or the answer is about a mount of an earlier agent.
             Err(error) if error.errno == Errno::ENOENT => {
                 tracing::debug!(%error, "the kernel has no use for an answer");
             }
@@ -173,8 +174,8 @@ impl KernelServer {
         true
     }
 
-    /// Opens the mount of an exported share, which nobody can unmount then. If somebody has done so, the share's upcalls stay open,
-    /// and its volume is reconciled.
+    /// Opens the mount of an exported share, so that it cannot be unmounted while the result is held. If somebody has already unmounted it,
+    /// returns `None` and triggers a reconcile of the volume. The share's upcalls then stay unanswered.
     pub(super) fn hold_mount(&self, share: &Share) -> Option<OwnedFd> {
         let name = share.name();
         let open = || {
@@ -208,7 +209,7 @@ fn give(upcalls: &Upcalls, answer: &Answer) -> Result<(), SysError> {
             path,
             export,
         } => {
-            // The path comes first, so that a node that has the handle in use never meets a mount about which nothing is known.
+            // Export the path first, so that a node that is using the handle never reaches a mount that the kernel has no answer for.
             upcalls.export(&handle.domain, path, Some(*export), KEPT)?;
             upcalls.locate(handle, Some(path), KEPT)
         }

@@ -1,4 +1,4 @@
-//! Takes a share away from its node.
+//! Fences a node from an NFS share.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,13 +15,13 @@ use crate::model::share::Share;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
 
-/// How long the server may take for a request that it has accepted. The next try waits for it again.
+/// How long one attempt waits for the requests that the server has already accepted. The next attempt continues to wait.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl KernelServer {
-    /// Refuses all that the kernel would still accept from the share's node, and waits for what it has accepted.
+    /// Makes the kernel refuse all further requests for the share, and waits for the requests that it has already accepted.
     pub(super) fn withdraw(&self, share: &Share) -> Result<(), Failure> {
-        // The kernel may have forgotten a handle on which it still works.
+        // Start with the handles that we remember. The kernel may have dropped a handle from its cache while a request still uses it.
         let mut shares = self.shares.locked();
         shares.withdraw(share);
         let (path, mut handles) = (shares.path_of(share), shares.handles_of(share));
@@ -30,11 +30,12 @@ impl KernelServer {
         let opened;
         let upcalls = match self.attached.get() {
             Some(attached) => {
-                // With this, an answer that was decided before has reached the kernel, and the node's open upcalls are refused.
+                // This is a barrier: afterwards, all answers decided earlier have reached the kernel. It also refuses the node's pending
+                // upcalls.
                 self.answer(Vec::new());
                 &attached.upcalls
             }
-            // Whoever uses the server now, it may have answers of an earlier agent.
+            // We are not attached to the server, but its caches may still contain answers of an earlier agent.
             None if self.has_caches() => {
                 opened = Upcalls::open(&self.proc)?;
                 &opened
@@ -49,13 +50,13 @@ impl KernelServer {
                 upcalls.locate(handle, None, KEPT),
                 upcalls.export(&handle.domain, &path, None, REFUSED),
             ];
-            // The kernel can have no answer for a domain or a folder that does not exist.
+            // Ignore ENOENT: the kernel cannot have cached an answer for a domain or a folder that does not exist.
             let mut errors = refusals.into_iter().filter_map(Result::err);
             if let Some(error) = errors.find(|error| error.errno != Errno::ENOENT) {
                 return Err(Failure::kernel(error));
             }
         }
-        // Requests that have come since the first try are refused, and must not make this one wait.
+        // On a retry, wait only for the requests that the first attempt found. Later requests are refused anyway.
         let earlier = self.unfinished.locked().remove(share);
         let mut unfinished = match earlier {
             Some(earlier) => earlier,
@@ -69,12 +70,13 @@ impl KernelServer {
     }
 }
 
-/// What the server works on. A kernel that does not tell is not waited for.
+/// The requests that the server is working on. Empty if the kernel cannot report them, so that we do not wait.
 pub(super) fn requests() -> Result<Vec<Request>, Failure> {
     Ok(nfsd::requests()?.unwrap_or_default())
 }
 
-/// The requests of the clients with these handles. If the handles of an earlier agent's share are lost, that can be any client.
+/// The running requests of the clients with these handles. If an earlier agent may have served the share and we know none of its handles,
+/// returns the requests of all clients.
 fn requests_of(handles: &BTreeSet<Handle>, may_be_used: bool) -> Result<Vec<Request>, Failure> {
     let clients = handles.iter().filter_map(|h| client_in(&h.domain));
     let clients: Vec<IpAddr> = clients.collect();
@@ -85,7 +87,7 @@ fn requests_of(handles: &BTreeSet<Handle>, may_be_used: bool) -> Result<Vec<Requ
     Ok(found)
 }
 
-/// Waits until the server has finished these requests, and leaves those that it has not.
+/// Waits until the server has finished these requests. After a timeout, `unfinished` contains the ones that are still running.
 pub(super) fn wait_for_requests(
     unfinished: &mut Vec<Request>,
     volume: &str,
@@ -102,7 +104,7 @@ pub(super) fn wait_for_requests(
                 ),
             ));
         }
-        // The kernel sends no event when a request ends.
+        // Poll, because the kernel sends no event when a request ends.
         std::thread::park_timeout(pause);
         pause *= 2;
         let now = requests()?;

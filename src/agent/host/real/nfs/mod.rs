@@ -1,14 +1,13 @@
-//! NFS: a path of its own for each node that a filesystem volume is admitted to ([`crate::model::share`]).
+//! Serves filesystem volumes with the kernel's NFS server. Each admitted node gets its own path ([`crate::model::share`]).
 //!
-//! The kernel's server asks the agent how a client may use a path, and which path a file handle belongs to. It keeps the answers,
-//! so clients go on while the agent is replaced. An upcall about a volume whose pool is not imported yet stays open until it is:
-//! a refusal would end the client's I/O with errors.
+//! The kernel sends upcalls to ask the agent how a client may use a path, and which path a file handle belongs to. It caches the answers,
+//! so clients keep working while the agent is replaced. If a volume's pool is not imported yet, the agent delays its answer, because a
+//! refusal would make the client's I/O fail.
 //!
-//! A fence ends the answers that the kernel has for the node, and every further request of the node is refused, also one on a file
-//! that it has open.
+//! A fence revokes the cached answers for the node. All further requests of the node are refused, even on files that it has open.
 //!
-//! The server outlives the agent, and others on the host can stop it, empty its caches, answer in the agent's place, and unmount
-//! its datasets. So an agent that starts gives all answers anew, and one that runs looks now and then for what others have changed.
+//! The server outlives the agent. Other programs on the host can stop it, flush its caches, answer its upcalls, and unmount its datasets.
+//! So the agent renews all answers when it starts, and then checks periodically for such changes.
 
 mod answers;
 mod fence;
@@ -27,14 +26,15 @@ use crate::model::volume::Volume;
 
 /// The folder for the mounts that the server uses.
 pub const RUN: &str = "/run/zvolt";
-/// The folder below it that has a mount for each node of each volume.
+/// The folder in `RUN` that contains one mount for each share.
 pub const SHARES: &str = "nfs";
-/// The folder below it with the files that control the server.
+/// The folder in `RUN` where the server's control files are mounted.
 const CONTROL: &str = "nfsd";
-/// How long a client keeps its locks that does not answer, in seconds, and how long new files wait after a reboot, until all clients
-/// have claimed theirs. A client that has lost the server finds it again within some seconds.
+/// The NFSv4 lease time and grace period, in seconds. An unresponsive client keeps its locks for this long. After a reboot, new opens wait
+/// for this long while clients reclaim their files and locks. A client that has lost the server reconnects within a few seconds.
 ///
-/// An agent also knows by this the server that an earlier one has started, so a release that changes it must still accept 15.
+/// An agent also uses this value to recognize a server that an earlier agent started. So a zvolt release that changes it must still accept
+/// 15.
 const LEASE_SECONDS: u32 = 15;
 
 /// Where the agent mounts the dataset of a share.
@@ -42,7 +42,7 @@ pub fn path_of(share: &Share) -> PathBuf {
     Path::new(RUN).join(SHARES).join(share.name())
 }
 
-/// Whether a node has a filesystem volume of this host.
+/// Whether any node is admitted to a filesystem volume on this host.
 pub fn has_shares() -> bool {
     let folders = std::fs::read_dir(Path::new(RUN).join(SHARES));
     folders.is_ok_and(|mut folders| folders.next().is_some())

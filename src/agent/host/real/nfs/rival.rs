@@ -1,7 +1,7 @@
-//! Whether somebody else uses the kernel's server, of which a host has only one.
+//! Detects whether another program uses the kernel's NFS server. A host has only one such server.
 //!
-//! An agent's server is known by its settings, which nobody can change while it runs. A mark in its caches would not last: every
-//! `exportfs` empties them.
+//! We recognize a server that an agent started by its settings, which cannot change while it runs. A marker in its caches would not work,
+//! because every `exportfs` flushes them.
 
 use std::fmt;
 use std::path::Path;
@@ -12,17 +12,17 @@ use super::{CONTROL, LEASE_SECONDS, RUN};
 use crate::agent::host::failure::Failure;
 use crate::model::volume::reason;
 
-/// Somebody else who uses the server.
+/// Another user of the kernel's NFS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Rival {
-    /// This process answers its upcalls too, and refuses the agent's clients.
+    /// This process also answers the server's upcalls, and refuses the agent's clients.
     Daemon(Daemon),
-    /// No agent has started it.
+    /// The server is running, but was not started by an agent.
     Starter,
 }
 
 impl Rival {
-    /// `control` is a folder on which the server's files may be mounted. Looks at all processes, and changes nothing.
+    /// Looks for a rival, which scans all processes and changes nothing. `control` is where the server's control files may be mounted.
     pub(super) fn find(proc: &Path, control: &Path) -> Option<Self> {
         let is_foreign = || nfsd::state(control, LEASE_SECONDS) == State::OtherSettings;
         let daemon = nfsd::find_daemon(proc).map(Self::Daemon);
@@ -49,7 +49,8 @@ impl From<Rival> for Failure {
     }
 }
 
-/// Whether somebody else uses the kernel's server. nfs-utils has its files below `/proc/fs/nfsd`, which a pod does not see.
+/// Whether another program uses the kernel's NFS server. Checks both our control folder and that of nfs-utils, `/proc/fs/nfsd`, which is
+/// not visible in a pod.
 pub fn is_server_taken(proc: &Path) -> bool {
     let folders = [proc.join("fs/nfsd"), Path::new(RUN).join(CONTROL)];
     folders.iter().any(|f| Rival::find(proc, f).is_some())
@@ -74,7 +75,7 @@ mod tests {
         write("threads", "8\n");
         assert_eq!(rival(), Some(Rival::Starter));
         assert!(is_server_taken(proc.path()));
-        // Every release has started it with these.
+        // Every zvolt release so far has started the server with these settings.
         write("versions", "-3 +4 -4.0 +4.1 +4.2\n");
         write("nfsv4leasetime", "15\n");
         write("nfsv4gracetime", "15\n");

@@ -1,4 +1,4 @@
-//! Runs the acts on the kernel's server.
+//! Starts the kernel's NFS server, and carries out `NfsAct`s: it mounts, exports and removes shares.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -31,19 +31,19 @@ use crate::ops::Locked as _;
 
 /// The first version of Linux with TLS for NFS on both sides.
 const TLS_SINCE: (u32, u32) = (6, 5);
-/// How long a release of datasets waits until the kernel would carry it out at once.
+/// The longest that `release_datasets` waits for the moment when a cache flush takes effect immediately.
 const RELEASE_WAIT: Duration = Duration::from_secs(3);
 
-/// What the server needs of the agent's settings.
+/// The agent's settings that the NFS server needs.
 #[derive(Debug)]
 pub struct Settings {
     /// The name of this host's node.
     node: String,
     /// The pools that have an address of their own.
     movable_pools: BTreeSet<String>,
-    /// Where the kernel notes its clients, on a disk.
+    /// The folder on disk where the kernel records its clients.
     state: PathBuf,
-    /// How long a stopped server waits for the shares that nodes have.
+    /// How long we delay starting the server while shares that nodes use are not exported yet.
     await_shares: Duration,
 }
 
@@ -62,25 +62,25 @@ impl From<&AgentConfig> for Settings {
 #[derive(Debug)]
 pub struct KernelServer {
     pub(super) proc: PathBuf,
-    /// The folder in which the server's own files are mounted.
+    /// The folder below which the server's control files are mounted.
     pub(super) run: PathBuf,
     /// The folder in which each share has a folder of its own.
     pub(super) root: PathBuf,
     settings: Settings,
     pub(super) events: Arc<HostEventSender>,
     pub(super) shares: Mutex<Shares>,
-    /// The requests for which the fence of a share still waits.
+    /// For each share that is being fenced, the requests that the fence is still waiting for.
     pub(super) unfinished: Mutex<BTreeMap<Share, Vec<Request>>>,
     pub(super) attached: OnceLock<Attached>,
-    /// Locked while the server is started.
+    /// Held while the server is being started.
     starting: Mutex<()>,
-    /// When the kernel was last made to let go of datasets. One such release serves all who have waited for it.
+    /// When the last `release_datasets` began its flush. One flush is enough for all callers that were waiting at that time.
     released: Mutex<Option<Instant>>,
-    /// When the server is started although shares are missing.
+    /// The time after which the server is started even if shares are missing.
     held_until: OnceLock<Instant>,
-    /// Whether the server was found stopped, or in the hands of somebody else, and has not been served since.
+    /// Whether the server was found stopped or used by another program, and `serve` has not succeeded since.
     pub(super) needs_serve: AtomicBool,
-    /// The thread that looks after the server.
+    /// The thread that periodically checks the server and its mounts.
     pub(super) upkeep: Mutex<Option<Thread>>,
 }
 
@@ -110,7 +110,7 @@ impl KernelServer {
         })
     }
 
-    /// At start, reads in what the statuses record, and goes on answering for a server that an earlier agent has started.
+    /// At start-up, loads the shares that the statuses record. If an earlier agent started the server, takes over answering its upcalls.
     pub fn begin(self: &Arc<Self>, volumes: &[&Volume]) -> Result<(), Failure> {
         let folders = fs::read_dir(&self.root).into_iter().flatten().flatten();
         let names = folders.filter_map(|folder| folder.file_name().into_string().ok());
@@ -122,7 +122,7 @@ impl KernelServer {
             .begin(volumes, left, &settings.node, &settings.movable_pools);
         self.held_until
             .get_or_init(|| Instant::now() + settings.await_shares);
-        // On a host without filesystem volumes, the server may be somebody else's.
+        // Leave the server alone if this host has no filesystem volumes, because it may belong to another program.
         if has_none || !self.has_caches() {
             self.shares.locked().note_server_stopped();
             return Ok(());
@@ -137,21 +137,22 @@ impl KernelServer {
         Ok(())
     }
 
-    /// The datasets of these volumes are about to be served: upcalls about them stay open until they are.
+    /// Announces that these volumes are about to be exported, so that upcalls about them wait instead of being refused.
     pub fn expect(&self, volumes: &[&Volume]) {
         self.shares.locked().expect(volumes);
     }
 
-    /// Lets go of all datasets of a pool that leaves this host. Clients do not reach the server by its address any more.
-    /// Returns whether it has served any.
+    /// Unmounts all shares of a pool that is leaving this host. Clients must no longer be able to reach the pool's address. Returns whether
+    /// the pool had any shares.
     pub fn let_go_of(&self, pool: &str) -> Result<bool, Failure> {
         let shares = self.shares.locked().take_pool(pool);
         if shares.is_empty() {
             return Ok(false);
         }
-        // With this, an answer that was decided before has reached the kernel.
+        // This is a barrier: afterwards, all answers decided earlier have reached the kernel.
         self.answer(Vec::new());
-        // In this order, so that no request opens a file again. One that takes longer may be for another pool.
+        // Flush the caches and wait for running requests before closing the files, so that no request reopens one. Ignore a timeout,
+        // because a slow request may be for another pool.
         self.release_datasets()?;
         let _ = wait_for_requests(&mut requests()?, pool);
         for share in &shares {
@@ -178,7 +179,7 @@ impl KernelServer {
         }
     }
 
-    /// Has the kernel let go of the datasets that it does not serve any more, so that they can be unmounted.
+    /// Makes the kernel drop its references to datasets that it no longer serves, so that they can be unmounted.
     pub fn release_datasets(&self) -> Result<(), Failure> {
         let Some(attached) = self.attached.get() else {
             return Ok(());
@@ -201,19 +202,19 @@ impl KernelServer {
         self.proc.join("net/rpc/nfsd.fh").exists()
     }
 
-    /// Whether the server runs, and this agent answers for it.
+    /// Whether the server is running, and this agent answers its upcalls.
     pub(super) fn is_running(&self) -> bool {
         let attached = self.attached.get();
         attached.is_some_and(|a| a.server.threads().is_ok_and(|n| n > 0))
     }
 
-    /// Whether an agent has started the server.
+    /// Whether the server is running with zvolt's settings, which means that an agent started it.
     pub(super) fn has_own_settings(&self) -> bool {
         nfsd::state(&self.run.join(CONTROL), LEASE_SECONDS) == State::OwnSettings
     }
 
     fn is_served(&self) -> bool {
-        // While no share is exported, nothing notices that somebody else has started the server anew.
+        // The periodic check runs only while a share is exported. Otherwise, check here whether another program has restarted the server.
         let is_watched = self.shares.locked().has_exported();
         let is_running = self.is_running();
         if is_running && !is_watched && !self.has_own_settings() {
@@ -222,9 +223,9 @@ impl KernelServer {
         is_running && !self.needs_serve.load(Ordering::Relaxed)
     }
 
-    /// Whether the server stays stopped, because shares that nodes have are not exported yet. A node claims its open files one after
-    /// the other, and uses no volume of this host before it has all (`nfs4_do_open_reclaim`). If it had to wait for one, the time in
-    /// which it can claim its locks would pass.
+    /// Whether we keep the server stopped, because some shares that nodes use are not exported yet. A node reclaims its open files one by
+    /// one, and uses no volume of this host until it has reclaimed them all (`nfs4_do_open_reclaim`). If it had to wait for one share, the
+    /// grace period could end before it has reclaimed its locks.
     pub(super) fn is_held(&self) -> bool {
         let end = self.held_until.get();
         let is_early = end.is_some_and(|end| Instant::now() < *end);
@@ -232,12 +233,12 @@ impl KernelServer {
         is_early && has_late && !self.is_running()
     }
 
-    /// Looks at all processes.
+    /// Looks for another user of the server. This scans all processes.
     pub(super) fn rival(&self) -> Option<Rival> {
         Rival::find(&self.proc, &self.run.join(CONTROL))
     }
 
-    /// Clients may enter the folder, but not list it: the name of a share admits who knows it.
+    /// Creates the root folder of the shares. Clients may enter it but not list it, because knowing a share's name gives access to it.
     pub(super) fn make_root(&self) -> Result<(), Failure> {
         make_folder(&self.root, 0o711)
     }
@@ -261,12 +262,12 @@ impl KernelServer {
         }
         let before = self.shares.locked().export(volume);
         if let Some(attached) = self.attached.get() {
-            // With this, an answer that was decided before the change has reached the kernel.
+            // This is a barrier: afterwards, all answers decided before the change have reached the kernel.
             self.answer(Vec::new());
             let handles = self.shares.locked().handles_of(&volume.share);
             self.renew(attached, handles);
             if before.is_some_and(|before| before != *volume) {
-                // Clients may have lost or got the volume with a network.
+                // Refresh all answers, because a change of the allowed networks may give or revoke the access of some clients.
                 self.renew_all(attached)?;
             }
         } else if self.is_held() {
@@ -278,8 +279,8 @@ impl KernelServer {
         self.wake_upkeep()
     }
 
-    /// Fails where the kernel's server knows nothing of TLS. Such a kernel ignores that an export asks for it, and would serve the
-    /// volume unencrypted to whoever has a node's address (`svc_export_parse`).
+    /// Fails if the kernel's NFS server does not support TLS. Such a kernel ignores the TLS requirement of an export (`svc_export_parse`),
+    /// and would serve the volume unencrypted to anyone who has a node's address.
     fn check_tls(&self) -> Result<(), Failure> {
         let release = module::release(&self.proc)?;
         let mut numbers = release.split(['.', '-', '+']).map(str::parse::<u32>);
@@ -318,7 +319,7 @@ impl KernelServer {
             Some(attached) => attached,
             None => self.attach(server)?,
         };
-        // Somebody who has used the server may have left answers.
+        // Flush any answers that another user of the server has left.
         attached.upcalls.forget_clients()?;
         self.renew_all(attached)?;
         if attached.server.threads()? == 0 {
@@ -331,7 +332,8 @@ impl KernelServer {
     fn start(&self, server: &Server) -> Result<(), Failure> {
         let state = &self.settings.state;
         fs::create_dir_all(state).map_err(|e| SysError::io("mkdir", state, &e))?;
-        // That folder does not tell: the kernel leaves it empty where nfs-utils notes the clients.
+        // Use our own records to decide whether a grace period is needed. The state folder is no help, because the kernel leaves it empty
+        // on hosts where nfs-utils tracks the clients.
         let has_clients = self.shares.locked().has_clients();
         let started = server.start(threads_for(0), state, LEASE_SECONDS);
         started.map_err(|error| match error.errno {
@@ -350,7 +352,8 @@ impl KernelServer {
     fn remove(&self, share: &Share) -> Result<(), Failure> {
         let is_last = self.shares.locked().is_last(share);
         if is_last {
-            // Nobody may use the volume any more. A client that has other volumes would keep its files open, and the dataset busy.
+            // This was the volume's last share, so close its open files. A client that still uses other volumes would otherwise keep them
+            // open, and the dataset would stay busy.
             self.release_files(share)?;
         }
         self.unmount(share)?;

@@ -1,7 +1,7 @@
-//! Looks for what others on the host have done to the server and its mounts, for as long as a node has a share.
+//! Periodically checks whether other programs on the host have changed the NFS server or its mounts, while any share is exported.
 //!
-//! This polls: the kernel sends no event when its server stops or its caches change. What needs a step is left to the volumes'
-//! reconciles, which also report it.
+//! We poll, because the kernel sends no event when its server stops or its caches change. If a repair needs a step, we trigger a reconcile
+//! of the volumes, which also reports the problem.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,14 +20,14 @@ use crate::ops::Locked as _;
 
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// How many requests the server works on at the same time: one for each connection that nodes have by default, within bounds. A
+/// The number of nfsd threads: four for each client, which is a node's default number of connections, but at least 16 and at most 256. Each
 /// thread takes more than 1 MiB.
 pub(super) fn threads_for(clients: usize) -> u32 {
     (clients.min(64) as u32 * 4).max(16)
 }
 
 impl KernelServer {
-    /// Starts the looks, or has them go on.
+    /// Starts the thread that runs the periodic checks, or resumes it.
     pub(super) fn wake_upkeep(self: &Arc<Self>) -> Result<(), Failure> {
         let mut upkeep = self.upkeep.locked();
         if let Some(thread) = &*upkeep {
@@ -37,13 +37,13 @@ impl KernelServer {
         let this = self.clone();
         let started = thread::Builder::new()
             .name("nfs-upkeep".into())
-            .spawn(move || this.keep_up())
+            .spawn(move || this.run_checks())
             .map_err(|e| SysError::io("clone3", "nfs-upkeep".as_ref(), &e))?;
         *upkeep = Some(started.thread().clone());
         Ok(())
     }
 
-    fn keep_up(&self) {
+    fn run_checks(&self) {
         let has_old_answers = || {
             self.attached
                 .get()
@@ -53,12 +53,13 @@ impl KernelServer {
             while !has_old_answers() && !self.shares.locked().has_exported() {
                 thread::park();
             }
-            // A publish wakes this thread, and must not have to share the processor with a look.
+            // Wait for the full period even if a publish unparks this thread, so that the checks do not compete with the publish for the
+            // CPU.
             let next = Instant::now() + PERIOD;
             while let Some(rest) = next.checked_duration_since(Instant::now()) {
                 thread::park_timeout(rest);
             }
-            for outcome in [self.look_at_mounts(), self.look_at_server()] {
+            for outcome in [self.check_mounts(), self.check_server()] {
                 if let Err(error) = outcome {
                     tracing::warn!(%error, "the NFS server could not be checked: it is tried again");
                 }
@@ -66,7 +67,7 @@ impl KernelServer {
         }
     }
 
-    fn look_at_mounts(&self) -> Result<(), Failure> {
+    fn check_mounts(&self) -> Result<(), Failure> {
         let exported = self.shares.locked().exported();
         let mounts = mount::mounts(&self.proc.join("self"))?;
         let mounted: BTreeSet<PathBuf> = mounts.into_iter().map(|mount| mount.path).collect();
@@ -78,7 +79,7 @@ impl KernelServer {
         Ok(())
     }
 
-    fn look_at_server(&self) -> Result<(), Failure> {
+    fn check_server(&self) -> Result<(), Failure> {
         let is_own = self.has_own_settings();
         let attached = self.attached.get().filter(|_| is_own);
         let Some(attached) = attached.filter(|_| !self.needs_serve.load(Relaxed)) else {
@@ -100,7 +101,8 @@ impl KernelServer {
         self.add_threads(attached)
     }
 
-    /// The server is stopped, or somebody else uses it: has the volumes reconciled, unless they have reported that already.
+    /// Handles a server that is stopped or used by another program. Triggers a reconcile of the volumes, unless they have already reported
+    /// the rival.
     fn request_serve(&self) {
         if self.is_held() {
             return;
@@ -108,13 +110,13 @@ impl KernelServer {
         let (was_known, rival) = (self.needs_serve.swap(true, Relaxed), self.rival());
         let attached = self.attached.get();
         if let Some(attached) = attached {
-            // With a rival, this is all that can be done for the nodes. If it fails, the next look tries again.
+            // With a rival, restoring our answers is all that we can do for the nodes. If it fails, the next check tries again.
             if self.is_running() && self.restore(attached).is_err() {
                 tracing::warn!(
                     "the answers that another NFS daemon has replaced could not be given again"
                 );
             }
-            // The caches are emptied before the server counts as served again.
+            // `serve` flushes the caches anyway, which removes the old answers.
             attached.has_old_answers.store(false, Relaxed);
         }
         if !was_known || rival.is_none() {
@@ -122,7 +124,7 @@ impl KernelServer {
         }
     }
 
-    /// Never removes threads, so an administrator may add more.
+    /// Adds threads when there are more clients. Never removes any, so an administrator may add more.
     fn add_threads(&self, attached: &Attached) -> Result<(), Failure> {
         let granted = self.shares.locked().granted();
         let clients: BTreeSet<&String> = granted.iter().map(|handle| &handle.domain).collect();

@@ -1,7 +1,7 @@
-//! Whether a pool has finished the requests that the target accepted for a namespace before it became inaccessible.
+//! Waits until a pool has finished the requests that the target accepted for a namespace before it became inaccessible.
 //!
-//! Removing a namespace waits in the kernel until its last request has ended, and nothing ends that wait. So a namespace is
-//! removed only when its pool answers.
+//! Removing a namespace blocks in the kernel until its last request has ended, and cannot be interrupted. So we remove a namespace only
+//! while its pool responds.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,16 +17,17 @@ use crate::model::volume::reason;
 use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 
-/// How long a device may take to finish its requests. A healthy one needs some milliseconds. A disk that has to spin up takes
-/// longer: the next try waits for it again.
+/// How long one attempt waits for a device to finish its requests. A healthy device needs a few milliseconds. If a disk has to spin up, the
+/// next attempt continues to wait.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first pause between two looks at the counters; each further one is twice as long.
+/// The first interval between two reads of the I/O counters. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
-/// The devices whose flush has not ended. Each holds one thread, however often the drain is tried again.
+/// The devices with a flush in progress. This limits each device to one blocked thread, however often the drain is retried.
 static UNANSWERED_FLUSHES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Waits until `device` has finished the requests that it has. Where others use the device too, its progress shows that.
+/// Waits until `device` has finished the requests that are in flight now. If others keep the device busy, we infer this from the number of
+/// completed requests.
 pub(crate) fn wait_for_requests(
     sys: &Path,
     device: &Path,
@@ -36,8 +37,8 @@ pub(crate) fn wait_for_requests(
     let end = deadline.min(Instant::now() + DRAIN_TIMEOUT);
     let name = device.file_name().unwrap_or_default().to_string_lossy();
     let path = device.to_owned();
-    // ZFS counts a zvol's request only when it starts to work on it, and never counts flushes. Once this flush has ended, all
-    // earlier requests are counted, and no earlier flush hangs.
+    // Flush first. ZFS counts a zvol's request only when it starts to work on it, and never counts flushes. Once our flush has ended, all
+    // earlier requests show in the counters, and no earlier flush is hanging.
     if !UNANSWERED_FLUSHES.locked().insert(path.clone()) {
         return Err(still_busy(device, dataset)); // The flush of an earlier try has not ended.
     }
@@ -48,12 +49,12 @@ pub(crate) fn wait_for_requests(
     });
     match flushed {
         Ok(Some(Ok(()))) => {}
-        // A flush that failed has ended, too. A device that is gone has taken its requests with it.
+        // A flush that failed has ended too, and a device that is gone has no requests left.
         Ok(Some(Err(error))) if error.call != "open" || is_gone(error.errno) => {}
         Ok(Some(Err(error))) => return Err(Failure::kernel(error)),
         Ok(None) => return Err(still_busy(device, dataset)),
         Err(error) => {
-            // The thread that would remove it was not started.
+            // The thread could not be started, so remove the entry here.
             UNANSWERED_FLUSHES.locked().remove(device);
             return Err(Failure::kernel(error));
         }
@@ -67,7 +68,7 @@ pub(crate) fn wait_for_requests(
         if Instant::now() >= end {
             return Err(still_busy(device, dataset));
         }
-        // The kernel sends no event when a request ends.
+        // Poll, because the kernel sends no event when a request ends.
         std::thread::park_timeout(pause);
         pause *= 2;
         match read_counters()? {
@@ -82,7 +83,8 @@ fn is_gone(errno: Errno) -> bool {
     matches!(errno, Errno::ENOENT | Errno::ENXIO | Errno::ENODEV)
 }
 
-/// Whether the requests that were in flight at `first` have ended: none is in flight, or more have ended than were then.
+/// Whether the requests that were in flight at `first` have ended. We assume so if nothing is in flight now, or if more requests have
+/// completed since then than were in flight.
 fn has_finished(first: Requests, now: Requests) -> bool {
     now.in_flight == 0 || now.done.saturating_sub(first.done) > first.in_flight
 }
@@ -99,7 +101,7 @@ fn still_busy(device: &Path, dataset: &str) -> Failure {
     )
 }
 
-/// Closes a zvol on a thread of its own: whoever closes it last waits until the pool has written all of it (`zvol_last_close`).
+/// Closes a zvol on a separate thread, because the last close waits until the pool has written all of its data (`zvol_last_close`).
 pub(crate) fn close_in_background<T: Send + 'static>(opened: T) {
     let closing = std::thread::Builder::new().name("zvol-close".into());
     if let Err(error) = closing.spawn(move || drop(opened)) {
@@ -118,21 +120,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rule_04_a_device_that_cannot_be_opened_is_not_taken_for_drained() {
+    fn rule_04_a_device_that_cannot_be_opened_is_not_treated_as_drained() {
         let dir = tempfile::tempdir().unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
         let wait = |device: &Path| wait_for_requests(dir.path(), device, "tank/a", deadline);
         assert_eq!(wait(&dir.path().join("gone")), Ok(()));
         let unusable = dir.path().join("zd0");
         std::os::unix::fs::symlink(&unusable, &unusable).unwrap();
-        // Each try looks again, instead of waiting for a flush that never began.
+        // Every attempt opens the device again, instead of waiting for a flush that never began.
         for _ in 0..2 {
             assert_eq!(wait(&unusable).unwrap_err().reason, reason::KERNEL);
         }
     }
 
     #[test]
-    fn a_device_has_finished_when_nothing_is_in_flight_or_more_has_ended_than_was() {
+    fn a_device_is_drained_when_it_is_idle_or_has_completed_more_than_was_in_flight() {
         let at = |done, in_flight| Requests { done, in_flight };
         assert!(has_finished(at(10, 0), at(10, 0)));
         assert!(has_finished(at(10, 4), at(14, 0)));

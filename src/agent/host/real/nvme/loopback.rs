@@ -14,7 +14,7 @@ use crate::model::volume::reason;
 /// How long one command may take: the target first flushes the namespace.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The agent as a host of its own target.
+/// The agent's role as an NVMe host (initiator) of its own target.
 #[derive(Debug)]
 pub(crate) struct Loopback {
     sys: PathBuf,
@@ -24,7 +24,7 @@ pub(crate) struct Loopback {
 }
 
 impl Loopback {
-    /// The agent of `node`. `port` is the number of a port of the target that only this agent uses.
+    /// Creates the loopback for the agent of `node`. `port` is the ID of a target port that only this agent uses.
     pub(crate) fn new(sys: &Path, dev: &Path, node: &str, port: u16) -> Self {
         let nqn = names::agent_nqn(node);
         Self {
@@ -48,8 +48,8 @@ impl Loopback {
         self.port.id
     }
 
-    /// Allows the agent and links the subsystem to the loop port. The caller holds the lock `KernelTarget::hosts`, which guards the port
-    /// too: several volumes share both.
+    /// Adds the agent to the subsystem's allowed hosts, and links the subsystem to the loop port. Several volumes share the agent's host
+    /// entry and the port, so the caller must hold the lock `KernelTarget::hosts`.
     pub(crate) fn admit_agent(&self, target: &Target, nqn: &str) -> Result<(), Failure> {
         target.converge_port(&self.port)?;
         target.allow_host(nqn, &self.host.nqn)?;
@@ -60,7 +60,7 @@ impl Loopback {
             .map_err(|error| self.explain(error))
     }
 
-    /// Connects, has the target refuse writes to the namespace, reads that back and disconnects.
+    /// Connects, write-protects the namespace, reads the setting back, and disconnects.
     pub(crate) fn write_protect(
         &self,
         nqn: &str,
@@ -104,8 +104,8 @@ impl Loopback {
         }
     }
 
-    /// Unlinks the loop port, which disconnects the agent, and removes the agent from the hosts. Succeeds when that is done
-    /// already. The caller holds the lock `KernelTarget::hosts`.
+    /// Unlinks the loop port, which disconnects the agent, and removes the agent's host entry. This is idempotent. The caller must hold the
+    /// lock `KernelTarget::hosts`.
     pub(crate) fn remove_agent(&self, target: &Target, nqn: &str) -> Result<(), Failure> {
         target.unlink_port(nqn, self.port.id)?;
         target.disallow_host(nqn, &self.host.nqn)?;
@@ -113,7 +113,7 @@ impl Loopback {
         Ok(())
     }
 
-    /// Adds what to do when the error may come of a missing module. A module that is built into the kernel is not found either.
+    /// Adds a hint to the error if the module nvme-loop seems to be missing. A module that is built into the kernel seems missing too.
     fn explain(&self, error: impl std::fmt::Display) -> Failure {
         if module::is_present(&self.sys, "nvme_loop") {
             return Failure::kernel(error);

@@ -1,4 +1,4 @@
-//! The kernel's NVMe target.
+//! Implements `NvmeTarget` on the kernel's NVMe target (nvmet).
 
 pub(crate) mod drain;
 pub(crate) mod loopback;
@@ -66,7 +66,7 @@ impl NvmeTarget for KernelHost {
                 tracing::warn!(%error, "the device behind an export is gone");
                 Ok(None)
             }
-            // The device may be the right one, so the namespace must not be replaced while nodes use it.
+            // Fail instead of returning `None`. The device may be the right one, and its namespace must not be replaced while nodes use it.
             Err(error) => Err(Failure::kernel(error)),
         }
     }

@@ -1,9 +1,8 @@
-//! Namespace IDs: a pool gives each of them once in its whole life, also across crashes and when it moves to another
-//! storage host.
+//! Allocates namespace IDs. A pool never reuses an ID, even after a crash or a move to another storage host.
 //!
-//! The kernel of a node may still hold writes for a namespace ID that it had, and sends them to whatever namespace has
-//! that ID when it reaches the target again. So the pool itself keeps the counter, in a ZFS property. IDs are reserved
-//! in blocks, so that an admission does not wait for a write to disk.
+//! A node's kernel may still hold writes for one of its old namespace IDs. When it reconnects, it sends them to whatever namespace has that
+//! ID. So the counter is stored in the pool itself, in a ZFS property. IDs are reserved in blocks, so that an admission does not wait for a
+//! write to disk.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,11 +16,11 @@ use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
 
-/// How many IDs are reserved at a time. That is enough for a million starts of an agent.
+/// How many IDs are reserved at a time. Each start of the agent uses up a block, so the IDs last for a million starts.
 const BLOCK: u32 = 4096;
-/// The next block is reserved in the background when so few IDs are left.
+/// The next block is reserved in the background when only this many IDs are left.
 const LOW: usize = 1024;
-/// The first ID. Those below it were given out before pools had a counter, so nodes may know any of them.
+/// The first ID. Lower IDs were assigned before pools had a counter, so nodes may still remember any of them.
 const FIRST: u32 = 1025;
 
 /// Allocates namespace IDs of all pools.
@@ -110,7 +109,7 @@ impl NamespaceIds {
             .zfs
             .reserve_numbers(&counter, BLOCK)
             .map_err(zfs_failure)?;
-        // Another pool may have been imported under this name: its counter says nothing about this pool's IDs.
+        // Check the GUID: another pool may have been imported under this name, and its counter is not valid for our pool.
         let pool = self.zfs.pool_state(name).map_err(zfs_failure)?;
         match pool.is_some_and(|pool| pool.guid == guid) {
             true => Ok(block),

@@ -1,5 +1,5 @@
-//! The secrets that storage hosts and nodes have in common: files in a folder, or the entries of a Kubernetes Secret. They are read
-//! for each admission, so that new ones need no restart.
+//! Reads the secrets that storage hosts share with nodes. They are files in a folder, such as a mounted Kubernetes Secret. They are read
+//! for each admission, so new secrets need no restart.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ impl NodeSecrets {
         Self { folder }
     }
 
-    /// How a host that is admitted now authenticates: with the last of the secrets by name.
+    /// The authentication settings for a new admission. They use the secret whose name sorts last.
     pub fn newest(&self, method: Method) -> Result<Authentication, Failure> {
         let folder = self.folder()?;
         let entries = std::fs::read_dir(folder);
@@ -41,7 +41,7 @@ impl NodeSecrets {
         Ok(Authentication::new(method, &newest, &self.read(&newest)?))
     }
 
-    /// The keys of a host for a subsystem.
+    /// Derives the keys with which an NVMe host authenticates to a subsystem.
     pub(crate) fn keys(
         &self,
         authentication: &Authentication,
@@ -66,7 +66,7 @@ impl NodeSecrets {
     }
 }
 
-/// The secret may come later, so this is tried again.
+/// The failure is transient, because the secret may appear later.
 fn failed(problem: impl std::fmt::Display) -> Failure {
     Failure::transient(reason::NODE_SECRET, problem.to_string())
 }
@@ -85,7 +85,7 @@ mod tests {
         let problem = secrets.newest(Method::Chap).unwrap_err().message;
         assert!(problem.contains("has no node secret"), "{problem}");
         write("2026-11", &"1".repeat(64));
-        // Kubernetes keeps the entries of a Secret in folders with such names.
+        // Kubernetes creates entries with such names in the folder of a mounted Secret.
         write("..data", "");
         let old = secrets.newest(Method::Chap).unwrap();
         write("2026-12", &"2".repeat(64));

@@ -1,4 +1,5 @@
-//! The target's ports: which of them can listen, and which addresses appear late. Each is in one [`PortGroup`].
+//! Manages the target's TCP ports, each of which belongs to one [`PortGroup`]. It creates the ports, watches for their addresses to appear,
+//! and holds and opens them. To hold a port is to drop its replies with a blackhole routing rule, so that nodes keep retrying.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,17 +20,17 @@ use crate::ops::Locked as _;
 #[derive(Debug)]
 pub struct Ports {
     target: Target,
-    /// The kinds of the TCP port numbers that are not for plain volumes.
+    /// The kind of each TCP port number. Numbers that are not listed are `Plain`.
     kinds: BTreeMap<u16, PortKind>,
-    /// The pools that have an address of their own.
+    /// The pool that each pool address belongs to.
     pools: BTreeMap<IpAddr, String>,
-    /// Number of the first port that the agent makes.
+    /// The configfs ID of the first port that the agent creates.
     base: u16,
     /// The ports of the portals, and of former portals that nodes may still use.
     specs: Mutex<Vec<PortSpec>>,
-    /// Numbers of the ports whose address an interface has. A port that was linked goes on listening when its address goes.
+    /// The IDs of the ports whose address is assigned to an interface. A linked port keeps listening when its address is removed.
     available: Mutex<BTreeSet<u16>>,
-    /// The pools whose ports answer nobody before [`Ports::end_silence`], each with the kinds of ports that are open otherwise.
+    /// The pools whose ports are blackholed until [`Ports::end_silence`], each with the kinds of ports that will be opened then.
     silent: Mutex<BTreeMap<String, BTreeSet<PortKind>>>,
     host_events: Arc<HostEventSender>,
 }
@@ -72,9 +73,9 @@ impl Ports {
         Ok(ports)
     }
 
-    /// Makes the ports in the target, whether or not an interface has their addresses. `recorded` are the portals in the
-    /// volumes' statuses: nodes look for their volumes there, so a former portal keeps its port too. A port in use keeps its
-    /// address, because the kernel refuses to change it; another portal gets another port.
+    /// Creates the ports in the target, whether or not an interface has their addresses. `recorded` are the portals in the volumes'
+    /// statuses. Nodes connect to those, so a portal that is no longer configured keeps its port too. The kernel refuses to change the
+    /// address of a port in use, so a new portal gets a different port.
     pub fn converge(&self, recorded: &[SocketAddr]) -> Result<(), Failure> {
         let mut in_use = Vec::new();
         for (id, address) in self.target.tcp_ports()? {
@@ -129,12 +130,12 @@ impl Ports {
         }
     }
 
-    /// Drops what every port of this group that does not listen yet would answer, until [`Ports::open`]. Returns whether any port
-    /// is held now, also when an agent that was killed has held it.
+    /// Drops the replies of this group's ports that are not listening yet, until [`Ports::open`]. Returns whether any port is held now,
+    /// including ports that an earlier agent held before it was killed.
     ///
-    /// A port starts to listen with its first link. A host that asks then for a subsystem that is linked a moment later is
-    /// refused for good (`NVME_SC_CONNECT_INVALID_PARAM` with DNR, `nvmet_alloc_ctrl`), and loses its mounts. A host that gets
-    /// no answer tries again.
+    /// A port starts to listen when its first subsystem is linked. If a node then asks for a subsystem that is linked a moment later, the
+    /// target rejects it permanently (`NVME_SC_CONNECT_INVALID_PARAM` with DNR, `nvmet_alloc_ctrl`), and the node loses its mounts. A node
+    /// that gets no answer keeps trying.
     pub fn hold(&self, group: &PortGroup) -> Result<bool, Failure> {
         let mut silent = self.silent.locked();
         if let Some(opened) = group.pool.as_ref().and_then(|pool| silent.get_mut(pool)) {
@@ -166,9 +167,8 @@ impl Ports {
         }))
     }
 
-    /// Lets every port of this group answer, whichever agent held it. An empty subsystem makes also those ports listen that no volume is
-    /// linked to: a fenced node that got no answer would keep its pending writes, and its mounts would hang until some volume
-    /// is linked.
+    /// Lets every port of this group answer, whichever agent held it. Also links an empty subsystem, so that ports without volumes listen
+    /// too. Otherwise a fenced node would get no answer and keep its pending writes, and its mounts would hang until some volume is linked.
     pub fn open(&self, group: &PortGroup) -> Result<(), Failure> {
         let empty = SubsystemSpec {
             nqn: subsystem::EMPTY.to_owned(),
@@ -188,8 +188,8 @@ impl Ports {
         self.let_answer(group)
     }
 
-    /// Drops what the ports of a pool's own address would answer, until [`Ports::end_silence`]. Unlike [`Ports::hold`], this includes
-    /// ports that listen: a port goes on listening when its address goes, with whatever subsystems a failed move has left.
+    /// Drops the replies of all ports on a pool's address, until [`Ports::end_silence`]. Unlike [`Ports::hold`], this includes ports that
+    /// are listening. A port keeps listening after its address is removed, with any subsystems that a failed move has left.
     pub fn begin_silence(&self, pool: &str) -> Result<(), Failure> {
         let mut silent = self.silent.locked();
         silent.insert(pool.to_owned(), BTreeSet::new());
@@ -199,7 +199,7 @@ impl Ports {
         Ok(())
     }
 
-    /// Lets those ports of a pool answer that were opened since [`Ports::begin_silence`]. The others stay held until they are.
+    /// Lets a pool's ports answer if they were opened since [`Ports::begin_silence`]. The others stay held until they are opened.
     pub fn end_silence(&self, pool: &str) -> Result<(), Failure> {
         let mut silent = self.silent.locked();
         for kind in silent.remove(pool).unwrap_or_default() {
@@ -213,7 +213,7 @@ impl Ports {
         for address in self.specs_of(group).iter().filter_map(|port| port.address) {
             match net::unblackhole(address) {
                 Ok(_) => {}
-                // Without CAP_NET_ADMIN this process cannot have held the port, but another may have.
+                // Without CAP_NET_ADMIN, we cannot have held the port. So EPERM matters only if another process has held it.
                 Err(error) if error.errno == Errno::EPERM && !net::is_blackholed(address)? => {}
                 Err(error) => {
                     return Err(Failure::kernel(format!(
@@ -254,7 +254,7 @@ impl Ports {
             Ok(can_listen) => can_listen,
             Err(error) => {
                 tracing::warn!(%error, "cannot find out whether an interface has a portal's address: it is taken to have it");
-                true // Otherwise linking the port fails, and says why.
+                true // If that is wrong, linking the port reports it.
             }
         };
         let mut ports = self.specs();
@@ -263,13 +263,13 @@ impl Ports {
         ports
     }
 
-    /// Makes the ports of a pool's own address available for links, now that this machine has it.
+    /// Makes the ports on a pool's address available for links, now that this machine has the address.
     pub fn add_pool(&self, pool: &str) {
         let ports = self.specs_of_pool(pool).into_iter().map(|port| port.id);
         self.available.locked().extend(ports);
     }
 
-    /// Makes the ports of a pool's own address stop listening.
+    /// Unlinks all subsystems from the ports on a pool's address, so that those ports stop listening.
     pub fn remove_pool(&self, pool: &str) -> Result<(), Failure> {
         for port in self.specs_of_pool(pool) {
             self.available.locked().remove(&port.id);
@@ -280,8 +280,8 @@ impl Ports {
         Ok(())
     }
 
-    /// Holds the ports whose address has appeared late, and only then makes them available for links. Returns whether there
-    /// are any. The address of a pool is the agent's own, which knows when it appears.
+    /// Holds the ports whose address has appeared since start-up, and only then makes them available for links. Returns whether there are
+    /// any. Skips the addresses of pools, because the agent adds those itself.
     fn add_late_ports(&self) -> bool {
         let mut ports = self.newly_available();
         ports.retain(|port| self.group_of(port).pool.is_none());
@@ -310,7 +310,7 @@ impl Ports {
     }
 }
 
-/// Assigns each address a port: the one that has it already, or the next free number from `base`.
+/// Assigns a port to each address: the port that already uses the address, or else the next free ID from `base`.
 fn assign_ports(
     addresses: &[SocketAddr],
     in_use: &[(u16, SocketAddr)],

@@ -1,4 +1,4 @@
-//! Runs the acts on the kernel's target.
+//! Carries out `NvmeAct`s on the kernel's NVMe target.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -30,10 +30,10 @@ pub struct KernelTarget {
     /// The target's TCP ports, one for each portal.
     pub ports: Arc<Ports>,
     pub(super) loopback: Loopback,
-    /// Held while a subsystem is made, because several volumes may share it, and while entries below `hosts/` are added or
-    /// removed: a host may leave one volume while it is admitted to another.
+    /// Held while a subsystem is created, because several volumes may share it. Also held while entries in `hosts/` are added or removed,
+    /// because a host may be fenced from one volume while it is being admitted to another.
     hosts: Mutex<()>,
-    /// For the keys of hosts that must authenticate.
+    /// The secrets from which the hosts' authentication keys are derived.
     pub secrets: NodeSecrets,
 }
 
@@ -53,7 +53,7 @@ impl KernelTarget {
             host_events,
         );
         let taken = target.tcp_ports()?;
-        // The highest free number: those of the portals, from the base up, change with the settings.
+        // The loop port gets the highest free ID. The portals' IDs count up from the base, and change with the settings.
         let free = (0..=u16::MAX)
             .rev()
             .find(|id| taken.iter().all(|(used, _)| used != id));
@@ -68,7 +68,7 @@ impl KernelTarget {
         })
     }
 
-    /// All subsystems of ours with all their namespaces. Only for the start: it reads the whole target.
+    /// All of zvolt's subsystems with all their namespaces. This is slow, because it reads the whole target.
     pub fn subsystems(&self) -> Result<Vec<ObservedSubsystem>, Failure> {
         let mut found = Vec::new();
         for nqn in self.target.subsystems()? {
@@ -108,7 +108,7 @@ impl KernelTarget {
                     .map(|wanted| self.secrets.keys(wanted, host, nqn))
                     .transpose()?;
                 let _hosts = self.hosts.locked();
-                // The keys come first: without them, the target would ask the host for nothing.
+                // Set the keys before allowing the host. Without keys, the target would let it connect unauthenticated.
                 match keys {
                     Some(Keys::Dhchap(keys)) => self.target.set_host_keys(host, &keys)?,
                     Some(Keys::Tls(key)) => keyring::add(host, nqn, &key)?,
@@ -152,7 +152,7 @@ impl KernelTarget {
         Ok(())
     }
 
-    /// Takes the key of a host that may have connected with TLS.
+    /// Removes a host's TLS key from the keyring, if the host may have one.
     fn forget_tls_key(&self, nqn: &str, host: &str) -> Result<(), Failure> {
         match names::is_authenticated(host) {
             true => keyring::remove(host, nqn).map_err(Failure::kernel),
@@ -165,8 +165,8 @@ impl KernelTarget {
         backing: &ZvolNamespace,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        // This keeps the zvol open until the target has opened it too. The first open of a zvol may take long, and the target
-        // would hold its one global lock meanwhile.
+        // Open the zvol here, and keep it open until the target has opened it too. The first open of a zvol can be slow, and the target
+        // would hold its global lock during that time.
         let opened = self.zvols.appear(&backing.dataset, deadline)?;
         let namespace = NamespaceSpec {
             nsid: backing.nsid,
@@ -178,7 +178,7 @@ impl KernelTarget {
         Ok(())
     }
 
-    /// Has the target read a zvol's size again, after checking that the device has the new one.
+    /// Checks that the zvol's device has the new size, and makes the target reread it.
     fn revalidate(&self, nqn: &str, nsid: u32, dataset: &str, bytes: u64) -> Result<(), Failure> {
         let device = self.zvols.device_of(dataset)?;
         let file = block::open(&device)?;
@@ -192,7 +192,7 @@ impl KernelTarget {
         Ok(self.target.revalidate_size(nqn, nsid)?)
     }
 
-    /// Admits the agent, switches the protection on, and removes the agent again, also after a failure.
+    /// Admits the agent, switches the protection on, and removes the agent again, even after a failure.
     fn write_protect(&self, nqn: &str, nsid: u32, deadline: Instant) -> Result<(), Failure> {
         let admitted = {
             let _hosts = self.hosts.locked();
@@ -204,8 +204,8 @@ impl KernelTarget {
         protected.and(removed)
     }
 
-    /// Waits until the zvols behind inaccessible namespaces have finished the requests that the target accepted. Returns them
-    /// open: whoever closes a zvol last waits for its pool, and that must not be the target.
+    /// Waits until the zvols behind inaccessible namespaces have finished the requests that the target accepted. Returns the open zvols, so
+    /// that the target is not the last to close them: the last close waits for the pool.
     fn drain(
         &self,
         namespaces: &[ObservedNamespace],

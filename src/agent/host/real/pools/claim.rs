@@ -1,4 +1,4 @@
-//! The claim of a pool, in a user property of its parent dataset of volumes.
+//! Stores a pool's claim in a user property of `<pool>/csi`, the parent dataset of all volumes.
 
 use zvolt_kernel::zfs::{self, Zfs};
 

@@ -1,4 +1,4 @@
-//! What moves a pool, on the real kernel.
+//! Implements `PoolHost` on the real kernel: imports and exports pools, and moves their addresses.
 
 mod claim;
 pub(crate) mod reserve;
@@ -23,14 +23,14 @@ use crate::model::subsystem::Subsystem;
 use crate::model::volume::{Volume, reason};
 use crate::ops::bounded::bounded;
 
-/// How long processes on this host may have a zvol of a pool open that is to leave. udev reads devices for moments.
+/// How long we wait for local processes to close the zvols of a pool that is leaving. udev opens devices briefly.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long the NFS server may take for its last requests to a pool that is to leave.
+/// How long we wait for the NFS server's last requests to a pool that is leaving.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 /// How long the address of a pool may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// How long the disks may take to say whose pool is on them.
+/// The time limit for reading the disk labels to see which host imported a pool last.
 const LABEL_LIMIT: Duration = Duration::from_secs(5);
 /// How long the search for the disks of a pool may take. Disks that have to spin up need most of it.
 const SEARCH_LIMIT: Duration = Duration::from_secs(30);
@@ -68,7 +68,7 @@ impl PoolHost for KernelHost {
             if !reserves_disks {
                 return Ok(());
             }
-            // ZFS also uses a disk that has appeared during its check.
+            // Read the labels again, because ZFS also uses disks that appeared during its check.
             labels.extend(seen::labels(&zfs, &sys).map_err(|error| error.to_string())?);
             reserve_disks(&sys, &labels, guid, last, deadline)
         };
@@ -92,14 +92,14 @@ impl PoolHost for KernelHost {
     }
 
     fn export_pool(&self, name: &str, deadline: Instant) -> Result<(), Failure> {
-        // A write would keep the pool busy.
+        // Finish our own pending writes first, because they would keep the pool busy.
         self.ended_admissions.flush(Some(name), deadline);
         let had_shares = self.nfs.let_go_of(name)?;
         let zfs = self.zfs.with_deadline(deadline);
         let end = deadline.min(Instant::now() + REQUEST_LIMIT);
         loop {
             match zfs.export(name) {
-                // A request of an NFS client keeps its dataset mounted, and not every kernel tells when it ends.
+                // A running NFS request keeps its dataset mounted, and not every kernel reports when the request ends. So retry.
                 Err(zfs::Error::Busy { .. }) if had_shares && Instant::now() < end => {
                     std::thread::park_timeout(PAUSE);
                     self.nfs.release_datasets()?;
@@ -125,7 +125,7 @@ impl PoolHost for KernelHost {
                         ),
                     ));
                 }
-                // The kernel tells only of one device at a time that it was closed.
+                // Poll, because the kernel's close notifications cover only one device at a time.
                 Some(_) => std::thread::park_timeout(PAUSE),
             }
         }
@@ -192,7 +192,7 @@ impl PoolHost for KernelHost {
                     nqn: subsystem.nqn,
                     dataset: Some(pool.to_owned()),
                 };
-                // One try waits only briefly for the pool to finish its requests, as a fence has to.
+                // Retry, because one teardown waits only briefly for the pool's requests: its timeout is meant for a fence.
                 while let Err(failure) = self.act_on_target(&teardown, deadline) {
                     if failure.reason != reason::BUSY || Instant::now() >= deadline {
                         return Err(failure);
@@ -206,7 +206,7 @@ impl PoolHost for KernelHost {
 }
 
 impl KernelHost {
-    /// Whether a subsystem is for volumes of this pool. Where its name does not say so, the zvols behind it do.
+    /// Whether a subsystem serves volumes of this pool. If its NQN names no pool, we check the zvols behind its namespaces.
     fn serves_pool(&self, subsystem: &ObservedSubsystem, pool: &str, guid: u64) -> bool {
         if let Some(named) = Subsystem::parse(&subsystem.nqn).and_then(|s| s.pool()) {
             return named == guid;
@@ -237,7 +237,7 @@ impl KernelHost {
         read.map_err(Failure::kernel)
     }
 
-    /// Somebody on this host who uses a zvol of the pool, other than the NVMe target.
+    /// Describes a local user of one of the pool's zvols, other than the NVMe target; `None` if there is none.
     fn find_user_of(&self, pool: &str) -> Result<Option<String>, Failure> {
         let mut devices = Vec::new();
         for name in block::list(&self.sys, "zd")? {
@@ -263,7 +263,8 @@ impl KernelHost {
     }
 }
 
-/// Whether this release of ZFS wants to write to more disks than such a pool has, before it imports one that another host had last.
+/// Whether this ZFS release refuses to take over a pool with a degraded two-way mirror or a removed vdev. Before it imports a pool that
+/// another host used last, it requires writes to more disks than such a pool has.
 fn refuses_incomplete_pools(release: &str) -> bool {
     matches!(
         zfs::release_numbers(release),

@@ -1,7 +1,8 @@
-//! Reserves a pool's disks before its import, so that the host that had it before cannot write to it any more.
+//! Takes persistent reservations on a pool's disks before the import, so that the previous host can no longer write to them.
 //!
-//! Only a host that is about to import a pool ever registers with its disks. One that finds the pool imported may have lost it
-//! meanwhile, and would let itself back in. Nothing releases a reservation: a host that stands still may run on at any time.
+//! A host registers with the disks only when it is about to import the pool. A host that finds the pool already imported does not register:
+//! it may have lost the pool in the meantime, and would regain write access. Reservations are never released, because a frozen host may
+//! resume at any time.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use std::time::Instant;
 use zvolt_kernel::zfs::{Label, LastHost, host_id};
 use zvolt_kernel::{block, reservation};
 
-/// "zvol" in ASCII, followed by the host ID, is a host's key.
+/// A host's reservation key is "zvol" in ASCII, followed by its host ID.
 const KEY_PREFIX: u64 = 0x7a76_6f6c << 32;
 
 /// Reserves the disks of the pool with this GUID. `labels` are those of all pools that this host sees. The error says why the pool must
@@ -31,7 +32,8 @@ pub(crate) fn reserve_disks(
     let take =
         |disks: &[Vec<PathBuf>]| reservation::take(disks, key, deadline).map_err(|e| e.to_string());
     let LastHost::Other { unseen } = last else {
-        // No other host has had the pool since, and a move that has failed at the disks has to end here. So take what can be had.
+        // This host was the pool's last user, and the pool must be able to return here after a move failed to reserve the disks. So reserve
+        // as many disks as we can, and only warn about the others.
         let outcomes = disks.map_or_else(
             |error| vec![Err(error)],
             |disks| disks.chunks(1).map(take).collect(),
@@ -42,7 +44,7 @@ pub(crate) fn reserve_disks(
         return Ok(());
     };
     let reserved = match unseen.first() {
-        // The other host could go on with this side of a mirror.
+        // Refuse if we cannot see one of the disks, because the other host could keep writing to that side of a mirror.
         Some(disk) => Err(format!("this host cannot open {disk}")),
         None => disks.and_then(|disks| take(&disks)),
     };
@@ -51,8 +53,8 @@ pub(crate) fn reserve_disks(
     ))
 }
 
-/// The whole disks that a pool is on, each with its paths. Fails if another pool has a part of one: a reservation would keep its
-/// host from writing, too.
+/// The whole disks that a pool is on, each with its paths. Fails if another pool uses a part of one of these disks, because a reservation
+/// would block that pool's host too.
 fn find_disks(
     labels: &[Label],
     guid: u64,
@@ -61,7 +63,7 @@ fn find_disks(
     let (own, others): (Vec<_>, Vec<_>) = labels.iter().partition(|label| label.guid == guid);
     let paths_of = |label| BTreeSet::from_iter(disks_of(label));
     let found: BTreeSet<BTreeSet<String>> = own.into_iter().map(paths_of).collect();
-    // Each path of a multipath device shows the label, too. Taken as a disk of its own, it would fence the other paths.
+    // Each path of a multipath device shows the label too. Skip these paths: reserving one as a separate disk would fence the others.
     let is_path =
         |one: &&BTreeSet<String>| found.iter().any(|all| all != *one && all.is_superset(one));
     let disks: Vec<_> = found.iter().filter(|one| !is_path(one)).collect();
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_04_no_pool_is_taken_over_whose_last_host_may_have_a_disk_that_this_one_lacks() {
+    fn rule_04_a_pool_is_not_taken_over_if_this_host_cannot_see_all_its_disks() {
         let last = LastHost::Other {
             unseen: vec!["/dev/sdb1".into()],
         };

@@ -1,4 +1,4 @@
-//! Which pools are on the disks of this host, and which host has each.
+//! Lists the pools on this host's disks, and the host that is using each one.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -15,7 +15,7 @@ use crate::ops::bounded::bounded;
 
 /// How long the disks may take to answer.
 const LIMIT: Duration = Duration::from_secs(2);
-/// After this time, a disk that has not answered is left out.
+/// A disk is skipped while a read of its label has been hanging for this long.
 const HUNG_AFTER: Duration = Duration::from_secs(25);
 
 /// A pool on the disks of this host.
@@ -26,16 +26,15 @@ pub struct SeenPool {
     pub name: String,
     /// Whether it is imported here.
     pub is_here: bool,
-    /// The host that has it; `None` for a pool that was exported.
+    /// The host that is using it; `None` for an exported pool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// Since when, if it is here and has volumes (RFC 3339).
+    /// When the pool was claimed (RFC 3339), if it is imported here and has volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
 
-/// The pools on the disks of this host; none while a disk does not answer, since its label cannot be read. Blocks for at most
-/// two seconds.
+/// The pools on this host's disks. Blocks for at most two seconds, and returns an empty list if a disk does not answer in that time.
 pub fn seen_pools(sys: &Path) -> Vec<SeenPool> {
     let sys = sys.to_owned();
     let look = move || Zfs::load().map_or_else(|_| Vec::new(), |zfs| find_pools(&zfs, &sys));
@@ -43,7 +42,7 @@ pub fn seen_pools(sys: &Path) -> Vec<SeenPool> {
     seen.ok().flatten().unwrap_or_default()
 }
 
-/// Those that another host has are only known by the labels of their disks.
+/// Lists the imported pools, and adds the other pools that the disk labels show.
 fn find_pools(zfs: &Zfs, sys: &Path) -> Vec<SeenPool> {
     let here = zfs.pools().unwrap_or_default();
     let mut seen: Vec<SeenPool> = here
@@ -71,7 +70,7 @@ fn find_pools(zfs: &Zfs, sys: &Path) -> Vec<SeenPool> {
     seen
 }
 
-/// The labels of pools on disks. Zvols, and the volumes of other storage hosts, are left out: they may hang.
+/// Reads the ZFS labels of all disks. Skips zvols and attached zvolt volumes, because reading them may hang.
 pub(crate) fn labels(zfs: &Zfs, sys: &Path) -> Result<Vec<Label>, SysError> {
     let mut names = block::list_with_partitions(sys)?;
     names.retain(|name| {
@@ -91,14 +90,14 @@ pub(crate) fn labels(zfs: &Zfs, sys: &Path) -> Result<Vec<Label>, SysError> {
     Ok(names.iter().filter_map(read).collect())
 }
 
-/// The reads of labels that are running: the device's name, and since when.
+/// The label reads in progress, each with its device name and start time.
 struct Reads(Mutex<Vec<(String, Instant)>>);
 
 static READS: Reads = Reads(Mutex::new(Vec::new()));
 
 impl Reads {
-    /// Runs `read`, unless an earlier read of this device has been running for `limit`. One disk that hangs would otherwise hide all
-    /// pools, and cost a thread at each look.
+    /// Runs `read`, unless an earlier read of this device has been running for `limit`. Otherwise one hanging disk would hide all pools,
+    /// and block another thread on every scan.
     fn unless_hung<T>(
         &self,
         name: &str,

@@ -1,8 +1,8 @@
 //! Flushes write-back volumes when the storage host shuts down (rule 14).
 //!
-//! The agent cannot do that itself. SIGTERM means an upgrade as often as a shutdown, and kubelet may have ended its pod long
-//! before. So it gives the host's systemd a service that does nothing until it is stopped. That service runs a shell script with
-//! the host's own tools, because the agent's program may be in a container that is gone by then.
+//! The agent cannot do this itself: SIGTERM may mean an upgrade rather than a shutdown, and kubelet may have stopped the agent's pod long
+//! before. So the agent installs a systemd service on the host that does nothing until it is stopped. The service then runs a shell script
+//! with the host's own tools, because the agent's binary may be in a container that is gone by then.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -19,7 +19,7 @@ use crate::model::names::NQN_PREFIX;
 pub const SERVICE: &str = "zvolt-shutdown.service";
 /// The folder of the script and the lock, below the host's root.
 const FOLDER: &str = "run/zvolt";
-/// Has a file for each pool that the script must not write to.
+/// The folder with one file for each pool that the script must not write to.
 const LOST: &str = "run/zvolt/lost";
 /// Exists while the service is active: its `RuntimeDirectory`.
 const ACTIVE: &str = "run/zvolt-shutdown";
@@ -38,12 +38,12 @@ pub(crate) fn exclude(pool: &str) {
     }
 }
 
-/// Undoes [`exclude`]. If this fails, a reboot counts as a power cut for that pool.
+/// Undoes [`exclude`]. If this fails, the pool is not flushed at shutdown, so a reboot is treated like a power cut.
 pub(crate) fn include(pool: &str) {
     let _ = fs::remove_file(Path::new(HOST_ROOT).join(LOST).join(pool));
 }
 
-/// Tells the script which process it has to end before it cuts the nodes off. Lasts as long as the agent.
+/// A lock file that tells the script which process to kill before it cuts the nodes off. It is held for as long as the agent runs.
 #[derive(Debug)]
 pub(crate) struct AgentLock {
     _file: File,
@@ -61,7 +61,7 @@ pub(crate) fn install() -> Option<AgentLock> {
         Ok(lock)
     });
     let lock = prepared.inspect_err(warn).ok()?;
-    // systemd may be busy with the boot, and the exports must not wait for it.
+    // Start the service in the background, because systemd may be busy booting, and the exports must not wait for it.
     let start = || {
         let unit = include_str!("zvolt-shutdown.service");
         let installed = systemd::write_unit(SERVICE, unit).and_then(|()| match is_installed() {
@@ -88,7 +88,7 @@ fn lock(folder: &Path) -> Result<AgentLock, SysError> {
     let take = || {
         fs::create_dir_all(folder)?;
         let mut file = File::create(&path)?;
-        // Shared, so that only the script keeps an agent waiting, and not one that hangs in the kernel.
+        // Use a shared lock, so that a new agent waits only for the script, and not for an old agent that hangs in the kernel.
         file.lock_shared()?;
         let holder = format!("{} {}\n", std::process::id(), file.as_raw_fd());
         file.write_all(holder.as_bytes())?;

@@ -4,7 +4,7 @@
 #   check   fails if this host lacks a tool that `flush` needs
 #   flush   cuts all nodes off, and then flushes the zvols that have a write cache
 #
-# Nodes get no answer until an agent starts, and their pods wait. A zvol that is not flushed counts as having lost its cache.
+# Nodes get no answer until an agent starts, and their pods wait. If a zvol is not flushed, its cache is treated as lost.
 set -u
 record=@RECORD@
 lock=/run/zvolt/agent.lock
@@ -15,7 +15,7 @@ cached_zvols() {
   zfs get -H -r -t volume -s local -o value,name "$record" "$1" | sed -n "s/^${boot}[[:space:]]//p"
 }
 
-# An agent would link the subsystems again. It is safe to kill at any moment, and does nothing more once it has the signal.
+# Kills the agent, which would otherwise link the subsystems again. This is safe at any moment, and it does nothing after the signal.
 end_agent() {
   flock -n 9 && return
   read -r pid descriptor < "$lock"
@@ -23,8 +23,8 @@ end_agent() {
   flock -w 10 9
 }
 
-# Ends all connections. A node that asked a port for a subsystem that is not linked would be refused for good, so the answers
-# of the port are dropped first, by the rule that the agent removes when it has linked all subsystems.
+# Ends all connections. First drops each port's replies, because a node that asks for an unlinked subsystem is rejected and stops
+# reconnecting. The next agent removes this routing rule when it has linked all subsystems.
 cut_off_nodes() {
   for port in /sys/kernel/config/nvmet/ports/*; do
     set -- "$port"/subsystems/@NQN_PREFIX@*
@@ -44,7 +44,7 @@ flush_pool() {
   [ -n "$(cached_zvols "$1")" ] || return 0
   end_agent
   flock /run/zvolt-shutdown sh "$0" cut-off || return
-  # ZFS writes the property together with all that it has accepted before.
+  # Setting the property is the flush: ZFS commits it together with all writes that it accepted earlier.
   cached_zvols "$1" | xargs -r -n 1 -P 32 zfs set "$record=@FLUSHED@" && echo "flushed the write-back volumes of pool $1"
 }
 
@@ -57,7 +57,7 @@ case ${1:-} in
   cut-off) cut_off_nodes ;;
   flush)
     exec 9>> "$lock"
-    # All pools at once, because one may hang.
+    # Flush all pools in parallel, because one may hang.
     for state in /proc/spl/kstat/zfs/*/state; do
       pool=${state%/state}
       case $(cat "$state" 2> /dev/null) in ONLINE | DEGRADED) flush_pool "${pool##*/}" & ;; esac

@@ -16,8 +16,8 @@ use crate::model::names;
 use crate::model::volume::{Provisioning, reason};
 use crate::ops::Locked as _;
 
-/// Keeps tools that take snapshots of whole pools away from volumes: a volume with a foreign snapshot cannot be
-/// deleted. An administrator who wants such snapshots can set another value.
+/// Tells tools that snapshot whole pools to skip volumes, because a volume with a foreign snapshot cannot be deleted. An administrator who
+/// wants such snapshots can set another value.
 const NO_AUTO_SNAPSHOTS: (&str, &str) = ("com.sun:auto-snapshot", "false");
 
 impl KernelHost {
@@ -72,14 +72,14 @@ impl KernelHost {
         }
     }
 
-    /// Makes the parent datasets of filesystem volumes, unless they exist. Nothing below them is mounted by ZFS itself.
+    /// Creates the parent datasets of filesystem volumes if they are missing. ZFS does not automatically mount anything below them.
     pub(crate) fn ensure_filesystem_parent(&self, pool: &str) -> Result<(), Failure> {
         let parent = names::filesystem_parent(pool);
         self.ensure_parent(&parent, &[("snapdir", "hidden")])
     }
 
-    /// Makes a parent dataset of volumes, and gives it these properties for them to inherit. Its volumes are writable whatever
-    /// the pool says, unless an administrator has set that on the parent itself.
+    /// Creates a parent dataset of volumes if it is missing, and sets the `inherited` properties on it. Also sets `readonly=off` and
+    /// disables automatic snapshots, unless an administrator has set those properties on the parent itself.
     fn ensure_parent(&self, parent: &str, inherited: &[(&str, &str)]) -> Result<(), Failure> {
         let found = match self.zfs.properties_and_sources(parent) {
             Err(zfs::Error::NotFound { .. }) => {
@@ -102,8 +102,8 @@ impl KernelHost {
         Ok(())
     }
 
-    /// A zvol of this name exists already. If a power cut has left it without user properties, they are written here.
-    /// If it has some, the next observation decides whose it is.
+    /// Handles a creation that found the dataset already there. If a power cut left it without its user properties, this writes them. If it
+    /// has any of them, the next observation decides who owns it.
     pub(crate) fn finish_creation(
         &self,
         dataset: &str,
@@ -142,13 +142,13 @@ impl KernelHost {
         write_user_properties(&self.zfs, dataset, pairs).map_err(zfs_failure)
     }
 
-    /// The parent datasets may be gone: the next creation looks again.
+    /// Makes the next creation check the parent datasets again, because they may be gone.
     pub(crate) fn forget_parent_datasets(&self, pool: &str) {
         self.parent_datasets.locked().remove(pool);
     }
 
-    /// Makes the parent datasets `<pool>/csi` and `<pool>/csi/block`, if this has not been done yet. The zvols below
-    /// inherit from the latter that each of them has a device, and its snapshots have none.
+    /// Creates the parent datasets `<pool>/csi` and `<pool>/csi/block`, if this has not been done yet. Zvols inherit `volmode=dev` and
+    /// `snapdev=hidden` from the latter, so each zvol has a device and its snapshots have none.
     pub(crate) fn ensure_parent_datasets(&self, pool: &str) -> Result<(), Failure> {
         let state = self.zfs.pool_state(pool).map_err(zfs_failure)?;
         let missing = || {

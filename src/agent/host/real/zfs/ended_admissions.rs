@@ -1,7 +1,7 @@
-//! Writes to each dataset which of its admissions have ended; `volumes::plan::ended` says why.
+//! Records ended admissions in a user property of each dataset. `volumes::plan::ended` explains why.
 //!
-//! A write waits for a transaction group, and a pod that moves must not wait for that. So a thread for each pool writes them, and
-//! observations see at once what it has not written yet.
+//! A write waits for a transaction group, which must not delay a pod that moves. So one background thread for each pool does the writes,
+//! and observations include the entries that are not written yet.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex};
@@ -16,18 +16,19 @@ use crate::ops::Locked as _;
 
 /// How many entries are kept in memory, whether they are written or not.
 const RECENT: usize = 2048;
-/// The pause before a pool that has refused a write is asked again.
+/// How long we wait before retrying a write that failed.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// The time that a write has. One that is given up would make all other calls for its pool fail until it returns.
+/// The time limit of a write, which is practically infinite. A write that timed out would make all other calls for its pool fail until it
+/// returns.
 const WRITE_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A dataset, and a word for its record.
+/// A dataset, and the digest ("word") of an ended admission to add to its record.
 type Entry = (String, String);
 
-/// The text to put before the record of each dataset.
+/// The text to prepend to the record of each dataset.
 type Batch = BTreeMap<String, String>;
 
-/// Where the records are.
+/// The storage of the records: ZFS, or a mock in tests.
 pub(crate) trait Records: fmt::Debug + Send + Sync + 'static {
     fn write(&self, pool: &str, batch: &Batch) -> Result<(), zfs::Error>;
 }
@@ -44,15 +45,15 @@ impl Records for Zfs {
 pub(crate) struct EndedAdmissions {
     records: Arc<dyn Records>,
     state: Mutex<State>,
-    /// Notified when a write has returned, and when a pool is to be asked again at once.
+    /// Notified when a write has returned, and when a failed write should be retried at once.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The last entries, oldest first.
+    /// The most recent entries, oldest first.
     recent: VecDeque<Entry>,
-    /// By the name of each pool that has a thread.
+    /// The state of each running writer thread, by pool name.
     writers: HashMap<String, Writer>,
 }
 
@@ -60,7 +61,7 @@ struct State {
 struct Writer {
     /// Oldest first.
     unwritten: Vec<Entry>,
-    /// Whether the pool has refused the last write, so that the thread makes a pause.
+    /// Whether the last write failed, so that the thread is waiting before it retries.
     is_pausing: bool,
 }
 
@@ -76,7 +77,7 @@ impl EndedAdmissions {
     /// Adds an entry to the record of a dataset, without waiting for its pool.
     pub(crate) fn add(self: &Arc<Self>, dataset: &str, word: String) {
         let (mut state, entry) = (self.state.locked(), (dataset.to_owned(), word));
-        // Several steps of a fence name the same admission.
+        // Skip duplicates, because several steps of a fence report the same admission.
         if state.recent.contains(&entry) {
             return;
         }
@@ -97,7 +98,7 @@ impl EndedAdmissions {
         state.recent.push_back(entry);
     }
 
-    /// Completes the record among the properties of a dataset by what may not be written yet.
+    /// Adds the recent entries, which may not be on disk yet, to the record in a dataset's `properties`.
     pub(crate) fn complete(&self, dataset: &str, properties: &mut Properties) {
         let state = self.state.locked();
         for (_, word) in state.recent.iter().filter(|(of, _)| of == dataset) {
@@ -105,7 +106,7 @@ impl EndedAdmissions {
         }
     }
 
-    /// Waits until this pool, or every pool, has written its entries or has refused them once more.
+    /// Waits until the entries of this pool, or of all pools, are written or one more attempt has failed.
     pub(crate) fn flush(&self, only: Option<&str>, deadline: Instant) {
         let is_meant = |pool: &String| only.is_none_or(|only| only == pool);
         let mut state = self.state.locked();
@@ -128,7 +129,7 @@ impl EndedAdmissions {
         }
     }
 
-    /// Writes the entries of a pool until there are none. All that have come during one write go into the next.
+    /// Writes a pool's entries until none are left. Entries that arrive during one write are batched into the next.
     fn write_all(&self, pool: &str) {
         let mut has_warned = false;
         while let Some(entries) = self.next_entries(pool) {
@@ -155,7 +156,7 @@ impl EndedAdmissions {
         }
     }
 
-    /// What a pool's thread writes next; `None` if it is to end.
+    /// The entries that a pool's thread writes next; `None` if the thread should exit.
     fn next_entries(&self, pool: &str) -> Option<Vec<Entry>> {
         let mut state = self.state.locked();
         let writer = state.writers.get_mut(pool)?;
@@ -169,7 +170,7 @@ impl EndedAdmissions {
     }
 }
 
-/// Adds a word to the record among a dataset's properties.
+/// Adds a word to the record in a dataset's `properties`.
 pub(crate) fn add_to(properties: &mut Properties, word: &str) {
     prepend(properties.entry(property_name(ENDED)).or_default(), word);
 }
@@ -210,7 +211,7 @@ mod tests {
         ended.flush(None, Instant::now() + Duration::from_secs(60));
     }
 
-    /// A full pool that has refused two words, one of which came twice.
+    /// A full pool that has failed to write two entries, one of which was added twice.
     fn after_a_refusal() -> (Arc<Pool>, Arc<EndedAdmissions>) {
         let pool = Arc::new(Pool::default());
         pool.is_full.store(true, SeqCst);

@@ -1,9 +1,9 @@
 //! Makes the filesystem of a new zvol, after a last check that this destroys nothing (rule 1).
 //!
-//! The format record says that the zvol is new, and its content must agree. The zvol is formatted in two cases only:
-//! when it is blank, or when it has the filesystem UUID that is derived from the GUIDs of pool and dataset, in its
-//! superblock or in the mark that mkfs leaves while it works. Then an earlier mkfs of the agent was interrupted, or
-//! finished and not recorded. Nobody can have used that filesystem, because it was never exported.
+//! It is not enough that the format record says the zvol is new: its content must agree. We format it in only two cases. Either it is
+//! blank, or it contains the filesystem UUID that we derive from the GUIDs of the pool and the dataset. That UUID may be in the superblock,
+//! or in the marker that mkfs leaves while it works. It means that the agent's earlier mkfs was interrupted, or finished without being
+//! recorded. Nobody can have used that filesystem, because it was never exported.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -23,11 +23,11 @@ use crate::model::volume::reason;
 enum Verdict {
     /// It may be formatted; this is what mkfs will find.
     Format(OldContent),
-    /// It holds something else, which this describes.
+    /// It must not be formatted. The text describes what it contains.
     Refuse(String),
 }
 
-/// Makes the filesystem on `device`, which has to be that of the zvol `dataset`.
+/// Makes the filesystem on `device`, after checking that the device belongs to the zvol `dataset`.
 pub fn make_filesystem(
     device: &Path,
     dataset: &str,
@@ -71,8 +71,8 @@ pub fn make_filesystem(
     })
 }
 
-/// Whether mkfs fails because the chosen options contradict each other, or do not suit this size. The exit status of
-/// `mkfs.xfs` does not tell, but for a failed system call it prints the error in the words of the C library.
+/// Whether mkfs failed because the chosen options contradict each other or do not suit this size. The exit status of `mkfs.xfs` does not
+/// show this. But it prints the `strerror` text when a system call fails, so we blame the options if there is no such text.
 fn is_about_options(error: &format::Error) -> bool {
     match error {
         format::Error::Ext2 { .. } => true,
@@ -81,7 +81,7 @@ fn is_about_options(error: &format::Error) -> bool {
                 let text = std::io::Error::from_raw_os_error(errno).to_string();
                 output.contains(text.split(" (os error").next().unwrap_or_default())
             };
-            // It can also be killed by a signal.
+            // If a signal killed mkfs, the options are not to blame.
             status.starts_with("exit status") && !(1..=Errno::EHWPOISON as i32).any(is_named)
         }
         _ => false,
@@ -94,15 +94,15 @@ pub fn is_blank(device: &Path) -> Result<bool, Failure> {
     probe::is_blank(&file, device).map_err(Failure::kernel)
 }
 
-/// Repairs the ext4 with this UUID on `device`, if its superblock says that it has errors. Nobody may use the device,
-/// which has to be that of the zvol `dataset`. Returns the output of e2fsck; `None` when there was nothing to repair.
+/// Repairs the ext4 with this UUID on `device`, if its superblock reports errors. The device must be unused, and must belong to the zvol
+/// `dataset`. Returns the output of e2fsck; `None` if there was nothing to repair.
 pub fn repair_ext4(device: &Path, dataset: &str, uuid: Uuid) -> Result<Option<String>, Failure> {
     let file = block::open(device)?;
     let owner = block::zvol_name(&file, device)?;
     if owner != dataset {
         return Ok(None);
     }
-    // The target keeps the device open, so the page cache may have blocks from before the last writes of a node.
+    // Drop the page cache first. The target keeps the device open, so the cache may contain blocks from before a node's last writes.
     block::flush(&file, device)?;
     match probe::superblock(&file, device)? {
         Content::Filesystem(found)
@@ -115,7 +115,7 @@ pub fn repair_ext4(device: &Path, dataset: &str, uuid: Uuid) -> Result<Option<St
     Ok(Some(output))
 }
 
-/// Replays the journal of the filesystem with this UUID on `device`, which has to be that of the zvol `dataset`: a new
+/// Replays the journal of the filesystem with this UUID on `device`. The device must belong to the zvol `dataset`, which must be a new
 /// clone that nobody has used yet.
 pub fn replay_journal(device: &Path, dataset: &str, uuid: Uuid) -> Result<(), Failure> {
     let file = block::open(device)?;
@@ -142,7 +142,7 @@ fn inspect(file: &File, device: &Path, kind: FsKind, uuid: Uuid) -> Result<Verdi
         return Ok(Verdict::Format(OldContent::Unknown));
     }
     Ok(match probe::classify(&head) {
-        // mkfs leaves its mark in the head before it writes anything else, so this zvol was not written to yet.
+        // mkfs writes its marker to the start of the device before anything else, so no mkfs has written to this zvol yet.
         Content::Zeros if probe::is_blank(file, device)? => Verdict::Format(OldContent::Zeros),
         Content::Zeros => Verdict::Refuse("data behind a blank start".into()),
         Content::Filesystem(found) if (found.kind, found.uuid) == (kind, uuid) => {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn only_options_that_mkfs_refuses_are_a_lasting_failure() {
+    fn mkfs_fails_permanently_only_if_it_refuses_the_options() {
         let is_lasting = |status: &str, output: &str| {
             is_about_options(&format::Error::Program {
                 name: "mkfs.xfs",
@@ -247,11 +247,11 @@ mod tests {
         ] {
             assert!(is_lasting("exit status: 1", refusal), "{refusal}");
         }
-        for passing in [
+        for temporary in [
             "mkfs.xfs: pwrite failed: Input/output error; libxfs_bwrite: write failed on xfs_sb bno 0x0/0x1, err=5",
             "mkfs.xfs: cannot open /dev/zd0: Device or resource busy",
         ] {
-            assert!(!is_lasting("exit status: 1", passing), "{passing}");
+            assert!(!is_lasting("exit status: 1", temporary), "{temporary}");
         }
         assert!(!is_lasting("signal: 9 (SIGKILL)", ""));
     }

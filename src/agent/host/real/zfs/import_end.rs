@@ -1,4 +1,4 @@
-//! Checks the end of an imported zvol before it grows.
+//! Checks for foreign data at the end of an imported zvol before it is expanded.
 
 use zvolt_kernel::probe::{self, Content};
 use zvolt_kernel::{SysError, block};
@@ -7,16 +7,16 @@ use crate::agent::host::failure::Failure;
 use crate::model::volume::reason;
 use crate::zvols::Zvols;
 
-/// Fails if the end of the zvol has data that is not its filesystem's. md and DRBD look for theirs at the end, and would not find
-/// it in a larger zvol.
+/// Fails if the end of the zvol contains data that does not belong to its filesystem. md and DRBD keep their metadata at the end of a
+/// device, and would not find it after an expansion.
 ///
-/// The rest of the space behind the filesystem is left to the node, which knows the size of the mounted filesystem: XFS writes a
-/// new size into its superblock only some time after it has grown.
+/// The node checks the rest of the space after the filesystem, because only it knows the size of the mounted filesystem. XFS writes a new
+/// size to its superblock only some time after it has grown.
 pub(crate) fn check_end(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
     let device = zvols.device_of(dataset)?;
     let find = || -> Result<_, SysError> {
         let file = block::open(&device)?;
-        // The target writes past the page cache.
+        // Drop the page cache first, because the target's writes bypass it.
         block::flush(&file, &device)?;
         let Content::Filesystem(found) = probe::superblock(&file, &device)? else {
             return Ok(Some(

@@ -1,7 +1,8 @@
-//! Who else uses a zvol or dataset that is to be imported. They would be a second writer, whom no fence reaches (rule 4).
+//! Checks that nothing else uses a zvol or dataset that is to be imported as a volume. Such a user would be a second writer that zvolt
+//! cannot fence (rule 4).
 //!
-//! What lasts until somebody ends it is a refusal. A process with an open file may only be looking, as udev does, so the import
-//! waits for it.
+//! A lasting use, such as an export or a mount, is a permanent failure. An open file is a transient failure, because the process may only
+//! be probing the device, as udev does.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,7 @@ use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::share::Share;
 use crate::model::volume_import::reason;
 
-/// In a container, this shows all processes of the host only when the container is in the host's PID namespace.
+/// In a container, `/proc` shows all processes of the host only if the container is in the host's PID namespace.
 const PROC: &str = "/proc";
 
 /// Fails while somebody else on this host exports, mounts or uses the zvol or dataset.
@@ -56,7 +57,7 @@ fn check_zvol(host: &KernelHost, dataset: &str) -> Result<(), Failure> {
             Backing::Number(id) => *id,
             Backing::Path(path) => match block::dev_id(path) {
                 Ok(id) => id,
-                // The zvol may have been renamed under the target.
+                // The exported path no longer exists. It may be the old name of this zvol, renamed while it was exported, so refuse.
                 Err(error) if error.errno == Errno::ENOENT && path.starts_with("/dev/zvol") => {
                     let why = format!(
                         "may still be exported by {target}: {folder} has a zvol open that was {path:?}, and has another name now. \
@@ -75,7 +76,7 @@ fn check_zvol(host: &KernelHost, dataset: &str) -> Result<(), Failure> {
         }
     }
     for (name, file) in block::loops(&host.sys)? {
-        // Any other path may lead to a filesystem that does not answer.
+        // Check only paths in `/dev`, because any other path may be on a filesystem that hangs.
         if file.starts_with("/dev") && block::dev_id(&file).is_ok_and(|id| ids.contains(&id)) {
             let why = format!("is behind a loop device: losetup --detach /dev/{name}");
             return refuse(dataset, why);
@@ -107,8 +108,8 @@ fn check_filesystem(dataset: &str, properties: &Properties) -> Result<(), Failur
     wait_for_process(dataset, holders.first().map(|holder| holder.pid))
 }
 
-/// How somebody shares or mounts the dataset, as the rest of a sentence about it. That ZFS has mounted it at its own `mountpoint`
-/// is no use: it does so at every boot.
+/// Describes how the dataset is shared or mounted, as a phrase that follows its name in an error message. A mount at its own `mountpoint`
+/// is ignored, because ZFS makes that mount at every boot.
 fn lasting_use(
     dataset: &str,
     properties: &Properties,
@@ -125,9 +126,9 @@ fn lasting_use(
     for namespace in namespaces {
         let mounts = namespace.mounts.iter();
         for mount in mounts.filter(|m| m.fs_type == "zfs" && m.source == dataset) {
-            // A container may see all mounts of the host below a folder.
+            // Compare only the end of the path, because a container may see the host's mounts below a prefix.
             let is_own = own.iter().any(|path| mount.path.ends_with(path));
-            // Another mount namespace may have kept a copy of the share of an earlier import.
+            // Ignore zvolt's own shares too. Another mount namespace may have kept a copy of a share from an earlier import.
             let name = mount.path.file_name().and_then(|name| name.to_str());
             if !is_own && name.and_then(Share::parse_name).is_none() {
                 return Some(format!(
@@ -140,8 +141,8 @@ fn lasting_use(
     None
 }
 
-/// Where ZFS itself may have mounted the dataset, without the first `/`. An inherited `mountpoint` is given as that of the ancestor,
-/// and the rest of the dataset's name follows it.
+/// The paths where ZFS itself may have mounted the dataset, without the leading `/`. For an inherited `mountpoint`, ZFS reports the
+/// ancestor's value, so we append each possible suffix of the dataset's name.
 fn mount_points(dataset: &str, properties: &Properties) -> Vec<PathBuf> {
     let value = properties.get("mountpoint").map_or("/", String::as_str);
     let Some(base) = value.strip_prefix('/').map(Path::new) else {

@@ -13,11 +13,11 @@ use crate::agent::host::zfs::Datasets as _;
 use crate::model::volume::reason;
 
 impl KernelHost {
-    /// Has ZFS replay the intent log of a dataset. After a power cut, that has the last writes that fsync has confirmed, and a
-    /// snapshot would lack them. ZFS replays it when it makes the device of a zvol, and when a filesystem is mounted.
+    /// Makes ZFS replay the intent log of a dataset. After a power cut, the log contains the last writes that fsync confirmed, and a
+    /// snapshot would miss them. ZFS replays the log when it creates the device of a zvol, or when a filesystem is mounted.
     pub(crate) fn replay_intent_log(&self, name: &str) -> Result<(), Failure> {
         let Some(dataset) = self.dataset(name)? else {
-            return Ok(()); // ZFS refuses the snapshot.
+            return Ok(()); // The snapshot itself will fail.
         };
         let deadline = Instant::now() + DEVICE_TIMEOUT;
         match (&dataset.locked_by, dataset.key_reference()) {

@@ -1,4 +1,4 @@
-//! Who has a zvol open on this host: a consumer that uses the zvol without NVMe (rule 4), or udev, which only reads it.
+//! Deals with local users of a zvol: a consumer with local attach (rule 4), or udev, which only reads the device.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,15 +14,15 @@ use crate::agent::host::zfs::Datasets as _;
 use crate::model::volume::{VolumeMode, reason};
 use crate::zvols::Zvols;
 
-/// In a container, this shows all processes of the host only when the container is in the host's PID namespace.
+/// In a container, `/proc` shows all processes of the host only if the container is in the host's PID namespace.
 const PROC: &str = "/proc";
 /// How long a destroy waits for readers of the device to close it.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-/// When the destroy is tried again without a notification that the device was closed.
+/// How long we wait for a close notification before retrying the destroy anyway.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Destroys the zvol with this GUID, if it exists. ZFS does not destroy a zvol that is open, and udev opens each device
-/// that has appeared or changed to read it. That takes moments, so it is waited for.
+/// Destroys the zvol with this GUID, if it exists. ZFS cannot destroy an open zvol, and udev briefly opens each device that has appeared or
+/// changed. So we wait a little for the device to be closed.
 pub(crate) fn destroy(
     host: &KernelHost,
     dataset: &str,
@@ -32,7 +32,7 @@ pub(crate) fn destroy(
     let end = deadline.min(Instant::now() + CLOSE_LIMIT);
     let mut closings: Option<CloseWatch> = None;
     loop {
-        // Another pool may have been imported under the name of this one, also during the wait.
+        // Check the GUID on every attempt, because another pool may have been imported under the same name, even during the wait.
         match host.dataset(dataset)? {
             Some(found) => check_guid(dataset, &found, guid)?,
             None => return Ok(()),
@@ -49,7 +49,7 @@ pub(crate) fn destroy(
         let Ok(device) = host.zvols.device_of(dataset) else {
             return Err(zfs_failure(busy));
         };
-        // The device may have been closed before this listens, so the destroy is tried once before waiting.
+        // Retry once before the first wait, because the device may have been closed before the watch started.
         closings = Some(CloseWatch::of(&device)?);
     }
 }
@@ -57,7 +57,7 @@ pub(crate) fn destroy(
 /// Fails while somebody on this host uses the zvol.
 pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Result<(), Failure> {
     let found = zvols.find(dataset)?;
-    // A zvol without a device cannot be in use. Only the path is kept, because an open device would count as used.
+    // A zvol without a device cannot be in use. Keep only the path, because our own open descriptor would look like a user.
     let Some(device) = found.map(|zvol| zvol.device) else {
         return Ok(());
     };

@@ -1,4 +1,4 @@
-//! Datasets on the real ZFS.
+//! Implements `Datasets` on the real ZFS.
 
 mod create;
 pub(crate) mod ended_admissions;
@@ -44,7 +44,7 @@ pub(crate) fn check_guid(name: &str, found: &Dataset, guid: u64) -> Result<(), F
     }
 }
 
-/// Whether the dataset has the value that was set.
+/// Whether the dataset's `property` now has the `value` that we set.
 fn is_set(dataset: &Dataset, property: &str, value: &str) -> bool {
     match (property, value) {
         ("refquota", _) => dataset.refquota.map(|size| size.to_string()).as_deref() == Some(value),
@@ -58,7 +58,7 @@ fn is_set(dataset: &Dataset, property: &str, value: &str) -> bool {
 /// The space that a new filesystem needs at least, in bytes.
 const ROOM_TO_FORMAT: u64 = 1 << 20;
 
-/// Mounts a filesystem of ZFS where nobody sees it, for as long as the result is kept.
+/// Mounts a ZFS filesystem as a detached mount, which no other process sees, until the result is dropped.
 pub(crate) fn mount_dataset(dataset: &str) -> Result<OwnedFd, SysError> {
     let filesystem = FsMount {
         fs_type: "zfs",
@@ -69,7 +69,7 @@ pub(crate) fn mount_dataset(dataset: &str) -> Result<OwnedFd, SysError> {
     mount::mount_detached(&filesystem, String::new)
 }
 
-/// Writes user properties of a zvol. The handle comes last, since the agent recognises the zvol by it.
+/// Writes the user properties of a dataset. The handle is written last, because the agent recognizes its datasets by it.
 pub(crate) fn write_user_properties<'a>(
     zfs: &Zfs,
     dataset: &str,
@@ -92,7 +92,7 @@ impl Datasets for KernelHost {
     fn pools(&self) -> Result<Vec<PoolStatus>, Failure> {
         let pools = self.zfs.pools().map_err(Failure::kernel)?;
         let statuses = pools.iter().map(|pool| {
-            // A pool that cannot be asked is reported without free space, so that no volume is placed there.
+            // If the query fails, report the pool as having no free space, so that no volume is placed there.
             self.pool_status(pool).unwrap_or_else(|error| {
                 tracing::warn!(%error, pool = pool.name, "the free space of the pool cannot be read, and is reported as none");
                 status_without_space(pool)
@@ -125,8 +125,7 @@ impl Datasets for KernelHost {
         }
         let found = look.dataset.map(|found| self.dataset_of(dataset, found));
         let found = found.transpose()?;
-        // The device of an encrypted zvol appears when its key is loaded, so the agent still has to be notified of
-        // that.
+        // Keep waiting for the device of a locked zvol, because it only appears when the key is loaded.
         if found.as_ref().is_none_or(|found| found.locked_by.is_none()) {
             self.zvols.stop_notifying(dataset);
         }
@@ -269,8 +268,8 @@ impl KernelHost {
         }
     }
 
-    /// Finds out why a zvol could not be formatted: it gives EIO for a full pool, for a quota that is reached and for
-    /// broken disks.
+    /// After a failed format, checks whether lack of space was the cause. A zvol returns the same EIO for a full pool, an exceeded quota
+    /// and broken disks.
     fn check_room_to_format(&self, dataset: &str) -> Result<(), Failure> {
         let properties = self.zfs.properties(dataset).map_err(zfs_failure)?;
         let available = properties

@@ -57,7 +57,7 @@ impl Snapshots for KernelHost {
 }
 
 impl KernelHost {
-    /// Turns "not found" into `None`, if the pool of `name` is imported. Otherwise nobody knows whether it exists.
+    /// Turns "not found" into `None` if the pool of `name` is imported. Otherwise fails, because we cannot know whether `name` exists.
     pub(super) fn unless_missing<T>(
         &self,
         name: &str,
@@ -81,7 +81,7 @@ impl KernelHost {
         }
     }
 
-    /// Makes a clone. If a dataset of that name exists already, the next observation decides whose it is.
+    /// Creates a clone. If a dataset of that name already exists, the next observation decides who owns it.
     pub(crate) fn clone_dataset(
         &self,
         spec: &CloneSpec,
@@ -123,7 +123,7 @@ impl KernelHost {
     }
 
     pub(crate) fn promote(&self, from: &str, clone: &str) -> Result<(), Failure> {
-        // The clone may become the encryption root, which a change of the key has just looked up.
+        // Lock the key, because the clone may become the encryption root, which would confuse a concurrent key rotation.
         let _lock = self.lock_key_of(clone)?;
         self.record_key(clone)?;
         self.zfs.promote(clone).map_err(|error| match &error {
@@ -138,8 +138,8 @@ impl KernelHost {
         })
     }
 
-    /// Renames the zvol of a deleted volume, to keep it for its snapshots. Its device goes first, so that nobody uses it:
-    /// once the zvol has its new name, a repeated deletion does not look at it again.
+    /// Renames the dataset of a deleted volume, to keep it for its snapshots. A zvol's device is removed first, so that nobody can use it.
+    /// This must happen before the rename, because a retried deletion does not look at the renamed zvol.
     pub(crate) fn keep_deleted_zvol(&self, from: &str, to: &str) -> Result<(), Failure> {
         let pool = pool_of(from);
         self.zfs

@@ -1,4 +1,4 @@
-//! How much space a pool has left, and what a volume costs there.
+//! Reports a pool's free space, and how much space a volume takes there.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,7 @@ pub(crate) fn status_without_space(pool: &Pool) -> PoolStatus {
 }
 
 impl KernelHost {
-    /// The free space of a pool and its costs. A suspended pool only has its health reported: any other question would
-    /// hang.
+    /// The free space of a pool and its costs. For a suspended pool, reports only the health, because further ZFS calls would hang.
     pub(super) fn pool_status(&self, pool: &Pool) -> Result<PoolStatus, Failure> {
         let mut status = status_without_space(pool);
         if !status.is_usable() {

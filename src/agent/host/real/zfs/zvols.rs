@@ -1,4 +1,4 @@
-//! The zvols of a storage host: the agent follows their uevents, and reports a missing device as a [`Failure`].
+//! Finds the block devices of zvols by following their uevents, and reports a missing device as a [`Failure`].
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -69,7 +69,7 @@ impl Zvols {
         if let Ok(Some(zvol)) = self.wait_for(dataset, deadline) {
             return Ok(zvol);
         }
-        // Its uevent may have been lost.
+        // Search once more, in case the device's uevent was lost.
         let found = self.find(dataset)?;
         found.ok_or_else(|| {
             Failure::kernel(format!(
@@ -89,8 +89,8 @@ impl Zvols {
         })
     }
 
-    /// Opens the device of `dataset`, if [`Self::find_known`] finds it. One zvol is opened at a time, since ZFS lets the
-    /// second of two first opens sleep.
+    /// Opens the device of `dataset`, if [`Self::find_known`] finds it. We open one zvol at a time, because ZFS makes a first open sleep if
+    /// another one is in progress.
     pub fn open_known(&self, dataset: &str) -> Option<Opened> {
         static OPENING: Mutex<()> = Mutex::new(());
         let _one_at_a_time = OPENING.locked();

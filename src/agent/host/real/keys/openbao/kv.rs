@@ -1,8 +1,8 @@
-//! The KV store, version 2, which keeps data keys.
+//! Stores data keys in OpenBao's KV store, version 2.
 //!
-//! The store erases versions by itself: the oldest beyond `max_versions`, which is 10 unless somebody has set it, and each one after
-//! `delete_version_after`. So a secret gets a limit of its own before its second version, a version that an earlier try has written
-//! is used instead of another one, and a version that would expire is never used.
+//! The store erases versions on its own: the oldest ones beyond `max_versions` (10 by default), and every version after
+//! `delete_version_after`. We protect the live key in three ways. We raise a secret's `max_versions` before writing its second version. We
+//! reuse a version that an earlier attempt has written, instead of adding another. And we never use a version that would expire.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +17,10 @@ use crate::agent::host::real::keys::job::Problem;
 use crate::agent::host::real::keys::key_file::random_key;
 use crate::agent::host::real::keys::source::{KeySource, refused};
 
-/// `max_versions` of a secret. The store goes by the larger of this and its own.
+/// The `max_versions` that we set on a secret. The larger of this and the store's own setting applies.
 const MAX_VERSIONS: u64 = 1_000_000;
 
-/// A secret. Its field `key` has the data key, and what is recorded is its version.
+/// A KV secret. Its field `key` contains the data key, and the key record contains its version.
 pub(crate) struct Secret<'a> {
     pub(crate) client: &'a Client,
     pub(crate) path: String,
@@ -37,26 +37,26 @@ impl Secret<'_> {
         Ok(answer["data"].clone())
     }
 
-    /// A data key in another version than `live`, which is 0 for a new volume.
+    /// Returns a data key in a version newer than `live`, which is 0 for a new volume.
     fn next_key(&self, live: u64) -> Result<(WrappingKey, String), Problem> {
         let metadata = self.metadata()?;
         let current = metadata["current_version"].as_u64().unwrap_or(0);
         let newest = &metadata["versions"][current.to_string()];
         if current > live && newest["destroyed"] == false {
-            return self.use_again(current, newest);
+            return self.reuse_version(current, newest);
         }
         if current > 0 {
             self.raise_limit(&metadata)?;
         }
         let (key, path) = (random_key()?, self.path("data"));
-        // The store refuses this if it has a version that was not seen here.
+        // With check-and-set, the store refuses the write if it has a newer version than the one that we read.
         let secret = json!({
             "options": {"cas": current},
             "data": {"key": BASE64_STANDARD.encode(key.bytes())},
         });
         let answer = self.client.requests.post(&path, &secret);
         let written = &answer.map_err(Problem::after_write)?["data"];
-        self.check_lasts(written)?;
+        self.check_no_expiry(written)?;
         match written["version"].as_u64() {
             Some(version) => Ok((key, version.to_string())),
             None => Err(refused(format!(
@@ -65,16 +65,16 @@ impl Secret<'_> {
         }
     }
 
-    /// The data key in a version that an earlier try has written.
-    fn use_again(&self, version: u64, about: &Value) -> Result<(WrappingKey, String), Problem> {
+    /// Returns the data key of a version that an earlier attempt has written.
+    fn reuse_version(&self, version: u64, about: &Value) -> Result<(WrappingKey, String), Problem> {
         let requests = &self.client.requests;
         if expires(about) {
-            // This sets the time anew, by the store's present settings.
+            // Undeleting resets the deletion time according to the store's current settings.
             requests.post(&self.path("undelete"), &json!({"versions": [version]}))?;
         }
         let path = format!("{}?version={version}", self.path("data"));
         let found = &requests.get(&path)?["data"];
-        self.check_lasts(&found["metadata"])?;
+        self.check_no_expiry(&found["metadata"])?;
         let key = decode(&found["data"]["key"], &path).map_err(Problem::after_write)?;
         Ok((key, version.to_string()))
     }
@@ -84,7 +84,7 @@ impl Secret<'_> {
             return Ok(());
         }
         let mut limit = json!({"max_versions": MAX_VERSIONS});
-        // A store of OpenBao can be set to demand this. Vault has no such field.
+        // An OpenBao store can be configured to require `metadata_cas`. Vault has no such field.
         if let Some(version) = metadata["current_metadata_version"].as_u64() {
             limit["metadata_cas"] = version.into();
         }
@@ -92,7 +92,7 @@ impl Secret<'_> {
         written.map(drop).map_err(Problem::after_write)
     }
 
-    fn check_lasts(&self, version: &Value) -> Result<(), Problem> {
+    fn check_no_expiry(&self, version: &Value) -> Result<(), Problem> {
         match expires(version) {
             false => Ok(()),
             true => Err(refused(format!(

@@ -1,6 +1,6 @@
-//! OpenBao by its HTTP API. HashiCorp Vault has the same.
+//! A client for the HTTP API of OpenBao, which HashiCorp Vault has too.
 //!
-//! A client lives as long as the helper process. It logs in once, and ends its token when it is dropped.
+//! A client lives as long as the helper process. It logs in once, and revokes the token from that login when it is dropped.
 
 pub(crate) mod kv;
 mod request;
@@ -29,7 +29,7 @@ pub(super) struct Client {
     transit: String,
     /// The path of the KV store.
     kv: String,
-    /// Whether the token is this client's own, and not one of a file.
+    /// Whether the token comes from this client's login, rather than from a file.
     has_own_token: bool,
 }
 
@@ -68,7 +68,7 @@ impl Client {
         }
     }
 
-    /// Renews the token of a file. One that is not renewable, such as a root token, stays as it is.
+    /// Renews a token that comes from a file. Does nothing if the token is not renewable, like a root token.
     pub(super) fn renew_token(&self) -> Result<(), Problem> {
         if self.has_own_token {
             return Ok(());
@@ -84,13 +84,13 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         if self.has_own_token {
-            // Otherwise it ends by itself later.
+            // If this fails, the token expires later anyway.
             drop(self.requests.post("auth/token/revoke-self", &json!({})));
         }
     }
 }
 
-/// The problem of a login, which every other job would have too.
+/// Converts the error of a login into a kind that applies to all keys.
 fn login_problem(login: &Login, Problem { kind, message }: Problem) -> Problem {
     let (kind, hint) = match (kind, login) {
         (ProblemKind::Away, _) => (kind, ""),
@@ -122,7 +122,7 @@ fn decode(value: &Value, path: &str) -> Result<WrappingKey, Problem> {
 /// Reads a file with a credential.
 fn read(path: &Path) -> Result<String, Problem> {
     let text = std::fs::read_to_string(path).map_err(|error| Problem {
-        // Whoever writes the file may be about to replace it.
+        // Treat this as temporary, because the file may be in the middle of being replaced.
         kind: ProblemKind::Away,
         message: format!("cannot log in to OpenBao: read {}: {error}", path.display()),
     })?;

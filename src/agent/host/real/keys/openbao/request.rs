@@ -1,4 +1,4 @@
-//! Requests to OpenBao, and what its errors mean.
+//! Sends HTTP requests to OpenBao, and classifies its errors.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::agent::host::real::keys::source::refused;
 
 /// How long one request may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a standby server may send on to another server.
+/// How many redirects we follow. A standby server redirects to the active one.
 const MAX_REDIRECTS: usize = 3;
 
 /// Sends requests with a token and a namespace.
@@ -68,7 +68,7 @@ impl Requests {
         self.token = Some(token);
     }
 
-    /// `Null` when the engine has nothing there. Of a secret that was deleted, it has the metadata.
+    /// Returns `Null` if the engine has nothing at this path. For a deleted secret, returns its metadata.
     pub(super) fn get(&self, path: &str) -> Result<Value, Problem> {
         self.send(&Method::GET, path, None)
     }
@@ -86,16 +86,16 @@ impl Requests {
         for _ in 0..=MAX_REDIRECTS {
             let mut response = self.send_once(method, &url, body)?;
             let status = response.status();
-            let is_elsewhere = matches!(
+            let is_redirect = matches!(
                 status,
                 StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
             );
-            if is_elsewhere {
+            if is_redirect {
                 let location = response.headers().get(header::LOCATION);
                 let location = location.and_then(|l| l.to_str().ok()).unwrap_or_default();
                 let (scheme, _) = self.address.split_once(':').unwrap_or_default();
                 if !location.starts_with(&format!("{scheme}://")) {
-                    return Err(self.away(&format!("it sends on to {location:?}")));
+                    return Err(self.no_answer(&format!("it sends on to {location:?}")));
                 }
                 location.clone_into(&mut url);
                 continue;
@@ -107,7 +107,8 @@ impl Requests {
             if (status, method) == (StatusCode::NOT_FOUND, &Method::GET)
                 && let Ok(answer) = &answer
             {
-                // Only an engine answers like this. A path without an engine has an error, and a proxy has a page of its own.
+                // Only a secrets engine sends a 404 in one of these two forms. If no engine is mounted at the path, the answer contains an
+                // error, and a proxy sends its own page.
                 if answer["errors"].as_array().is_some_and(Vec::is_empty) {
                     return Ok(Value::Null);
                 }
@@ -117,11 +118,11 @@ impl Requests {
             }
             return match (status.is_success(), answer) {
                 (true, Ok(answer)) => Ok(answer),
-                (true, Err(error)) => Err(self.away(&error.to_string())),
+                (true, Err(error)) => Err(self.no_answer(&error.to_string())),
                 (false, answer) => Err(self.refusal(status, path, &answer.unwrap_or_default())),
             };
         }
-        Err(self.away("its servers send on to each other"))
+        Err(self.no_answer("its servers send on to each other"))
     }
 
     fn send_once(
@@ -157,15 +158,16 @@ impl Requests {
                 self.agent.run(configured.timeout_global(timeout).build())
             }
         };
-        response.map_err(|error| self.away(&error.to_string()))
+        response.map_err(|error| self.no_answer(&error.to_string()))
     }
 
-    fn away(&self, why: &str) -> Problem {
+    fn no_answer(&self, why: &str) -> Problem {
         let message = format!("OpenBao at {} does not answer: {why}", self.address);
         Problem::new(ProblemKind::Away, message)
     }
 
-    /// The problem behind an error status. Its texts name paths and policies, and repeat nothing of the request.
+    /// Converts an error status into a `Problem`. OpenBao's error texts are safe to include: they name paths and policies, but do not echo
+    /// the request.
     fn refusal(&self, status: StatusCode, path: &str, answer: &Value) -> Problem {
         let texts = answer["errors"].as_array().into_iter().flatten();
         let texts: Vec<&str> = texts.filter_map(Value::as_str).map(str::trim).collect();
@@ -178,9 +180,9 @@ impl Requests {
             StatusCode::SERVICE_UNAVAILABLE => ": it is sealed, or has no active server",
             _ => "",
         };
-        let is_passing = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+        let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
         Problem {
-            kind: match is_passing {
+            kind: match is_temporary {
                 true => ProblemKind::Away,
                 false if status == StatusCode::BAD_REQUEST => ProblemKind::Rejected,
                 false => ProblemKind::Refused,

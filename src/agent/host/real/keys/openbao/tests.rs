@@ -1,5 +1,5 @@
-//! Against a server of the lab that speaks OpenBao's API. With `ZVOLT_TEST_OPENBAO=https://HOST:PORT` and the root token of a server
-//! for tests in `ZVOLT_TEST_OPENBAO_TOKEN`, the tests of the engines and of AppRole run against that one.
+//! Tests the client against the lab's mock of OpenBao. To run the tests of the engines and of AppRole against a real test server, set
+//! `ZVOLT_TEST_OPENBAO=https://HOST:PORT`, and put its root token in `ZVOLT_TEST_OPENBAO_TOKEN`.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::agent::host::key_record::version_in;
 use crate::agent::host::real::keys::source::{KeySource, Sources};
 
 struct Server {
-    /// `None` for the one that a variable names.
+    /// The mock server; `None` when testing against a real server.
     own: Option<zvolt_lab::openbao::OpenBao>,
     files: TempDir,
     settings: OpenBao,
@@ -27,7 +27,7 @@ fn deadline() -> Instant {
 }
 
 impl Server {
-    /// The server that a variable names, or one of the lab.
+    /// The server in `ZVOLT_TEST_OPENBAO` if that is set, and otherwise a mock.
     fn any() -> Self {
         match std::env::var("ZVOLT_TEST_OPENBAO") {
             Ok(address) => {
@@ -66,7 +66,7 @@ impl Server {
             ("auth/approle", "approle"),
             ("auth/kubernetes", "kubernetes"),
         ] {
-            // A server that has it already refuses to make it again.
+            // Ignore the error, which a server returns if the mount already exists.
             drop(
                 client
                     .requests
@@ -89,12 +89,12 @@ impl Server {
     }
 }
 
-/// A name that no earlier run has left on the server.
+/// A name that no earlier test run has used on the server.
 fn unique(name: &str) -> String {
     format!("{name}-{}", uuid::Uuid::new_v4().simple())
 }
 
-/// What every source of keys with a key for each volume must do.
+/// Checks the life cycle that every source of per-volume keys must support.
 fn check_life_of_a_key(source: &impl KeySource) {
     let (first, wrapped) = source.generate().unwrap();
     assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
@@ -287,7 +287,7 @@ fn a_server_that_cannot_answer_now_is_asked_again_later() {
 }
 
 #[test]
-fn a_token_that_has_ended_is_refused_with_a_hint() {
+fn an_expired_token_is_refused_with_a_hint() {
     let server = Server::own();
     std::fs::write(server.files.path().join("token"), "old").unwrap();
     let problem = server.client().renew_token().unwrap_err();
@@ -342,7 +342,7 @@ fn own_transit_key(client: &Client) -> TransitKey<'_> {
 }
 
 #[test]
-fn the_server_of_the_lab_erases_versions_and_locks_roles_as_the_real_one() {
+fn the_mock_erases_versions_and_locks_roles_like_the_real_server() {
     let server = Server::own();
     let client = server.client();
     let has_first = || {
@@ -378,12 +378,12 @@ fn rule_15_no_change_that_fails_pushes_the_live_key_out_of_the_kv_store() {
         let (live, wrapped) = secret.generate().unwrap();
         own.set_fault(Fault::LosesAnswers("POST kv/data/"));
         assert_eq!(secret.rotate(&wrapped).unwrap_err().kind, ProblemKind::Away);
-        // ZFS never gets the new key, and the change is tried again and again.
+        // Simulate a rotation that is retried many times, because ZFS never gets the new key.
         for _ in 0..20 {
             assert_eq!(secret.rotate(&wrapped).unwrap().1, "2");
         }
         assert_eq!(secret.find(&wrapped).unwrap().bytes(), live.bytes());
-        // Versions that are kept for replicas stay too.
+        // Successful rotations do not push out old versions either, which replicas may need.
         own.set_fault(Fault::None);
         for version in 2..20 {
             secret.rotate(&version.to_string()).unwrap();
@@ -439,7 +439,7 @@ fn a_job_logs_in_once_also_when_that_fails() {
 }
 
 #[test]
-fn what_a_standby_server_does_not_know_yet_is_tried_again_and_not_taken_for_deleted() {
+fn a_stale_read_from_a_standby_is_retried_and_not_treated_as_a_deleted_key() {
     let server = Server::own();
     let (client, own) = (server.client(), server.own.as_ref().unwrap());
     let (key, secret) = (own_transit_key(&client), secret(&client));
@@ -457,7 +457,7 @@ fn what_a_standby_server_does_not_know_yet_is_tried_again_and_not_taken_for_dele
 }
 
 #[test]
-fn a_key_of_an_engine_that_was_moved_is_not_taken_for_deleted() {
+fn a_key_in_a_moved_engine_is_not_treated_as_deleted() {
     let server = Server::own();
     let (client, own) = (server.client(), server.own.as_ref().unwrap());
     let sources: [&dyn KeySource; 2] = [&own_transit_key(&client), &secret(&client)];

@@ -1,4 +1,4 @@
-//! The transit engine, which encrypts data keys.
+//! OpenBao's transit engine as a key source. It generates data keys, and encrypts them for storage with the dataset.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ impl KeySource for TransitKey<'_> {
         if !self.is_of_one_volume {
             return self.new_data_key();
         }
-        // This changes nothing when the key exists.
+        // Create the key. This changes nothing if it already exists.
         let kind = json!({"type": "aes256-gcm96"});
         self.client.requests.post(&self.path("keys"), &kind)?;
         self.new_data_key().map_err(Problem::after_write)
@@ -58,7 +58,7 @@ impl KeySource for TransitKey<'_> {
         let path = format!("{}/rotate", self.path("keys"));
         self.client.requests.post(&path, &json!({}))?;
         let (key, wrapped) = self.new_data_key().map_err(Problem::after_write)?;
-        // With the version of the old data key, that one could not be made useless.
+        // Insist on a newer version. If both data keys were encrypted with the same version, the old one could not be retired.
         if version_in(&wrapped) <= version_in(live) {
             let message = format!("OpenBao still uses the old version after {path}");
             return Err(Problem::new(ProblemKind::NotYet, message));
@@ -66,7 +66,7 @@ impl KeySource for TransitKey<'_> {
         Ok((key, wrapped))
     }
 
-    /// The engine can only give up all versions below one, so a version that is kept also keeps the later ones.
+    /// The engine can only discard all versions below a minimum, so keeping one version also keeps all later ones.
     fn retire(&self, newest: u64, kept: &BTreeSet<u64>) -> Result<(), Problem> {
         if !self.is_of_one_volume {
             return Ok(());
@@ -87,7 +87,7 @@ impl KeySource for TransitKey<'_> {
             return Ok(());
         }
         let (requests, keys) = (&self.client.requests, self.path("keys"));
-        // Only a write tells that the key is gone: a standby server may answer a read from older data.
+        // Use a write to find out whether the key is gone, because a standby server may answer a read from stale data.
         match requests.post(
             &format!("{keys}/config"),
             &json!({"deletion_allowed": true}),

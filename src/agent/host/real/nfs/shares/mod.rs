@@ -1,4 +1,4 @@
-//! Who may use which path, and the answers that follow from that. Pure.
+//! Tracks the state of all NFS shares, and decides how to answer the kernel's upcalls. Pure.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -15,7 +15,7 @@ use crate::model::names::{self, Tag};
 use crate::model::share::{self, Share};
 use crate::model::volume::{ShareAdmission, Volume};
 
-/// The domain of a client is this and its address.
+/// The prefix of our auth domains. Each client has its own domain: this prefix followed by its address.
 pub(super) const DOMAIN: &str = "zvolt/";
 
 /// An answer for the kernel.
@@ -23,13 +23,13 @@ pub(super) const DOMAIN: &str = "zvolt/";
 pub(super) enum Answer {
     /// The client with this address is in this domain.
     Client { address: String, domain: String },
-    /// The domain may use the path like this, or not at all.
+    /// The domain may use the path with these export options, or not at all if `export` is `None`.
     Path {
         domain: String,
         path: PathBuf,
         export: Option<Export>,
     },
-    /// The file handle belongs to this path, which its domain may use like this.
+    /// The file handle belongs to this path, which the handle's domain may use with these export options.
     Handle {
         handle: Handle,
         path: PathBuf,
@@ -44,11 +44,11 @@ pub(super) enum Answer {
 pub(super) enum Reply {
     /// Give this answer, which lets a client use the share.
     Grant(Share, Answer),
-    /// Give this answer, which opens no share.
+    /// Give this answer, which grants access to no share.
     Other(Answer),
-    /// Leave it open, because nobody knows the answer yet. The client waits, while a refusal would cost it what it has not written.
+    /// Do not answer yet, because the answer is unknown. The client waits, whereas a refusal would make it lose its unwritten data.
     Later,
-    /// Leave it to whoever has made its domain.
+    /// Do not answer, because another daemon created this domain.
     Foreign,
 }
 
@@ -57,13 +57,13 @@ pub(super) enum Reply {
 pub(super) struct Shares {
     /// The folder in which each share has a folder of its own.
     root: PathBuf,
-    /// By the tag of the volume's handle.
+    /// The shares of each volume, by the tag of the volume's handle (its CSI ID, not an NFS file handle).
     volumes: HashMap<Tag, BTreeMap<Share, State>>,
     /// Admissions that no status records yet, by the volume's handle.
     pending: HashMap<String, Vec<ShareAdmission>>,
-    /// The shares that nodes may have used on this host, with their file handles, as far as those are known.
+    /// The shares that nodes may have used on this host, each with the file handles that we know of.
     used: BTreeMap<Share, BTreeSet<Handle>>,
-    /// The shares that nodes had at this host's own addresses when the agent started, and that were not exported since.
+    /// The shares that nodes were using through this host's own addresses when the agent started, and that are not exported yet.
     late: BTreeSet<Share>,
     /// Whether the server was stopped when the agent started. This agent has then granted every handle that is in use.
     was_stopped: bool,
@@ -71,15 +71,15 @@ pub(super) struct Shares {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
-    /// An admission is for it, and its dataset is not mounted yet.
+    /// The share has an admission, but its dataset is not mounted yet.
     Awaited,
     /// Clients can mount it.
     Exported(SharedVolume),
     /// It was exported, and somebody else has unmounted its dataset.
     Unmounted(SharedVolume),
-    /// An earlier agent has exported it, and no admission is known for it. Its volume may be unreadable, or lost with the store.
+    /// An earlier agent exported it, and we know of no admission for it. Its Volume object may be unreadable, or lost with the store.
     Stale,
-    /// Its node has lost it.
+    /// The share was withdrawn from its node.
     Left,
 }
 
@@ -100,8 +100,9 @@ impl Shares {
         self.root.join(share.name())
     }
 
-    /// At start: `left` are the folders that an earlier agent has made, and `node` is this host. A pool that can move may be on
-    /// another host by now, and its address answers only when its shares are exported, so those are never late.
+    /// Loads the state at start-up. `left` are the shares whose folders an earlier agent created, and `node` is this host. Shares of
+    /// movable pools are never `late`: such a pool may be on another host by now, and its address only answers once its shares are
+    /// exported.
     pub(super) fn begin(
         &mut self,
         volumes: &[&Volume],
@@ -124,12 +125,12 @@ impl Shares {
         }
     }
 
-    /// At start: the server does not run, as after a boot, so no request from before can be unfinished.
+    /// Records that the server was not running at start-up, as after a boot. So no earlier request can still be in progress.
     pub(super) fn note_server_stopped(&mut self) {
         self.was_stopped = true;
     }
 
-    /// These volumes are about to be exported, if they are not yet.
+    /// Marks the shares of these volumes as awaited, unless they are already exported.
     pub(super) fn expect(&mut self, volumes: &[&Volume]) {
         for share in volumes.iter().flat_map(|volume| recorded_shares(volume)) {
             if !matches!(self.state_of(&share), Some(State::Exported(_))) {
@@ -138,7 +139,7 @@ impl Shares {
         }
     }
 
-    /// Returns all that is exported from a pool that leaves. Its shares are awaited from now on, because the pool may come back.
+    /// Returns the exported shares of a pool that is leaving this host. They are marked as awaited, because the pool may come back.
     pub(super) fn take_pool(&mut self, pool: &str) -> Vec<Share> {
         let mut taken = Vec::new();
         for (share, state) in self.volumes.values_mut().flatten() {
@@ -153,7 +154,7 @@ impl Shares {
         taken
     }
 
-    /// Returns the state before.
+    /// Returns the previous state.
     fn set(&mut self, share: Share, state: State) -> Option<State> {
         let shares = self.volumes.entry(names::tag(&share.handle)).or_default();
         shares.insert(share, state)
@@ -163,7 +164,7 @@ impl Shares {
         self.volumes.get(&names::tag(&share.handle))?.get(share)
     }
 
-    /// Observes a volume's shares, after making a pending admission for each node that should have the volume and has none.
+    /// Observes a volume's shares. First creates a pending admission for each node that should have access and has no admission.
     pub(super) fn observe(&mut self, volume: &Volume, is_served: bool) -> ObservedShares {
         let handle = &volume.metadata.name;
         let mapped = volume.status.mapped_initiators.iter();
@@ -202,7 +203,7 @@ impl Shares {
                 State::Left => drop(seen.left.insert(share.clone())),
             }
         }
-        // It goes the way of all shares without an admission.
+        // Treat them as stale, so that they are removed like any other share without an admission.
         for share in ended {
             self.set(share.clone(), State::Stale);
             seen.stale.insert(share);
@@ -210,7 +211,7 @@ impl Shares {
         seen
     }
 
-    /// The share's dataset is mounted. Returns how clients could use it before.
+    /// Records that the share's dataset is mounted. Returns the share's previous export settings.
     pub(super) fn export(&mut self, volume: &SharedVolume) -> Option<SharedVolume> {
         self.late.remove(&volume.share);
         match self.set(volume.share.clone(), State::Exported(volume.clone())) {
@@ -219,7 +220,7 @@ impl Shares {
         }
     }
 
-    /// The share's dataset is not mounted. Returns whether it should be, and this was not known.
+    /// Records that the share's dataset is not mounted. Returns whether the share was considered exported until now.
     pub(super) fn note_unmounted(&mut self, share: &Share) -> bool {
         let Some(State::Exported(volume)) = self.state_of(share).cloned() else {
             return false;
@@ -228,14 +229,14 @@ impl Shares {
         true
     }
 
-    /// The kernel leads this file handle to its share.
+    /// Records that the kernel maps this file handle to its share.
     pub(super) fn note_granted(&mut self, handle: &Handle) {
         if let Some(share) = self.share_of(handle).cloned() {
             self.used.entry(share).or_default().insert(handle.clone());
         }
     }
 
-    /// Nobody may use the share any more.
+    /// Records that nobody may use the share any more.
     pub(super) fn withdraw(&mut self, share: &Share) {
         self.late.remove(share);
         self.set(share.clone(), State::Left);
@@ -251,7 +252,7 @@ impl Shares {
         others.all(|(_, state)| matches!(state, State::Stale | State::Left))
     }
 
-    /// Nothing is left of the share.
+    /// Forgets a share that has been unmounted.
     pub(super) fn remove(&mut self, share: &Share) {
         self.used.remove(share);
         let tag = names::tag(&share.handle);
@@ -263,12 +264,12 @@ impl Shares {
         }
     }
 
-    /// Whether a share that a node had when the agent started is still missing.
+    /// Whether a share that a node was using when the agent started is still not exported.
     pub(super) fn has_late(&self) -> bool {
         !self.late.is_empty()
     }
 
-    /// Whether a node may have had files or locks on this host, which it claims again when the server starts.
+    /// Whether a node may have had open files or locks on this host, which it will reclaim when the server starts.
     pub(super) fn has_clients(&self) -> bool {
         let mut used = self.used.keys();
         used.any(|share| self.state_of(share) != Some(&State::Left))
@@ -286,12 +287,12 @@ impl Shares {
         exported.map(|(share, _)| share.clone()).collect()
     }
 
-    /// The file handles that the kernel has led to a share.
+    /// The file handles that the kernel has mapped to this share.
     pub(super) fn handles_of(&self, share: &Share) -> BTreeSet<Handle> {
         self.used.get(share).cloned().unwrap_or_default()
     }
 
-    /// Whether a node may have used the share under an earlier agent, whose requests can still be running.
+    /// Whether a node may have used the share under an earlier agent, so that requests from that time may still be running.
     pub(super) fn may_be_used(&self, share: &Share) -> bool {
         !self.was_stopped && self.used.contains_key(share)
     }
@@ -303,7 +304,7 @@ impl Shares {
         granted.cloned().collect()
     }
 
-    /// Whether there is an answer about each file handle that nodes have used. Otherwise one depends on what the kernel still has.
+    /// Whether we can answer for every file handle that nodes have used. If not, some node still depends on the kernel's cached answer.
     pub(super) fn knows_all_handles(&self) -> bool {
         let mut handles = self.used.values().flatten();
         handles.all(|handle| self.reply_about_handle(handle) != Reply::Later)
@@ -356,7 +357,7 @@ impl Shares {
         }
     }
 
-    /// `answer` makes the answer from how the client may use the share.
+    /// `answer` builds the answer from the client's export options, which are `None` for a refusal.
     fn reply_about(
         &self,
         share: Option<&Share>,
@@ -383,7 +384,7 @@ impl Shares {
     }
 }
 
-/// Whether a file handle is one of this share.
+/// Whether a file handle belongs to this share.
 pub(super) fn is_handle_of(share: &Share, handle: &Handle) -> bool {
     client_in(&handle.domain).is_some_and(|client| handle.uuid() == Some(share.id_for(client)))
 }

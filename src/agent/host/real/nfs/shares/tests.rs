@@ -40,7 +40,7 @@ fn exported(share: &Share, network: &str) -> SharedVolume {
     }
 }
 
-/// The handle that a client has got at one address, as it is used from another one.
+/// A file handle that a client obtained at the address `got_at`, and now uses from the address `used_from`.
 fn handle(share: &Share, got_at: &str, used_from: &str) -> Handle {
     Handle {
         domain: format!("{DOMAIN}{used_from}"),
@@ -49,7 +49,7 @@ fn handle(share: &Share, got_at: &str, used_from: &str) -> Handle {
     }
 }
 
-/// Whether a client may use a share; `None` while nobody knows. Its path and its handle must get the same verdict.
+/// Whether a client may use a share; `None` if that is not known yet. Also checks that its path and its handle get the same answer.
 fn may_use(shares: &Shares, client: &str, share: &Share) -> Option<bool> {
     let handle = handle(share, CLIENT, client);
     let by_path = Upcall::Path {
@@ -129,7 +129,7 @@ fn an_upcall_stays_open_until_its_share_is_exported_or_withdrawn() {
 }
 
 #[test]
-fn the_handles_of_an_earlier_agent_are_judged_by_the_networks_of_now() {
+fn handles_from_an_earlier_agent_are_checked_against_the_current_networks() {
     let (volume, share) = admitted("v");
     let mut shares = begun(&[&volume], &[&share]);
     let inherited = ["10.0.0.1", "10.0.1.1"].map(|client| handle(&share, client, client));
@@ -177,7 +177,7 @@ fn the_server_waits_only_for_shares_that_nodes_have_at_the_addresses_of_this_hos
 }
 
 #[test]
-fn nodes_get_time_to_claim_their_locks_if_any_may_have_had_one_on_this_host() {
+fn there_is_a_grace_period_only_if_a_node_may_have_had_locks_on_this_host() {
     let (mut volume, share) = admitted("v");
     assert!(begun(&[&volume], &[]).has_clients(), "after a reboot");
     volume.spec.owner_node = "elsewhere".into();
@@ -194,7 +194,7 @@ fn nodes_get_time_to_claim_their_locks_if_any_may_have_had_one_on_this_host() {
 }
 
 #[test]
-fn an_upcall_about_the_domain_of_somebody_else_is_left_to_them() {
+fn an_upcall_about_a_foreign_domain_is_not_answered() {
     let shares = begun(&[], &[]);
     let root = |domain: &str| {
         shares.reply(&Upcall::Path {
