@@ -17,7 +17,7 @@ use crate::format::{FORK_LOCK, kill_with_parent};
 const PROGRAM: &str = "/proc/self/exe";
 
 /// Runs this program with one argument and an empty environment, writes `input` to its stdin, and returns its stdout. The kernel kills the
-/// child if this thread exits. Fails with `ETIMEDOUT` at the deadline.
+/// child if this thread exits. Fails with `ETIMEDOUT` at the deadline, provided that `input` fits into the pipe's buffer (64 KiB).
 #[expect(
     clippy::disallowed_methods,
     reason = "a process is the only memory that can be given back without a trace; it is never started on the publish path"

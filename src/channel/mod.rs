@@ -88,7 +88,9 @@ pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel
         stream.set_nodelay(true)?;
         key.connector()?.connect(address.ip().into(), stream).await
     };
-    let mut stream = Some(TokioIo::new(with_timeout(CONNECT_TIMEOUT, handshake).await?));
+    let mut stream = Some(TokioIo::new(
+        with_timeout(CONNECT_TIMEOUT, handshake).await?,
+    ));
     let once = tower::service_fn(move |_| {
         std::future::ready(
             stream
@@ -104,7 +106,10 @@ pub async fn connect(address: SocketAddr, key: &PublicKey) -> io::Result<Channel
         .map_err(io::Error::other)
 }
 
-async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     let outcome = timeout(limit, work).await;
     outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -80,6 +80,15 @@ impl Machine {
         connection.map_or_else(host_name, |connection| connection.node.clone())
     }
 
+    /// The device and mounts of one of this storage host's volumes, if the host uses the volume itself.
+    pub(super) fn local_use_of(&self, export: &inventory::Volume) -> Option<&survey::Volume> {
+        let handle = export.volume.as_ref()?;
+        self.node
+            .volumes
+            .iter()
+            .find(|here| here.volume.as_ref() == Some(handle))
+    }
+
     /// The volumes that `subject` names.
     pub(super) fn find(&self, subject: &Subject) -> Vec<FoundVolume<'_>> {
         let mut found: Vec<FoundVolume<'_>> = Vec::new();
@@ -102,11 +111,7 @@ impl Machine {
                 Some(volume) => volume.export = Some(export),
                 None if subject.matches(handle, device, &[]) => found.push(FoundVolume {
                     handle,
-                    node: self
-                        .node
-                        .volumes
-                        .iter()
-                        .find(|v| v.volume.as_deref() == handle),
+                    node: self.local_use_of(export),
                     export: Some(export),
                 }),
                 None => {}

@@ -5,8 +5,8 @@ use clap::Args;
 use serde::Serialize;
 
 use super::Exit;
-use super::explain::{check_volume, first_broken};
-use super::machine::{FoundVolume, Kubelet, Machine, inspect};
+use super::explain::{check_export, check_node, first_broken};
+use super::machine::{Kubelet, Machine, inspect};
 use super::output::{self, Output, format_size, print, print_json};
 use crate::agent::inventory;
 use crate::node::kubelet::Role;
@@ -52,20 +52,14 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
 
 impl<'a> Listing<'a> {
     fn new(machine: &'a Machine) -> Self {
-        let reason = |node, export| {
-            let volume = FoundVolume {
-                handle: None,
-                node,
-                export,
-            };
-            first_broken(&check_volume(machine, &volume, |_| None)).and_then(|link| link.reason)
-        };
+        let reason = |links: Vec<_>| first_broken(&links).and_then(|link| link.reason);
         let volumes = machine.node.volumes.iter().map(|volume| Checked {
-            reason: reason(Some(volume), None),
+            reason: reason(check_node(volume, &machine.node.connections, |_| None)),
             volume,
         });
         let exports = machine.exports.iter().map(|volume| Checked {
-            reason: reason(None, Some(volume)),
+            // The listing shows no remedies, so it needs no command that restarts the agent.
+            reason: reason(check_export(volume, machine.local_use_of(volume), "")),
             volume,
         });
         Self {

@@ -363,11 +363,12 @@ impl Filesystem {
 
     /// Writes the metadata, syncs the device and closes it.
     pub(super) fn finish(self) -> Result<(), Error> {
-        let this = std::mem::ManuallyDrop::new(self);
+        let mut this = std::mem::ManuallyDrop::new(self);
+        let device = std::mem::take(&mut this.device);
         let (api, mut handle) = (this.api, this.raw());
         // SAFETY: the handle is live, and `this` is never dropped: it is freed once, here.
         let code = unsafe { (api.lib.ext2fs_close_free)(&raw mut handle) };
-        check(api, "ext2fs_close_free", &this.device, code)
+        check(api, "ext2fs_close_free", &device, code)
     }
 }
 

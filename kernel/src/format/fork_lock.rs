@@ -122,7 +122,10 @@ mod tests {
         });
         for _ in 0..2 {
             let moment = forks.recv_timeout(Duration::from_secs(5)).expect("a fork");
-            assert!(moment >= hung_open.begin + DELAY, "the open delays it at first");
+            assert!(
+                moment >= hung_open.begin + DELAY,
+                "the open delays it at first"
+            );
         }
     }
 

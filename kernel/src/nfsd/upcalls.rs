@@ -203,12 +203,7 @@ impl Upcalls {
     }
 
     /// Puts the client with this address into a domain.
-    pub fn admit_client(
-        &self,
-        address: &str,
-        domain: &str,
-        ttl: Duration,
-    ) -> Result<(), SysError> {
+    pub fn admit_client(&self, address: &str, domain: &str, ttl: Duration) -> Result<(), SysError> {
         let mut line = String::from("nfsd ");
         words::push(&mut line, address);
         line.push_str(&format!("{} ", expiry_time(ttl)));
@@ -319,7 +314,10 @@ impl Upcalls {
 
 /// Expires all entries of the cache in this folder.
 fn flush(cache: &Path) -> Result<(), SysError> {
-    attr::write(&cache.join("flush"), &format!("{}\n", expiry_time(Duration::ZERO)))
+    attr::write(
+        &cache.join("flush"),
+        &format!("{}\n", expiry_time(Duration::ZERO)),
+    )
 }
 
 /// The time that is `ttl` from now, in Unix seconds.

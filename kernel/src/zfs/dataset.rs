@@ -447,7 +447,11 @@ pub(super) fn check_size(name: &str, volsize: u64, volblocksize: u64) -> Result<
 
 /// Refuses a `volsize` below `current`, which is the size in bytes of the volume or of the origin
 /// of a clone.
-pub(super) fn never_shrinks(dataset: &str, current: Option<u64>, requested: &str) -> Result<(), Error> {
+pub(super) fn never_shrinks(
+    dataset: &str,
+    current: Option<u64>,
+    requested: &str,
+) -> Result<(), Error> {
     let bad = |why: &str| Error::bad_property(dataset, "volsize", requested, why);
     let current = current.ok_or_else(|| bad("the dataset has no volsize"))?;
     match requested.parse::<u64>() {
@@ -488,7 +492,10 @@ mod tests {
         assert!(never_shrinks("t/x", current, "1073741824").is_ok());
         assert!(never_shrinks("t/x", current, "2147483648").is_ok());
         for requested in ["1073741823", "0", "1G", ""] {
-            assert!(never_shrinks("t/x", current, requested).is_err(), "{requested}");
+            assert!(
+                never_shrinks("t/x", current, requested).is_err(),
+                "{requested}"
+            );
         }
         assert!(never_shrinks("t/x", None, "1").is_err());
     }

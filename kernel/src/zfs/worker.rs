@@ -423,7 +423,9 @@ mod tests {
         assert!(is_stuck(&gone.unwrap_err(), "tank"));
         let (asking, seen) = (workers.clone(), done.clone());
         let next = std::thread::spawn(move || {
-            ask(&asking, "tank", LONG_TIMEOUT, move || seen.load(Ordering::SeqCst))
+            ask(&asking, "tank", LONG_TIMEOUT, move || {
+                seen.load(Ordering::SeqCst)
+            })
         });
         std::thread::yield_now();
         drop(end);
@@ -438,7 +440,9 @@ mod tests {
             .map(|_| {
                 let (workers, all) = (workers.clone(), all.clone());
                 std::thread::spawn(move || {
-                    ask(&workers, "tank", LONG_TIMEOUT, move || all.wait().is_leader())
+                    ask(&workers, "tank", LONG_TIMEOUT, move || {
+                        all.wait().is_leader()
+                    })
                 })
             })
             .collect();

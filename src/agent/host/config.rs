@@ -92,7 +92,10 @@ impl AgentConfig {
                 .map(|address| SocketAddr::new(address.ip, plain_port));
             (Some(pool.clone()), portals.collect())
         });
-        for (pool, plain) in [(None, self.portals.clone())].into_iter().chain(pool_portals) {
+        for (pool, plain) in [(None, self.portals.clone())]
+            .into_iter()
+            .chain(pool_portals)
+        {
             for kind in PortKind::ALL {
                 let mut portals = plain.clone();
                 match own_port(kind) {

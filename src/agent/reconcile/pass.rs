@@ -141,8 +141,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         let run = |step: &Step<T::Status, T::Act>| match step {
             Step::Act(act) => {
                 let act: VolumeAct = act.clone().into();
-                // Keep the zvol open until its format is recorded. The last close of a written zvol waits for a transaction group.
-                // Recording the format waits for one anyway, so a close after that has nothing left to write.
+                // Keep the zvol open until its format is recorded. The last close of a written zvol waits for transaction groups.
+                // Recording the format syncs the pool anyway, so a close after that has nothing left to write.
                 if let VolumeAct::Dataset(DatasetAct::Format { dataset, .. }) = &act {
                     *held_zvol = reconciler.host.hold_zvol(dataset);
                 }

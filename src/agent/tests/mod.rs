@@ -307,7 +307,10 @@ async fn rule_02_a_ready_volume_without_its_pool_is_exported_again_after_the_imp
         (without_pool.status.state, without_pool.status.was_ready),
         (State::Error, true)
     );
-    assert_eq!(without_pool.status.conditions[0].reason, reason::POOL_NOT_FOUND);
+    assert_eq!(
+        without_pool.status.conditions[0].reason,
+        reason::POOL_NOT_FOUND
+    );
     assert_eq!(
         without_pool.status.published_initiators.len(),
         1,

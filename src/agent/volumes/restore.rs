@@ -218,8 +218,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.unchecked_records.locked().insert(name);
         }
         let links = pass.build_export(&volume, pools);
-        let is_temporary =
-            matches!(&links, Err(ReconcileError::Failure(f)) if self.is_temporary_after_boot(&volume, f));
+        let is_temporary = matches!(&links, Err(ReconcileError::Failure(f)) if self.is_temporary_after_boot(&volume, f));
         let lacks_key = |f: &Failure| f.reason == reason::KEY_NOT_LOADED && volume.is_encrypted();
         Prepared {
             is_locked: matches!(&links, Err(ReconcileError::Failure(f)) if lacks_key(f)),

@@ -33,8 +33,8 @@ use crate::node::survey::Connection;
 use crate::ops::Operation;
 
 use admission::{admission_of, check_admission};
-pub(super) use chain::first_broken;
 use chain::{Link, Verdict};
+pub(super) use chain::{check_export, check_node, first_broken};
 use plan::{Call, Plan, plan_call};
 use portal::{PortalAnswer, probe_portal};
 
@@ -223,7 +223,7 @@ fn find_hidden_dataset(handle: &str) -> Option<Link> {
 
 /// Checks the links of a volume: first those on its storage host, then those on its node. `probe` tries the portal of a
 /// controller that is not live.
-pub(super) fn check_volume(
+fn check_volume(
     machine: &Machine,
     volume: &FoundVolume<'_>,
     probe: impl Fn(&Connection) -> Option<PortalAnswer>,
@@ -237,10 +237,10 @@ pub(super) fn check_volume(
     };
     let mut links = Vec::new();
     if let Some(export) = volume.export {
-        links.extend(chain::check_export(export, volume.node, &restart_agent));
+        links.extend(check_export(export, volume.node, &restart_agent));
     }
     if let Some(node) = volume.node {
-        links.extend(chain::check_node(node, &machine.node.connections, probe));
+        links.extend(check_node(node, &machine.node.connections, probe));
     }
     links
 }

@@ -38,7 +38,8 @@ pub(super) async fn run(
         let try_release = try_release.clone();
         let attempt = spawn_blocking(move || {
             *staged = None;
-            try_release(staging, Instant::now() + ATTEMPT_TIMEOUT).map_err(|error| error.to_string())
+            try_release(staging, Instant::now() + ATTEMPT_TIMEOUT)
+                .map_err(|error| error.to_string())
         });
         let outcome = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
         admissions.progress.take_note_of_release(&volume, &outcome);

@@ -241,6 +241,14 @@ fn rule_05_readers_cannot_write_whatever_they_do() {
     );
     readers.unmount_and_detach("node0");
     readers.unmount_and_detach("node1");
+    // A reader on the storage host makes the zvol itself read-only, which is no fault.
+    readers.attach_and_mount("storage0", true);
+    let listed = fleet.vm("storage0").ok("zvolt volumes").unwrap();
+    assert!(
+        listed.contains("pvc-rox") && !listed.contains("ZvolReadOnly"),
+        "{listed}"
+    );
+    readers.unmount_and_detach("storage0");
     writer.attach_and_mount("node1", false);
     assert!(
         writer.write("node1", "again"),

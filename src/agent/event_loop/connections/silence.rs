@@ -109,7 +109,8 @@ impl Listener {
                 let digest = digest(name, *address);
                 // A connection identifies the node only if no other node has the address. Addresses of container bridges are often the
                 // same.
-                if (is_connected && nodes_per_address[address] == 1) || self.seen.contains(&digest) {
+                if (is_connected && nodes_per_address[address] == 1) || self.seen.contains(&digest)
+                {
                     seen.insert(digest);
                     was_seen = true;
                 }
@@ -161,7 +162,8 @@ impl Listener {
                 since: known.map_or(now, |peer| peer.since),
                 heard,
                 has_volumes: connection.local.port() == nfsd::PORT,
-                is_known: nodes_per_address.contains_key(&path.0) || known.is_some_and(|peer| peer.is_known),
+                is_known: nodes_per_address.contains_key(&path.0)
+                    || known.is_some_and(|peer| peer.is_known),
             });
             peer.heard = peer.heard.max(heard);
         }

@@ -54,7 +54,12 @@ impl KeyHost for SimHost {
             let mut texts = found.value.iter().chain([&found.location]);
             found.dataset.starts_with(&format!("{pool}/")) && texts.any(|t| t.contains(reference))
         };
-        Ok(world.zvols.iter().map(mention).filter(matches_reference).collect())
+        Ok(world
+            .zvols
+            .iter()
+            .map(mention)
+            .filter(matches_reference)
+            .collect())
     }
 
     fn has_checkpoint(&self, _pool: &str) -> Result<bool, Failure> {

@@ -155,7 +155,10 @@ impl Task<'_> {
         };
         let mut timeline = Timeline::start(operation, self.handle, Some(&self.direct.journal));
         let write = async {
-            if !timeline.wait("observe", self.is_still_valid(change, facts)).await? {
+            if !timeline
+                .wait("observe", self.is_still_valid(change, facts))
+                .await?
+            {
                 return Ok(None);
             }
             let mut changed = volume.clone();
@@ -278,7 +281,10 @@ impl Task<'_> {
 
     /// The next time at which a pod's first Event is due, or the grace period of a deleted Node ends.
     fn next_due(&self) -> Option<Instant> {
-        let unreported = self.waits.values().filter(|(_, last_event)| last_event.is_none());
+        let unreported = self
+            .waits
+            .values()
+            .filter(|(_, last_event)| last_event.is_none());
         let events = unreported.map(|(since, _)| *since + EVENT_DELAY);
         events.chain(self.deleted.values().flatten().copied()).min()
     }

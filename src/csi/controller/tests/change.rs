@@ -264,9 +264,10 @@ async fn a_stale_rejection_of_a_modify_does_not_fail_an_expand() {
     cluster.create_default().await;
     let before = cluster.tuning().await;
     cluster.set_agent(Agent::Silent);
-    let timed_out = cluster
-        .controller
-        .modify("pvc-1", changes("compression", "zstd"), short_deadline());
+    let timed_out =
+        cluster
+            .controller
+            .modify("pvc-1", changes("compression", "zstd"), short_deadline());
     assert_refused(timed_out.await, ErrorKind::DeadlineExceeded, "modified");
     cluster
         .answer_once(Agent::Fails(reason::BAD_PROPERTY))

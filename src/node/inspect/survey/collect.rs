@@ -256,7 +256,11 @@ impl<'a> Builder<'a> {
 
     /// The index in `findings` of the volume that uses this block device. Local zvols are added here, when we first see a mount of them. A
     /// zvol that zvolt did not create is treated as an imported volume, but only if it is mounted for a pod.
-    fn index_of_device(&mut self, name: &str, is_pod_mount: bool) -> Result<Option<usize>, SysError> {
+    fn index_of_device(
+        &mut self,
+        name: &str,
+        is_pod_mount: bool,
+    ) -> Result<Option<usize>, SysError> {
         if let Some(at) = self.by_device.get(name) {
             return Ok(Some(*at));
         }

@@ -124,7 +124,10 @@ fn outdated(found: &[KeyMention]) -> impl Iterator<Item = &KeyMention> {
     // source's clones. So a match proves a record current only if its reference has a single root.
     let mut root_records: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
     for value in found.iter().filter(|f| is_root(f)).flat_map(|f| &f.value) {
-        root_records.entry(reference_in(value)).or_default().push(value);
+        root_records
+            .entry(reference_in(value))
+            .or_default()
+            .push(value);
     }
     found.iter().filter(move |found| {
         let Some(value) = found.value.as_ref().filter(|_| found.is_local) else {

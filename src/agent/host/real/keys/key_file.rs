@@ -63,7 +63,9 @@ impl KeySource for KeyFile {
         let key = self.key()?;
         let data_key = random_key()?;
         let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| crypto_error())?;
+        SystemRandom::new()
+            .fill(&mut nonce)
+            .map_err(|_| crypto_error())?;
         let mut text = data_key.bytes().to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut text)
             .map_err(|_| crypto_error())?;

@@ -84,7 +84,7 @@ fn is_gone(errno: Errno) -> bool {
 }
 
 /// Whether the requests that were in flight at `first` have ended. We assume so if nothing is in flight now, or if more requests have
-/// completed since then than were in flight.
+/// completed since then than were in flight. A wrong guess cannot end a fence early: the removal of the namespace then waits in the kernel.
 fn has_finished(first: Requests, now: Requests) -> bool {
     now.in_flight == 0 || now.done.saturating_sub(first.done) > first.in_flight
 }

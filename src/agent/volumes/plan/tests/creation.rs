@@ -134,12 +134,18 @@ fn rule_01_only_the_volumes_own_pending_zvol_is_formatted() {
             "another handle",
             with_format(Format::Pending, |d| d.handle = Some("w".into())),
         ),
-        ("no handle", with_format(Format::Pending, |d| d.handle = None)),
+        (
+            "no handle",
+            with_format(Format::Pending, |d| d.handle = None),
+        ),
         (
             "another volume of this name",
             with_format(Format::Pending, |d| d.uid = Some("uid-0".into())),
         ),
-        ("no zvol", with_format(Format::Pending, |d| d.volsize = None)),
+        (
+            "no zvol",
+            with_format(Format::Pending, |d| d.volsize = None),
+        ),
     ] {
         let failure = failure(&volume, &now);
         assert_eq!(
