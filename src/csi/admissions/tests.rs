@@ -103,7 +103,7 @@ fn the_publish_context_of_a_call_is_used_only_if_there_is_no_notice() {
     let given = context("attachment");
     let with = |notice: Option<Notice>| {
         let notices = notice.map(|notice| (VOLUME.to_owned(), notice));
-        judge(&Link::Up(notices.into_iter().collect()), VOLUME, &given)
+        usable_admission(&Link::Up(notices.into_iter().collect()), VOLUME, &given)
     };
     assert_eq!(with(None), Ok((None, given.clone())));
     assert_eq!(with(admitted("1")), Ok((Some("1".into()), context("1"))));

@@ -3,8 +3,6 @@
 //! Times vary too much on emulated machines for a tight limit. These counts do not depend on the machine's speed.
 
 use std::io::{self, Write};
-use std::thread;
-use std::time::Duration;
 
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::{STORE, disconnect_pooled};
@@ -96,7 +94,7 @@ fn trace_life(fleet: &Fleet) -> Vec<String> {
     let mut trace = |machine: &str, work: &mut dyn FnMut()| {
         let vm = fleet.vm(machine);
         // The agent reports its pools 200 ms after the previous operation.
-        thread::sleep(Duration::from_secs(1));
+        vm.ok("sleep 1").unwrap();
         traces.push(trace_driver(vm, || {
             work();
             wait_until_idle(vm);
