@@ -50,6 +50,8 @@ metadata:
     helm.sh/chart: zvolt-0.1.0
 spec:
   maxUnavailable: 1
+  # A replica that is not ready serves nobody, and must not block a drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: zvolt

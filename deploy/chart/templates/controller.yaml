@@ -174,6 +174,8 @@ metadata:
   labels: {{- include "zvolt.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
+  # A replica that is not ready serves nobody, and must not block a drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 6 }}
 {{- if .Values.networkPolicy.enabled }}

@@ -168,8 +168,9 @@ impl Admissions {
     }
 
     /// Returns a guard that delays the driver's shutdown while it is held, because a release may follow the unpublish.
-    pub(super) fn begin_unpublish(&self, volume: &str) -> Arc<()> {
-        self.slot(volume).unpublishes.clone()
+    pub(super) fn begin_unpublish(&self, volume: &str) -> impl Send + use<> {
+        let slot = self.slot(volume);
+        (slot.unpublishes.clone(), slot)
     }
 
     /// Records that a call may have removed a mount, so that a waiting release checks the kernel again.
