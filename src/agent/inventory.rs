@@ -100,10 +100,10 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
     let target = Target::at(&roots.nvmet);
     let portals: HashMap<u16, SocketAddr> = target.tcp_ports()?.into_iter().collect();
     for nqn in target.subsystems()? {
-        let Some(of) = Subsystem::parse(&nqn) else {
+        let Some(parsed_nqn) = Subsystem::parse(&nqn) else {
             continue;
         };
-        let (own, pooled) = (of.handle().map(str::to_owned), of.has_many_volumes());
+        let (handle_in_nqn, pooled) = (parsed_nqn.handle().map(str::to_owned), parsed_nqn.has_many_volumes());
         let Some(subsystem) = target.observe(&nqn)? else {
             continue;
         };
@@ -117,12 +117,12 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
             nodes: hosts.map(|host| names::node_of(host).to_owned()).collect(),
         };
         if subsystem.namespaces.is_empty() && !pooled {
-            volumes.entry(own).or_default().exports.push(export);
+            volumes.entry(handle_in_nqn).or_default().exports.push(export);
             continue;
         }
         for found in subsystem.namespaces {
             let by_tag = || by_tag.get(&names::nguid_tag(&found.nguid)).cloned();
-            let handle = own.clone().or_else(by_tag);
+            let handle = handle_in_nqn.clone().or_else(by_tag);
             volumes.entry(handle).or_default().exports.push(Export {
                 namespace: Some(Namespace::from(&found)),
                 ..export.clone()

@@ -186,6 +186,7 @@ pub fn is_served(dataset: &str, admissions: &[Admission]) -> Result<bool, String
         let admission = match admission {
             Admission::Namespace(admission) => admission,
             Admission::Share(admission) => {
+                // A filesystem volume is exported if its dataset is mounted at the share's path.
                 let path = nfs::path_of(&admission.share);
                 if !mounts.iter().any(|m| m.path == path && m.source == dataset) {
                     return Ok(false);
@@ -221,6 +222,7 @@ fn imported_pools(zfs: &Zfs) -> Result<Vec<String>, Failure> {
     Ok(pools.into_iter().map(|pool| pool.name).collect())
 }
 
+/// Reads a dataset and its snapshots, and rebuilds its Volume.
 fn inspect(
     zfs: &Zfs,
     pool: &PoolState,
@@ -229,6 +231,7 @@ fn inspect(
 ) -> Result<BackingDataset, Failure> {
     let mut found = zfs.properties_and_sources(&name).map_err(Failure::kernel)?;
     let mut received = Properties::new();
+    // A dataset without a handle may be a replica, whose record is in the properties that came with `zfs receive`.
     if !found.properties.contains_key(&property_name("handle")) {
         received = zfs.received_properties(&name).map_err(Failure::kernel)?;
         received.retain(|key, _| key.starts_with(PROPERTY_PREFIX));

@@ -63,6 +63,7 @@ impl<S: Store, H: Host> Agent<S, H> {
         let groups = config.all_portals().into_values();
         let groups: Vec<BTreeSet<SocketAddr>> = groups.map(|g| g.into_iter().collect()).collect();
         let portals: BTreeSet<&SocketAddr> = groups.iter().flatten().collect();
+        // Reject a portal that is in more than one group.
         if portals.len() < groups.iter().map(BTreeSet::len).sum() {
             return Err(Error::Config(
                 "encrypted volumes and those with TLS need ports that no other portal has: choose others with \

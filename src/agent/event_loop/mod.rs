@@ -232,7 +232,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
     }
 
-    /// Schedules the next report, and starts a collection in pools that need one.
+    /// Schedules the next report, and starts garbage collection in pools that need one.
     fn finish_report(&mut self, pools: Result<Vec<PoolStatus>, ReconcileError>) {
         self.report_schedule
             .finish(Instant::now(), pools.as_deref().ok());

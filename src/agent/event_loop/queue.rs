@@ -289,6 +289,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
         {
             let (object, tracker_id) = (next.object, next.tracker_id);
             let tracker = self.trackers.get(&object);
+            // Skip the entry if its object is no longer tracked, or was replaced by another one with the same name.
             let Some(tracker) = tracker.filter(|tracker| tracker.id == tracker_id) else {
                 continue;
             };

@@ -141,6 +141,7 @@ impl<T: Object> Tracker<T> {
                 self.undelivered.push(version);
             }
         }
+        // The watch has already delivered `unordered`. If that is one of our versions, stop waiting for it and for all older ones.
         if let Some(at) =
             unordered.and_then(|delivered| self.undelivered.iter().position(|v| *v == delivered))
         {
@@ -158,6 +159,7 @@ impl<T: Object> Tracker<T> {
         if std::mem::take(&mut self.is_requested) && matches!(next, Next::Nothing) {
             next = self.start();
         }
+        // Schedule a retry only if no other reconcile starts now.
         match (next, outcome.retry) {
             (Next::Nothing, true) => {
                 let delay = self.retry_delay();

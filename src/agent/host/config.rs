@@ -78,6 +78,7 @@ impl AgentConfig {
     /// The portals of each group of ports. A group that is not configured has none.
     pub(crate) fn all_portals(&self) -> BTreeMap<PortGroup, Vec<SocketAddr>> {
         let has_keys = self.keys != KeySettings::default();
+        // The TCP port number for a kind; `None` if the kind is not configured, or is `Plain`, whose portals already have a number.
         let own_port = |kind| match kind {
             PortKind::Plain => None,
             PortKind::Tls => self.tls_port,
@@ -92,6 +93,7 @@ impl AgentConfig {
                 .map(|address| SocketAddr::new(address.ip, plain_port));
             (Some(pool.clone()), portals.collect())
         });
+        // Each kind uses the addresses of the plain portals: those of the host, and those of each pool that has its own.
         for (pool, plain) in [(None, self.portals.clone())]
             .into_iter()
             .chain(pool_portals)

@@ -125,16 +125,17 @@ impl Dataset {
                 ))
             }),
         };
-        let name_in = |property: &str| {
+        let dataset_name_in = |property: &str| {
             let found = properties.get(property);
             found
                 .filter(|name| !name.is_empty() && *name != "-")
                 .cloned()
         };
-        let ours = |key: &str| properties.get(&property_name(key)).cloned();
+        let zvolt_property = |key: &str| properties.get(&property_name(key)).cloned();
         let (volsize, volblocksize) = (number("volsize")?, number("volblocksize")?);
         let quota = number("quota")?.filter(|bytes| *bytes != 0);
         let refquota = number("refquota")?.filter(|bytes| *bytes != 0).or(quota);
+        // The reservation is complete if it covers a full zvol, or the quota of a filesystem (which has no `volsize`).
         let reserved = match (
             number("refreservation")?.unwrap_or(0),
             volsize,
@@ -154,12 +155,12 @@ impl Dataset {
             reserved,
             cache: CacheMode::of(properties.get("sync").map(String::as_str)),
             own,
-            origin: name_in("origin"),
-            handle: ours("handle"),
-            uid: ours("uid"),
-            format: Format::parse(ours("format").as_deref()),
+            origin: dataset_name_in("origin"),
+            handle: zvolt_property("handle"),
+            uid: zvolt_property("uid"),
+            format: Format::parse(zvolt_property("format").as_deref()),
             locked_by: locked_by(properties).cloned(),
-            encryption_root: name_in("encryptionroot"),
+            encryption_root: dataset_name_in("encryptionroot"),
         })
     }
 

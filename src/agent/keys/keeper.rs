@@ -195,6 +195,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             self.host.retire_key(&newest.to_string(), kept, deadline)?;
         }
         self.write_old_versions(pool, &old)?;
+        // Some versions are still retained, so ask for another garbage collection to check them again.
         if !old.until.is_empty() {
             self.needs_collection.store(true, Ordering::Relaxed);
         }

@@ -120,6 +120,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         Ok(seen)
     }
 
+    /// Finds a member's ZFS snapshot. If the status does not record one yet, looks only on the source dataset, and also returns that.
     fn observe_member(
         &mut self,
         snapshot: &Snapshot,

@@ -66,6 +66,7 @@ pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result
             return Ok(Some(Work::Run(operation::SNAPSHOT, steps)));
         }
     };
+    // All members exist. Update the status first. Once it is up to date, write the missing member records to ZFS.
     if status == snapshot.status {
         let steps: Vec<_> = records.into_iter().map(SnapshotStep::Act).collect();
         return Ok((!steps.is_empty()).then_some(Work::Run(operation::FOLLOW_SNAPSHOT, steps)));

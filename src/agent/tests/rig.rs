@@ -16,6 +16,7 @@ pub(super) struct Rig {
 }
 
 impl Rig {
+    /// A rig whose agent is not started yet.
     pub(super) fn idle() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(DirStore::open(dir.path()).unwrap());
@@ -60,7 +61,7 @@ impl Rig {
         soon(self.agent.take().unwrap()).await.unwrap().unwrap();
     }
 
-    /// Maps the volume to these nodes, as the controller does.
+    /// Lists these nodes in the volume's `mapped_initiators`, as the controller does to ask the agent to admit them.
     pub(super) async fn map(&self, name: &str, nodes: &[&str]) {
         let mapped = nodes.iter().map(|n| initiator(n)).collect();
         self.write_mapped(name, mapped).await;
@@ -141,6 +142,7 @@ impl Rig {
         self.journal.operations(Some(name))
     }
 
+    /// Like `operations`, but returns only the names of the operations.
     pub(super) async fn names(&self, name: &str, count: usize) -> Vec<String> {
         self.operations(name, count)
             .await
@@ -155,7 +157,7 @@ impl Rig {
         receiver.as_ref().unwrap().send(event).unwrap();
     }
 
-    /// Exports the pool of the volumes. The agent gets no event.
+    /// Simulates `zpool export tank`, and returns the pool's GUID and health. The agent gets no event.
     pub(super) fn export_pool(&self) -> (u64, String) {
         let mut world = self.host.world.lock().unwrap();
         world.pools.remove("tank").unwrap()

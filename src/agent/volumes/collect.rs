@@ -34,6 +34,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         }
     }
 
+    /// Removes what depends on a deleted volume's zvol, one act at a time, and then destroys the zvol. Stops if something still needs it.
     fn collect_zvol(&mut self, dataset: &str) -> Result<(), Failure> {
         let pool = pool_of(dataset);
         self.lock_pool(pool)?;

@@ -149,17 +149,17 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         id: &str,
     ) -> Result<Source, ReconcileError> {
         let mut object: Option<Snapshot> = None;
-        let mut taken = None;
+        let mut member_status = None;
         if let Some((handle, name)) = snapshot::parse_id(id) {
             let get = self.reconciler.store.snapshots().get(name);
             object = self.reconciler.runtime.block_on(get)?;
-            taken = object.as_ref().and_then(|o| o.member(handle)?.1.cloned());
+            member_status = object.as_ref().and_then(|o| o.member(handle)?.1.cloned());
         }
-        let is_here = |o: &Snapshot| o.spec.pool == volume.spec.pool;
-        let found = match taken.filter(|_| object.as_ref().is_some_and(is_here)) {
-            Some(taken) => {
-                self.find_snapshot(&volume.spec.pool, &taken.snapshot_path, |found| {
-                    found.guid.to_string() == taken.guid
+        let is_in_same_pool = |o: &Snapshot| o.spec.pool == volume.spec.pool;
+        let found = match member_status.filter(|_| object.as_ref().is_some_and(is_in_same_pool)) {
+            Some(member_status) => {
+                self.find_snapshot(&volume.spec.pool, &member_status.snapshot_path, |found| {
+                    found.guid.to_string() == member_status.guid
                 })?
             }
             None => None,

@@ -49,6 +49,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 .await?;
         let pools = Arc::new(pools);
         let mut prepared = self.prepare_all(volumes, &pools, parallel).await?;
+        // Load the missing encryption keys, and try those volumes again.
         let locked: Vec<_> = prepared
             .extract_if(.., |p| p.is_locked)
             .map(|p| p.volume)
@@ -66,6 +67,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             pools.check_unchanged(&reconciler.host)?;
             reconciler.link_all(built, stays_held, &ports)
         };
+        // `link` returns whether the ports are still held. If they are open, we no longer wait for any volume.
         if !tokio::task::spawn_blocking(link).await?? {
             awaited.clear();
         }

@@ -130,6 +130,7 @@ pub fn admitted(
         None => (None, None),
     };
     let mut conditions = volume.status.conditions.clone();
+    // The condition `WritesLost` ends with the last admission.
     conditions.retain(|c| c.kind != LOST_CONDITION || !admissions.is_empty());
     VolumeStatus {
         conditions,

@@ -9,13 +9,13 @@ use super::scene::{Life, Order, Request, Scene};
 fn reachable(volumes: usize, snapshots: usize) -> Vec<Scene> {
     let mut seen = BTreeSet::new();
     let mut all = Vec::new();
-    let mut open = vec![Scene::new()];
-    while let Some(scene) = open.pop() {
+    let mut to_visit = vec![Scene::new()];
+    while let Some(scene) = to_visit.pop() {
         if !seen.insert(scene.summary()) {
             continue;
         }
         let requests = scene.requests(volumes, snapshots);
-        open.extend(
+        to_visit.extend(
             requests
                 .iter()
                 .map(|request| scene.after(request, Life::Uninterrupted).unwrap()),
@@ -73,6 +73,7 @@ fn crash_rule_06_a_deletion_during_an_interrupted_creation_leaves_nothing() {
                 Request::Take(_) => Request::DeleteSnapshot(format!("s{}", scene.snapshots_made)),
                 _ => Request::DeleteVolume(format!("v{}", scene.volumes_made)),
             };
+            // With limits of 0, only deletions are possible.
             let mut deletions = scene.requests(0, 0);
             deletions.push(made);
             for deletion in &deletions {

@@ -1,4 +1,7 @@
-//! A scene is the state of a simulated host and its store. Tests clone it to explore several continuations from the same state.
+//! A scene is the state of a simulated host and its store. Tests clone it to try different requests from the same starting point.
+//!
+//! A number stands for the data of a volume: each write stores the next one. An act is one operation of the agent on the host, or one write
+//! to the store. Volumes are named `v0`, `v1` and so on, and snapshots `s0`, `s1`.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +24,7 @@ pub(super) enum Request {
     Make,
     /// Take a snapshot, or a group snapshot, of these volumes.
     Take(Vec<String>),
-    /// Create a volume from a snapshot: the snapshot and its member.
+    /// Create a volume from a snapshot. The fields are the snapshot's name, and the name of the volume that it was taken of.
     Restore(String, String),
     /// Create a volume from this volume.
     Clone(String),
@@ -35,22 +38,23 @@ pub(super) struct Scene {
     pub(super) world: World,
     pub(super) volumes: BTreeMap<String, Volume>,
     pub(super) snapshots: BTreeMap<String, Snapshot>,
-    /// The content that each volume must have.
+    /// The expected data of each volume.
     written: BTreeMap<String, u64>,
-    /// The content that each member of a snapshot must have.
+    /// The expected data of each snapshot, by the names of the snapshot and its source volume.
     taken: BTreeMap<(String, String), u64>,
+    /// Counts the writes to all volumes.
     clock: u64,
     pub(super) volumes_made: usize,
     pub(super) snapshots_made: usize,
 }
 
-/// Whether the agent is killed.
+/// Whether the agent crashes while it handles a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Life<'a> {
-    /// It is not killed.
+    /// The agent does not crash.
     Uninterrupted,
-    /// It is killed before the act with this index. The next agent reconciles the volumes in the given order. The optional request is a
-    /// deletion that a client makes while no agent is running.
+    /// The agent is killed before the act with this index. The next agent reconciles the volumes in the given order. The optional request
+    /// is a deletion that a client makes while no agent is running.
     Killed(usize, Order, Option<&'a Request>),
 }
 
@@ -60,6 +64,7 @@ pub(super) enum Order {
     Reversed,
 }
 
+/// An object that is queued for a reconcile.
 #[derive(Debug, Clone)]
 enum Work {
     Volume(String),
@@ -102,10 +107,10 @@ impl Scene {
         }
         if self.snapshots_made < snapshots {
             requests.extend(names.iter().map(|v| Request::Take(vec![(*v).clone()])));
-            for (at, one) in names.iter().enumerate() {
+            for (at, second) in names.iter().enumerate() {
                 let pairs = names[..at]
                     .iter()
-                    .map(|two| vec![(*two).clone(), (*one).clone()]);
+                    .map(|first| vec![(*first).clone(), (*second).clone()]);
                 requests.extend(pairs.map(Request::Take));
             }
         }
@@ -118,8 +123,8 @@ impl Scene {
         requests
     }
 
-    /// Carries out a request. Returns the scene when nothing is left to do, or `None` when the agent finished before the
-    /// act at which it was to be killed.
+    /// Applies a request to a copy of this scene, runs the agent until it is idle, checks the result, and writes new data to every volume.
+    /// Returns the new scene, or `None` if the agent finished before the act at which it was to be killed.
     pub(super) fn after(&self, request: &Request, life: Life<'_>) -> Option<Self> {
         self.after_all(std::slice::from_ref(request), life)
     }
@@ -136,17 +141,18 @@ impl Scene {
             agent.kill_after(act);
         }
         agent.work(work);
-        if let Life::Killed(_, order, meanwhile) = life {
+        if let Life::Killed(_, order, request_while_down) = life {
             if !agent.is_dead() {
                 return None;
             }
-            let _later = meanwhile.map(|request| agent.write_request(&mut next, request));
-            agent.restart_in(order);
-            if meanwhile.is_some() {
+            // Only write the request to the store. The next agent finds it when it reconciles all objects.
+            let _later = request_while_down.map(|request| agent.write_request(&mut next, request));
+            agent.restart_and_reconcile(order);
+            if request_while_down.is_some() {
                 agent.delete_failed();
             }
         }
-        agent.settle_into(&mut next);
+        agent.save_state_to(&mut next);
         for request in requests {
             next.expect_content(request);
         }
@@ -177,8 +183,8 @@ impl Scene {
                 self.volumes_made += 1;
                 if self.volumes.contains_key(&name) {
                     let written = match request {
-                        Request::Clone(of) => self.written[of],
-                        Request::Restore(of, member) => self.taken[&(of.clone(), member.clone())],
+                        Request::Clone(source) => self.written[source],
+                        Request::Restore(source, member) => self.taken[&(source.clone(), member.clone())],
                         _ => 0,
                     };
                     self.written.insert(name, written);
@@ -212,7 +218,7 @@ impl Scene {
 
     /// Checks that every volume and snapshot has its content, and that nothing is left of deleted ones.
     fn check(&self, when: &str) {
-        let mut needed = Vec::new();
+        let mut wanted_guids = Vec::new();
         for (name, volume) in &self.volumes {
             let path = names::zvol("tank", name);
             assert_eq!(
@@ -232,38 +238,40 @@ impl Scene {
                 SnapshotState::Ready,
                 "{name} {when}: {status:?}"
             );
-            for taken in &status.members {
-                let guid: u64 = taken.guid.parse().unwrap();
+            for member_status in &status.members {
+                let guid: u64 = member_status.guid.parse().unwrap();
                 let place = self.world.find_snapshot(guid);
                 let (dataset, at) =
-                    place.unwrap_or_else(|| panic!("{name} of {} is lost {when}", taken.volume_id));
+                    place.unwrap_or_else(|| panic!("{name} of {} is lost {when}", member_status.volume_id));
                 let found = &self.world.zvols[dataset].snapshots[at];
-                let key = (name.clone(), taken.volume_id.clone());
+                let key = (name.clone(), member_status.volume_id.clone());
                 assert_eq!(found.written, self.taken[&key], "{key:?} {when}");
                 assert!(!found.is_deferred, "{key:?} {when}");
                 assert_eq!(
                     self.world.path_of(guid).as_ref(),
-                    Some(&taken.snapshot_path),
+                    Some(&member_status.snapshot_path),
                     "{key:?} has another path in its status {when}"
                 );
-                needed.push(guid);
+                wanted_guids.push(guid);
             }
         }
         for (path, zvol) in &self.world.zvols {
             let name = path.rsplit('/').next().unwrap();
+            // A zvol must belong to a Volume, or be a deleted volume's zvol that still holds a snapshot of a Snapshot object.
             let is_live = path.starts_with("tank/csi/block/") && self.volumes.contains_key(name);
             let is_kept = path.starts_with("tank/csi/deleted/")
-                && zvol.snapshots.iter().any(|s| needed.contains(&s.guid));
+                && zvol.snapshots.iter().any(|s| wanted_guids.contains(&s.guid));
             assert!(
                 is_live || is_kept,
                 "{path} is left {when}: {:?}",
                 self.summary()
             );
             for snap in &zvol.snapshots {
+                // A snapshot without a Snapshot object may only remain while its deferred destruction waits for a clone.
                 let is_used = snap.is_deferred && !self.world.clones_of(snap.guid).is_empty();
                 let path = format!("{path}@{}", snap.component);
                 assert!(
-                    needed.contains(&snap.guid) || is_used,
+                    wanted_guids.contains(&snap.guid) || is_used,
                     "{path} is left {when}: {:?}",
                     self.summary()
                 );
@@ -304,19 +312,19 @@ impl SimAgent {
         let volume = format!("v{}", scene.volumes_made);
         match request {
             Request::Make => self.store.volumes.put(conformance::volume(&volume)),
-            Request::Clone(of) => {
+            Request::Clone(source) => {
                 let mut wanted = conformance::volume(&volume);
-                wanted.spec.source_volume_id = Some(of.clone());
+                wanted.spec.source_volume_id = Some(source.clone());
                 self.store.volumes.put(wanted);
             }
-            Request::Restore(of, member) => {
+            Request::Restore(source, member) => {
                 let mut wanted = conformance::volume(&volume);
-                wanted.spec.source_snapshot_id = Some(format!("{member}@{of}"));
+                wanted.spec.source_snapshot_id = Some(format!("{member}@{source}"));
                 self.store.volumes.put(wanted);
             }
-            Request::Take(of) => {
+            Request::Take(sources) => {
                 let name = format!("s{}", scene.snapshots_made);
-                let members: Vec<&Volume> = of.iter().map(|v| &scene.volumes[v]).collect();
+                let members: Vec<&Volume> = sources.iter().map(|v| &scene.volumes[v]).collect();
                 self.store.snapshots.put(snapshot(&name, &members));
                 return Work::Snapshot(name);
             }
@@ -356,6 +364,7 @@ impl SimAgent {
         (outcome.retry, outcome.effects)
     }
 
+    /// The snapshots to reconcile again because a rename or a promotion moved them out of these datasets.
     fn snapshots_moved_from(&self, datasets: &[String]) -> Vec<Work> {
         let all = self.store.snapshots.all();
         let concerned = all
@@ -364,8 +373,8 @@ impl SimAgent {
         concerned.map(|s| Work::Snapshot(s.metadata.name)).collect()
     }
 
-    /// Starts another agent after this one was killed. It reconciles the volumes in this order.
-    fn restart_in(&mut self, order: Order) {
+    /// Starts a new agent after a crash. It reconciles the volumes in this order, then the snapshots, and then runs garbage collection.
+    fn restart_and_reconcile(&mut self, order: Order) {
         self.stop_killing();
         self.restart();
         let mut volumes: Vec<String> = names_of(&self.store.volumes.all());
@@ -397,7 +406,8 @@ impl SimAgent {
         }
     }
 
-    fn settle_into(self, scene: &mut Scene) {
+    /// Asserts that no garbage collection is pending, and copies the state of the host and the store into `scene`.
+    fn save_state_to(self, scene: &mut Scene) {
         assert!(
             !self.reconciler.take_full_collection(),
             "something was left behind"

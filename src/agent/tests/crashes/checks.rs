@@ -13,7 +13,7 @@ pub(super) struct Rules {
 
 /// The hosts that can send requests to the volume.
 fn connected_hosts(world: &World) -> BTreeSet<&String> {
-    let reaches = |nqn: &String| {
+    let exposes_volume = |nqn: &String| {
         let mut namespaces = world
             .subsystems
             .get(nqn)
@@ -23,7 +23,7 @@ fn connected_hosts(world: &World) -> BTreeSet<&String> {
     };
     let controllers = world.controllers.iter();
     controllers
-        .filter(|(nqn, _)| reaches(nqn))
+        .filter(|(nqn, _)| exposes_volume(nqn))
         .map(|(_, host)| host)
         .collect()
 }

@@ -177,14 +177,14 @@ impl Simulation {
         let subsystems = std::mem::take(&mut world.subsystems).into_values();
         let subsystems = subsystems.filter(|s| !is_empty(s)).map(|s| {
             let is_protected = world.protected.contains(&s.nqn);
-            let behind: Vec<_> = s
+            let devices: Vec<_> = s
                 .namespaces
                 .iter()
                 .map(|n| (&n.device, n.enabled))
                 .collect();
             let nqn = without_nsid(&s.nqn);
             format!(
-                "{nqn} {:?} {:?} {behind:?} {is_protected}",
+                "{nqn} {:?} {:?} {devices:?} {is_protected}",
                 s.allowed_hosts, s.ports
             )
         });
@@ -230,13 +230,13 @@ fn crash_everywhere(scenario: impl Fn() -> Simulation) {
 
 /// Runs the agent on the scenario, kills it before each act, and compares the outcomes.
 fn crash_one_agent(scenario: &dyn Fn() -> Simulation) {
-    let mut whole = scenario();
-    whole.take_done();
-    whole.drive().unwrap();
-    let acts = whole.take_done().len();
-    let outcome = whole.outcome();
+    let mut uninterrupted = scenario();
+    uninterrupted.take_done();
+    uninterrupted.drive().unwrap();
+    let acts = uninterrupted.take_done().len();
+    let outcome = uninterrupted.outcome();
     assert!(acts > 1, "the scenario has acts to be killed before");
-    for subsystem in whole.world().subsystems.values() {
+    for subsystem in uninterrupted.world().subsystems.values() {
         let is_agent = |host: &String| *host == names::agent_nqn(NODE);
         assert!(
             !subsystem.ports.contains(&LOOP_PORT),
@@ -247,12 +247,12 @@ fn crash_one_agent(scenario: &dyn Fn() -> Simulation) {
             "the agent is not an allowed host"
         );
     }
-    for stop in 0..acts {
+    for kill_at in 0..acts {
         let mut sim = scenario();
-        sim.drive_and_kill_after(stop);
+        sim.drive_and_kill_after(kill_at);
         sim.drive()
-            .unwrap_or_else(|e| panic!("killed before act {stop}, then: {e:?}"));
-        assert_eq!(sim.outcome(), outcome, "killed before act {stop}");
+            .unwrap_or_else(|e| panic!("killed before act {kill_at}, then: {e:?}"));
+        assert_eq!(sim.outcome(), outcome, "killed before act {kill_at}");
     }
 }
 
@@ -285,7 +285,7 @@ fn ready_for_readers(nodes: &[&str]) -> Simulation {
     sim
 }
 
-/// Maps the volume to exactly these nodes.
+/// Sets `mapped_initiators` to exactly these nodes, as the controller does to ask the agent to admit them.
 fn map(sim: &mut Simulation, nodes: &[&str]) {
     let mapped = nodes.iter().map(|n| MappedInitiator {
         attached_at: String::new(),

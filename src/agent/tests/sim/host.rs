@@ -141,6 +141,7 @@ impl NvmeTarget for SimHost {
                     .insert((nqn.clone(), *nsid), *bytes);
             }
             NvmeAct::WriteProtect { nqn, .. } => {
+                // Like the real host, connect to our own target through the loop port, protect the namespace, and disconnect.
                 self.record("allow the agent".into())?;
                 self.allow(nqn, &names::agent_nqn(NODE));
                 self.link(nqn, LOOP_PORT)?;
@@ -422,9 +423,10 @@ impl Datasets for SimHost {
                 key,
             } => {
                 let mut world = self.world.lock().unwrap();
-                if let Some(there) = world.zvols.get(&spec.dataset) {
-                    assert!(there.properties.keys().all(|key| !key.contains(':')));
-                    if there.content != Content::Blank {
+                // The zvol may only exist if a power cut left it without user properties, whose names contain a colon.
+                if let Some(existing) = world.zvols.get(&spec.dataset) {
+                    assert!(existing.properties.keys().all(|key| !key.contains(':')));
+                    if existing.content != Content::Blank {
                         return Err(Failure::permanent(
                             reason::DATASET_FOREIGN,
                             "it holds something",

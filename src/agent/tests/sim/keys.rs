@@ -26,6 +26,7 @@ pub(crate) struct SimKeys {
     pub(crate) is_damaged: Mutex<bool>,
 }
 
+/// The version in a key record, which has the form `<reference>#<version>`.
 fn version_of(record: &str) -> u64 {
     record.split_once('#').unwrap().1.parse().unwrap()
 }
@@ -88,8 +89,8 @@ impl KeyHost for SimHost {
         let family = zvols.filter(|zvol| !zvol.properties.contains_key("keylocation"));
         let records = family.filter_map(|zvol| zvol.properties.get_mut(&property_name(KEY)));
         let records: Vec<_> = records.filter(|r| r.starts_with(reference)).collect();
-        let whole = records.iter().filter(|record| record.contains('#'));
-        let next = whole.map(|record| version_of(record)).max().unwrap() + 1;
+        let versioned = records.iter().filter(|record| record.contains('#'));
+        let next = versioned.map(|record| version_of(record)).max().unwrap() + 1;
         for record in records {
             *record = format!("{reference}#{next}");
         }

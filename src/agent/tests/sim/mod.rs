@@ -1,4 +1,6 @@
 //! A simulated storage host. It panics if an act of the agent breaks one of the safety rules.
+//!
+//! An elementary act is one change, such as creating a zvol or linking a port. Tests can make an act fail, or kill the agent before it.
 
 pub(crate) mod agent;
 mod host;
@@ -43,6 +45,7 @@ pub(crate) struct Zvol {
     pub(crate) content: Content,
     /// Represents the data that users wrote: each write sets a unique number.
     pub(crate) written: u64,
+    /// Whether the zvol is open, so that destroying it or rolling it back fails.
     pub(crate) busy: bool,
     /// Oldest first.
     pub(crate) snapshots: Vec<Snap>,
@@ -87,6 +90,7 @@ impl Zvol {
 /// The state of the host that tests compare.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct World {
+    /// The GUID and health of each imported pool.
     pub(crate) pools: BTreeMap<String, (u64, String)>,
     pub(crate) zvols: BTreeMap<String, Zvol>,
     pub(crate) subsystems: BTreeMap<String, ObservedSubsystem>,
@@ -100,13 +104,14 @@ pub(crate) struct World {
     pub(crate) protected: BTreeSet<String>,
     /// Zvols that a process on the storage host is using.
     pub(crate) held_here: BTreeSet<String>,
+    /// The last GUID that was given to a zvol or snapshot.
     pub(crate) guids: u64,
     /// How many namespace IDs were allocated.
     pub(crate) namespace_ids: u32,
     /// Pools whose disks do not answer: requests to them never finish.
     pub(crate) hung: BTreeSet<String>,
     pub(crate) ports_made: bool,
-    /// Whether the ports are held, so that they answer nobody.
+    /// Whether the ports are held: nodes that connect get no answer, and keep retrying.
     pub(crate) ports_held: bool,
     /// Whether the ports for encrypted volumes are held.
     pub(crate) encrypted_ports_held: bool,
@@ -302,6 +307,7 @@ impl SimHost {
         world.connect(nqn);
     }
 
+    /// Creates and enables a namespace.
     fn namespace(&self, backing: &ZvolNamespace) -> Result<(), Failure> {
         self.record("namespace".into())?;
         let mut world = self.world.lock().unwrap();
@@ -352,12 +358,12 @@ impl SimHost {
     fn drop_namespace(&self, nqn: &str, nsid: u32) -> Result<(), Failure> {
         self.record("remove namespace".into())?;
         let mut world = self.world.lock().unwrap();
-        let of_pool = |pool: &String| device(&format!("{pool}/")).to_string_lossy().into_owned();
+        let device_prefix = |pool: &String| device(&format!("{pool}/")).to_string_lossy().into_owned();
         let is_hung = |n: &ObservedNamespace| {
             let device = n.device.to_string_lossy();
             n.nsid == nsid
                 && n.enabled
-                && world.hung.iter().any(|p| device.starts_with(&of_pool(p)))
+                && world.hung.iter().any(|p| device.starts_with(&device_prefix(p)))
         };
         let namespaces = world.subsystems.get(nqn).map(|s| &s.namespaces);
         if namespaces.into_iter().flatten().any(is_hung) {
@@ -396,6 +402,7 @@ impl World {
         }
     }
 
+    /// Creates a zvol with these properties, and with defaults for its GUID and sizes.
     pub(crate) fn zvol(&mut self, name: &str, pairs: &[(&str, String)], content: Content) {
         self.guids += 1;
         let mut properties: Properties = pairs

@@ -118,6 +118,7 @@ impl<T: Object> Kind<T> {
         });
     }
 
+    /// Updates an object as the API server does: a stale version conflicts, and a deleted object disappears with its last finalizer.
     fn write(&self, object: &T, change: impl FnOnce(&mut T)) -> Result<T, Error> {
         let name = &object.metadata().name;
         self.host.record("store".into()).map_err(|dead| Error::Io {
@@ -126,21 +127,21 @@ impl<T: Object> Kind<T> {
             source: std::io::Error::other(dead),
         })?;
         let mut all = self.objects.lock().unwrap();
-        let Some(mut now) = all.get(name).cloned() else {
+        let Some(mut stored) = all.get(name).cloned() else {
             return Err(Error::NotFound(T::KIND, name.clone()));
         };
-        if now.metadata().resource_version != object.metadata().resource_version {
+        if stored.metadata().resource_version != object.metadata().resource_version {
             return Err(Error::Conflict(T::KIND, name.clone()));
         }
-        change(&mut now);
-        let metadata = now.metadata_mut();
+        change(&mut stored);
+        let metadata = stored.metadata_mut();
         let version: u64 = metadata.resource_version.parse().unwrap();
         metadata.resource_version = (version + 1).to_string();
         match metadata.deletion_timestamp.is_some() && metadata.finalizers.is_empty() {
             true => all.remove(name),
-            false => all.insert(name.clone(), now.clone()),
+            false => all.insert(name.clone(), stored.clone()),
         };
-        Ok(now)
+        Ok(stored)
     }
 }
 
@@ -172,15 +173,15 @@ impl<T: Object> Objects<T> for Kind<T> {
     }
 
     async fn update_spec(&self, object: T) -> Result<T, Error> {
-        self.write(&object, |now| {
-            now.take_spec(&object);
+        self.write(&object, |stored| {
+            stored.take_spec(&object);
             let finalizers = &object.metadata().finalizers;
-            now.metadata_mut().finalizers.clone_from(finalizers);
+            stored.metadata_mut().finalizers.clone_from(finalizers);
         })
     }
 
     async fn update_status(&self, object: T) -> Result<T, Error> {
-        self.write(&object, |now| now.take_status(&object))
+        self.write(&object, |stored| stored.take_status(&object))
     }
 
     async fn delete(&self, object: &T) -> Result<(), Error> {

@@ -17,6 +17,7 @@ use crate::ops::Step as _;
 /// A snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Snap {
+    /// The part of its name after the `@`.
     pub(crate) component: String,
     pub(crate) guid: u64,
     pub(crate) properties: Properties,
@@ -97,7 +98,7 @@ impl World {
             .snapshot_at(&spec.origin)
             .ok_or_else(|| gone(&spec.origin))?;
         let (guid, content, written) = (origin.guid, origin.content, origin.written);
-        let least: u64 = origin.volsize.parse().unwrap();
+        let origin_size: u64 = origin.volsize.parse().unwrap();
         assert!(!self.zvols.contains_key(&spec.dataset), "made twice");
         let pairs: Vec<_> = [&spec.properties, &spec.user_properties]
             .into_iter()
@@ -107,7 +108,7 @@ impl World {
         self.zvol(&spec.dataset, &pairs, content);
         let zvol = self.zvols.get_mut(&spec.dataset).unwrap();
         let volsize: u64 = zvol.properties["volsize"].parse().unwrap();
-        assert!(volsize >= least, "rule 9: a clone never shrinks");
+        assert!(volsize >= origin_size, "rule 9: a clone never shrinks");
         (zvol.origin, zvol.written) = (Some(guid), written);
         Ok(())
     }
@@ -121,19 +122,19 @@ impl World {
         let (from, at) = self.find_snapshot(guid).expect("an origin is there");
         let from = from.clone();
         let moving = &self.zvols[&from].snapshots[..=at];
-        let own = |s: &Snap| {
+        let has_name_conflict = |s: &Snap| {
             let mut all = self.zvols[clone].snapshots.iter();
             all.any(|o| o.component == s.component)
         };
-        if let Some(conflict) = moving.iter().find(|s| own(s)) {
+        if let Some(conflict) = moving.iter().find(|s| has_name_conflict(s)) {
             return Err(busy(format!("{clone}@{} exists", conflict.component)));
         }
         let source = self.zvols.get_mut(&from).unwrap();
         let rest = source.snapshots.split_off(at + 1);
         let mut moved = std::mem::replace(&mut source.snapshots, rest);
-        let above = source.origin.replace(guid);
+        let origin_of_source = source.origin.replace(guid);
         let promoted = self.zvols.get_mut(clone).unwrap();
-        promoted.origin = above;
+        promoted.origin = origin_of_source;
         moved.append(&mut promoted.snapshots);
         promoted.snapshots = moved;
         Ok(())
@@ -151,8 +152,8 @@ impl World {
             (false, _) => snapshots.retain(|s| s.component != component),
             (true, Destroy::Now) => return Err(busy(format!("{path} is used"))),
             (true, Destroy::Deferred) => {
-                let it = snapshots.iter_mut().find(|s| s.component == component);
-                it.unwrap().is_deferred = true;
+                let in_use = snapshots.iter_mut().find(|s| s.component == component);
+                in_use.unwrap().is_deferred = true;
             }
         }
         Ok(())

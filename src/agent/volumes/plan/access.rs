@@ -27,8 +27,8 @@ pub(super) fn fence(
     let local = volume
         .local_consumer()
         .filter(|local| leaving.contains(local));
-    let is_only_local = leaving.len() == 1 && local.is_some();
-    match (is_only_local, local) {
+    let is_only_local_leaving = leaving.len() == 1 && local.is_some();
+    match (is_only_local_leaving, local) {
         (true, _) => steps.push(check_unused_here(volume)),
         (false, Some(local)) => drop(leaving.remove(&local)),
         (false, None) => {}
@@ -45,7 +45,7 @@ pub(super) fn fence(
         status.state = State::Deleting;
     }
     steps.push(VolumeStep::status(status));
-    steps.extend(repair_filesystem(volume).filter(|_| is_only_local));
+    steps.extend(repair_filesystem(volume).filter(|_| is_only_local_leaving));
     Some(steps)
 }
 

@@ -113,6 +113,7 @@ pub(super) fn next_act(
     }
 }
 
+/// Checks the source snapshot, and returns the act that clones it with the right format record.
 fn from_snapshot(
     volume: &Volume,
     pool: &PoolState,
@@ -183,6 +184,7 @@ fn from_snapshot(
     clone(volume, found, record)
 }
 
+/// Checks the source volume, and returns the act that takes the internal snapshot. That snapshot stores the clone's format record.
 fn from_volume(
     volume: &Volume,
     pool: &PoolState,

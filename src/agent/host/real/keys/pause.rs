@@ -127,6 +127,7 @@ impl State {
         Ok(())
     }
 
+    /// Records how a job ended. A problem that affects all keys starts the short back-off, and any other outcome ends it.
     fn end(&mut self, stamp: Option<Stamp>, outcomes: &[Result<(), Problem>], now: Instant) {
         let mut problems = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
         let problem = problems.find(|problem| problem.kind.concerns_all_keys());
@@ -135,6 +136,7 @@ impl State {
             failure: problem.clone().into(),
             is_probed: false,
         });
+        // For an AppRole, also count how often this secret was rejected, or remember that it was accepted.
         let Some(stamp) = stamp else { return };
         match problem {
             Some(problem) if problem.kind == ProblemKind::WrongSecret => {

@@ -51,6 +51,7 @@ impl KernelServer {
         let granted = known.into_iter().filter(|known| known.is_granted);
         let inherited: BTreeSet<Handle> = granted.map(|known| known.handle).collect();
         let has_old_answers = server.threads()? > 0;
+        // The thread waits until `attached` is set below.
         let this = self.clone();
         std::thread::Builder::new()
             .name("nfs-answers".into())

@@ -90,6 +90,7 @@ impl Ports {
             port.has_tls = self.group_of(port).kind.has_tls();
         }
         *self.specs.locked() = specs;
+        // The port IDs may have changed, so check again which ports have their address.
         self.available.locked().clear();
         for port in self.newly_available() {
             self.available.locked().insert(port.id);

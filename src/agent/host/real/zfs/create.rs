@@ -117,6 +117,7 @@ impl KernelHost {
         {
             return Ok(());
         }
+        // Take the dataset only if it looks newly created: a clone of the right origin, an empty filesystem, or a blank zvol.
         let is_new = match origin {
             Some(origin) => found.get("origin").is_some_and(|found| found == origin),
             None if names::is_filesystem(dataset) => {

@@ -245,18 +245,18 @@ impl KernelHost {
         property: &str,
         value: &str,
     ) -> Result<(), Failure> {
-        let look = || {
+        let read_and_check_guid = || {
             let found = self.zfs.properties_and_sources(name).map_err(zfs_failure)?;
             let dataset = self.dataset_of(name, found)?;
             check_guid(name, &dataset, guid).map(|()| dataset)
         };
-        look()?;
+        read_and_check_guid()?;
         match value {
             "" => self.zfs.inherit_property(name, property),
             _ => self.zfs.set_property(name, property, value),
         }
         .map_err(zfs_failure)?;
-        let found = look()?;
+        let found = read_and_check_guid()?;
         match is_set(&found, property, value) {
             true => Ok(()),
             false => Err(Failure::transient(

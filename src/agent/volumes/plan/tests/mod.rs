@@ -35,7 +35,9 @@ use crate::model::write_cache::CacheMode;
 use crate::ops::Step as _;
 use crate::store::conformance::{initiator, volume};
 
+/// The pool's GUID.
 const POOL: u64 = 77;
+/// The zvol's GUID.
 const GUID: u64 = 4711;
 const NOW: &str = "2026-11-01T12:00:00Z";
 /// The steps that admit the first node.
@@ -176,7 +178,7 @@ fn seen(export: Option<ObservedExport>, storage: Option<Storage>) -> ObservedVol
     }
 }
 
-/// A Volume that is Ready, with these nodes mapped and published.
+/// A Volume that is Ready, with the nodes that the controller asked for (`mapped`) and those that the agent admitted (`published`).
 fn ready(mapped: &[&str], published: &[&str]) -> Volume {
     let mut volume = new_volume();
     let found = storage(Some(dataset()));

@@ -49,6 +49,7 @@ impl Requests {
         let tls = TlsConfig::builder()
             .root_certs(roots)
             .unversioned_rustls_crypto_provider(crypto);
+        // We handle error statuses and redirects ourselves.
         let agent = Agent::config_builder()
             .tls_config(tls.build())
             .http_status_as_error(false)
