@@ -114,6 +114,7 @@ fn refuse_if_used(machine: &Machine, handle: &str) -> Result<()> {
     refuse_if_nodes_allowed(machine, handle)
 }
 
+/// Chooses the benchmark that matches how the volume is attached: over NFS, locally, pooled (`Warm`) or per-volume (`Remote`).
 fn work(handle: &str, published: &Published, node_id: &str, kubelet_dir: &Path) -> Work {
     let target = match published {
         Published::Device(target) => target,

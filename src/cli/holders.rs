@@ -31,6 +31,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         Subject::Path(path) => (Vec::new(), vec![path.clone()]),
         Subject::Handle(_) | Subject::Claim(..) => (Vec::new(), Vec::new()),
     };
+    // Add the mounts, the device and the zvol of each volume that the subject names.
     for found in machine.find(&subject) {
         let volume = found.node.into_iter();
         let places = volume.clone().flat_map(|volume| &volume.places);

@@ -101,6 +101,7 @@ impl Machine {
                 });
             }
         }
+        // Add the volumes that this machine hosts. One that it also uses may have been found above.
         for export in &self.exports {
             let handle = export.volume.as_deref();
             let device = export.zvol.as_ref().map(|zvol| &*zvol.device);

@@ -111,6 +111,7 @@ fn volume_row(checked: &Checked<'_, survey::Volume>) -> [String; 6] {
         device.map_or("-".into(), |device| device.name.clone()),
         reason.unwrap_or(state).to_owned(),
         device.map_or("-".into(), |device| format_size(device.bytes)),
+        // A path without a filesystem has an empty type, which sorts first.
         fs_types
             .max()
             .filter(|fs_type| !fs_type.is_empty())

@@ -80,6 +80,7 @@ fn controller(dir: &Path, owner: Option<&str>) -> ControllerBackend<DirStore> {
     }
 }
 
+/// The controller service and the node service. Each is optional.
 type Sides = (Option<ControllerBackend<DirStore>>, Option<NodeBackend>);
 
 async fn serve_sides(sides: impl FnOnce(&Path, Journal) -> Sides) -> Served {

@@ -1,4 +1,5 @@
-//! Records the name, start, duration and outcome of every step. Recording is always on. A ring buffer keeps the most recent operations.
+//! Records the name, start, duration and outcome of every step. Recording is always on. The `Journal`, a ring buffer in memory, keeps the
+//! most recent operations.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -33,7 +34,8 @@ pub struct Operation {
     /// For `pod.wait` only: the pod, as `namespace/name`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
-    /// For `pod.wait` only: the event that starts the wait. Either the pod's `binding`, or kubelet creating its `directory`.
+    /// For `pod.wait` only: what the wait is measured from. Either `binding` (the pod was bound to the node) or `directory` (kubelet
+    /// created the pod's directory).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }
@@ -204,14 +206,14 @@ impl Journal {
         self.ended.send_modify(|ended| *ended += 1);
     }
 
-    /// Skips the first `after` operations that ever ended, and returns the later ones that are still in the ring, oldest first. Also
-    /// returns the total number of ended operations, which is the `after` for the next call.
+    /// Returns the operations that ended after the cursor `after` and are still in the ring, oldest first, and the next cursor. A cursor is
+    /// the number of operations that have ended so far.
     pub fn since(&self, after: u64) -> (Vec<Operation>, u64) {
         let ring = self.ring.locked();
         let ended = *self.ended.borrow();
         let new = usize::try_from(ended.saturating_sub(after)).unwrap_or(usize::MAX);
-        let known = ring.len().saturating_sub(new);
-        (ring.iter().skip(known).cloned().collect(), ended)
+        let already_seen = ring.len().saturating_sub(new);
+        (ring.iter().skip(already_seen).cloned().collect(), ended)
     }
 
     /// Operations that ended before this time (nanoseconds since the Unix epoch) may have been dropped. Returns 0 until the ring is full.
@@ -281,6 +283,7 @@ mod tests {
         journal.wait_for_more_than(1).await;
         assert_eq!(volumes(1), ("cd".into(), 4), "b is not kept any more");
         assert_eq!(volumes(3), ("d".into(), 4));
+        // A cursor from an earlier process returns nothing.
         assert_eq!(volumes(9), (String::new(), 4), "of another process");
     }
 

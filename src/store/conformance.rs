@@ -46,11 +46,11 @@ pub fn unreadable_status() -> serde_json::Value {
     serde_json::json!({"filesystemUUID": "00000000-000000000000000000000002"})
 }
 
-/// Runs all tests. The second client simulates another process. `spoil` gives a volume the [`unreadable_status`].
+/// Runs all tests. The second client simulates another process. `make_unreadable` gives a volume the [`unreadable_status`].
 pub async fn all<S: Objects<Volume>>(
     one: Arc<S>,
     other: Arc<S>,
-    spoil: impl AsyncFnOnce(&'static str),
+    make_unreadable: impl AsyncFnOnce(&'static str),
 ) {
     creates_once(&*one, &*other).await;
     refuses_bad_names(&*one).await;
@@ -61,7 +61,7 @@ pub async fn all<S: Objects<Volume>>(
     watches_in_order(&*one, &*other).await;
     a_watch_before_a_list_misses_nothing(one.clone(), &*other).await;
     many_writers_lose_no_update(one.clone(), other.clone()).await;
-    an_unreadable_object_does_not_hide_others(&*one, &*other, spoil).await;
+    an_unreadable_object_does_not_hide_others(&*one, &*other, make_unreadable).await;
 }
 
 async fn creates_once<S: Objects<Volume>>(one: &S, other: &S) {
@@ -334,11 +334,11 @@ async fn many_writers_lose_no_update<S: Objects<Volume>>(one: Arc<S>, other: Arc
 async fn an_unreadable_object_does_not_hide_others<S: Objects<Volume>>(
     one: &S,
     other: &S,
-    spoil: impl AsyncFnOnce(&'static str),
+    make_unreadable: impl AsyncFnOnce(&'static str),
 ) {
     one.create(volume("odd")).await.unwrap();
     let mut good = one.create(volume("good")).await.unwrap();
-    spoil("odd").await;
+    make_unreadable("odd").await;
     let listed = other.list().await.unwrap();
     assert_eq!(listed.unreadable, ["odd"], "the list names it");
     assert!(listed.objects.contains(&good));

@@ -142,6 +142,7 @@ pub fn mount_detached(
 ) -> Result<OwnedFd, SysError> {
     let (fs_type, source) = (mount.fs_type, mount.source.display());
     let subject = || format!("{fs_type} of {source}{}", location());
+    // Split the options into mount attributes, for `fsmount`, and filesystem settings, for `fsconfig`.
     let mut attributes = MountAttrFlags::empty();
     let mut settings = Vec::with_capacity(mount.options.len());
     for option in mount.options {
@@ -167,6 +168,7 @@ pub fn mount_detached(
             _ => error,
         }
     })?;
+    // Errors include the messages that the filesystem has logged to the context.
     let failed = |call, about: &str, errno| {
         let messages = read_log(&context);
         let detail = match (about.is_empty(), messages.is_empty()) {

@@ -64,6 +64,7 @@ pub fn echo(to: IpAddr, scope_id: u32, mtu: u32, timeout: Duration) -> Result<Ec
                 None => {}
             },
             Err(e) => match errno_of(&e) {
+                // A router has reported that the packet is too large. TCP adapts to that, so the path works.
                 Errno::EMSGSIZE => return Ok(Echo::Whole),
                 Errno::EAGAIN | Errno::EINTR => {}
                 Errno::EHOSTUNREACH | Errno::ENETUNREACH | Errno::ECONNREFUSED => {

@@ -32,6 +32,7 @@ pub(super) fn split(line: &[u8]) -> impl Iterator<Item = Option<Vec<u8>>> {
     words.filter(|word| !word.is_empty()).map(parse)
 }
 
+/// Decodes a word: either `\x` followed by hex digits, or text with octal escapes (`\ooo`).
 fn parse(word: &[u8]) -> Option<Vec<u8>> {
     if let Some(digits) = word.strip_prefix(b"\\x") {
         let digit = |byte: &u8| char::from(*byte).to_digit(16);

@@ -157,6 +157,7 @@ fn reserved_range(counter: &Counter, count: u32, answer: i64) -> Result<Range<u3
             match (first, end) {
                 (Some(first), Some(end)) => Ok(first..end),
                 _ => {
+                    // The program returns `-1000 - errno` if it could not set the property.
                     let code = i32::try_from(-1000 - answer).unwrap_or(Errno::EBADMSG as i32);
                     Err(error::lzc_failed(SET_PROP, dataset, code))
                 }

@@ -58,7 +58,7 @@ pub struct Encryption {
     /// The wrapping key.
     pub key: WrappingKey,
     /// `keylocation`: `prompt`, or the URL of a file or a web page. We pass the key directly, so ZFS never reads from that location. It
-    /// stores the text with the encryption root, and moves it when a promotion makes a clone the root.
+    /// only stores the value on the encryption root. When a promotion makes a clone the root, the value moves to the clone.
     pub location: String,
 }
 
@@ -104,6 +104,7 @@ impl Zfs {
     /// (`lzc_change_key`). The old key must be loaded. The data is not encrypted again.
     pub fn change_key(&self, root: &str, encryption: &Encryption) -> Result<(), Error> {
         let name = name::dataset(root)?;
+        // Nothing is created, but `PropertyList` accepts the set-once property `keyformat` only for a new dataset.
         let creation = Creation::New(Kind::Volume);
         let mut properties = PropertyList::new(self.libraries, root, creation)?;
         properties.encryption(encryption)?;

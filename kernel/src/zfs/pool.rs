@@ -32,7 +32,7 @@ pub struct Pool {
     pub allocated: u64,
     /// The part of `size` that is free, in bytes.
     pub free: u64,
-    /// Whether data is known to be lost; `zpool status -v` lists it.
+    /// Whether the pool has permanent data errors, which `zpool status -v` lists.
     pub has_errors: bool,
     /// Whether it was imported read-only.
     pub is_read_only: bool,
@@ -74,12 +74,12 @@ pub const SUSPENDED: &str = "SUSPENDED";
 /// (`spa_state_to_name`).
 const TRANSITIONING: &str = "TRANSITIONING";
 
-/// How long [`Zfs::pools`] waits for the details of each pool. The kernel has them in memory.
+/// How long [`Zfs::pools`] waits for the details of all pools. The kernel has them in memory.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Zfs {
-    /// An imported pool; [`Error::NotFound`] when no pool of this name is imported. For a
-    /// [`SUSPENDED`] one, only name, GUID and health are set.
+    /// An imported pool; [`Error::NotFound`] when no pool of this name is imported. For a [`SUSPENDED`] one, only name, GUID and health are
+    /// set, except on ZFS 2.1: its kstats lack the GUID, so we call libzfs, which may time out.
     pub fn pool(&self, name: &str) -> Result<Pool, Error> {
         self.submit_pool(name)?.wait(self.deadline())
     }
@@ -93,8 +93,8 @@ impl Zfs {
             KstatState::Complete(state) => Ok(Some(state)),
             KstatState::Incomplete => {
                 let pending = self.submit("zpool_open_canfail", name, move |handle| {
-                    let open = if_found(open_pool(handle, &pool))?;
-                    open.as_ref().map(state).transpose()
+                    let pool_handle = if_found(open_pool(handle, &pool))?;
+                    pool_handle.as_ref().map(state).transpose()
                 })?;
                 pending.wait(self.deadline())
             }
@@ -102,7 +102,8 @@ impl Zfs {
     }
 
     /// All imported pools, sorted by name. For a pool that is suspended, or does not answer within a few seconds, only name, GUID and
-    /// health are set. Such a pool does not delay the others.
+    /// health are set. Such a pool does not delay the others. A pool that does not answer is left out if its GUID cannot be read from the
+    /// kstats: on ZFS 2.1, and during an import or export.
     pub fn pools(&self) -> Result<Vec<Pool>, Error> {
         let deadline = self.deadline().min(Instant::now() + LIST_TIMEOUT);
         let replies: Vec<_> = imported_pools(Path::new(PROC))?
@@ -212,11 +213,11 @@ impl From<PoolState> for Pool {
 /// The largest size that we pass to libzfs, which does not check its multiplications for overflow.
 const VOLSIZE_MAX: u64 = 1 << 60;
 
-fn read_pool(open: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, Error> {
+fn read_pool(pool_handle: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, Error> {
     let [size, allocated, free, read_only] =
-        [c"size", c"allocated", c"free", c"readonly"].map(|name| open.number(name).unwrap_or(0));
-    let state = state(open)?;
-    let config = config(open)?;
+        [c"size", c"allocated", c"free", c"readonly"].map(|name| pool_handle.number(name).unwrap_or(0));
+    let state = state(pool_handle)?;
+    let config = config(pool_handle)?;
     let root = config.list("vdev_tree");
     Ok(Pool {
         size,
@@ -238,23 +239,23 @@ fn has_checkpoint(root: NvRef<'_>) -> bool {
 }
 
 /// Reads the state from the configuration that libzfs fetched when it opened the pool. Makes no call to the kernel.
-fn state(open: &PoolHandle<'_>) -> Result<PoolState, Error> {
-    let guid = config(open)?.number("pool_guid");
+fn state(pool_handle: &PoolHandle<'_>) -> Result<PoolState, Error> {
+    let guid = config(pool_handle)?.number("pool_guid");
     Ok(PoolState {
-        guid: guid.ok_or_else(|| unreadable(open, "the configuration has no GUID"))?,
-        health: open.health().unwrap_or_default(),
-        name: open.name(),
+        guid: guid.ok_or_else(|| unreadable(pool_handle, "the configuration has no GUID"))?,
+        health: pool_handle.health().unwrap_or_default(),
+        name: pool_handle.name(),
     })
 }
 
-fn config<'h>(open: &'h PoolHandle<'_>) -> Result<NvRef<'h>, Error> {
-    Ok(open
+fn config<'h>(pool_handle: &'h PoolHandle<'_>) -> Result<NvRef<'h>, Error> {
+    Ok(pool_handle
         .config()
-        .ok_or_else(|| unreadable(open, "the pool has no configuration"))?)
+        .ok_or_else(|| unreadable(pool_handle, "the pool has no configuration"))?)
 }
 
-fn unreadable(open: &PoolHandle<'_>, what: &str) -> SysError {
-    SysError::new("zpool_get_config", open.name(), Errno::EBADMSG).with_detail(what)
+fn unreadable(pool_handle: &PoolHandle<'_>, what: &str) -> SysError {
+    SysError::new("zpool_get_config", pool_handle.name(), Errno::EBADMSG).with_detail(what)
 }
 
 fn children(vdev: NvRef<'_>, libraries: &Libraries) -> Vec<Vdev> {
@@ -304,7 +305,7 @@ fn vdev_name(vdev: NvRef<'_>) -> String {
     }
 }
 
-/// A string of a configuration; empty when it is missing.
+/// The string `name` in a configuration nvlist, or an empty string.
 pub(super) fn text(list: NvRef<'_>, name: &str) -> String {
     list.text(name).unwrap_or_default()
 }
@@ -416,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_10_the_state_of_a_pool_is_known_without_a_call_on_it() {
+    fn rule_10_pool_state_is_read_from_kstats_without_libzfs() {
         let proc = proc(&[
             ("tank", "ONLINE", Some("18446744073709551615")),
             ("sick", SUSPENDED, Some("7")),

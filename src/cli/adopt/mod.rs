@@ -1,4 +1,4 @@
-//! `zvolt adopt`: brings the objects of volumes and snapshots in line with the pools of this host. It recreates lost objects, and corrects
+//! `zvolt adopt`: brings the Volume and Snapshot objects in line with the pools of this host. It recreates lost objects, and corrects
 //! objects whose pool has moved, has a new GUID, or is a replica.
 
 mod objects;
@@ -74,7 +74,7 @@ fn parse_secret(text: &str) -> Result<(String, String), &'static str> {
     split_namespaced(text).ok_or("expected a Secret as NAMESPACE/NAME")
 }
 
-/// The state of the object of a dataset or a snapshot.
+/// What adoption found or did for a Volume or Snapshot object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum State {
@@ -111,6 +111,7 @@ struct DatasetReport {
 
 pub(super) fn run(options: &Options) -> Result<Exit> {
     let domain = options.network_domain.as_deref();
+    // Find the datasets of all volumes, including deleted volumes that are kept for their snapshots.
     let mut datasets = survey(&options.node_id, domain, &options.pools)?;
     datasets.extend(survey_deleted(&options.node_id, &options.pools)?);
     let adopter = Adopter {
@@ -157,7 +158,7 @@ async fn adopt_all<S: Store>(
     if let Some(identity) = identity.filter(|_| adopter.may_write) {
         claim_pools(&datasets, &identity, node)?;
     }
-    let found = snapshots(&datasets);
+    let found_snapshots = snapshots(&datasets);
     let mut reports = Vec::new();
     for backing in datasets {
         let name = backing.dataset.clone();
@@ -165,13 +166,13 @@ async fn adopt_all<S: Store>(
         let mut report = report.with_context(|| format!("adopt {name}"))?;
         let pool = name.split('/').next().unwrap_or_default();
         let owner = foreign.get(pool).filter(|_| !adopter.may_write);
-        let taken = owner.map(|owner| {
+        let foreign_pool_warning = owner.map(|owner| {
             format!("pool {pool} belongs to another cluster ({owner}), which must be gone: with --yes, this one takes it")
         });
-        report.reason = report.reason.or(taken);
+        report.reason = report.reason.or(foreign_pool_warning);
         reports.push(report);
     }
-    for found in found {
+    for found in found_snapshots {
         let adopted = adopt_snapshot(store, &found, adopter, &mut reports).await;
         adopted.with_context(|| format!("adopt snapshot {}", found.snapshot.metadata.name))?;
     }
@@ -208,6 +209,7 @@ async fn adopt_dataset<S: Store>(
         (State::Refused, _) => {}
         // An object that exists keeps its spec, so the notes about assumed values do not apply.
         (State::Known, Some(stored)) => volume.spec = stored.spec,
+        // The volume existed before. Keep its spec, but take the owner and the network domain from this host.
         (_, Some(stored)) if stored.status.was_ready => {
             volume.spec = VolumeSpec {
                 owner_node: volume.spec.owner_node,
@@ -219,6 +221,7 @@ async fn adopt_dataset<S: Store>(
     }
     report.volume = Some(volume);
     if adopter.may_write && state != State::Refused && !backing.received.is_empty() {
+        // Make the replica's received properties local, so that the agent accepts them.
         keep(&backing)?;
     }
     Ok(report)

@@ -99,6 +99,7 @@ pub(super) fn persistent_volumes(
 /// Counts the snapshots by state.
 fn snapshot_summary(datasets: &[DatasetReport]) -> String {
     let all: usize = datasets.iter().map(|report| report.snapshots).sum();
+    // Collect by name, so that a group snapshot is counted once and not for each of its volumes.
     let states: BTreeMap<&String, State> = datasets
         .iter()
         .flat_map(|report| &report.snapshot_states)

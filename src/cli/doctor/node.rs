@@ -174,6 +174,7 @@ fn autoconnect(machine: &Machine) -> Option<Finding> {
         .iter()
         .map(|dir| Path::new(dir).join(AUTOCONNECT_RULES))
         .find(|rule| rule.exists())?;
+    // A rule is masked by an empty file or a link to /dev/null.
     let is_masked =
         std::fs::metadata(&rule).is_ok_and(|found| !found.is_file() || found.len() == 0);
     let discoveries =

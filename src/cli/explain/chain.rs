@@ -349,6 +349,7 @@ fn server_link(
     probe: impl Fn(&Connection) -> Option<PortalAnswer>,
 ) -> Link {
     let found = format!("NFS server {server}");
+    // `probe` takes an NVMe connection, so make one up with the address of the NFS server.
     let portal = Connection {
         controller: String::new(),
         state: String::new(),
@@ -420,6 +421,7 @@ fn no_device_link(
     }
     let pooled = || connections.iter().filter(|c| c.pooled);
     let is_live = |c: &&Connection| c.state == "live";
+    // Report on the volume's own connection, or else on a pooled one, preferably one that is live.
     let first = own
         .first()
         .copied()

@@ -5,7 +5,7 @@ use clap::{Arg, Command};
 use super::{code, format_table};
 
 /// The server commands. They share most of their options, so one table covers all four.
-const SERVING: [&str; 4] = ["standalone", "controller", "agent", "node"];
+const SERVER_COMMANDS: [&str; 4] = ["standalone", "controller", "agent", "node"];
 
 /// The table row for an option, without the column that lists the commands that accept it.
 #[derive(PartialEq)]
@@ -37,11 +37,11 @@ impl Row {
 pub(super) fn sections() -> String {
     let root = crate::cli::command();
     let mut text = String::from("## All commands\n\n");
-    text.push_str(&own_table(&root));
+    text.push_str(&options_table(&root));
     text.push_str("\n## zvolt standalone, controller, agent and node\n\n");
-    text.push_str(&serving_table(&root));
+    text.push_str(&server_options_table(&root));
     for command in root.get_subcommands() {
-        if !SERVING.contains(&command.get_name()) {
+        if !SERVER_COMMANDS.contains(&command.get_name()) {
             add_section(&mut text, "zvolt", command);
         }
     }
@@ -56,22 +56,22 @@ fn add_section(text: &mut String, parent: &str, command: &Command) {
     let about = command.get_about().map(ToString::to_string);
     text.push_str(&format!("\n## {name}\n\n{}.\n", about.unwrap_or_default()));
     if command.get_arguments().next().is_some() {
-        text.push_str(&format!("\n{}", own_table(command)));
+        text.push_str(&format!("\n{}", options_table(command)));
     }
     for command in command.get_subcommands() {
         add_section(text, &name, command);
     }
 }
 
-fn own_table(command: &Command) -> String {
+fn options_table(command: &Command) -> String {
     let args = command.get_arguments().filter(|arg| !arg.is_hide_set());
     let rows = args.map(|arg| Row::of(arg).0);
     format_table(["option", "variable", "default", "meaning"], rows)
 }
 
-fn serving_table(root: &Command) -> String {
+fn server_options_table(root: &Command) -> String {
     let mut rows: Vec<(Row, Vec<&str>)> = Vec::new();
-    for name in SERVING {
+    for name in SERVER_COMMANDS {
         let command = root.find_subcommand(name).unwrap();
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             let row = Row::of(arg);
@@ -83,7 +83,7 @@ fn serving_table(root: &Command) -> String {
     }
     let rows = rows.into_iter().map(|(Row(cells), commands)| {
         let [option, variable, default, meaning] = cells;
-        let commands = match commands.len() == SERVING.len() {
+        let commands = match commands.len() == SERVER_COMMANDS.len() {
             true => "all".to_owned(),
             false => commands.join(", "),
         };

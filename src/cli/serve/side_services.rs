@@ -1,4 +1,4 @@
-//! Services that run next to the CSI socket: registration with kubelet, liveness probes, metrics and spans.
+//! Services that run next to the CSI socket: registration with kubelet, liveness probes, metrics, OpenTelemetry traces and direct attach.
 
 use std::sync::Arc;
 
@@ -24,8 +24,8 @@ pub(super) struct SideServices {
 }
 
 impl SideServices {
-    /// Starts the services for the driver that serves CSI calls at `csi`: liveness probes at `healthz`, and
-    /// registration with kubelet on a socket in its directory. Each is optional.
+    /// Starts the services for the driver that serves CSI calls at `csi`: liveness probes at `healthz`, and registration with kubelet on
+    /// the socket given in `registration`. Each is optional.
     pub(super) async fn start(
         csi: &Endpoint,
         healthz: Option<&Address>,

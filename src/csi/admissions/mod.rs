@@ -270,6 +270,7 @@ fn usable_admission(
         (Some(Notice::Admitted { id, context }), _) => {
             return Ok((Some(id.clone()), context.clone()));
         }
+        // Without a notice, use the call's own publish context, which comes from ControllerPublishVolume.
         (None, _) if !given.is_empty() => return Ok((None, given.clone())),
         (Some(Notice::Waiting(why)), _) => why,
         (_, Link::Up(_)) => "the controller knows of no pod on this node that uses it",

@@ -25,7 +25,7 @@ pub(super) async fn run(
     try_release: impl Fn(StagingMount, Instant) -> Result<(), Error> + Clone + Send + 'static,
 ) -> Option<Released> {
     let (slot, began) = (admissions.slot(&volume), Instant::now());
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
         let mut staged = slot.staged.clone().lock_owned().await;
         if !admissions.is_ending(&volume, &id) {
@@ -37,6 +37,7 @@ pub(super) async fn run(
         };
         let try_release = try_release.clone();
         let attempt = spawn_blocking(move || {
+            // The attempt may detach the volume, so forget that it was staged. The lock is held until the attempt ends.
             *staged = None;
             try_release(staging, Instant::now() + ATTEMPT_TIMEOUT)
                 .map_err(|error| error.to_string())
@@ -45,13 +46,13 @@ pub(super) async fn run(
         admissions.progress.take_note_of_release(&volume, &outcome);
         match outcome {
             Ok(()) => return Some(Released { volume, id }),
-            Err(why) if staging == StagingMount::Remove && why != logged => {
+            Err(why) if staging == StagingMount::Remove && why != last_logged => {
                 tracing::warn!(
                     volume,
                     why,
                     "no pod uses the volume any more, but the node cannot let go of it yet"
                 );
-                logged = why;
+                last_logged = why;
             }
             Err(_) => {}
         }

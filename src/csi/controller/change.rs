@@ -340,6 +340,7 @@ impl<S: Store> Controller<S> {
             }
             volume = match self.write_spec(volume, spec, deadline).await? {
                 Some(written) if !is_revert => return Ok(written),
+                // Only the revert was written, so loop to write the change. After a conflict (`None`), read the volume again.
                 Some(written) => written,
                 None => self.find_volume(handle, deadline).await?,
             };

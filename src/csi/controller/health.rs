@@ -118,6 +118,7 @@ fn add(problems: &mut Problems, status: Health, condition: &Condition) {
 
 fn add_pool_problems(volume: &Volume, nodes: &[StorageNode], problems: &mut Problems) {
     let owner = &volume.spec.owner_node;
+    // Nothing is known about the pool until its host has reported.
     if !nodes.iter().any(|node| node.spec.node_name == *owner) {
         return;
     }

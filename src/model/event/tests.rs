@@ -6,6 +6,7 @@ use crate::model::volume::{self, MappedInitiator};
 
 const UID: &str = "5a1c3c60-2f63-4f0e-9d0e-6a5f1f2f9a11";
 
+/// A volume that belongs to the PVC `shop/data`.
 fn claimed() -> Volume {
     let volume = json!({
         "metadata": {"name": "v", "uid": "u"},
@@ -18,7 +19,7 @@ fn claimed() -> Volume {
     serde_json::from_value(volume).unwrap()
 }
 
-fn with(volume: &Volume, kind: &str, status: &str, reason: &str, message: &str) -> Volume {
+fn with_condition(volume: &Volume, kind: &str, status: &str, reason: &str, message: &str) -> Volume {
     let mut volume = volume.clone();
     let verdict = Verdict {
         kind,
@@ -32,11 +33,11 @@ fn with(volume: &Volume, kind: &str, status: &str, reason: &str, message: &str) 
 }
 
 fn failed(volume: &Volume, reason: &str, message: &str) -> Volume {
-    with(volume, "Ready", "False", reason, message)
+    with_condition(volume, "Ready", "False", reason, message)
 }
 
 fn ready(volume: &Volume) -> Volume {
-    with(volume, "Ready", "True", volume::reason::RECONCILED, "well")
+    with_condition(volume, "Ready", "True", volume::reason::RECONCILED, "well")
 }
 
 fn summary(events: &[Event]) -> Vec<(&str, &Kind)> {
@@ -111,7 +112,7 @@ fn each_change_that_zfs_rejects_is_reported_once() {
     let mut volume = ready(&claimed());
     volume.metadata.generation = 2;
     volume.status.actual_capacity = Some(volume.spec.capacity);
-    let refuse = |volume: &Volume| with(volume, "Applied", "False", volume::reason::NO_SPACE, "no");
+    let refuse = |volume: &Volume| with_condition(volume, "Applied", "False", volume::reason::NO_SPACE, "no");
     let mut larger = volume.clone();
     larger.spec.capacity *= 2;
     let refused = refuse(&larger);
@@ -130,7 +131,7 @@ fn each_change_that_zfs_rejects_is_reported_once() {
     let mut next = refused.clone();
     next.metadata.generation = 4;
     assert_eq!(of_volume(&next, &refuse(&next)).len(), 1, "another change");
-    let applied = with(&refused, "Applied", "True", volume::reason::RECONCILED, "");
+    let applied = with_condition(&refused, "Applied", "True", volume::reason::RECONCILED, "");
     assert_eq!(of_volume(&refused, &applied), []);
 }
 

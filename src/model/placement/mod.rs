@@ -203,6 +203,7 @@ pub fn choose_pool(
     claims: &[Claim],
     demand: &Demand<'_>,
 ) -> Result<Placement, PlacementError> {
+    // Filter in stages, so that the error can say which requirement no pool meets.
     let mut candidates = candidates(nodes, claims, demand);
     if candidates.is_empty() {
         return Err(PlacementError::UnknownPool {
@@ -231,6 +232,7 @@ pub fn choose_pool(
             totals: describe(&candidates, |c| format!("could hold {}", c.total)),
         });
     }
+    // Prefer the best network domain, then the most unclaimed space. Names break ties.
     let chosen = candidates
         .iter()
         .filter(|c| demand.bytes <= c.total && c.can_take(demand))
@@ -293,6 +295,7 @@ fn candidates<'a>(
                 continue;
             }
             let here = |claim: &&Claim| claim.node == name && claim.pool == pool.name;
+            // `claimed` is the cost of all volumes. `promised` is the part that the pool still reported as available.
             let (mut promised, mut claimed) = (0_u64, 0_i128);
             for claim in claims.iter().filter(here) {
                 let bytes = claim.promised(&node.status.observed_at);

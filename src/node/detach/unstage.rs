@@ -18,18 +18,20 @@ use crate::ops::bounded::bounded;
 use crate::ops::{self, RunError, Step as _};
 
 impl Node {
-    /// Unstages the volume, and records that as an operation with this name.
+    /// Unstages the volume, and records that in the journal under `operation_name`.
     pub(in crate::node) fn unstage_as(
         &self,
-        operation: &'static str,
+        operation_name: &'static str,
         volume: &str,
         staging_path: &Path,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.run_operation(operation, volume, deadline, |timeline| {
+        self.run_operation(operation_name, volume, deadline, |timeline| {
             let staging = self.paths.resolve_if_present(staging_path)?;
             let observe = || self.observer().for_unstage(volume, staging.as_ref());
             let mut observed = timeline.step("observe", observe)?;
+            // If no controller is live, the target may have fenced this node. Make a test connection, and delete the controllers that the
+            // target refuses. Otherwise the unmount would hang. If any was deleted, read the state again.
             if observed.is_cut_off()
                 && timeline.step("fabrics.ask", || {
                     refused::delete_controllers(self, observed.all_controllers())
@@ -49,7 +51,8 @@ impl Node {
             if let (Err(RunError::Failed { step, .. }), Some(staging)) = (&outcome, &staging)
                 && *step == UnstageStep::CheckUnused.name()
             {
-                // Ignore a failed restore, which the timeline records. The caller needs to know why the unstage failed.
+                // The check failed, usually because the device is still in use, but the staging mount is already gone. Put it back. Return
+                // the unstage's error even if the restore fails too. The timeline records both.
                 let _ = timeline.step("mount.restore", || {
                     self.restore_staging_mount(staging, &observed)
                 });
@@ -99,15 +102,18 @@ impl Observer<'_> {
         }
         let staged = path_state.mounted_volume();
         let mut controllers = self.devices.per_volume_controllers(volume)?;
+        // Also include the controllers of the mounted device that the lookup by volume name missed.
         if let Some(found) = staged.filter(|found| !found.is_pooled()) {
             let known = |c: &nvme::Controller| controllers.iter().any(|k| k.name == c.name);
             let missed = found.controllers().iter().filter(|c| !known(c));
             controllers.extend(missed.cloned().collect::<Vec<_>>());
         }
-        let pooled_blocks = self.devices.pooled_blocks(volume);
-        let is_pooled = !pooled_blocks.is_empty();
+        let pooled_devices = self.devices.pooled_blocks(volume);
+        let is_pooled = !pooled_devices.is_empty();
         let (mut busy_devices, mut shared_controllers) = (Vec::new(), Vec::new());
         let mut is_share_busy = false;
+        // If nothing is mounted on the staging path, the volume may be raw, or was unmounted lazily. Check whether its NFS share or its
+        // block devices are still in use, and find the controllers of its pooled subsystem.
         if !matches!(path_state, PathState::Mount(_)) {
             is_share_busy = self.share_of(volume)?.is_some();
             for name in self.devices.blocks(volume) {
@@ -115,17 +121,17 @@ impl Observer<'_> {
                     busy_devices.push(name);
                 }
             }
-            for name in pooled_blocks {
+            for name in pooled_devices {
                 if let Some(found) = self.identify_namespace(name)?.volume() {
                     shared_controllers.extend_from_slice(found.controllers());
                 }
             }
         }
-        let is_share = staged.is_some_and(|found| found.attachment == Attachment::Share);
+        let is_nfs = staged.is_some_and(|found| found.attachment == Attachment::Share);
         Ok(UnstageState {
             zvol: self.find_zvol(volume)?,
             share_used_at: match (path_state.device(), staging) {
-                (Some(share), Some(staging)) if is_share => {
+                (Some(share), Some(staging)) if is_nfs => {
                     self.published_at(share.dev, staging)?
                 }
                 _ => Vec::new(),
@@ -144,17 +150,17 @@ impl Observer<'_> {
 /// Clears the kernel's read-only flag on a zvol. A zvol with the ZFS property `readonly` stays read-only.
 fn allow_writes(node: &Node, zvol: DevId) -> Result<(), Error> {
     let roots = &node.config.roots;
-    let found = block::node(&roots.sys, &roots.dev, zvol)?;
-    block::set_access(&found.open()?, &found.path, Access::ReadWrite)?;
+    let device_node = block::node(&roots.sys, &roots.dev, zvol)?;
+    block::set_access(&device_node.open()?, &device_node.path, Access::ReadWrite)?;
     Ok(())
 }
 
 /// Writes back the dirty pages of a raw volume, which has no unmount to do that. If the target is down, this fails at the deadline, and the
 /// controller is not deleted.
 fn flush_volume(node: &Node, volume: &str, deadline: Instant) -> Result<(), Error> {
-    for block in node.devices.blocks(volume) {
+    for device_name in node.devices.blocks(volume) {
         let roots = &node.config.roots;
-        if let Some(id) = block::number(&roots.sys, &block)? {
+        if let Some(id) = block::number(&roots.sys, &device_name)? {
             flush_device(node, id, deadline)?;
         }
     }

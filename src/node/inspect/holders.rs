@@ -68,13 +68,14 @@ pub fn holders(
     paths: &[PathBuf],
 ) -> Result<Option<Vec<Holder>>, SysError> {
     let namespaces = process::mount_namespaces(&roots.proc)?;
-    let own = mount::mounts(&roots.proc.join("self"))?;
+    let our_mounts = mount::mounts(&roots.proc.join("self"))?;
     let mut devices = Vec::new();
     for name in names {
         devices.extend(block::number(&roots.sys, name)?);
     }
+    // A raw volume is a bind mount of a device node, so its mount belongs to devtmpfs. Skip it, or every user of /dev would match.
     let devtmpfs = mount::filesystem_of(&roots.dev)?;
-    let mounted = own.iter().filter(|m| paths.contains(&m.path));
+    let mounted = our_mounts.iter().filter(|m| paths.contains(&m.path));
     devices.extend(mounted.map(|m| m.device).filter(|id| *id != devtmpfs));
     if devices.is_empty() {
         return Ok(None);
@@ -93,7 +94,7 @@ pub fn holders(
         })
     };
     found.extend(
-        remaining_mounts(&namespaces, &devices, &own).map(|(path, pid)| {
+        remaining_mounts(&namespaces, &devices, &our_mounts).map(|(path, pid)| {
             let pod = pod(&process::cgroup(&roots.proc, pid));
             Holder::Mount { path, pid, pod }
         }),
@@ -158,17 +159,17 @@ fn is_on(path: &Path, devices: &[DevId]) -> bool {
 fn remaining_mounts<'a>(
     namespaces: &'a [MountNamespace],
     devices: &'a [DevId],
-    own: &'a [Mount],
+    our_mounts: &'a [Mount],
 ) -> impl Iterator<Item = (PathBuf, u32)> + 'a {
-    let ids: HashSet<u64> = own.iter().map(|m| m.id).collect();
-    let device_mounts = own.iter().filter(|m| devices.contains(&m.device));
-    let groups: HashSet<u32> = device_mounts.filter_map(|m| m.shared).collect();
-    let remains = move |m: &&Mount| match ids.contains(&m.id) {
+    let our_mount_ids: HashSet<u64> = our_mounts.iter().map(|m| m.id).collect();
+    let device_mounts = our_mounts.iter().filter(|m| devices.contains(&m.device));
+    let peer_groups: HashSet<u32> = device_mounts.filter_map(|m| m.shared).collect();
+    let remains = move |m: &&Mount| match our_mount_ids.contains(&m.id) {
         true => kubelet::parse_path(&m.path).role == Role::Other,
         false => ![m.shared, m.master]
             .into_iter()
             .flatten()
-            .any(|group| groups.contains(&group)),
+            .any(|group| peer_groups.contains(&group)),
     };
     namespaces.iter().flat_map(move |namespace| {
         let here = namespace

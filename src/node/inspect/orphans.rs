@@ -82,6 +82,7 @@ fn orphans_of(volume: &Volume, living: Option<&HashSet<String>>) -> Vec<Orphan> 
             )
         })
         .collect();
+    // The staging mount and the connection can only be orphans if no live pod uses the volume.
     if targets().any(|place| is_alive(&place)) {
         return found;
     }

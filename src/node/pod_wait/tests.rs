@@ -1,3 +1,5 @@
+//! Tests how the wait of a pod for its volume is split into steps.
+
 use super::*;
 
 fn call(name: &'static str, started: u64, end: u64) -> Operation {

@@ -163,6 +163,7 @@ impl<T: Object> Files<T> {
             Durable::Now => file
                 .sync_all()
                 .map_err(|e| io_error("fsync", &temporary, e))?,
+            // Keep a link to the last durable version. If the link exists, it already points to a durable version.
             Durable::Soon => match fs::hard_link(&path, &previous) {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
                     return Err(io_error("link", &previous, e));

@@ -223,6 +223,7 @@ fn report_difference<T: Object>(
     if before == after {
         return;
     }
+    // Also report a removal if the object was replaced by one with another UID.
     if before.is_some_and(|(uid, _)| after.is_none_or(|(now, _)| now != uid)) {
         subscribers.send(name, &Change::Removed(name.to_owned()));
     }

@@ -35,6 +35,7 @@ impl KubeStore {
                     waiting.insert(name, import);
                 }
             }
+            // Wait for a change, with a timeout if something has to be retried. The outer `None` is the timeout, the inner a closed store.
             let next = match is_listed && waiting.is_empty() {
                 true => Some(changes.next().await),
                 false => timeout(WRITE_AGAIN, changes.next()).await.ok(),

@@ -20,7 +20,7 @@ use crate::ops::Timeline;
 use crate::store::{Error, Objects as _, Store as _};
 
 /// The minimum and maximum backoff after a request has failed, or its answer has contradicted the view.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
 /// How long a pod waits before it gets an Event. When a pod moves, the old node usually releases the volume sooner than this.
 const EVENT_DELAY: Duration = Duration::from_secs(3);
 /// How long a deleted Node has to release the volume after its last pod is gone. The machine may still be running and writing that pod's
@@ -41,26 +41,28 @@ pub(super) async fn run(
         waits: HashMap::new(),
         deleted: HashMap::new(),
     };
-    let mut pause = Duration::ZERO;
+    let mut backoff = Duration::ZERO;
     loop {
-        let turn = direct.turns.acquire().await;
+        let permit = direct.turns.acquire().await;
+        // Discard a queued message, because this reconcile covers it too.
         let _ = wake_ups.try_recv();
         let outcome = task.reconcile().await;
-        drop(turn);
+        drop(permit);
         if let Err(error) = &outcome
-            && pause.is_zero()
+            && backoff.is_zero()
         {
             tracing::warn!(volume = handle, %error, "the admissions of the volume were not updated; this is tried again");
         }
-        pause = match outcome {
+        backoff = match outcome {
             Ok(Outcome::Done) => Duration::ZERO,
-            _ => (pause * 2).clamp(PAUSE.0, PAUSE.1),
+            _ => (backoff * 2).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
         };
-        let retry = (!pause.is_zero()).then(|| Instant::now() + pause);
+        let retry = (!backoff.is_zero()).then(|| Instant::now() + backoff);
         match retry.or_else(|| task.next_due()) {
             Some(due) => drop(timeout_at(due, wake_ups.recv()).await),
             None if task.is_under_way() => drop(wake_ups.recv().await),
             None => {
+                // Messages are sent under this lock, so none can arrive between the check and the removal of the task.
                 let mut state = direct.lock();
                 if wake_ups.is_empty() {
                     state.tasks.remove(&handle);
@@ -90,6 +92,7 @@ struct Task<'a> {
 }
 
 impl Task<'_> {
+    /// Writes one change at a time, and plans again after each. After a conflict, reads the volume again.
     async fn reconcile(&mut self) -> Result<Outcome, Error> {
         'read: loop {
             let connected_before = self.direct.lock().connections_made;

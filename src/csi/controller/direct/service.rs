@@ -159,6 +159,7 @@ impl Admissions for Service {
             ));
         }
         let (notices, outgoing) = mpsc::channel(BACKLOG_MAX);
+        // `closed` completes when the `Connection` is dropped, for example because the node has connected again.
         let (open, closed) = oneshot::channel();
         let number = direct.connect(&node, addresses_in(&metadata), notices, open);
         tracing::info!(node, "a node has connected");
@@ -168,6 +169,7 @@ impl Admissions for Service {
                 _ = closed => {}
             }
             let connections = &mut direct.lock().connections;
+            // Do not remove a newer connection of the same node.
             if connections.get(&node).is_some_and(|c| c.number == number) {
                 connections.remove(&node);
             }

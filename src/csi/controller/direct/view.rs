@@ -98,11 +98,13 @@ impl View {
             let Some(source) = self.persistent_volumes.get(name) else {
                 continue;
             };
+            // The PV and the PVC must be bound to each other.
             let claim = self.claims.get(&source.claim);
             let Some(claim) = claim.filter(|c| c.uid == source.claim_uid && c.volume == name)
             else {
                 continue;
             };
+            // As in kubelet, a pod may use the PVC of an ephemeral volume only if it owns that PVC.
             let may_use = |pod: &&Pod| {
                 let is_owner = claim.owner.as_ref() == Some(&pod.id.uid);
                 let mut uses = pod.claims.iter().filter(|used| used.key == source.claim);

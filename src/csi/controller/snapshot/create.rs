@@ -265,6 +265,7 @@ impl<S: Store> Controller<S> {
             return Ok(ended);
         }
         let refusal = creation_failed(&ended);
+        // Delete a snapshot that has failed, so that a retry starts afresh. Keep one that was ready before.
         if ended.status.was_ready {
             return Err(refusal);
         }

@@ -103,6 +103,7 @@ async fn problems_of_the_pool_are_reported_as_health_of_its_volumes() {
             vec![pool("other", GIB)],
             problems(&[(Health::Inaccessible, reason::POOL_NOT_FOUND)]),
         ),
+        // A pool with the same name but another GUID is another pool.
         (
             vec![PoolStatus {
                 guid: "8".into(),
@@ -110,6 +111,7 @@ async fn problems_of_the_pool_are_reported_as_health_of_its_volumes() {
             }],
             problems(&[(Health::Inaccessible, reason::POOL_NOT_FOUND)]),
         ),
+        // A pool with the same GUID but another name is the same pool.
         (
             vec![PoolStatus {
                 name: "renamed".into(),

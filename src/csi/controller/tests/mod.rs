@@ -86,6 +86,7 @@ impl Cluster {
         Self::with_config(Agent::Succeeds, config)
     }
 
+    /// A controller that has no fixed storage host, as in Kubernetes.
     pub(super) fn without_owner(agent: Agent) -> Self {
         Self::in_network(agent, Topology::Flat)
     }
@@ -207,6 +208,7 @@ impl Cluster {
         self.expand_by(required, limit, deadline()).await
     }
 
+    /// Expands `pvc-1` with this deadline, and returns its new size.
     pub(super) async fn expand_by(
         &self,
         required: u64,
@@ -226,6 +228,7 @@ impl Cluster {
         self.snapshot_by(name, volume, deadline()).await
     }
 
+    /// Creates a snapshot with this deadline.
     pub(super) async fn snapshot_by(
         &self,
         name: &str,
@@ -266,6 +269,7 @@ impl Cluster {
         }
     }
 
+    /// The names of the steps of each operation so far.
     pub(super) fn steps(&self) -> Vec<Vec<String>> {
         let operations = self.controller.journal.operations(None);
         operations
@@ -378,6 +382,7 @@ async fn simulate_snapshots(
     }
 }
 
+/// Sets the status that the agent would report after taking the snapshot.
 pub(super) fn make_taken(snapshot: &mut Snapshot) {
     let member = |m: &crate::model::snapshot::MemberSpec| MemberStatus {
         volume_id: m.volume_id.clone(),

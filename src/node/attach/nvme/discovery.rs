@@ -1,5 +1,5 @@
 //! Connects this node to pooled subsystems in advance, so that no pod has to wait for the connection. This happens when the driver starts,
-//! and whenever a storage host creates another pooled subsystem for this node. Also adds multipath paths.
+//! and whenever a storage host creates another pooled subsystem for this node. With multipath, also connects to the other portals.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,13 +21,13 @@ use crate::ops::Locked as _;
 /// How long a portal may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum and maximum delay before a portal is tried again. The delay doubles with every failure.
-const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+const RETRY_DELAY_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
 
 impl Node {
     /// Watches a portal's discovery log for as long as the process runs, and connects to the subsystems in it. If the storage host does not
     /// answer, we just retry from time to time. That is harmless, because staging a volume also connects.
     pub async fn follow_discovery(self: Arc<Self>, portal: SocketAddr) {
-        let [shortest, longest] = PAUSES;
+        let [shortest, longest] = RETRY_DELAY_RANGE;
         let mut pause = shortest;
         loop {
             let begin = Instant::now();
@@ -57,9 +57,9 @@ impl Node {
         }
     }
 
-    /// Connects to the listed pooled subsystems. Per-volume subsystems are only connected by a stage: it is the unstage that disconnects
-    /// them, so a connection to a volume that is never staged would leak. If this portal is used for multipath, also adds it as a path to
-    /// every listed subsystem that is already connected through another portal.
+    /// Connects to the listed pooled subsystems. Skips per-volume subsystems: only an unstage disconnects those, so the connection would
+    /// leak if the volume were never staged. If this portal is used for multipath, also adds it as a path to every listed subsystem that is
+    /// already connected through another portal.
     fn connect_to_listed(&self, portal: SocketAddr, subsystems: &[String]) {
         let is_multipath_portal = self.path_portals.locked().contains(&portal);
         for nqn in subsystems {
@@ -89,7 +89,7 @@ impl Node {
     }
 
     /// Connects the remaining multipath paths of a volume that was just staged, in the background. If a portal does not answer, we connect
-    /// to it as soon as it does.
+    /// to it once it does. The exception is a volume with authentication, which gets the missing path only at its next stage.
     pub fn add_paths(self: Arc<Self>, request: &StageRequest<Published>) {
         let target = match &request.target {
             Published::Device(target) if !target.other_portals.is_empty() => target,
@@ -100,8 +100,8 @@ impl Node {
             .into_iter()
             .chain(target.other_portals.clone());
         let portals: Vec<SocketAddr> = portals.collect();
-        let mut new = portals.clone();
-        new.retain(|portal| self.path_portals.locked().insert(*portal));
+        let mut new_portals = portals.clone();
+        new_portals.retain(|portal| self.path_portals.locked().insert(*portal));
         tokio::spawn(async move {
             let node = Arc::clone(&self);
             let add = move || {
@@ -116,7 +116,7 @@ impl Node {
             };
             // This fails only if the thread panics, which is logged.
             let _ = spawn_blocking(add).await;
-            for portal in new {
+            for portal in new_portals {
                 tokio::spawn(self.clone().follow_discovery(portal));
             }
         });
@@ -137,15 +137,15 @@ impl Node {
         let Some(added) = self.connect_to(nqn, portal, host)? else {
             return Ok(None);
         };
-        // If the volume was unstaged while we were connecting, delete the new path again. A later unstage would delete it
-        // along with the other paths.
-        let is_last = self
+        // If the volume was unstaged while we were connecting, this is its only path, and nothing else would delete it. If other paths
+        // exist, the unstage is still to come and deletes them all.
+        let is_only_path = self
             .devices
             .controllers(nqn)?
             .iter()
             .all(|c| c.name == added);
-        let is_shared = Subsystem::parse(nqn).is_some_and(|s| s.has_many_volumes());
-        if is_last && !is_shared {
+        let is_pooled = Subsystem::parse(nqn).is_some_and(|s| s.has_many_volumes());
+        if is_only_path && !is_pooled {
             nvme::delete(sys, &added)?;
             return Ok(None);
         }

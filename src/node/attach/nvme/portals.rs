@@ -48,6 +48,7 @@ impl Node {
                 let follow = || tokio::spawn(self.clone().follow_discovery(portal)).abort_handle();
                 followed.entry(portal).or_insert_with(follow);
             }
+            // Wait for the next inotify event. Its content does not matter, because all files are read again.
             let events = changes.clone();
             spawn_blocking(move || rustix::io::read(&*events, &mut [0; 4096])).await??;
         }

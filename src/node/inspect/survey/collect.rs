@@ -323,6 +323,7 @@ impl<'a> Builder<'a> {
 
     /// Merges the findings into one volume for each handle.
     fn into_volumes(self, known: &[String]) -> Vec<Volume> {
+        // A pooled volume's device carries only a tag, the hash of the handle. Map the tags of all known handles back to them.
         let named = self
             .findings
             .iter()
@@ -344,6 +345,7 @@ impl<'a> Builder<'a> {
                     places.find_map(|place| pooled_handle(&place.path, &tag))
                 }),
             });
+            // A finding without a handle cannot be merged, and becomes a volume of its own.
             let next = volumes.len();
             let at = match &volume.volume {
                 Some(handle) => *by_handle.entry(handle.clone()).or_insert(next),

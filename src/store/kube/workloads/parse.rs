@@ -131,6 +131,7 @@ impl ApiObject for ApiPod {
         self.metadata.namespaced_name()
     }
 
+    /// `None` for a pod that uses no PVC, is not scheduled yet, or has ended.
     fn summarize(self) -> Option<Pod> {
         let Self { metadata, spec, .. } = self;
         let mut inline = spec.volumes.iter().filter_map(|volume| volume.csi.as_ref());
@@ -138,6 +139,7 @@ impl ApiObject for ApiPod {
         let claim_of = |volume: PodVolume| {
             let name = match (volume.persistent_volume_claim, volume.ephemeral) {
                 (Some(source), _) => source.claim_name,
+                // This is the name that Kubernetes gives the PVC of an ephemeral volume.
                 (None, Some(_)) => format!("{}-{}", metadata.name, volume.name),
                 (None, None) => return None,
             };

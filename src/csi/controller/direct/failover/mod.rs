@@ -139,14 +139,15 @@ impl Task {
         outcome.inspect_err(failed).ok()
     }
 
+    /// Reports new verdicts. For each node that is given up, deletes its pods and schedules a reconcile of its volumes, which fences it.
     fn act(&mut self, nodes: &Nodes, verdicts: Verdicts) {
         let direct = self.direct.clone();
-        let before = self.failover.verdicts.send_replace(verdicts.clone());
+        let previous_verdicts = self.failover.verdicts.send_replace(verdicts.clone());
         let mut state = direct.lock();
         let lasts = |node: &String, given_up: &mut GivenUp| given_up.lasts(nodes.absent.get(node));
         state.given_up.retain(lasts);
         for (node, verdict) in &verdicts {
-            let is_new_verdict = before.get(node) != Some(verdict);
+            let is_new_verdict = previous_verdicts.get(node) != Some(verdict);
             if is_new_verdict {
                 tracing::warn!(
                     node,
@@ -170,9 +171,9 @@ impl Task {
             for pod in plan.deleted {
                 if self.deleting.insert(pod.uid.clone()) {
                     let deletion = delete(direct.clone(), pod, node.clone(), self.failover.after);
-                    let turns = self.turns.clone();
+                    let deletion_limit = self.turns.clone();
                     self.deletions.spawn(async move {
-                        let _turn = turns.acquire().await;
+                        let _permit = deletion_limit.acquire().await;
                         deletion.await
                     });
                 }

@@ -115,6 +115,7 @@ impl Policy {
             self.forget();
         }
         let last_look = self.last_look.replace(begun);
+        // A report that we have seen before keeps its age. A new one was written after the previous poll began.
         let before = std::mem::take(&mut self.reports);
         for (host, renewal) in renewals {
             let same = before.get(&host).filter(|r| r.renewal.time == renewal.time);
@@ -125,6 +126,7 @@ impl Policy {
             };
             self.reports.insert(host, report);
         }
+        // A node's absence is timed from the first poll that saw its current episode.
         let before = std::mem::take(&mut self.absences);
         for (name, Absent { episode, .. }) in &nodes.absent {
             let same = before.get(name).filter(|(known, _)| known == episode);

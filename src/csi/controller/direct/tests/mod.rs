@@ -51,6 +51,7 @@ fn pod(name: &str, node: &str) -> Pod {
     }
 }
 
+/// The PV of the volume, bound to `CLAIM`.
 fn source() -> PersistentVolume {
     PersistentVolume {
         handle: HANDLE.into(),

@@ -63,51 +63,53 @@ impl World {
 
     /// Injects a random event: a pod is created or deleted, a connection breaks, a replica restarts, or kubelet mounts the volume.
     fn disturb(&mut self, random: &mut ChaCha8Rng) {
-        let one = random.random_range(0..2);
+        let index = random.random_range(0..2);
         match random.random_range(0..6) {
             0 | 1 if self.pods.len() < 3 => {
                 let name = format!("{:05}", self.number());
-                self.pods.push(pod(&name, NODES[one]));
+                self.pods.push(pod(&name, NODES[index]));
             }
             2 | 3 if !self.pods.is_empty() => {
                 self.pods.remove(random.random_range(0..self.pods.len()));
             }
-            4 => self.machines[one].connection = None,
+            4 => self.machines[index].connection = None,
             5 => {
-                self.replicas[one] = Replica::default();
+                self.replicas[index] = Replica::default();
                 for machine in &mut self.machines {
-                    machine.connection.take_if(|c| c.replica == one);
+                    machine.connection.take_if(|c| c.replica == index);
                 }
             }
             // kubelet has not noticed yet that the pod is gone.
-            _ => self.mount(one),
+            _ => self.mount(index),
         }
     }
 
     /// One step of one process.
     fn step(&mut self, random: &mut ChaCha8Rng) {
-        let one = random.random_range(0..2);
+        let index = random.random_range(0..2);
         match random.random_range(0..11) {
-            0 => self.replicas[one].pods.clone_from(&self.pods),
-            1..=4 => self.reconcile(one),
+            0 => self.replicas[index].pods.clone_from(&self.pods),
+            1..=4 => self.reconcile(index),
             5 => self.agent(),
-            6 if self.machines[one].connection.is_none() => {
-                self.machines[one].connection = Some(Connection {
+            6 if self.machines[index].connection.is_none() => {
+                self.machines[index].connection = Some(Connection {
                     replica: random.random_range(0..2),
                     number: self.number(),
                     ..Connection::default()
                 });
             }
-            6 | 7 => self.deliver(one),
-            8 if self.pods.iter().any(|pod| pod.node == NODES[one]) => self.mount(one),
-            8 | 9 if self.pods.iter().all(|pod| pod.node != NODES[one]) => {
-                self.machines[one].is_published = false;
-                self.machines[one].is_staged &= random.random::<bool>();
+            6 | 7 => self.deliver(index),
+            8 if self.pods.iter().any(|pod| pod.node == NODES[index]) => self.mount(index),
+            // kubelet unpublishes the volume, and may forget to unstage it.
+            8 | 9 if self.pods.iter().all(|pod| pod.node != NODES[index]) => {
+                self.machines[index].is_published = false;
+                self.machines[index].is_staged &= random.random::<bool>();
             }
-            _ => self.release(one),
+            _ => self.release(index),
         }
     }
 
+    /// Runs the next of a replica's three steps: read the volume, send notices and plan a change, or write that change.
     fn reconcile(&mut self, replica: usize) {
         let Some((mut volume, version, connected_before)) = self.replicas[replica].read.take()
         else {
@@ -150,6 +152,7 @@ impl World {
         }
     }
 
+    /// Delivers one queued message: a notice to the node, or else a release to the controller.
     fn deliver(&mut self, node: usize) {
         let Some(c) = &mut self.machines[node].connection else {
             return;
