@@ -103,7 +103,10 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
         let Some(parsed_nqn) = Subsystem::parse(&nqn) else {
             continue;
         };
-        let (handle_in_nqn, pooled) = (parsed_nqn.handle().map(str::to_owned), parsed_nqn.has_many_volumes());
+        let (handle_in_nqn, pooled) = (
+            parsed_nqn.handle().map(str::to_owned),
+            parsed_nqn.has_many_volumes(),
+        );
         let Some(subsystem) = target.observe(&nqn)? else {
             continue;
         };
@@ -117,7 +120,11 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
             nodes: hosts.map(|host| names::node_of(host).to_owned()).collect(),
         };
         if subsystem.namespaces.is_empty() && !pooled {
-            volumes.entry(handle_in_nqn).or_default().exports.push(export);
+            volumes
+                .entry(handle_in_nqn)
+                .or_default()
+                .exports
+                .push(export);
             continue;
         }
         for found in subsystem.namespaces {

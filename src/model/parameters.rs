@@ -68,7 +68,10 @@ impl Sharing {
     fn parse(given: &Values<'_>, volume_type: VolumeType) -> Result<Self, BadParameter> {
         let filesystem_keys = [NETWORKS, ACCESS, UID, GID, MODE];
         if volume_type == VolumeType::Block {
-            return match filesystem_keys.into_iter().find(|key| given.0.contains_key(*key)) {
+            return match filesystem_keys
+                .into_iter()
+                .find(|key| given.0.contains_key(*key))
+            {
                 Some(key) => Err(invalid(key, "is only for volumes of type filesystem")),
                 None => Ok(Self::default()),
             };

@@ -214,8 +214,8 @@ impl From<PoolState> for Pool {
 const VOLSIZE_MAX: u64 = 1 << 60;
 
 fn read_pool(pool_handle: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<Pool, Error> {
-    let [size, allocated, free, read_only] =
-        [c"size", c"allocated", c"free", c"readonly"].map(|name| pool_handle.number(name).unwrap_or(0));
+    let [size, allocated, free, read_only] = [c"size", c"allocated", c"free", c"readonly"]
+        .map(|name| pool_handle.number(name).unwrap_or(0));
     let state = state(pool_handle)?;
     let config = config(pool_handle)?;
     let root = config.list("vdev_tree");

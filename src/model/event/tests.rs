@@ -19,7 +19,13 @@ fn claimed() -> Volume {
     serde_json::from_value(volume).unwrap()
 }
 
-fn with_condition(volume: &Volume, kind: &str, status: &str, reason: &str, message: &str) -> Volume {
+fn with_condition(
+    volume: &Volume,
+    kind: &str,
+    status: &str,
+    reason: &str,
+    message: &str,
+) -> Volume {
     let mut volume = volume.clone();
     let verdict = Verdict {
         kind,
@@ -112,7 +118,9 @@ fn each_change_that_zfs_rejects_is_reported_once() {
     let mut volume = ready(&claimed());
     volume.metadata.generation = 2;
     volume.status.actual_capacity = Some(volume.spec.capacity);
-    let refuse = |volume: &Volume| with_condition(volume, "Applied", "False", volume::reason::NO_SPACE, "no");
+    let refuse = |volume: &Volume| {
+        with_condition(volume, "Applied", "False", volume::reason::NO_SPACE, "no")
+    };
     let mut larger = volume.clone();
     larger.spec.capacity *= 2;
     let refused = refuse(&larger);

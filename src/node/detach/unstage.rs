@@ -131,9 +131,7 @@ impl Observer<'_> {
         Ok(UnstageState {
             zvol: self.find_zvol(volume)?,
             share_used_at: match (path_state.device(), staging) {
-                (Some(share), Some(staging)) if is_nfs => {
-                    self.published_at(share.dev, staging)?
-                }
+                (Some(share), Some(staging)) if is_nfs => self.published_at(share.dev, staging)?,
                 _ => Vec::new(),
             },
             staging: path_state,

@@ -184,7 +184,9 @@ impl Scene {
                 if self.volumes.contains_key(&name) {
                     let written = match request {
                         Request::Clone(source) => self.written[source],
-                        Request::Restore(source, member) => self.taken[&(source.clone(), member.clone())],
+                        Request::Restore(source, member) => {
+                            self.taken[&(source.clone(), member.clone())]
+                        }
                         _ => 0,
                     };
                     self.written.insert(name, written);
@@ -241,8 +243,9 @@ impl Scene {
             for member_status in &status.members {
                 let guid: u64 = member_status.guid.parse().unwrap();
                 let place = self.world.find_snapshot(guid);
-                let (dataset, at) =
-                    place.unwrap_or_else(|| panic!("{name} of {} is lost {when}", member_status.volume_id));
+                let (dataset, at) = place.unwrap_or_else(|| {
+                    panic!("{name} of {} is lost {when}", member_status.volume_id)
+                });
                 let found = &self.world.zvols[dataset].snapshots[at];
                 let key = (name.clone(), member_status.volume_id.clone());
                 assert_eq!(found.written, self.taken[&key], "{key:?} {when}");
@@ -260,7 +263,10 @@ impl Scene {
             // A zvol must belong to a Volume, or be a deleted volume's zvol that still holds a snapshot of a Snapshot object.
             let is_live = path.starts_with("tank/csi/block/") && self.volumes.contains_key(name);
             let is_kept = path.starts_with("tank/csi/deleted/")
-                && zvol.snapshots.iter().any(|s| wanted_guids.contains(&s.guid));
+                && zvol
+                    .snapshots
+                    .iter()
+                    .any(|s| wanted_guids.contains(&s.guid));
             assert!(
                 is_live || is_kept,
                 "{path} is left {when}: {:?}",

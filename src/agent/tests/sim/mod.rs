@@ -358,12 +358,16 @@ impl SimHost {
     fn drop_namespace(&self, nqn: &str, nsid: u32) -> Result<(), Failure> {
         self.record("remove namespace".into())?;
         let mut world = self.world.lock().unwrap();
-        let device_prefix = |pool: &String| device(&format!("{pool}/")).to_string_lossy().into_owned();
+        let device_prefix =
+            |pool: &String| device(&format!("{pool}/")).to_string_lossy().into_owned();
         let is_hung = |n: &ObservedNamespace| {
             let device = n.device.to_string_lossy();
             n.nsid == nsid
                 && n.enabled
-                && world.hung.iter().any(|p| device.starts_with(&device_prefix(p)))
+                && world
+                    .hung
+                    .iter()
+                    .any(|p| device.starts_with(&device_prefix(p)))
         };
         let namespaces = world.subsystems.get(nqn).map(|s| &s.namespaces);
         if namespaces.into_iter().flatten().any(is_hung) {
