@@ -444,7 +444,7 @@ fn host_identity(driver: &Driver, volume: &Volume) -> Result<HostIdentity> {
     let id = fs::read_to_string(format!("/sys/class/nvme/{}/hostid", found.name))?;
     after_settle(|| driver.detach(volume))?;
     Ok(HostIdentity {
-        proof: None,
+        credentials: None,
         nqn: found.host_nqn,
         id: id.trim().parse()?,
     })

@@ -65,7 +65,7 @@ pub(crate) fn unexpected_value(path: &Path, text: &str) -> SysError {
     SysError::new("read", path.display(), Errno::EBADMSG).with_detail(format!("{text:?}"))
 }
 
-/// The names in a directory, sorted.
+/// The names in a directory, sorted. Names that are not UTF-8 are skipped.
 pub(crate) fn list(dir: &Path) -> Result<Vec<String>, SysError> {
     let failed = |e| SysError::io("readdir", dir, &e);
     let mut names = Vec::new();
@@ -77,7 +77,7 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<String>, SysError> {
 }
 
 /// Like [`list`], but empty when the directory does not exist.
-pub(crate) fn entries(dir: &Path) -> Result<Vec<String>, SysError> {
+pub(crate) fn list_if_present(dir: &Path) -> Result<Vec<String>, SysError> {
     match list(dir) {
         Err(e) if e.errno == Errno::ENOENT => Ok(Vec::new()),
         listed => listed,
@@ -108,7 +108,7 @@ pub(crate) fn unescape_path(escaped: &str) -> PathBuf {
     PathBuf::from(OsString::from_vec(bytes))
 }
 
-/// Writes an attribute in one `write` call.
+/// Writes an attribute. An empty value writes nothing.
 pub fn write(path: &Path, value: &str) -> Result<(), SysError> {
     write_secret(path, value).map_err(|e| match e.call {
         "write" => e.with_detail(format!("wrote {value:?}")),

@@ -31,13 +31,13 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         Subject::Path(path) => (Vec::new(), vec![path.clone()]),
         Subject::Handle(_) | Subject::Claim(..) => (Vec::new(), Vec::new()),
     };
-    // Add the mounts, the device and the zvol of each volume that the subject names.
+    // Add the mounts, the device and the zvol of each volume that matches the argument.
     for found in machine.find(&subject) {
-        let volume = found.node.into_iter();
-        let places = volume.clone().flat_map(|volume| &volume.places);
-        let mounted = places.filter(|place| !matches!(place.state, State::Foreign | State::Empty));
+        let staged = found.node.into_iter();
+        let mount_points = staged.clone().flat_map(|volume| &volume.places);
+        let mounted = mount_points.filter(|place| !matches!(place.state, State::Foreign | State::Empty));
         paths.extend(mounted.map(|place| place.path.clone()));
-        devices.extend(volume.filter_map(|volume| Some(volume.device.as_ref()?.name.clone())));
+        devices.extend(staged.filter_map(|volume| Some(volume.device.as_ref()?.name.clone())));
         let zvol = found.export.and_then(|export| export.zvol.as_ref());
         devices.extend(zvol.map(|zvol| zvol.device.clone()));
     }
@@ -69,9 +69,9 @@ fn row(holder: &Holder) -> [String; 2] {
             pod,
             how,
             path,
-            paths,
+            paths: path_count,
         } => {
-            let more = match paths - 1 {
+            let more = match path_count - 1 {
                 0 => String::new(),
                 more => format!(", and {more} more"),
             };

@@ -71,7 +71,7 @@ fn find_claim_in_pools(namespace: &str, name: &str) -> Result<Option<String>> {
     if !Path::new("/dev/zfs").exists() {
         return Ok(None);
     }
-    let zvols = adopt::survey("", None, &[])?.into_iter();
+    let zvols = adopt::find_volume_datasets("", None, &[])?.into_iter();
     let mut volumes = zvols.filter_map(|zvol| zvol.volume.ok());
     let found = volumes.find(|volume| {
         let claim = volume.spec.claim.as_ref();

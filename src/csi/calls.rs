@@ -394,7 +394,7 @@ mod tests {
             Work::on_volume("v".into(), |_| async { Ok(()) }),
         )
         .await
-        .expect("free again");
+        .expect("the lock was released");
     }
 
     #[tokio::test]
@@ -434,7 +434,7 @@ mod tests {
     #[tokio::test]
     async fn a_panic_is_an_internal_error_and_releases_the_lock() {
         let (calls, _ended) = calls();
-        let work: Work<()> = Work::on_volume("v".into(), |_| async { panic!("no") });
+        let work: Work<()> = Work::on_volume("v".into(), |_| async { panic!("test panic") });
         assert_eq!(
             call(&calls, "1S", work).await.unwrap_err().code(),
             Code::Internal
@@ -445,7 +445,7 @@ mod tests {
             Work::on_volume("v".into(), |_| async { Ok(()) }),
         )
         .await
-        .expect("free");
+        .expect("the panic released the lock");
     }
 
     #[tokio::test]
@@ -457,6 +457,6 @@ mod tests {
             Work::on_volume("v".into(), |_| async { Ok(()) }),
         )
         .await
-        .expect("fine");
+        .expect("a huge timeout is accepted");
     }
 }

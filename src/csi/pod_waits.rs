@@ -146,7 +146,7 @@ mod tests {
             };
             let call = PodCall::of(&request("u")).unwrap();
             let mut publish = Timeline::start("NodePublishVolume", "pvc-1", Some(&journal));
-            publish.waited("mount.bind");
+            publish.record_wait("mount.bind");
             publish.finish(Ok(()));
             waits.record(&call);
             let wait = journal.operations(None).pop().unwrap();

@@ -29,7 +29,7 @@ use crate::node::{Node, NodeConfig};
 use crate::ops::Journal;
 use crate::store::dir::DirStore;
 
-struct Served {
+struct TestServer {
     channel: Channel,
     socket: PathBuf,
     stop: watch::Sender<bool>,
@@ -38,7 +38,7 @@ struct Served {
 }
 
 /// Serves all services, with a store that no agent is watching.
-async fn serve_all() -> Served {
+async fn serve_all() -> TestServer {
     serve_sides(|dir, journal| {
         (
             Some(controller(dir, Some("storage0"))),
@@ -81,9 +81,9 @@ fn controller(dir: &Path, owner: Option<&str>) -> ControllerBackend<DirStore> {
 }
 
 /// The controller service and the node service. Each is optional.
-type Sides = (Option<ControllerBackend<DirStore>>, Option<NodeBackend>);
+type Backends = (Option<ControllerBackend<DirStore>>, Option<NodeBackend>);
 
-async fn serve_sides(sides: impl FnOnce(&Path, Journal) -> Sides) -> Served {
+async fn serve_sides(sides: impl FnOnce(&Path, Journal) -> Backends) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::new(16);
     let (controller, node) = sides(dir.path(), journal.clone());
@@ -101,7 +101,7 @@ async fn serve_sides(sides: impl FnOnce(&Path, Journal) -> Sides) -> Served {
     let (stop, stopped) = watch::channel(false);
     let server = tokio::spawn(serve(services, socket, stopped));
     let channel = endpoint.connect(Duration::from_secs(60)).await.unwrap();
-    Served {
+    TestServer {
         channel,
         socket: path,
         stop,
@@ -194,7 +194,7 @@ async fn the_services_report_their_identity_and_capabilities() {
                 .await
         ),
         Code::InvalidArgument,
-        "the call is served, but its volume_id is missing"
+        "the call is implemented, and fails for its missing volume_id"
     );
 }
 
@@ -274,7 +274,7 @@ async fn malformed_ids_are_refused_and_deletes_of_unknown_volumes_succeed() {
         controller
             .delete_volume(delete)
             .await
-            .expect("nothing to delete");
+            .expect("deleting a missing volume succeeds");
     }
 }
 
@@ -465,7 +465,7 @@ async fn a_client_that_follows_the_trace_does_not_delay_a_stop() {
     let answer = trace.list_operations(with_timeout(Duration::from_secs(60), request));
     let mut answer = std::pin::pin!(answer);
     let early = timeout(Duration::from_millis(200), &mut answer).await;
-    assert!(early.is_err(), "nothing has ended yet: {early:?}");
+    assert!(early.is_err(), "no operation has finished yet: {early:?}");
     let begin = Instant::now();
     served.stop.send_replace(true);
     let answer = answer.await.unwrap().into_inner();
@@ -512,7 +512,7 @@ async fn a_stop_waits_for_running_calls_and_removes_the_socket() {
     assert_eq!(
         status.code(),
         Code::DeadlineExceeded,
-        "the call times out by itself, its connection is not cut: {status:?}"
+        "the call returns a timeout, and its connection is not cut: {status:?}"
     );
     served.server.await.unwrap().unwrap();
     assert!(

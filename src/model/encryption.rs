@@ -95,7 +95,7 @@ impl<'a> KeyRef<'a> {
     }
 
     /// Whether zvolt created the key for a single volume. Such a key must be deleted with the volume's data.
-    pub fn is_of_one_volume(self) -> bool {
+    pub fn is_per_volume(self) -> bool {
         match self {
             Self::Transit(name) => name.starts_with(OWN_KEY_PREFIX),
             Self::Kv(_) => true,
@@ -139,7 +139,7 @@ mod tests {
             assert!(reference.starts_with(prefix), "{reference}");
             assert!(parsed.admits(&reference));
             let key = KeyRef::parse(&reference).unwrap();
-            assert_eq!(key.is_of_one_volume(), is_own, "{reference}");
+            assert_eq!(key.is_per_volume(), is_own, "{reference}");
             let is_used_again = reference == parsed.new_reference("pvc-1");
             assert_eq!(is_used_again, !is_own, "{reference}");
         }

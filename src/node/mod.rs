@@ -94,7 +94,7 @@ impl Node {
         let host = HostIdentity {
             id: names::host_id(&nqn),
             nqn,
-            proof: None,
+            credentials: None,
         };
         let paths = PathResolver::open(&config.kubelet_dir)?;
         if let Some(dir) = &config.udev_rules

@@ -52,7 +52,7 @@ impl Node {
         {
             // Delete the controllers if the target refuses this node, because the flush would never finish.
             let observed = self.observer().for_unstage(volume, None)?;
-            if observed.is_cut_off() {
+            if observed.has_no_live_controller() {
                 refused::delete_controllers(self, observed.all_controllers())?;
             }
             return Err(Error::unavailable(format!(
@@ -63,7 +63,7 @@ impl Node {
         let mut ours = mounts.iter();
         let staging = ours.find(|path| self.paths.kubelet_dir.below(path).is_some());
         let path = staging.cloned().unwrap_or_else(|| self.no_staging_path());
-        self.unstage_as("node.release", volume, &path, deadline)?;
+        self.run_unstage("node.release", volume, &path, deadline)?;
         match mounts.is_empty() {
             true => Ok(()),
             // Check again that no mount is left. For a local zvol, the unstage succeeds even if one is.

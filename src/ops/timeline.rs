@@ -106,7 +106,7 @@ impl Timeline {
     }
 
     /// Records a wait that has lasted from the end of the last step until now.
-    pub fn waited(&mut self, name: &'static str) {
+    pub fn record_wait(&mut self, name: &'static str) {
         let last = self.operation.steps.last();
         let begin = last.map_or(0, |step| step.offset + step.duration);
         self.record(name, Duration::from_nanos(begin), &Ok::<(), &str>(()));

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use super::DevId;
-use crate::attr::{self, entries};
+use crate::attr::{self, list_if_present};
 use crate::error::SysError;
 
 /// How a target identifies the device that it exports.
@@ -56,7 +56,7 @@ pub fn exports(configfs: &Path) -> Result<Vec<Export>, SysError> {
 }
 
 fn folders(parent: &Path) -> Result<Vec<PathBuf>, SysError> {
-    let paths = entries(parent)?.into_iter().map(|name| parent.join(name));
+    let paths = list_if_present(parent)?.into_iter().map(|name| parent.join(name));
     Ok(paths.filter(|path| path.is_dir()).collect())
 }
 

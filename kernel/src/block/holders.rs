@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{DevId, list};
-use crate::attr::{self, check_name, entries, unescape_path};
+use crate::attr::{self, check_name, list_if_present, unescape_path};
 use crate::error::SysError;
 
 /// A block device that is built on another one.
@@ -26,8 +26,8 @@ pub fn holders(sys: &Path, name: &str) -> Result<Vec<Holder>, SysError> {
     let is_partition = |other: &String| {
         other.starts_with(name) && directory.join(other).join("partition").exists()
     };
-    let mut names = entries(&directory.join("holders"))?;
-    names.extend(entries(&directory)?.into_iter().filter(is_partition));
+    let mut names = list_if_present(&directory.join("holders"))?;
+    names.extend(list_if_present(&directory)?.into_iter().filter(is_partition));
     names.sort_unstable();
     let mut found = Vec::new();
     for name in names {

@@ -139,7 +139,7 @@ fn connect_options() -> ConnectOptions {
         host: HostIdentity {
             nqn: "nqn.2026-11.example:host".to_owned(),
             id: Uuid::from_u128(1),
-            proof: None,
+            credentials: None,
         },
         nr_io_queues: None,
         queue_size: None,

@@ -24,7 +24,8 @@ pub(super) fn link_to_thread(keyring: i32) -> Result<c_long, Errno> {
 /// Finds the key of this type and name in a keyring.
 pub(super) fn search(keyring: i32, kind: &CStr, name: &CStr) -> Result<c_long, Errno> {
     let (kind, name) = (kind.as_ptr(), name.as_ptr());
-    // SAFETY: both strings end with NUL and live until the call returns; 0 links the key nowhere else (keyctl(2)).
+    // SAFETY: both strings end with NUL and live until the call returns. The last argument is 0, so the key is not linked into another
+    // keyring (keyctl(2)).
     Errno::result(unsafe { syscall(SYS_keyctl, KEYCTL_SEARCH, keyring, kind, name, 0) })
 }
 
@@ -34,8 +35,8 @@ pub(super) fn unlink(keyring: i32, key: c_long) -> Result<c_long, Errno> {
     Errno::result(unsafe { syscall(SYS_keyctl, KEYCTL_UNLINK, key, keyring) })
 }
 
-/// The type, user, group, permissions and name of a key, separated by semicolons. `None` if the call fails or the text exceeds 64 bytes,
-/// which is enough for the `.nvme` keyring.
+/// The type, user, group, permissions and name of a key, separated by semicolons. `None` if the call fails or the text is longer than 64
+/// bytes. The description of the `.nvme` keyring is shorter than that.
 pub(super) fn describe(key: i32) -> Option<String> {
     let mut text = [0_u8; 64];
     let (size, buffer) = (text.len(), text.as_mut_ptr());

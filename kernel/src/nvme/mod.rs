@@ -9,7 +9,7 @@
 //!
 //! Needs `CAP_SYS_ADMIN` to connect, and the network namespace of the host, because the kernel
 //! opens the sockets of a reconnect in the initial one. An interrupted connect leaves either
-//! nothing or a controller, which the next connect reports as [`Error::Already`].
+//! nothing or a controller, which the next connect reports as [`Error::AlreadyConnected`].
 
 mod admin;
 mod connect;
@@ -53,12 +53,12 @@ pub struct HostIdentity {
     /// Host ID.
     pub id: Uuid,
     /// How the host proves who it is; `None` for a target that does not ask for it.
-    pub proof: Option<Proof>,
+    pub credentials: Option<Credentials>,
 }
 
-/// How a host proves who it is.
+/// How a host authenticates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Proof {
+pub enum Credentials {
     /// By in-band authentication with these keys.
     Dhchap(DhchapKeys),
     /// By TLS with the key in [`crate::keyring`].
@@ -138,7 +138,7 @@ pub enum Error {
     },
     /// A controller with this subsystem, host and address exists already (`EALREADY`).
     #[error("already connected to {nqn}")]
-    Already {
+    AlreadyConnected {
         /// Subsystem NQN.
         nqn: String,
     },

@@ -77,7 +77,7 @@ pub fn bound_paths(
 /// The disks of a controller. Its directory also has some thirty attributes, none of which begins with
 /// "nvme".
 fn disks_in(controller: &Path) -> Result<Vec<String>, SysError> {
-    let mut names = attr::entries(controller)?;
+    let mut names = attr::list_if_present(controller)?;
     names.retain(|name| name.starts_with("nvme"));
     Ok(names)
 }

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use uuid::Uuid;
 
-use super::{Controller, HostIdentity, Namespace, Proof, Subsystem};
-use crate::attr::{self, check_name, entries};
+use super::{Controller, HostIdentity, Namespace, Credentials, Subsystem};
+use crate::attr::{self, check_name, list_if_present};
 use crate::dhchap::{DhchapKey, DhchapKeys};
 use crate::error::{SysError, errno_of};
 
@@ -43,7 +43,7 @@ pub fn controller(sys: &Path, name: &str) -> Result<Option<Controller>, SysError
 }
 
 /// The host identity that a controller connected with; `None` when the controller does not exist. It includes DH-HMAC-CHAP keys, but never
-/// `Proof::Tls`.
+/// `Credentials::Tls`.
 pub fn host_identity(sys: &Path, name: &str) -> Result<Option<HostIdentity>, SysError> {
     let directory = controller_dir(sys, name)?;
     let get = |attribute: &str| attr::read_if_present(&directory.join(attribute));
@@ -57,14 +57,14 @@ pub fn host_identity(sys: &Path, name: &str) -> Result<Option<HostIdentity>, Sys
     Ok(Some(HostIdentity {
         id: id.parse().map_err(unexpected)?,
         nqn,
-        proof: host.map(|host| Proof::Dhchap(DhchapKeys { host, target })),
+        credentials: host.map(|host| Credentials::Dhchap(DhchapKeys { host, target })),
     }))
 }
 
 /// Every controller. The cost grows with their number: for start-up and repair only.
 pub fn controllers(sys: &Path) -> Result<Vec<Controller>, SysError> {
     let mut found = Vec::new();
-    for name in entries(&sys.join("class/nvme"))? {
+    for name in list_if_present(&sys.join("class/nvme"))? {
         found.extend(controller(sys, &name)?);
     }
     Ok(found)
@@ -103,7 +103,7 @@ pub fn namespace(sys: &Path, block: &str) -> Result<Option<Namespace>, SysError>
 /// repair only.
 pub fn namespaces(sys: &Path) -> Result<Vec<Namespace>, SysError> {
     let mut found = Vec::new();
-    for name in entries(&sys.join("block"))? {
+    for name in list_if_present(&sys.join("block"))? {
         if name.starts_with("nvme") {
             found.extend(namespace(sys, &name)?);
         }
@@ -154,7 +154,7 @@ pub fn subsystem_of(sys: &Path, block: &str) -> Result<Option<Subsystem>, SysErr
 /// each multipath head.
 fn linked_controllers(subsystem: &Path) -> Result<Vec<String>, SysError> {
     let mut found = Vec::new();
-    for name in entries(subsystem)? {
+    for name in list_if_present(subsystem)? {
         // The cheap test of the name comes first: there may be a thousand heads beside one or two
         // controllers.
         let instance = name.strip_prefix("nvme").unwrap_or_default();
@@ -190,7 +190,7 @@ pub(super) fn controller_dir(sys: &Path, name: &str) -> Result<PathBuf, SysError
 /// kernels without native multipath.
 pub fn use_all_paths(sys: &Path, nqn: &str) -> Result<(), SysError> {
     let subsystems = sys.join("class/nvme-subsystem");
-    for name in entries(&subsystems)? {
+    for name in list_if_present(&subsystems)? {
         let directory = subsystems.join(name);
         if attr::read_if_present(&directory.join("subsysnqn"))?.as_deref() == Some(nqn) {
             attr::write_if_present(&directory.join("iopolicy"), "round-robin")?;

@@ -14,7 +14,7 @@ use super::{
     CONTROLLER_IDS, Error, NamespaceSpec, ObservedNamespace, Outcome, PortSpec, SubsystemSpec,
     names,
 };
-use crate::attr::{self, entries};
+use crate::attr::{self, list_if_present};
 use crate::dhchap::DhchapKeys;
 use crate::error::{Errno, SysError};
 
@@ -48,7 +48,7 @@ impl Target {
         if port.address.is_some() {
             wanted.extend(tls_attributes(&dir, port.has_tls)?);
         }
-        let in_use = !entries(&dir.join("subsystems"))?.is_empty();
+        let in_use = !list_if_present(&dir.join("subsystems"))?.is_empty();
         for (name, value) in &wanted {
             let path = dir.join(name);
             let found = attr::read(&path)?;

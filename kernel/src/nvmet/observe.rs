@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::apply::{INACCESSIBLE_ANA_GROUP, Target};
 use super::{Error, ObservedNamespace, ObservedSubsystem, names};
-use crate::attr::{self, entries};
+use crate::attr::{self, list_if_present};
 use crate::error::SysError;
 
 impl Target {
@@ -16,7 +16,7 @@ impl Target {
     pub fn observe(&self, nqn: &str) -> Result<Option<ObservedSubsystem>, Error> {
         let dir = self.subsystem_dir(nqn)?;
         let mut namespaces = Vec::new();
-        for name in entries(&dir.join("namespaces"))? {
+        for name in list_if_present(&dir.join("namespaces"))? {
             let Ok(nsid) = name.parse() else { continue };
             namespaces.extend(observe_namespace(&dir.join("namespaces").join(name), nsid)?);
         }
@@ -41,7 +41,7 @@ impl Target {
             return Ok(None);
         };
         let mut ports = Vec::new();
-        for name in entries(&self.root().join("ports"))? {
+        for name in list_if_present(&self.root().join("ports"))? {
             let Ok(id) = name.parse() else { continue };
             if is_link(&self.port_link(nqn, id)?)? {
                 ports.push(id);
@@ -51,7 +51,7 @@ impl Target {
         Ok(Some(ObservedSubsystem {
             nqn: nqn.to_owned(),
             serial,
-            allowed_hosts: entries(&dir.join("allowed_hosts"))?,
+            allowed_hosts: list_if_present(&dir.join("allowed_hosts"))?,
             namespaces,
             ports,
         }))
@@ -66,7 +66,7 @@ impl Target {
     /// The ID and address of every TCP port.
     pub fn tcp_ports(&self) -> Result<Vec<(u16, SocketAddr)>, Error> {
         let mut found = Vec::new();
-        for name in entries(&self.root().join("ports"))? {
+        for name in list_if_present(&self.root().join("ports"))? {
             let dir = self.root().join("ports").join(&name);
             let get = |attribute: &str| attr::read_if_present(&dir.join(attribute));
             let (Ok(id), Some(kind)) = (name.parse(), get("addr_trtype")?) else {
@@ -87,12 +87,12 @@ impl Target {
 
     /// The NQNs of the subsystems that are linked to a port.
     pub fn linked_subsystems(&self, port: u16) -> Result<Vec<String>, Error> {
-        Ok(entries(&self.port_dir(port).join("subsystems"))?)
+        Ok(list_if_present(&self.port_dir(port).join("subsystems"))?)
     }
 
     /// The NQNs of all subsystems. For start-up and repair only.
     pub fn subsystems(&self) -> Result<Vec<String>, Error> {
-        Ok(entries(&self.root().join("subsystems"))?)
+        Ok(list_if_present(&self.root().join("subsystems"))?)
     }
 
     pub(super) fn subsystem_dir(&self, nqn: &str) -> Result<PathBuf, Error> {

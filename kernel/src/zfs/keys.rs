@@ -64,7 +64,7 @@ pub struct Encryption {
 
 /// A dataset that refers to a key, in its `keylocation` or in a user property.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeyMention {
+pub struct KeyUser {
     /// Full dataset name.
     pub dataset: String,
     /// `keylocation`, which is `none` for a dataset that is not an encryption root.
@@ -85,7 +85,7 @@ impl Zfs {
     }
 
     /// Whether `key` is the correct wrapping key of an encryption root. Works whether or not a key is loaded.
-    pub fn has_key(&self, root: &str, key: WrappingKey) -> Result<bool, Error> {
+    pub fn is_correct_key(&self, root: &str, key: WrappingKey) -> Result<bool, Error> {
         self.offer_key(root, key, KeyUse::Try)
     }
 
@@ -120,12 +120,12 @@ impl Zfs {
     /// The result is either complete and consistent, or an error. libzfs cannot guarantee that: its iteration stops early, without an
     /// error, when a dataset is renamed or the pool is exported. So we use a channel program, during which no dataset can be created,
     /// renamed, promoted or destroyed.
-    pub fn key_mentions(
+    pub fn key_users(
         &self,
         pool: &str,
         property: &str,
         text: &str,
-    ) -> Result<Vec<KeyMention>, Error> {
+    ) -> Result<Vec<KeyUser>, Error> {
         const CALL: &str = "lzc_channel_program_nosync";
         let root = name::dataset(pool)?;
         let (property, _) = name::user_property(pool, property, "")?;
@@ -173,11 +173,11 @@ const MENTIONS: &CStr = c"
     return found
 ";
 
-fn mention((dataset, entry): (String, Value<NvRef<'_>>)) -> Option<KeyMention> {
+fn mention((dataset, entry): (String, Value<NvRef<'_>>)) -> Option<KeyUser> {
     let Value::List(entry) = entry else {
         return None;
     };
-    Some(KeyMention {
+    Some(KeyUser {
         location: entry.text("location")?,
         value: entry.text("value"),
         is_local: entry.text("source").as_ref() == Some(&dataset),

@@ -57,7 +57,7 @@ pub use dataset::{
 pub use event::PoolEvent;
 pub use flush_defect::FlushDefect;
 pub use import::{Label, LastHost, host_id};
-pub use keys::{Encryption, KeyMention, WrappingKey};
+pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
 

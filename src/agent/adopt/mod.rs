@@ -1,5 +1,5 @@
 //! Rebuilds lost Volume and Snapshot objects from the datasets of a pool. The agent records everything that a Volume needs in the user
-//! properties of its dataset. Only [`keep`] and [`claim_pools`] write to ZFS.
+//! properties of its dataset. Only [`make_received_properties_local`] and [`claim_pools`] write to ZFS.
 
 mod recorded;
 mod snapshots;
@@ -46,7 +46,7 @@ pub struct BackingDataset {
     /// The Volume's uid that was written at the dataset's creation.
     pub uid: Option<String>,
     /// The user properties that came with it from another pool (`zfs receive`). The agent ignores received properties
-    /// until they are [kept](keep).
+    /// until [`make_received_properties_local`] is called.
     pub received: Properties,
     /// The Volume as the agent of this host would serve it, or why it cannot be rebuilt.
     pub volume: Result<Volume, String>,
@@ -63,7 +63,7 @@ impl BackingDataset {
 
 /// Lists the datasets of the volumes in `pools`, or in all imported pools if `pools` is empty. They are sorted by name. The rebuilt Volumes
 /// belong to the agent of `node`, in `network_domain`. Blocks.
-pub fn survey(
+pub fn find_volume_datasets(
     node: &str,
     network_domain: Option<&str>,
     pools: &[String],
@@ -72,8 +72,8 @@ pub fn survey(
     survey_below(&parents, &site(node, network_domain), pools)
 }
 
-/// Like `survey`, but lists the datasets of deleted volumes, which are only kept for their snapshots. Blocks.
-pub fn survey_deleted(node: &str, pools: &[String]) -> Result<Vec<BackingDataset>, Failure> {
+/// Like `find_volume_datasets`, but lists the datasets of deleted volumes, which are only kept for their snapshots. Blocks.
+pub fn find_deleted_volume_datasets(node: &str, pools: &[String]) -> Result<Vec<BackingDataset>, Failure> {
     survey_below(&[names::deleted_parent], &site(node, None), pools)
 }
 
@@ -135,7 +135,7 @@ fn find_in_pool(
 }
 
 /// Turns the received properties of a replica and of its snapshots into local properties, so that the agent accepts them. Blocks.
-pub fn keep(backing: &BackingDataset) -> Result<(), Failure> {
+pub fn make_received_properties_local(backing: &BackingDataset) -> Result<(), Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
     // Write the dataset's properties last. If we are interrupted, it is then still seen as a replica, and the next call starts over.
     for snapshot in &backing.snapshots {

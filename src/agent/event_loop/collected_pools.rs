@@ -42,6 +42,6 @@ mod tests {
         assert_eq!(update(&["a", "b"], Search::New), ["b"]);
         assert_eq!(update(&["a", "b"], Search::All), ["a", "b"]);
         assert_eq!(update(&["b"], Search::New), [""; 0]);
-        assert_eq!(update(&["a", "b"], Search::New), ["a"], "it was away");
+        assert_eq!(update(&["a", "b"], Search::New), ["a"], "a pool that was exported and imported again counts as new");
     }
 }

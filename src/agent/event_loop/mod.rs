@@ -249,7 +249,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 return;
             }
         };
-        let search = match self.reconciler.take_full_collection() {
+        let search = match self.reconciler.take_full_gc_request() {
             true => Search::All,
             false => Search::New,
         };
@@ -257,7 +257,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         if !pools.is_empty() {
             let reconciler = self.reconciler.clone();
             self.background.spawn_blocking(move || {
-                BackgroundResult::Collected(reconciler.collect_all(&pools))
+                BackgroundResult::Collected(reconciler.collect_garbage(&pools))
             });
         }
     }

@@ -10,9 +10,9 @@ use super::{AgentLoop, BackgroundResult, report_schedule};
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
 use crate::agent::pools::history::History;
-use crate::agent::pools::known::Known;
-use crate::agent::pools::moves::Arrived;
-use crate::agent::pools::settle::{Done, Look};
+use crate::agent::pools::known::ClusterObjects;
+use crate::agent::pools::moves::ServedPool;
+use crate::agent::pools::settle::{PoolChange, PoolCheck};
 use crate::agent::reconcile::error::Error;
 use crate::agent::reconcile::listing::list_when_reachable;
 use crate::model::event;
@@ -25,15 +25,15 @@ const INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct MovablePools {
     /// By name.
-    pools: BTreeMap<String, Movable>,
-    pub(crate) known: Known,
+    pools: BTreeMap<String, MovablePool>,
+    pub(crate) known: ClusterObjects,
     takes_over: bool,
     /// When to check the pools again.
     pub(crate) next_look: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-struct Movable {
+struct MovablePool {
     history: History,
     /// Whether a task is checking or moving the pool.
     is_busy: bool,
@@ -46,14 +46,14 @@ struct Movable {
 /// The result of checking one pool.
 #[derive(Debug)]
 pub(crate) struct PoolOutcome {
-    look: Box<Look>,
+    check: Box<PoolCheck>,
     result: Result<(), Failure>,
 }
 
 impl MovablePools {
     pub(crate) fn new(names: impl Iterator<Item = String>, takes_over: bool) -> Self {
         Self {
-            pools: names.map(|name| (name, Movable::default())).collect(),
+            pools: names.map(|name| (name, MovablePool::default())).collect(),
             takes_over,
             ..Self::default()
         }
@@ -104,37 +104,37 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 continue;
             }
             pool.is_busy = true;
-            let mut look = Box::new(Look {
+            let mut check = Box::new(PoolCheck {
                 pool: name.clone(),
                 history: pool.history.clone(),
                 known: self.movable.known.clone(),
                 takes_over: self.movable.takes_over,
                 parallel: self.parallel,
                 object: None,
-                done: Done::Nothing,
+                done: PoolChange::Nothing,
             });
             let reconciler = self.reconciler.clone();
             self.background.spawn(async move {
-                let result = reconciler.settle(&mut look).await;
-                BackgroundResult::Pool(PoolOutcome { look, result })
+                let result = reconciler.settle(&mut check).await;
+                BackgroundResult::Pool(PoolOutcome { check, result })
             });
         }
     }
 
     pub(crate) fn finish_pool(&mut self, outcome: PoolOutcome) {
-        let PoolOutcome { look, result } = outcome;
-        let name = look.pool;
+        let PoolOutcome { check, result } = outcome;
+        let name = check.pool;
         let Some(pool) = self.movable.pools.get_mut(&name) else {
             return;
         };
-        (pool.is_busy, pool.history) = (false, look.history);
+        (pool.is_busy, pool.history) = (false, check.history);
         // Do not check again at once after a failure, or we would retry in a tight loop. Failed imports have their own backoff.
         let may_look_again = result.is_ok() || pool.history.has_failed_import();
         let look_again = std::mem::take(&mut pool.is_requested) && may_look_again;
         match result.map_err(|failure| failure.to_string()) {
             Err(error) if pool.failure.as_ref() != Some(&error) => {
                 tracing::warn!(error, pool = name, "the pool was not moved");
-                if let Some(object) = &look.object {
+                if let Some(object) = &check.object {
                     let event = event::pool_not_moved(object, &self.reconciler.site.node, &error);
                     self.reconciler.store.publish_event(event);
                 }
@@ -144,14 +144,14 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             Ok(()) if !pool.history.has_failed_import() => pool.failure = None,
             _ => {}
         }
-        match look.done {
-            Done::Nothing => {}
-            Done::Left => {
+        match check.done {
+            PoolChange::Nothing => {}
+            PoolChange::Left => {
                 tracing::info!(pool = name, "the pool is not served by this host any more");
                 self.report_within(Duration::ZERO);
             }
-            Done::Stayed => self.resume_pool(&name),
-            Done::Served(arrived) => {
+            PoolChange::Stayed => self.resume_pool(&name),
+            PoolChange::Served(arrived) => {
                 tracing::info!(pool = name, "the pool is served by this host");
                 self.add_arrived(&name, arrived);
                 self.report_within(Duration::ZERO);
@@ -167,7 +167,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
 
     /// Starts tracking the volumes of a pool that has just arrived. Volumes whose spec already names this host are reconciled now. The
     /// others are reconciled when the watch reports their new owner.
-    fn add_arrived(&mut self, pool: &str, arrived: Arrived) {
+    fn add_arrived(&mut self, pool: &str, arrived: ServedPool) {
         for (group, awaited) in arrived.held {
             let deadline = Instant::now() + self.await_pools;
             self.port_holds

@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(period(Some(&new)), 30);
         assert_eq!(period(Some(&new)), 60);
         assert_eq!(period(None), 30);
-        assert_eq!(period(Some(&[])), 30, "the last look failed");
+        assert_eq!(period(Some(&[])), 30, "the period is not doubled after a failed report");
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(
             schedule.due(),
             Some(now + PERIOD),
-            "this report had the change"
+            "the last report already included the change"
         );
         schedule.begin();
         schedule.request(now, SOON);

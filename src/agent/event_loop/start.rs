@@ -13,7 +13,7 @@ use crate::agent::host::Host;
 use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::Error;
 use crate::agent::reconcile::listing::list_when_reachable;
-use crate::agent::volumes::restore::{Prepared, Restored};
+use crate::agent::volumes::restore::{PreparedVolume, RestoredExports};
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
 use crate::store::{ObjectList, Objects, Store};
@@ -111,12 +111,12 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         &mut self,
         volumes: Vec<Arc<Volume>>,
         group: &PortGroup,
-    ) -> Result<Vec<Prepared>, Error> {
+    ) -> Result<Vec<PreparedVolume>, Error> {
         let waits = !self.await_pools.is_zero();
         let restored = self
             .reconciler
             .restore_exports(volumes, group, self.parallel, waits);
-        let Restored { prepared, awaited } = restored.await?;
+        let RestoredExports { prepared, awaited } = restored.await?;
         if !awaited.is_empty() {
             tracing::warn!(
                 volumes = ?awaited,

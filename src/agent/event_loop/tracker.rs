@@ -238,7 +238,7 @@ mod tests {
         tracker.on_finished(outcome(9, &[9], false));
         assert!(
             is_read(&tracker.on_event(version(5))),
-            "older or newer: it must be read"
+            "a version of unknown order requires a read"
         );
         assert!(matches!(
             tracker.on_finished(outcome(9, &[9], false)),
@@ -255,7 +255,7 @@ mod tests {
         assert!(matches!(tracker.on_event(version(2)), Next::Nothing));
         assert!(
             matches!(tracker.on_finished(outcome(2, &[2], false)), Next::Nothing),
-            "its own"
+            "the agent's own write triggers no reconcile"
         );
         tracker.on_event(version(3));
         assert!(matches!(tracker.on_event(version(4)), Next::Nothing));
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(
             known(&next),
             Some("5"),
-            "it came after what this agent wrote"
+            "an event that follows the agent's write needs no read"
         );
         tracker.on_event(version(6));
         assert!(
@@ -329,10 +329,10 @@ mod tests {
         assert_eq!(delays[..4], [100, 200, 400, 800]);
         assert_eq!((delays[10], delays[39]), (60_000, 60_000));
         tracker.on_event(version(2));
-        assert_eq!(tracker.retry_delay().as_millis(), 100, "after a new event");
+        assert_eq!(tracker.retry_delay().as_millis(), 100, "a new event resets the retry delay");
         tracker.on_finished(outcome(2, &[], true));
         tracker.start();
         tracker.on_finished(outcome(2, &[], false));
-        assert_eq!(tracker.retry_delay().as_millis(), 100, "after a success");
+        assert_eq!(tracker.retry_delay().as_millis(), 100, "a success resets the retry delay");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::zfs::{KeyMention, Properties};
+use zvolt_kernel::zfs::{KeyUser, Properties};
 
 use super::failure::Failure;
 use super::locks::{PoolLock, PoolLocks};
@@ -15,7 +15,7 @@ pub trait KeyHost {
     /// One lock for each key, by `encryptionKeyRef`.
     fn key_locks(&self) -> &PoolLocks;
     /// All datasets in the pool that refer to this key, including the ones that zvolt did not create.
-    fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure>;
+    fn key_users(&self, pool: &str, reference: &str) -> Result<Vec<KeyUser>, Failure>;
     /// Whether the pool has a checkpoint. After a rewind to it, datasets would need the keys that they had at that time.
     fn has_checkpoint(&self, pool: &str) -> Result<bool, Failure>;
     /// The pool's key notes, by name. They record unfinished work on keys (see `agent::keys::notes`).

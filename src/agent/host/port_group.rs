@@ -1,21 +1,21 @@
 //! Groups the target's ports by the volumes that they serve, so that each group can be opened separately.
 //!
-//! After a boot, the ports of encrypted volumes stay closed until the keys are loaded, while the other ports open at once. TLS ports accept
-//! only TLS connections. A pool that can move to another storage host has its own address and its own ports.
+//! After a boot, the ports of encrypted volumes are held (they do not answer) until the keys are loaded, while the other ports open at
+//! once. TLS ports accept only TLS connections. A pool that can move to another storage host has its own address and its own ports.
 
 use crate::model::authentication::Method;
 use crate::model::volume::{Volume, VolumeType};
 
-/// What the volumes behind a port need.
+/// Whether a port's volumes use TLS, encryption at rest, both or neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortKind {
-    /// For volumes that need no key.
+    /// For block volumes that use neither.
     Plain,
-    /// For volumes that need no key and use TLS.
+    /// For block volumes that use TLS and are not encrypted at rest.
     Tls,
-    /// For volumes that are encrypted at rest.
+    /// For block volumes that are encrypted at rest.
     Encrypted,
-    /// For volumes that are encrypted at rest and use TLS.
+    /// For block volumes that are encrypted at rest and use TLS.
     EncryptedTls,
 }
 
@@ -23,8 +23,8 @@ impl PortKind {
     /// All kinds, in the order in which their ports are opened.
     pub const ALL: [Self; 4] = [Self::Plain, Self::Tls, Self::Encrypted, Self::EncryptedTls];
 
-    /// The kind of port through which nodes reach the volume. Filesystem volumes are always `Plain`: they need no closed port, because NFS
-    /// clients wait for an answer.
+    /// The kind of NVMe port that serves the volume. Filesystem volumes use no NVMe port and count as `Plain`. They need no hold, because
+    /// NFS clients retry until the server answers.
     pub fn of(volume: &Volume) -> Self {
         let is_encrypted = volume.is_encrypted();
         let has_tls = volume.spec.authentication == Some(Method::Tls);
@@ -52,12 +52,12 @@ impl PortKind {
 pub struct PortGroup {
     /// The pool that owns these ports; `None` for the ports shared by all pools that have no address of their own.
     pub pool: Option<String>,
-    /// What the volumes need.
+    /// Whether the volumes use TLS or encryption at rest.
     pub kind: PortKind,
 }
 
 impl PortGroup {
-    /// The ports of this kind that pools without an address of their own share.
+    /// The host's shared ports of this kind. A pool uses them unless it has its own address.
     pub fn shared(kind: PortKind) -> Self {
         Self { pool: None, kind }
     }

@@ -29,7 +29,7 @@ pub enum KeyAct {
         owner: String,
     },
     /// Delete the key, unless anything else needs it.
-    Shred(OwnKey, Proof),
+    Shred(OwnKey, DatasetFate),
 }
 
 /// A key that zvolt created for one volume and its copies.
@@ -58,12 +58,12 @@ impl OwnKey {
 }
 
 pub(super) fn is_own(reference: &str) -> bool {
-    KeyRef::parse(reference).is_some_and(KeyRef::is_of_one_volume)
+    KeyRef::parse(reference).is_some_and(KeyRef::is_per_volume)
 }
 
 /// What we know about the dataset of a deleted volume. This decides whether its key may be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Proof {
+pub enum DatasetFate {
     /// The previous step destroyed the dataset.
     Destroyed,
     /// The previous step destroyed the dataset, but its encryption root was this other dataset, which zvolt did not create.

@@ -9,9 +9,9 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use tokio::runtime::Handle;
 use zvolt_kernel::zfs::SUSPENDED;
 
-use super::acts::{KeyAct, OwnKey, Proof, is_own};
+use super::acts::{KeyAct, OwnKey, DatasetFate, is_own};
 use super::notes::{self, OldVersions};
-use super::proof::{self, Naming, Verdict};
+use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
@@ -64,7 +64,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                 // The pool is missing or suspended. When it is back, `collect` finds the dataset and removes the note.
                 _ => Ok(()),
             },
-            KeyAct::Shred(key, proof) => self.shred(key, proof, deadline),
+            KeyAct::Shred(key, fate) => self.shred(key, fate, deadline),
         }
     }
 
@@ -78,19 +78,19 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
     }
 
-    fn shred(&self, key: &OwnKey, proof: &Proof, deadline: Instant) -> Result<(), Failure> {
+    fn shred(&self, key: &OwnKey, fate: &DatasetFate, deadline: Instant) -> Result<(), Failure> {
         let OwnKey {
             pool, reference, ..
         } = key;
         self.check_pool_of(key)?;
         let is_noted = self.host.key_notes(pool)?.get(&key.note) == Some(reference);
-        let verdict = match proof {
-            Proof::NeverCopied if !is_noted => return Ok(()),
-            Proof::ForeignRoot(root) => Verdict::Keep(format!("{root} is encrypted with it")),
-            Proof::Missing if !is_noted => {
-                let found = self.host.key_mentions(pool, reference).unwrap_or_default();
+        let verdict = match fate {
+            DatasetFate::NeverCopied if !is_noted => return Ok(()),
+            DatasetFate::ForeignRoot(root) => Verdict::Keep(format!("{root} is encrypted with it")),
+            DatasetFate::Missing if !is_noted => {
+                let found = self.host.key_users(pool, reference).unwrap_or_default();
                 let why = "its dataset is missing, and nothing says that zvolt has destroyed it";
-                proof::by_datasets(&found).unwrap_or(Verdict::Keep(why.to_owned()))
+                verdict::from_datasets(&found).unwrap_or(Verdict::Keep(why.to_owned()))
             }
             _ => self.judge(key)?,
         };
@@ -102,7 +102,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
         match self.carry_out(key, &verdict, deadline) {
             // The source refuses to delete the key, and has most likely refused to create it too. So do not block the volume's deletion.
-            Err(failure) if *proof == Proof::NeverUsed && failure.reason == reason::KEY_REFUSED => {
+            Err(failure) if *fate == DatasetFate::NeverUsed && failure.reason == reason::KEY_REFUSED => {
                 self.report_kept(reference, &format!("stays, if it was made: {failure}"));
                 Ok(())
             }
@@ -112,13 +112,13 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
 
     /// Decides whether a key may be deleted, by searching the whole pool and then the store for its users.
     fn judge(&self, key: &OwnKey) -> Result<Verdict, Failure> {
-        let found = self.host.key_mentions(&key.pool, &key.reference);
+        let found = self.host.key_users(&key.pool, &key.reference);
         self.check_pool_of(key)?;
-        let verdict = match found.map(|found| proof::by_datasets(&found)) {
+        let verdict = match found.map(|found| verdict::from_datasets(&found)) {
             // Postpone the decision instead of failing, so that one damaged dataset does not block the deletion of all other volumes.
             Err(error) => Verdict::Later(format!("its pool cannot be searched: {error}")),
             Ok(Some(verdict)) => verdict,
-            Ok(None) => self.naming(&key.reference)?.verdict((self.node, &key.pool)),
+            Ok(None) => self.referrers(&key.reference)?.verdict((self.node, &key.pool)),
         };
         if verdict == Verdict::Delete && self.host.has_checkpoint(&key.pool)? {
             return Ok(Verdict::Later(CHECKPOINT.to_owned()));
@@ -154,20 +154,20 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             self.host.rotate_key(dataset, reference, deadline)?;
             return self.host.label_key(dataset, label);
         }
-        let naming = self.naming(reference)?;
+        let referrers = self.referrers(reference)?;
         let mut old = self.old_versions(pool, reference)?;
         // Search before the rotation. Afterwards, nothing shows which versions replicas use, and a failed search would cause a second
         // rotation.
-        let found = self.host.key_mentions(pool, reference)?;
-        if naming.retention() > 0 {
-            let in_use = proof::versions_in_use(&found, reference).into_iter();
-            let until = now().saturating_add(naming.retention());
+        let found = self.host.key_users(pool, reference)?;
+        if referrers.retention() > 0 {
+            let in_use = verdict::versions_in_use(&found, reference).into_iter();
+            let until = now().saturating_add(referrers.retention());
             let versions = in_use.flat_map(|(_, versions)| versions);
             old.until.extend(versions.map(|version| (version, until)));
             self.write_old_versions(pool, &old)?;
         }
         self.host.rotate_key(dataset, reference, deadline)?;
-        self.retire(pool, old, &naming, deadline)?;
+        self.retire(pool, old, &referrers, deadline)?;
         self.host.label_key(dataset, label)
     }
 
@@ -177,20 +177,20 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         &self,
         pool: &str,
         mut old: OldVersions,
-        naming: &Naming,
+        referrers: &KeyReferrers,
         deadline: Instant,
     ) -> Result<(), Failure> {
         let now = now();
         old.until.retain(|_, until| *until > now);
         let reference = &old.reference;
-        let found = self.host.key_mentions(pool, reference)?;
+        let found = self.host.key_users(pool, reference)?;
         let checkpoint = self
             .host
             .has_checkpoint(pool)?
             .then(|| CHECKPOINT.to_owned());
-        if let Some(why) = naming.other_users((self.node, pool)).or(checkpoint) {
+        if let Some(why) = referrers.reason_to_keep_old_versions((self.node, pool)).or(checkpoint) {
             self.report_kept(reference, &format!("keeps its old versions: {why}"));
-        } else if let Some((newest, mut kept)) = proof::versions_in_use(&found, reference) {
+        } else if let Some((newest, mut kept)) = verdict::versions_in_use(&found, reference) {
             kept.extend(old.until.keys());
             self.host.retire_key(&newest.to_string(), kept, deadline)?;
         }
@@ -261,7 +261,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         let Some(reference) = self.host.key_notes(pool)?.remove(note) else {
             return Ok(Notes::Done);
         };
-        let volumes = self.naming(&reference)?.volumes;
+        let volumes = self.referrers(&reference)?.volumes;
         let mut owners = volumes.iter().map(|v| notes::unused_name(&v.metadata.uid));
         if owners.any(|owner| owner == note) {
             return Ok(Notes::Done); // That volume's own reconcile handles the note.
@@ -291,11 +291,11 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         let deadline = Instant::now() + KEY_WORK_LIMIT;
         let _lock = lock_key(self.host, &reference, deadline)?;
         let old = self.old_versions(pool, &reference)?;
-        self.retire(pool, old, &self.naming(&reference)?, deadline)?;
+        self.retire(pool, old, &self.referrers(&reference)?, deadline)?;
         Ok(Notes::Done)
     }
 
-    fn naming(&self, reference: &str) -> Result<Naming, Failure> {
+    fn referrers(&self, reference: &str) -> Result<KeyReferrers, Failure> {
         let list_failure = |error| Failure::kernel(format!("the store: {error}"));
         let volumes = self.runtime.block_on(self.store.volumes().list());
         let mut volumes = volumes.map_err(list_failure)?;
@@ -309,7 +309,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             let mut members = snapshot.spec.members.iter();
             members.any(|member| matches_key(&member.encryption_key_ref))
         });
-        Ok(Naming {
+        Ok(KeyReferrers {
             volumes: volumes.objects,
             snapshots: snapshots.objects,
             unreadable: [volumes.unreadable, snapshots.unreadable].concat(),

@@ -3,6 +3,6 @@
 pub(crate) mod acts;
 pub(crate) mod keeper;
 pub(crate) mod notes;
-mod proof;
 #[cfg(test)]
 mod tests;
+mod verdict;

@@ -5,7 +5,7 @@ use std::sync::MutexGuard;
 use std::time::Instant;
 
 use super::notes::{self, OldVersions};
-use super::proof::{Naming, Verdict};
+use super::verdict::{KeyReferrers, Verdict};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost;
 use crate::agent::host::properties::{KEY_RETENTION, property_name};
@@ -69,7 +69,7 @@ impl SimAgent {
     }
 
     fn collect(&self) {
-        self.reconciler.collect_all(&["tank".to_owned()]);
+        self.reconciler.collect_garbage(&["tank".to_owned()]);
     }
 
     fn has_key(&self) -> bool {
@@ -113,7 +113,7 @@ fn rule_15_a_clone_that_fails_leaves_the_key_of_its_source() {
         assert!(agent.has_key(), "{aside}");
         assert_eq!(agent.remove("a"), None);
         agent.collect();
-        assert!(agent.has_key(), "zvolt has not destroyed {aside}");
+        assert!(agent.has_key(), "the key is kept, because zvolt did not destroy {aside}");
         assert!(agent.kept().contains(KEY));
     }
 }
@@ -148,12 +148,12 @@ fn rule_15_a_key_is_kept_until_a_pending_copy_is_deleted() {
     agent.store.volumes.put(clone_of_a("b"));
     assert_eq!(agent.remove("a"), None);
     agent.collect();
-    assert!(agent.has_key() && agent.reconciler.take_full_collection());
+    assert!(agent.has_key() && agent.reconciler.take_full_gc_request());
     agent.reconcile::<Volume>("b");
     assert_eq!(agent.remove("b"), None);
     agent.collect();
     assert!(!agent.has_key() && !agent.has_notes());
-    assert!(!agent.reconciler.take_full_collection());
+    assert!(!agent.reconciler.take_full_gc_request());
 }
 
 #[test]
@@ -162,27 +162,27 @@ fn rule_15_objects_of_other_pools_and_unreadable_ones_keep_a_key() {
     let mut elsewhere = encrypted("b");
     elsewhere.spec.owner_node = "storage1".into();
     elsewhere.metadata.deletion_timestamp = Some(String::new());
-    let naming = Naming {
+    let referrers = KeyReferrers {
         volumes: vec![elsewhere],
-        ..Naming::default()
+        ..KeyReferrers::default()
     };
-    assert!(matches!(naming.verdict(here), Verdict::Keep(_)));
-    assert!(naming.other_users(here).is_some());
+    assert!(matches!(referrers.verdict(here), Verdict::Keep(_)));
+    assert!(referrers.reason_to_keep_old_versions(here).is_some());
     let mut taken = snapshot("s", &[&encrypted("a")]);
     taken.status.was_ready = true;
-    let naming = Naming {
+    let referrers = KeyReferrers {
         snapshots: vec![taken],
-        ..Naming::default()
+        ..KeyReferrers::default()
     };
-    assert!(matches!(naming.verdict(here), Verdict::Keep(_)));
-    assert_eq!(naming.other_users(here), None);
-    let naming = Naming {
+    assert!(matches!(referrers.verdict(here), Verdict::Keep(_)));
+    assert_eq!(referrers.reason_to_keep_old_versions(here), None);
+    let referrers = KeyReferrers {
         unreadable: vec!["x".into()],
-        ..Naming::default()
+        ..KeyReferrers::default()
     };
-    assert!(matches!(naming.verdict(here), Verdict::Later(_)));
-    assert!(naming.other_users(here).is_some());
-    assert_eq!(Naming::default().verdict(here), Verdict::Delete);
+    assert!(matches!(referrers.verdict(here), Verdict::Later(_)));
+    assert!(referrers.reason_to_keep_old_versions(here).is_some());
+    assert_eq!(KeyReferrers::default().verdict(here), Verdict::Delete);
 }
 
 /// A volume, its clone and its snapshot are deleted in every order, and the agent is killed before every act.
@@ -312,13 +312,13 @@ fn rule_15_a_volume_that_was_never_ready_waits_for_the_pool_that_has_its_zvol() 
     assert!(!begun.status.was_ready && agent.has_key());
     assert!(encrypted("a").must_be_durable(&begun));
     let pools = std::mem::take(&mut agent.world().pools);
-    let waiting = agent.remove("a").expect("its zvol would be left");
+    let waiting = agent.remove("a").expect("the deletion waits for the pool, or the zvol would leak");
     assert_eq!(waiting.status.conditions[0].reason, reason::POOL_NOT_FOUND);
     agent
         .world()
         .pools
         .insert("tank".into(), (78, "ONLINE".into()));
-    let waiting = agent.remove("a").expect("this is another pool");
+    let waiting = agent.remove("a").expect("the deletion still waits, because this pool has another GUID");
     assert_eq!(waiting.status.conditions[0].reason, reason::POOL_REPLACED);
     agent.world().pools = pools;
     assert_eq!(agent.remove("a"), None);
@@ -378,7 +378,7 @@ fn rule_15_old_versions_stay_for_the_longest_time_that_a_volume_of_the_key_asks_
     assert_eq!(agent.world().zvols[A].properties[&property], "30d");
     agent.restart();
     agent.collect();
-    assert!(agent.retired().is_empty() && agent.reconciler.take_full_collection());
+    assert!(agent.retired().is_empty() && agent.reconciler.take_full_gc_request());
     let name = notes::old_name(KEY);
     let change = |change: &dyn Fn(&mut OldVersions)| {
         let mut notes = agent.host.keys.notes.lock().unwrap();

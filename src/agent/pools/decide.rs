@@ -121,7 +121,7 @@ mod tests {
             pool: None,
             ..view(&own, false, false)
         };
-        assert_eq!(decide(&unknown), Next::Serve, "it was imported by hand");
+        assert_eq!(decide(&unknown), Next::Serve, "a pool that was imported by hand is served");
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(
             decide(&view(&other, false, false, true)),
             Next::Silence,
-            "somebody has exported it on purpose"
+            "a pool that was exported by hand is not taken over"
         );
         let waiting = View {
             must_wait: true,

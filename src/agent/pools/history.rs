@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::known::Known;
+use super::known::ClusterObjects;
 use crate::model::pool::Pool;
 
 /// The pause after a failed import. It gives another waiting host its turn.
@@ -51,7 +51,7 @@ impl History {
     /// Whether the pool has left this host some time ago, and no other one has claimed it since.
     pub(super) fn is_abandoned(
         &self,
-        known: &Known,
+        known: &ClusterObjects,
         pool: &Pool,
         node: &str,
         now: Instant,
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_pool_that_no_host_has_claimed_a_minute_after_it_left_is_abandoned() {
-        let (mut history, known, begin) = (History::default(), Known::default(), Instant::now());
+        let (mut history, known, begin) = (History::default(), ClusterObjects::default(), Instant::now());
         let mut pool = Pool::new("7", "b");
         pool.status.tenure = 3;
         let late = begin + ARRIVAL_LIMIT;

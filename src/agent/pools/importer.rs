@@ -20,7 +20,7 @@ const MAX_TRIES: usize = 8;
 
 /// The result of [`win`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum ImportLockResult {
     /// No other host begins an import until [`release`].
     Won,
     /// The object has changed in the meantime. The watch will deliver the new version.
@@ -35,18 +35,18 @@ pub(super) async fn win(
     pools: &impl Objects<Pool>,
     seen: &Pool,
     node: &str,
-) -> Result<Turn, Failure> {
+) -> Result<ImportLockResult, Failure> {
     let mut pool = seen.clone();
     pool.status.importer = Some(Importer {
         node: node.to_owned(),
         since: time::now(),
     });
     match pools.update_status_field(pool, IMPORTER).await {
-        Ok(_) => Ok(Turn::Won),
-        Err(Error::Conflict(..) | Error::NotFound(..)) => Ok(Turn::Missed),
+        Ok(_) => Ok(ImportLockResult::Won),
+        Err(Error::Conflict(..) | Error::NotFound(..)) => Ok(ImportLockResult::Missed),
         Err(error) if error.needs_newer_chart() => {
             tracing::warn!(%error, "other hosts are not told of this import: upgrade the chart");
-            Ok(Turn::Unguarded)
+            Ok(ImportLockResult::Unguarded)
         }
         Err(error) => Err(Failure::kernel(format!("the store: {error}"))),
     }
@@ -92,8 +92,8 @@ mod tests {
         let store = DirStore::open(dir.path()).unwrap();
         let pools = store.pools();
         let seen = pools.create(Pool::new("7", "a")).await.unwrap();
-        assert_eq!(win(pools, &seen, "b").await, Ok(Turn::Won));
-        assert_eq!(win(pools, &seen, "a").await, Ok(Turn::Missed));
+        assert_eq!(win(pools, &seen, "b").await, Ok(ImportLockResult::Won));
+        assert_eq!(win(pools, &seen, "a").await, Ok(ImportLockResult::Missed));
         let importer = async || pools.get("pool-7").await.unwrap().unwrap().status.importer;
         release(pools, "pool-7", "a").await;
         assert_eq!(importer().await.unwrap().node, "b");

@@ -12,7 +12,7 @@ use crate::store::Change;
 
 /// The objects of all pools and storage hosts.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Known {
+pub(crate) struct ClusterObjects {
     /// By the object's name, each with the time at which its importer was first seen.
     pools: HashMap<String, (Arc<Pool>, Instant)>,
     /// By the object's name.
@@ -22,14 +22,14 @@ pub(crate) struct Known {
 /// The highest tenures that other hosts claim for a pool; 0 if there is no such claim. The tenure is the counter in a pool's claim, and
 /// rises with each move.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Rivals {
+pub(super) struct OtherClaims {
     /// The tenure that the controller has accepted.
     pub(super) accepted: u64,
     /// The highest tenure that another agent reports.
     pub(super) reported: u64,
 }
 
-impl Known {
+impl ClusterObjects {
     pub(crate) fn on_pool(&mut self, change: Change<Pool>, now: Instant) {
         match change {
             Change::Stored(pool) => {
@@ -87,12 +87,12 @@ impl Known {
     }
 
     /// The claims of hosts other than `node` that may be at least as new as the claim of `node`.
-    pub(super) fn rivals(&self, pool: &Pool, node: &str) -> Rivals {
+    pub(super) fn rivals(&self, pool: &Pool, node: &str) -> OtherClaims {
         let status = &pool.status;
         // Ignore old tenures: the StorageNode of a host that is down still lists the pools that it once served.
         let reported = self.other_reports(pool, node).map(|report| report.tenure);
         let reported = reported.filter(|tenure| *tenure > status.tenure);
-        Rivals {
+        OtherClaims {
             accepted: match status.node.as_str() {
                 last if last == node => 0,
                 // The last host is no longer recorded. It may have been this one, so only earlier tenures are surely those of others.
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_pool_is_not_mixed_up_with_another_of_its_name() {
-        let mut known = Known::default();
+        let mut known = ClusterObjects::default();
         for guid in ["7", "8", "9"] {
             known.on_pool(Change::Stored(Arc::new(tank(guid))), Instant::now());
         }
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn an_import_lock_expires_once_its_import_can_no_longer_start() {
-        let (mut known, begin) = (Known::default(), Instant::now());
+        let (mut known, begin) = (ClusterObjects::default(), Instant::now());
         let mut see = |since: &str, now: Instant| {
             let mut pool = tank("7");
             pool.status.importer = Some(Importer {
@@ -152,6 +152,6 @@ mod tests {
         assert!(see("first", begin));
         assert!(see("first", begin + IMPORTER_LIMIT / 2));
         assert!(!see("first", begin + IMPORTER_LIMIT));
-        assert!(see("second", begin + IMPORTER_LIMIT), "it has begun again");
+        assert!(see("second", begin + IMPORTER_LIMIT), "a new import attempt restarts the timeout");
     }
 }

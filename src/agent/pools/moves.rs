@@ -14,7 +14,7 @@ use crate::agent::reconcile::listing::list_when_reachable;
 use crate::agent::reconcile::running_operation::RunningOperation;
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::agent::volumes::plan::ended;
-use crate::agent::volumes::restore::{Prepared, Restored};
+use crate::agent::volumes::restore::{PreparedVolume, RestoredExports};
 use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume, reason};
 use crate::store::{Objects as _, Store};
@@ -37,8 +37,8 @@ pub(super) enum Arrival {
 
 /// A pool that this host serves now.
 #[derive(Debug)]
-pub(crate) struct Arrived {
-    pub(crate) prepared: Vec<Prepared>,
+pub(crate) struct ServedPool {
+    pub(crate) prepared: Vec<PreparedVolume>,
     /// The ports that are still held, each with the volumes that it waits for.
     pub(crate) held: Vec<(PortGroup, Vec<String>)>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Arrived {
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Releases a pool: cuts off the nodes, flushes their writes to disk, and runs `zpool export`. Nodes are never rejected. They get no
     /// answer, and so keep retrying until the next host answers. Blocks.
-    pub(super) fn let_go(&self, pool: &str, guid: u64) -> Result<(), Failure> {
+    pub(super) fn release_pool(&self, pool: &str, guid: u64) -> Result<(), Failure> {
         let deadline = Instant::now() + LEAVE_LIMIT;
         let mut leaving = RunningOperation::start(pool);
         leaving.switch_to(operation::LEAVE, &self.journal);
@@ -127,7 +127,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         pool: &str,
         arrival: Arrival,
         parallel: usize,
-    ) -> Result<Arrived, Failure> {
+    ) -> Result<ServedPool, Failure> {
         let mut arriving = RunningOperation::start(pool);
         arriving.switch_to(operation::ARRIVE, &self.journal);
         let outcome = self
@@ -144,7 +144,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         arrival: Arrival,
         parallel: usize,
         arriving: &mut RunningOperation,
-    ) -> Result<Arrived, Failure> {
+    ) -> Result<ServedPool, Failure> {
         let timeline = &mut arriving.timeline;
         if let Arrival::Import(guid, deadline) = arrival {
             let name = pool.to_owned();
@@ -175,7 +175,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             this.host.take_address(&name)
         });
         timeline.wait("address.add", hold).await?;
-        let mut arrived = Arrived {
+        let mut arrived = ServedPool {
             prepared: Vec::new(),
             held: Vec::new(),
         };
@@ -189,7 +189,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 let restored = self.restore_exports(served, &group, parallel, true).await;
                 restored.map_err(Failure::kernel)
             };
-            let Restored { prepared, awaited } =
+            let RestoredExports { prepared, awaited } =
                 timeline.wait("exports.restore", restoring).await?;
             arrived.prepared.extend(prepared);
             if !awaited.is_empty() {

@@ -9,9 +9,9 @@ use zvolt_kernel::zfs::{PoolState, SUSPENDED};
 
 use super::decide::{Next, View, decide};
 use super::history::History;
-use super::importer::{self, Turn};
-use super::known::{Known, Rivals};
-use super::moves::{Arrival, Arrived, IMPORT_LIMIT};
+use super::importer::{self, ImportLockResult};
+use super::known::{ClusterObjects, OtherClaims};
+use super::moves::{Arrival, ServedPool, IMPORT_LIMIT};
 use crate::agent::host::Host;
 use crate::agent::host::claim::{Claim, read_claim};
 use crate::agent::host::failure::Failure;
@@ -23,23 +23,23 @@ use crate::store::Store;
 
 /// The inputs and results of one check of a pool.
 #[derive(Debug)]
-pub(crate) struct Look {
+pub(crate) struct PoolCheck {
     /// The pool's name.
     pub(crate) pool: String,
     pub(crate) history: History,
-    pub(crate) known: Known,
+    pub(crate) known: ClusterObjects,
     pub(crate) takes_over: bool,
     /// How many volumes are exported at a time.
     pub(crate) parallel: usize,
     /// The Pool object, once the check has found it.
     pub(crate) object: Option<Pool>,
     /// What the check has changed for the pool's volumes. This may be set even if the check fails.
-    pub(crate) done: Done,
+    pub(crate) done: PoolChange,
 }
 
 /// What a check has changed.
 #[derive(Debug, Default)]
-pub(crate) enum Done {
+pub(crate) enum PoolChange {
     #[default]
     Nothing,
     /// The pool is not served here any more.
@@ -47,12 +47,12 @@ pub(crate) enum Done {
     /// The pool stays here. Work on its volumes was paused for a move that then did not start.
     Stayed,
     /// It is served here now.
-    Served(Arrived),
+    Served(ServedPool),
 }
 
 /// Whether a pool that is imported here is still this host's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum Ownership {
     Own,
     /// Another host has claimed it, and this host cannot read which claim is the newer one.
     InDoubt,
@@ -61,13 +61,13 @@ enum Standing {
 
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Checks a pool, and carries out the next action for it.
-    pub(crate) async fn settle(self: &Arc<Self>, look: &mut Look) -> Result<(), Failure> {
-        let (node, name) = (self.site.node.as_str(), look.pool.clone());
+    pub(crate) async fn settle(self: &Arc<Self>, check: &mut PoolCheck) -> Result<(), Failure> {
+        let (node, name) = (self.site.node.as_str(), check.pool.clone());
         let here = self.blocking(move |this| this.host.pool(&name)).await?;
-        let (known, history) = (&look.known, &look.history);
+        let (known, history) = (&check.known, &check.history);
         let guid = here.as_ref().map(|here| here.guid);
-        let object = known.pool(&look.pool, guid, node).cloned();
-        look.object.clone_from(&object);
+        let object = known.pool(&check.pool, guid, node).cloned();
+        check.object.clone_from(&object);
         let pool = object.as_ref();
         let standing = match here.clone() {
             Some(here) => {
@@ -75,7 +75,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 let compare = move |this: &Self| Ok(this.standing(&here, rivals));
                 self.blocking(compare).await?
             }
-            None => Standing::Own,
+            None => Ownership::Own,
         };
         let now = Instant::now();
         let is_suspended = here.as_ref().is_some_and(|here| here.health == SUSPENDED);
@@ -83,7 +83,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let mut view = View {
             node,
             is_here: here.is_some(),
-            is_unusable: is_suspended || standing != Standing::Own,
+            is_unusable: is_suspended || standing != Ownership::Own,
             is_served: history.is_served,
             pool,
             is_awaited: pool.is_some_and(|p| known.stands_by(&p.spec.owner_node, p)),
@@ -93,30 +93,30 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             must_wait: history.pauses_imports(is_reported, now)
                 || pool.is_some_and(|p| known.has_other_importer(p, node, now)),
             is_answering: false,
-            takes_over: look.takes_over,
+            takes_over: check.takes_over,
         };
         // Remove the address before an import too. If an earlier agent left it here, the probe below would reach this host instead of the
         // pool's current host.
         if !view.is_here || decide(&view) == Next::Silence {
-            self.silence(look, standing).await?;
+            self.silence(check, standing).await?;
         }
         if decide(&view) == Next::Import && (view.is_reported || view.is_abandoned) {
-            view.is_answering = self.answers(&look.pool).await;
+            view.is_answering = self.answers(&check.pool).await;
         }
         // Release our own stale import lock. It remains if an agent died during an import, or failed to release the lock.
         let is_importer = |p: &&Pool| p.status.importer.as_ref().is_some_and(|i| i.node == node);
-        let is_over = |p: &&Pool| view.is_here || look.known.is_import_over(p, now);
+        let is_over = |p: &&Pool| view.is_here || check.known.is_import_over(p, now);
         if let Some(pool) = pool.filter(is_importer).filter(is_over) {
             importer::release(self.store.pools(), &pool.metadata.name, node).await;
         }
         match (decide(&view), pool) {
-            (Next::Serve, _) => self.serve(look, None).await,
-            (Next::Leave, Some(pool)) => self.leave(look, pool, guid.unwrap_or(0)).await,
+            (Next::Serve, _) => self.serve(check, None).await,
+            (Next::Leave, Some(pool)) => self.leave(check, pool, guid.unwrap_or(0)).await,
             (Next::Import, Some(pool)) => {
                 let is_taken_back = view.is_abandoned && pool.spec.owner_node != node;
-                let imported = self.import(look, pool, is_taken_back).await;
+                let imported = self.import(check, pool, is_taken_back).await;
                 if imported.is_err() {
-                    look.history.note_failed_import(is_reported, Instant::now());
+                    check.history.note_failed_import(is_reported, Instant::now());
                 }
                 imported
             }
@@ -125,31 +125,31 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Compares this host's claim on a pool with those of others. Blocks.
-    fn standing(&self, here: &PoolState, rivals: Rivals) -> Standing {
+    fn standing(&self, here: &PoolState, rivals: OtherClaims) -> Ownership {
         // A lost pool stays lost, because this host's in-memory state of it is permanently out of date.
         if self.pool_gates.is_lost(&here.name) {
-            return Standing::Lost;
+            return Ownership::Lost;
         }
-        if rivals == Rivals::default() {
-            return Standing::Own;
+        if rivals == OtherClaims::default() {
+            return Ownership::Own;
         }
         let claim = (here.health != SUSPENDED).then(|| read_claim(&self.host, &here.name));
         let Some(Ok(claim)) = claim else {
-            return Standing::InDoubt;
+            return Ownership::InDoubt;
         };
         let own = Claim::tenure_of(claim.as_ref(), &self.site.node);
         // Any agent can report any tenure, so check the disks. If the report is true, that host's import has rewritten the labels.
         let is_reported_truly = || !self.host.has_own_labels(&here.name, here.guid);
         match rivals.accepted >= own || (rivals.reported >= own && is_reported_truly()) {
-            true => Standing::Lost,
-            false => Standing::Own,
+            true => Ownership::Lost,
+            false => Ownership::Own,
         }
     }
 
     /// Stops serving the pool: removes its address, no matter who added it, and stops reconciling its volumes. A fence that this host
     /// confirmed now would not be in effect on the next host.
-    async fn silence(self: &Arc<Self>, look: &mut Look, standing: Standing) -> Result<(), Failure> {
-        let (name, is_lost) = (look.pool.clone(), standing == Standing::Lost);
+    async fn silence(self: &Arc<Self>, check: &mut PoolCheck, standing: Ownership) -> Result<(), Failure> {
+        let (name, is_lost) = (check.pool.clone(), standing == Ownership::Lost);
         let is_newly_lost = is_lost && !self.pool_gates.is_lost(&name);
         if is_newly_lost {
             tracing::error!(
@@ -158,8 +158,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             );
         }
         self.pool_gates.shut(&name, is_lost);
-        if std::mem::take(&mut look.history.is_served) || is_newly_lost {
-            look.done = Done::Left;
+        if std::mem::take(&mut check.history.is_served) || is_newly_lost {
+            check.done = PoolChange::Left;
         }
         self.blocking(move |this| {
             if is_newly_lost {
@@ -173,27 +173,27 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Serves a pool. If `import` gives a GUID and a deadline, imports the pool first.
     async fn serve(
         self: &Arc<Self>,
-        look: &mut Look,
+        check: &mut PoolCheck,
         import: Option<(u64, Instant)>,
     ) -> Result<(), Failure> {
         let arrival = match import {
             Some((guid, deadline)) => Arrival::Import(guid, deadline.into_std()),
-            None if look.history.is_returning => Arrival::Return,
+            None if check.history.is_returning => Arrival::Return,
             None => Arrival::Found,
         };
-        look.done = Done::Served(self.take(&look.pool, arrival, look.parallel).await?);
-        look.history.note_arrival();
+        check.done = PoolChange::Served(self.take(&check.pool, arrival, check.parallel).await?);
+        check.history.note_arrival();
         Ok(())
     }
 
     /// Imports and serves a pool, if this host gets the import lock.
     async fn import(
         self: &Arc<Self>,
-        look: &mut Look,
+        check: &mut PoolCheck,
         pool: &Pool,
         is_taken_back: bool,
     ) -> Result<(), Failure> {
-        let (node, name) = (&self.site.node, look.pool.clone());
+        let (node, name) = (&self.site.node, check.pool.clone());
         let guid: u64 = pool.spec.pool_guid.parse().map_err(Failure::kernel)?;
         // Check before taking the lock, so that a host that cannot serve the pool does not block the others.
         self.blocking(move |this| this.host.check_importable(&name, guid))
@@ -203,15 +203,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let turn = importer::win(self.store.pools(), pool, node).await?;
         // Without the lock, never take a pool back. The other host may still be in ZFS's activity check, and ZFS skips that check on this
         // host.
-        if turn == Turn::Missed || (turn == Turn::Unguarded && is_taken_back) {
+        if turn == ImportLockResult::Missed || (turn == ImportLockResult::Unguarded && is_taken_back) {
             return Ok(());
         }
         if is_taken_back {
-            look.history.give_up(pool);
+            check.history.give_up(pool);
         }
-        let served = self.serve(look, Some((guid, deadline))).await;
+        let served = self.serve(check, Some((guid, deadline))).await;
         // Keep the lock after a timeout, because the import may still be running.
-        if turn == Turn::Won && (served.is_ok() || Instant::now() < deadline) {
+        if turn == ImportLockResult::Won && (served.is_ok() || Instant::now() < deadline) {
             importer::release(self.store.pools(), &pool.metadata.name, node).await;
         }
         served?;
@@ -221,41 +221,41 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let wanted = &pool.spec.owner_node;
         Err(not_tried_again(Failure::kernel(format!(
             "{wanted} has not imported pool {}, which is served here again: see the log of its agent",
-            look.pool
+            check.pool
         ))))
     }
 
     /// Releases a pool for another host. If that fails, this host continues to serve it.
     async fn leave(
         self: &Arc<Self>,
-        look: &mut Look,
+        check: &mut PoolCheck,
         pool: &Pool,
         guid: u64,
     ) -> Result<(), Failure> {
-        let name = look.pool.clone();
-        let left = self.blocking(move |this| this.let_go(&name, guid)).await;
+        let name = check.pool.clone();
+        let left = self.blocking(move |this| this.release_pool(&name, guid)).await;
         let Err(failure) = left else {
-            look.history.note_departure(pool, Instant::now());
-            look.done = Done::Left;
+            check.history.note_departure(pool, Instant::now());
+            check.done = PoolChange::Left;
             return Ok(());
         };
-        let name = look.pool.clone();
+        let name = check.pool.clone();
         let has_address = self.blocking(move |this| this.host.has_address(&name));
         if has_address.await.unwrap_or(false) {
-            self.pool_gates.open(&look.pool);
-            look.done = Done::Stayed;
+            self.pool_gates.open(&check.pool);
+            check.done = PoolChange::Stayed;
             if failure.reason == reason::BUSY {
                 return Err(failure);
             }
-            look.history.give_up(pool);
+            check.history.give_up(pool);
             return Err(not_tried_again(failure));
         }
         // The address is gone, and some exports may be too. Serve the pool again, which restores them.
-        look.history.give_up(pool);
-        look.history.note_departure(pool, Instant::now());
-        look.history.is_returning = true;
+        check.history.give_up(pool);
+        check.history.note_departure(pool, Instant::now());
+        check.history.is_returning = true;
         let failure = not_tried_again(failure);
-        match self.serve(look, None).await {
+        match self.serve(check, None).await {
             Ok(()) => Err(failure),
             Err(error) => Err(Failure {
                 message: format!("{failure}; and it is not served here again yet: {error}"),

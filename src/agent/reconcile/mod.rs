@@ -202,7 +202,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Whether all pools have to be searched. This clears the request, so the caller must do the search.
-    pub(crate) fn take_full_collection(&self) -> bool {
+    pub(crate) fn take_full_gc_request(&self) -> bool {
         self.full_collection_requested
             .swap(false, Ordering::Relaxed)
     }

@@ -25,21 +25,21 @@ struct Gate {
 
 /// A guard for work on a pool. The pool cannot leave this host until the guard is dropped.
 #[derive(Debug)]
-pub(crate) struct Entered<'a> {
+pub(crate) struct GateGuard<'a> {
     gates: &'a PoolGates,
     pool: String,
 }
 
 impl PoolGates {
     /// Begins work on a pool; `None` while its gate is closed.
-    pub(crate) fn enter(&self, pool: &str) -> Option<Entered<'_>> {
+    pub(crate) fn enter(&self, pool: &str) -> Option<GateGuard<'_>> {
         let mut gates = self.gates.locked();
         let gate = gates.entry(pool.to_owned()).or_default();
         if gate.is_closed {
             return None;
         }
         gate.running += 1;
-        Some(Entered {
+        Some(GateGuard {
             gates: self,
             pool: pool.to_owned(),
         })
@@ -88,7 +88,7 @@ impl PoolGates {
     }
 }
 
-impl Drop for Entered<'_> {
+impl Drop for GateGuard<'_> {
     fn drop(&mut self) {
         if let Some(gate) = self.gates.gates.locked().get_mut(&self.pool) {
             gate.running -= 1;
@@ -107,7 +107,7 @@ mod tests {
     fn closing_a_gate_blocks_new_work_and_waits_for_running_work() {
         let gates = PoolGates::default();
         let working = gates.enter("tank").unwrap();
-        assert!(!gates.close("tank", Instant::now()), "something runs");
+        assert!(!gates.close("tank", Instant::now()), "the gate cannot close while work is running");
         assert!(gates.enter("tank").is_none() && gates.is_closed("tank"));
         assert!(gates.enter("other").is_some());
         let soon = Instant::now() + Duration::from_secs(20);

@@ -49,7 +49,7 @@ async fn each_transition_of_a_volume_is_one_operation_and_one_status_write() {
     assert_eq!(
         version(&ready),
         version(&made) + 2,
-        "one write for the transition, after one that says in which pool the volume is made"
+        "one write records the pool, and one the state change"
     );
     assert_eq!(ready.status.portal.as_deref(), Some("192.0.2.1:4420"));
 
@@ -57,7 +57,7 @@ async fn each_transition_of_a_volume_is_one_operation_and_one_status_write() {
     assert_eq!(
         version(&published),
         version(&ready) + 2,
-        "the controller's write and the agent's"
+        "one write by the controller, and one by the agent"
     );
 
     rig.publish("v", &["node1"]).await;
@@ -88,7 +88,7 @@ async fn each_transition_of_a_volume_is_one_operation_and_one_status_write() {
     assert_eq!(
         create.steps.last().unwrap().name,
         "store.status",
-        "the last look is not part of the operation"
+        "the final observation is not recorded as a step"
     );
     let steps: Vec<_> = create
         .steps
@@ -118,7 +118,7 @@ async fn a_ready_volume_is_not_written_by_a_restart_or_an_unrelated_change() {
     let (before, acts) = (rig.get("v").await, rig.host.done.lock().unwrap().len());
     rig.stop().await;
     rig.start().await;
-    assert_eq!(rig.get("v").await, before, "no write");
+    assert_eq!(rig.get("v").await, before, "a restart does not write to the Volume");
     assert_eq!(rig.names("v", 1).await, ["agent.create"]);
     assert_eq!(rig.host.done.lock().unwrap().len(), acts);
     // Neither an irrelevant change nor the events of the agent's own writes start a loop.
@@ -228,7 +228,7 @@ async fn a_refused_expansion_is_reported_and_retried_while_the_volume_stays_read
     assert_eq!(
         Vec::from_iter(shown.values()),
         [&(2 << 30)],
-        "what its consumer sees"
+        "the consumer sees the new size"
     );
 }
 
@@ -285,7 +285,7 @@ async fn a_permanent_failure_of_a_new_volume_is_not_retried() {
     assert_eq!(
         rig.names("v", 1).await,
         ["agent.create"],
-        "it is not retried"
+        "the failed create is not retried"
     );
     rig.import_pool("other", (5, "ONLINE".into()));
     rig.stop().await;
@@ -314,14 +314,14 @@ async fn rule_02_a_ready_volume_without_its_pool_is_exported_again_after_the_imp
     assert_eq!(
         without_pool.status.published_initiators.len(),
         1,
-        "the rest of the status stays"
+        "the rest of the status is unchanged"
     );
     rig.import_pool("tank", pool);
     rig.wait_until_ready("v").await;
     assert_eq!(
         rig.host.world.lock().unwrap().controllers.len(),
         1,
-        "its consumer is connected again"
+        "the consumer has reconnected"
     );
 }
 
@@ -367,7 +367,7 @@ async fn rule_05_after_a_reboot_the_target_refuses_writes_before_readers_are_all
             .filter(|act| *act == "nvme.write-protect")
             .count(),
         1,
-        "once is enough"
+        "write protection is set only once"
     );
     let status = rig.get("v").await.status;
     assert_eq!(status.write_protect, WriteProtect::On);
@@ -425,7 +425,7 @@ async fn changes_made_while_no_agent_ran_are_applied_before_it_is_ready() {
     assert_eq!(
         rig.get("foreign").await.status,
         Default::default(),
-        "it belongs to another agent"
+        "another agent's volume is left alone"
     );
 }
 
@@ -458,7 +458,7 @@ async fn a_new_volume_does_not_take_over_the_retained_zvol_of_its_name() {
     assert_eq!(
         world.zvols["tank/csi/block/v"].content,
         Content::Data,
-        "neither formatted nor destroyed"
+        "the zvol is neither formatted nor destroyed"
     );
 }
 

@@ -13,7 +13,7 @@ async fn publish_all(rig: &Rig) -> Vec<NamespaceAdmission> {
         let published = rig.create_pooled(&format!("v{n}")).await;
         admissions.extend(published.status.namespaces());
     }
-    assert_eq!(admissions.len(), MANY, "the status has them at once");
+    assert_eq!(admissions.len(), MANY, "every publish returns with its admission in the status");
     admissions
 }
 

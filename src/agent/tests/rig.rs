@@ -213,7 +213,7 @@ pub(super) fn config() -> AgentConfig {
 /// Requests the deletion of an object, and tries again when the agent has written it meanwhile.
 pub(super) async fn ask_to_delete<T: Object>(objects: &impl Objects<T>, name: &str) {
     loop {
-        let object = objects.get(name).await.unwrap().expect("it is there");
+        let object = objects.get(name).await.unwrap().expect("the object exists");
         match objects.delete(&object).await {
             Err(store::Error::Conflict(..)) => {}
             asked => return asked.unwrap(),
@@ -234,7 +234,7 @@ pub(super) async fn wait_until<T: Object>(
             if matches(now.as_ref()) {
                 return now;
             }
-            watch.next().await.expect("the store is there");
+            watch.next().await.expect("the watch is still open");
         }
     })
     .await
@@ -254,7 +254,7 @@ pub(super) async fn eventually(condition: impl Fn() -> bool) {
 pub(super) async fn soon<T>(future: impl Future<Output = T>) -> T {
     timeout(Duration::from_secs(20), future)
         .await
-        .expect("within 20 s")
+        .expect("timed out after 20 s")
 }
 
 pub(super) fn version(volume: &Volume) -> u64 {

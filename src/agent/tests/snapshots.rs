@@ -42,7 +42,7 @@ impl Rig {
             .get("storage0")
             .await
             .unwrap()
-            .expect("it was reported")
+            .expect("the agent has created its StorageNode")
     }
 }
 
@@ -63,7 +63,7 @@ async fn a_snapshot_outlives_its_volume_and_its_status_follows_it() {
     assert_eq!(
         *rig.host.snapshot_searches.lock().unwrap(),
         0,
-        "the agent knew where it was moved"
+        "the agent finds the moved snapshot without a search"
     );
 
     let mut restored = volume("w");
@@ -81,7 +81,7 @@ async fn a_snapshot_outlives_its_volume_and_its_status_follows_it() {
     assert_eq!(
         rig.zvols(),
         ["tank/csi/block/w"],
-        "the zvol that was kept of v is collected"
+        "the deleted volume's zvol is garbage-collected"
     );
     assert!(
         rig.host.world.lock().unwrap().zvols["tank/csi/block/w"]
@@ -200,7 +200,7 @@ async fn free_space_is_reported_before_ready_and_when_it_changes() {
     // The watch delivers the current state first.
     let is_reported = async {
         while rig.node().await.status.pools[0].available >= 99 << 30 {
-            watch.next().await.expect("the store is there");
+            watch.next().await.expect("the watch is still open");
         }
     };
     soon(is_reported).await;
@@ -231,7 +231,7 @@ async fn an_imported_pool_is_reported_when_the_kernel_sends_an_event() {
     rig.send_event(HostEvent::Pools);
     let has_both = async {
         while rig.node().await.status.pools.len() < 2 {
-            watch.next().await.expect("the store is there");
+            watch.next().await.expect("the watch is still open");
         }
     };
     soon(has_both).await;
@@ -246,7 +246,7 @@ async fn a_deleted_storage_node_is_created_again() {
     nodes.delete(&first).await.unwrap();
     let again = soon(async {
         loop {
-            if let Change::Stored(node) = watch.next().await.expect("the store is there")
+            if let Change::Stored(node) = watch.next().await.expect("the watch is still open")
                 && node.metadata.uid != first.metadata.uid
                 && !node.status.observed_at.is_empty()
             {

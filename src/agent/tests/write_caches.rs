@@ -97,7 +97,7 @@ fn rule_04_a_store_from_a_backup_brings_no_fenced_namespace_back() {
             *agent.host.check.lock().unwrap() = None;
             let new = admission(&agent);
             assert_eq!(exported(&agent.host), [new.nsid]);
-            assert_eq!(new.device_guid, old.device_guid, "the context stays valid");
+            assert_eq!(new.device_guid, old.device_guid, "the publish context stays valid");
             assert!(current(&agent).condition(LOST_CONDITION).is_none());
             was_killed
         });
@@ -172,12 +172,12 @@ fn rule_14_a_node_never_reaches_its_old_namespace_after_a_power_cut() {
                     ..new.clone()
                 },
                 old,
-                "its publish context stays valid"
+                "the publish context stays valid"
             );
             assert!(current(&agent).condition(LOST_CONDITION).is_some());
 
             start_again(&mut agent);
-            assert_eq!(exported(&agent.host), [new.nsid], "the new one stays");
+            assert_eq!(exported(&agent.host), [new.nsid], "another restart keeps the new namespace");
             agent
                 .store
                 .volumes
@@ -198,7 +198,7 @@ fn rule_14_a_flush_covers_only_the_next_reboot() {
         flush(&agent);
         agent.host.reboot();
         let was_killed = start_with_a_kill(&mut agent, acts);
-        assert_eq!(exported(&agent.host), [old.nsid], "the node goes on");
+        assert_eq!(exported(&agent.host), [old.nsid], "the node keeps its namespace");
         agent.host.reboot();
         start_again(&mut agent);
         assert_ne!(exported(&agent.host), [old.nsid]);
@@ -249,7 +249,7 @@ fn rule_14_a_volume_of_an_earlier_release_counts_as_write_back_until_its_change_
         start_again(&mut agent);
         let was_killed = agent.is_dead();
         agent.stop_killing();
-        assert_eq!(admission(&agent), old, "an upgrade ends no admission");
+        assert_eq!(admission(&agent), old, "an upgrade keeps the admission");
         let done = agent.host.done.lock().unwrap().clone();
         // The flush takes three `zfs set` calls: the record, the property `sync`, and one more write after it.
         let is_flushed = done.iter().filter(|act| *act == "zfs.set").count() >= 3;

@@ -96,7 +96,7 @@ fn was_kept(dataset: &str, found: &Dataset) -> bool {
 
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Collects the zvols of all deleted volumes in these pools. Returns the datasets from which snapshots were moved.
-    pub(crate) fn collect_all(&self, pools: &[String]) -> Vec<String> {
+    pub(crate) fn collect_garbage(&self, pools: &[String]) -> Vec<String> {
         let mut moved_from = Vec::new();
         for pool in pools {
             let zvols = match self.host.deleted_zvols(pool) {

@@ -27,8 +27,8 @@ const KEYS_LIMIT: Duration = Duration::from_secs(10);
 
 /// The exports of a group of ports, as far as they could be restored.
 #[derive(Debug)]
-pub(crate) struct Restored {
-    pub(crate) prepared: Vec<Prepared>,
+pub(crate) struct RestoredExports {
+    pub(crate) prepared: Vec<PreparedVolume>,
     /// The volumes for which the ports stay held.
     pub(crate) awaited: Vec<String>,
 }
@@ -42,7 +42,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         group: &PortGroup,
         parallel: usize,
         waits: bool,
-    ) -> Result<Restored, Error> {
+    ) -> Result<RestoredExports, Error> {
         let (reconciler, all) = (self.clone(), volumes.clone());
         let pools =
             tokio::task::spawn_blocking(move || StartupPools::of_volumes(&reconciler.host, &all))
@@ -71,7 +71,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if !tokio::task::spawn_blocking(link).await?? {
             awaited.clear();
         }
-        Ok(Restored { prepared, awaited })
+        Ok(RestoredExports { prepared, awaited })
     }
 
     /// Loads the keys of these volumes. If a key fails to load, the volume's reconcile retries it.
@@ -91,7 +91,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         volumes: Vec<Arc<Volume>>,
         pools: &Arc<StartupPools>,
         parallel: usize,
-    ) -> Result<Vec<Prepared>, Error> {
+    ) -> Result<Vec<PreparedVolume>, Error> {
         let mut tasks = JoinSet::new();
         let mut prepared = Vec::new();
         for volume in volumes {
@@ -112,13 +112,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
 /// A volume whose export was built at start-up, as far as that was possible.
 #[derive(Debug)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedVolume {
     /// Its newest state.
     pub(crate) volume: Arc<Volume>,
     /// Its resource versions, oldest first. The watch may deliver them, too.
     pub(crate) versions: Vec<String>,
     /// The export to link; `None` when there is nothing to link.
-    pub(crate) built: Option<Built>,
+    pub(crate) built: Option<UnlinkedExport>,
     /// Whether nodes are attached to the volume, and its export has failed for a reason that is probably temporary.
     pub(crate) is_awaited: bool,
     /// Whether its key must be loaded first.
@@ -127,7 +127,7 @@ pub(crate) struct Prepared {
 
 /// An export that was built and is not linked to a port yet.
 #[derive(Debug)]
-pub(crate) struct Built {
+pub(crate) struct UnlinkedExport {
     links: Vec<NvmeAct>,
     operation: RunningOperation,
 }
@@ -212,7 +212,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// The first half of start-up: builds a volume's export without linking it.
-    pub(crate) fn prepare(&self, volume: Arc<Volume>, pools: &StartupPools) -> Prepared {
+    pub(crate) fn prepare(&self, volume: Arc<Volume>, pools: &StartupPools) -> PreparedVolume {
         let mut pass = Pass::start(self, &volume.metadata.name);
         pass.versions.push(volume.metadata.resource_version.clone());
         if kind::of(&volume).may_have_cache_record() {
@@ -222,12 +222,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let links = pass.build_export(&volume, pools);
         let is_temporary = matches!(&links, Err(ReconcileError::Failure(f)) if self.is_temporary_after_boot(&volume, f));
         let lacks_key = |f: &Failure| f.reason == reason::KEY_NOT_LOADED && volume.is_encrypted();
-        Prepared {
+        PreparedVolume {
             is_locked: matches!(&links, Err(ReconcileError::Failure(f)) if lacks_key(f)),
             is_awaited: is_temporary && !volume.status.published_initiators.is_empty(),
             volume,
             versions: pass.versions,
-            built: links.ok().flatten().map(|links| Built {
+            built: links.ok().flatten().map(|links| UnlinkedExport {
                 links,
                 operation: pass.operation,
             }),
@@ -254,7 +254,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// still awaited, the ports stay held. Returns whether they are still held.
     pub(crate) fn link_all(
         &self,
-        exports: Vec<Built>,
+        exports: Vec<UnlinkedExport>,
         awaits_others: bool,
         group: &PortGroup,
     ) -> Result<bool, Failure> {
@@ -278,7 +278,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(stays_held)
     }
 
-    fn link_each(&self, exports: Vec<Built>) {
+    fn link_each(&self, exports: Vec<UnlinkedExport>) {
         let deadline = Instant::now() + DEADLINE;
         let linked: Vec<_> = exports
             .into_iter()

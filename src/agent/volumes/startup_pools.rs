@@ -75,7 +75,7 @@ mod tests {
         let volumes = [Arc::new(volume("v"))];
         let pools = StartupPools::of_volumes(&host, &volumes);
         assert_eq!(pools.0.keys().collect::<Vec<_>>(), ["tank"]);
-        pools.check_unchanged(&host).expect("the same pool");
+        pools.check_unchanged(&host).expect("an unchanged pool passes the check");
         let replace = |pool: Option<u64>| {
             let mut world = host.world.lock().unwrap();
             world.pools.remove("tank");
@@ -85,7 +85,7 @@ mod tests {
         replace(None);
         pools
             .check_unchanged(&host)
-            .expect("no node can reach its zvols");
+            .expect("a missing pool passes the check, because no node can reach its zvols");
         replace(Some(1));
         let error = pools.check_unchanged(&host).unwrap_err();
         assert_eq!(error.reason, reason::POOL_REPLACED, "{error}");

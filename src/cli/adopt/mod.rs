@@ -18,8 +18,8 @@ use super::output::{print, print_json};
 use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
 use crate::agent::adopt::{
-    BackingDataset, FoundSnapshot, claim_pools, foreign_pools, is_served, keep, snapshots, survey,
-    survey_deleted,
+    BackingDataset, FoundSnapshot, claim_pools, foreign_pools, is_served, make_received_properties_local, snapshots, find_volume_datasets,
+    find_deleted_volume_datasets,
 };
 use crate::model::names;
 use crate::model::volume::{Volume, VolumeSpec};
@@ -112,8 +112,8 @@ struct DatasetReport {
 pub(super) fn run(options: &Options) -> Result<Exit> {
     let domain = options.network_domain.as_deref();
     // Find the datasets of all volumes, including deleted volumes that are kept for their snapshots.
-    let mut datasets = survey(&options.node_id, domain, &options.pools)?;
-    datasets.extend(survey_deleted(&options.node_id, &options.pools)?);
+    let mut datasets = find_volume_datasets(&options.node_id, domain, &options.pools)?;
+    datasets.extend(find_deleted_volume_datasets(&options.node_id, &options.pools)?);
     let adopter = Adopter {
         may_write: options.yes,
         may_use_replicas: options.replica,
@@ -222,7 +222,7 @@ async fn adopt_dataset<S: Store>(
     report.volume = Some(volume);
     if adopter.may_write && state != State::Refused && !backing.received.is_empty() {
         // Make the replica's received properties local, so that the agent accepts them.
-        keep(&backing)?;
+        make_received_properties_local(&backing)?;
     }
     Ok(report)
 }

@@ -67,7 +67,7 @@ struct Slot {
 
 /// Exclusive access to a volume for one call. It is moved to the thread that does the work.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct VolumeGuard {
     staged: OwnedMutexGuard<Option<String>>,
     _slot: Arc<Slot>,
 }
@@ -78,7 +78,7 @@ pub(super) struct Permit {
     pub(super) context: HashMap<String, String>,
     /// The ID of the admission; `None` if it was created by ControllerPublishVolume.
     id: Option<String>,
-    turn: Turn,
+    turn: VolumeGuard,
 }
 
 impl Permit {
@@ -131,8 +131,8 @@ impl Admissions {
                     break Ok(Permit { context, id, turn });
                 }
                 Err(_) if self.is_stopping() => (began, "the driver stops: try again".to_owned()),
-                Err(Unadmitted::Because(why)) => (deadline, why),
-                Err(Unadmitted::Unconnected(since, why)) => {
+                Err(WaitReason::Because(why)) => (deadline, why),
+                Err(WaitReason::Unconnected(since, why)) => {
                     (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
                 }
             };
@@ -145,14 +145,14 @@ impl Admissions {
             }
         };
         if let Some(mut timeline) = waiting {
-            timeline.waited("admission.await");
+            timeline.record_wait("admission.await");
             timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
         }
         outcome
     }
 
     /// Takes the volume's turn: waits until no release and no other call is working on the volume.
-    pub(super) async fn turn(&self, volume: &str, deadline: Instant) -> Result<Turn, Error> {
+    pub(super) async fn turn(&self, volume: &str, deadline: Instant) -> Result<VolumeGuard, Error> {
         let slot = self.slot(volume);
         let staged = timeout_at(deadline.into(), slot.staged.clone().lock_owned()).await;
         let staged = staged.map_err(|_| {
@@ -161,7 +161,7 @@ impl Admissions {
             );
             Error::aborted(problem)
         })?;
-        Ok(Turn {
+        Ok(VolumeGuard {
             staged,
             _slot: slot,
         })
@@ -251,7 +251,7 @@ impl Admissions {
 
 /// Why a call cannot proceed yet, with the error message for the caller.
 #[derive(Debug, PartialEq, Eq)]
-enum Unadmitted {
+enum WaitReason {
     Because(String),
     Unconnected(Instant, String),
 }
@@ -261,7 +261,7 @@ fn usable_admission(
     link: &Link,
     volume: &str,
     given: &HashMap<String, String>,
-) -> Result<(Option<String>, HashMap<String, String>), Unadmitted> {
+) -> Result<(Option<String>, HashMap<String, String>), WaitReason> {
     let notice = match link {
         Link::Up(notices) => notices.get(volume),
         Link::Down(..) | Link::Closed => None,
@@ -277,10 +277,10 @@ fn usable_admission(
         (_, Link::Closed) => "the driver has stopped",
         (_, Link::Down(since, why)) => {
             let message = format!("this node has no connection to zvolt's controller: {why}");
-            return Err(Unadmitted::Unconnected(*since, message));
+            return Err(WaitReason::Unconnected(*since, message));
         }
     };
-    Err(Unadmitted::Because(format!(
+    Err(WaitReason::Because(format!(
         "this node is not admitted to volume {volume}: {why}"
     )))
 }

@@ -31,7 +31,7 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Error>, word: &str) {
     assert_eq!(refusal.kind, ErrorKind::InvalidArgument);
     assert!(
         refusal.message.contains(word),
-        "{word} is missing in {}",
+        "{word} is missing from {}",
         refusal.message
     );
     assert!(

@@ -52,7 +52,7 @@ pub(super) struct Controller<S> {
     store: Arc<S>,
     config: ControllerConfig,
     reservations: place::Reservations,
-    unanswered: stranded::Unanswered,
+    unanswered: stranded::UnansweredVolumes,
     /// The volume limit of the node that this process serves.
     attach_limit: Option<Arc<AttachLimit>>,
     journal: Journal,
@@ -98,7 +98,7 @@ impl<S: Store> Controller<S> {
             store,
             config,
             reservations: place::Reservations::default(),
-            unanswered: stranded::Unanswered::default(),
+            unanswered: stranded::UnansweredVolumes::default(),
             attach_limit,
             journal,
         }

@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(
             page(5, "").select(all.clone(), Clone::clone).1,
             "",
-            "no more"
+            "the last page has no next token"
         );
         assert_eq!(page(0, "after:b").select(all, Clone::clone).0.len(), 3);
     }
@@ -131,7 +131,7 @@ mod tests {
         let (_, token) = page(2, "").select(names(&["a", "c", "e"]), Clone::clone);
         let later = names(&["aa", "b", "d", "e"]);
         let (rest, _) = page(0, &token).select(later, Clone::clone);
-        assert_eq!(rest, names(&["d", "e"]), "c is gone, and its place is kept");
+        assert_eq!(rest, names(&["d", "e"]), "the listing resumes after c, although c was deleted");
     }
 
     #[test]

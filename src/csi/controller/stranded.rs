@@ -19,9 +19,9 @@ use crate::store::{self, Objects, Store};
 
 /// The UIDs of the volumes that this controller has created and no agent has answered yet, by handle.
 #[derive(Debug, Default)]
-pub(super) struct Unanswered(Mutex<HashMap<String, String>>);
+pub(super) struct UnansweredVolumes(Mutex<HashMap<String, String>>);
 
-impl Unanswered {
+impl UnansweredVolumes {
     pub(super) fn add(&self, volume: &Volume) {
         let metadata = &volume.metadata;
         self.0

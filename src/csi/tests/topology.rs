@@ -6,7 +6,7 @@ use zvolt_proto::csi::plugin_capability::{self, Type};
 use super::*;
 
 /// Serves a node in this network domain. If `side` is given, also serves a controller with that topology.
-async fn in_network(domain: Option<&str>, side: Option<Topology>) -> Served {
+async fn in_network(domain: Option<&str>, side: Option<Topology>) -> TestServer {
     serve_sides(|dir, journal| {
         let side = side.map(|topology| ControllerBackend {
             topology,
@@ -21,7 +21,7 @@ async fn in_network(domain: Option<&str>, side: Option<Topology>) -> Served {
     .await
 }
 
-impl Served {
+impl TestServer {
     async fn services(&self) -> Vec<Service> {
         let mut identity = IdentityClient::new(self.channel.clone());
         let request = csi::GetPluginCapabilitiesRequest {};

@@ -45,7 +45,7 @@ impl Node {
         staging_path: &Path,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.unstage_as("NodeUnstageVolume", volume, staging_path, deadline)
+        self.run_unstage("NodeUnstageVolume", volume, staging_path, deadline)
     }
 
     /// A dummy staging path below the kubelet directory, used to unstage a volume that is not mounted. It does not exist.

@@ -66,13 +66,13 @@ pub(crate) struct UnstageState {
     /// Whether the volume is attached through a shared controller, which stays connected.
     pub(crate) is_pooled: bool,
     /// The controllers that a raw volume shares with other volumes. For a mounted volume, they are in `staging`.
-    pub(crate) shared_controllers: Vec<nvme::Controller>,
+    pub(crate) pooled_controllers: Vec<nvme::Controller>,
     /// The volume's namespaces that are still open exclusively, although nothing is mounted on the staging path.
     pub(crate) busy_devices: Vec<String>,
     /// Whether the volume still has data to write to its NFS server, although nothing is mounted on the staging path.
-    pub(crate) is_share_busy: bool,
+    pub(crate) is_nfs_busy: bool,
     /// Where a staged filesystem volume is still published. For a block volume, the step `CheckUnused` finds that out.
-    pub(crate) share_used_at: Vec<PathBuf>,
+    pub(crate) nfs_published_at: Vec<PathBuf>,
     /// The volume's zvol if its pool is on this machine, and whether it accepts writes.
     pub(crate) zvol: Option<(DevId, Access)>,
 }
@@ -82,13 +82,13 @@ impl UnstageState {
     pub(crate) fn all_controllers(&self) -> &[nvme::Controller] {
         match self.staging.mounted_volume().map(|found| &found.attachment) {
             Some(Attachment::Nvme { controllers, .. }) => controllers,
-            _ if self.controllers.is_empty() => &self.shared_controllers,
+            _ if self.controllers.is_empty() => &self.pooled_controllers,
             _ => &self.controllers,
         }
     }
 
     /// Whether the volume has controllers, but none of them is live.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub(crate) fn has_no_live_controller(&self) -> bool {
         let controllers = self.all_controllers();
         !controllers.is_empty() && !any_live(controllers)
     }
@@ -124,7 +124,7 @@ impl ops::Step for UnstageStep {
 }
 
 pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<UnstageStep>, Error> {
-    check_unpublished(&observed.share_used_at)?;
+    check_unpublished(&observed.nfs_published_at)?;
     let mut plan = Vec::with_capacity(4);
     let is_mounted = match &observed.staging {
         PathState::Mount(mounted) if is_ours_or_gone(mounted, volume) => true,
@@ -136,7 +136,7 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
         }
         _ => false,
     };
-    if !is_mounted && observed.is_share_busy {
+    if !is_mounted && observed.is_nfs_busy {
         return Err(Error::unavailable(format!(
             "volume {volume} was detached, but still waits for its NFS server with data to write: bring the storage host \
              back and call again"

@@ -11,7 +11,7 @@ use zvolt_kernel::nvme;
 
 use super::plan::{self, UnstageState, UnstageStep};
 use crate::node::attach::nvme::{disconnect, refused};
-use crate::node::observe::{Attachment, Observer, PathState, mount_access, whole_mounts};
+use crate::node::observe::{Attachment, Observer, PathState, mount_access, filesystem_root_mounts};
 use crate::node::paths::MountPoint;
 use crate::node::{Error, Node};
 use crate::ops::bounded::bounded;
@@ -19,7 +19,7 @@ use crate::ops::{self, RunError, Step as _};
 
 impl Node {
     /// Unstages the volume, and records that in the journal under `operation_name`.
-    pub(in crate::node) fn unstage_as(
+    pub(in crate::node) fn run_unstage(
         &self,
         operation_name: &'static str,
         volume: &str,
@@ -32,7 +32,7 @@ impl Node {
             let mut observed = timeline.step("observe", observe)?;
             // If no controller is live, the target may have fenced this node. Make a test connection, and delete the controllers that the
             // target refuses. Otherwise the unmount would hang. If any was deleted, read the state again.
-            if observed.is_cut_off()
+            if observed.has_no_live_controller()
                 && timeline.step("fabrics.ask", || {
                     refused::delete_controllers(self, observed.all_controllers())
                 })?
@@ -71,7 +71,7 @@ impl Node {
         let PathState::Mount(mounted) = &before.staging else {
             return Ok(());
         };
-        for path in whole_mounts(&self.config.roots.proc, mounted.dev)? {
+        for path in filesystem_root_mounts(&self.config.roots.proc, mounted.dev)? {
             // Skip mounts outside the kubelet directory, which fail to resolve. They do not belong to a pod.
             let Ok(Some(mount_point)) = self.paths.resolve_if_present(&path) else {
                 continue;
@@ -108,14 +108,14 @@ impl Observer<'_> {
             let missed = found.controllers().iter().filter(|c| !known(c));
             controllers.extend(missed.cloned().collect::<Vec<_>>());
         }
-        let pooled_devices = self.devices.pooled_blocks(volume);
+        let pooled_devices = self.devices.pooled_devices(volume);
         let is_pooled = !pooled_devices.is_empty();
-        let (mut busy_devices, mut shared_controllers) = (Vec::new(), Vec::new());
-        let mut is_share_busy = false;
+        let (mut busy_devices, mut pooled_controllers) = (Vec::new(), Vec::new());
+        let mut is_nfs_busy = false;
         // If nothing is mounted on the staging path, the volume may be raw, or was unmounted lazily. Check whether its NFS share or its
         // block devices are still in use, and find the controllers of its pooled subsystem.
         if !matches!(path_state, PathState::Mount(_)) {
-            is_share_busy = self.share_of(volume)?.is_some();
+            is_nfs_busy = self.share_of(volume)?.is_some();
             for name in self.devices.blocks(volume) {
                 if block::is_held(&self.dev.join(&name))? {
                     busy_devices.push(name);
@@ -123,14 +123,14 @@ impl Observer<'_> {
             }
             for name in pooled_devices {
                 if let Some(found) = self.identify_namespace(name)?.volume() {
-                    shared_controllers.extend_from_slice(found.controllers());
+                    pooled_controllers.extend_from_slice(found.controllers());
                 }
             }
         }
         let is_nfs = staged.is_some_and(|found| found.attachment == Attachment::Share);
         Ok(UnstageState {
             zvol: self.find_zvol(volume)?,
-            share_used_at: match (path_state.device(), staging) {
+            nfs_published_at: match (path_state.device(), staging) {
                 (Some(share), Some(staging)) if is_nfs => self.published_at(share.dev, staging)?,
                 _ => Vec::new(),
             },
@@ -138,9 +138,9 @@ impl Observer<'_> {
             staging_access,
             controllers,
             is_pooled,
-            shared_controllers,
+            pooled_controllers,
             busy_devices,
-            is_share_busy,
+            is_nfs_busy,
         })
     }
 }

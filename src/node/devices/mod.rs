@@ -87,7 +87,7 @@ impl Devices {
     }
 
     /// The block devices of a volume's namespaces in pooled subsystems.
-    pub(super) fn pooled_blocks(&self, volume: &str) -> BTreeSet<String> {
+    pub(super) fn pooled_devices(&self, volume: &str) -> BTreeSet<String> {
         let owner = Owner::Tag(names::tag(volume));
         let index = self.index.locked();
         index

@@ -12,7 +12,7 @@ use super::devices::Devices;
 pub(super) use find::{VolumeAtPath, server_and_share};
 
 pub(super) use identify::mount_access;
-pub(super) use mounts::whole_mounts;
+pub(super) use mounts::filesystem_root_mounts;
 pub(super) use state::{
     AttachedVolume, Attachment, DeviceKind, MountedDevice, PathState, Source, any_live,
 };

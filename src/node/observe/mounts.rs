@@ -53,7 +53,7 @@ fn last_names(path: &Path) -> [Option<&OsStr>; 2] {
 
 /// The paths on which the whole filesystem of a device is mounted. A mount of one of its directories is left out: kubelet
 /// makes such a mount for each `subPath` of a container.
-pub(crate) fn whole_mounts(proc: &Path, device: DevId) -> Result<Vec<PathBuf>, SysError> {
+pub(crate) fn filesystem_root_mounts(proc: &Path, device: DevId) -> Result<Vec<PathBuf>, SysError> {
     let mounts = mount::mounts(&proc.join("self"))?.into_iter();
     let whole = mounts.filter(|m| m.device == device && m.root == Path::new("/"));
     Ok(whole.map(|m| m.path).collect())
@@ -74,6 +74,6 @@ mod tests {
             3 0 259:1 / /k/other rw shared:1 - ext4 /dev/y rw\n";
         std::fs::write(proc.path().join("self/mountinfo"), table).unwrap();
         let expected = Path::new("/k/pods/1/volumes/kubernetes.io~csi/pv/mount");
-        assert_eq!(whole_mounts(proc.path(), NVME).unwrap(), [expected]);
+        assert_eq!(filesystem_root_mounts(proc.path(), NVME).unwrap(), [expected]);
     }
 }

@@ -146,10 +146,10 @@ fn unstage_state(staging: PathState, controllers: Vec<nvme::Controller>) -> Unst
         staging_access: Access::ReadWrite,
         controllers,
         is_pooled: false,
-        shared_controllers: Vec::new(),
+        pooled_controllers: Vec::new(),
         busy_devices: Vec::new(),
-        is_share_busy: false,
-        share_used_at: Vec::new(),
+        is_nfs_busy: false,
+        nfs_published_at: Vec::new(),
         zvol: None,
     }
 }

@@ -207,14 +207,14 @@ fn unstage_waits_for_pods_and_for_data_that_is_not_written() {
         unstage("pvc-1", &observed).expect("a plan"),
         [UnstageStep::Unmount]
     );
-    observed.share_used_at = vec![POD.into()];
+    observed.nfs_published_at = vec![POD.into()];
     assert_refused(
         unstage("pvc-1", &observed),
         ErrorKind::FailedPrecondition,
         POD,
     );
     let mut detached = unstage_state(PathState::Directory, vec![]);
-    detached.is_share_busy = true;
+    detached.is_nfs_busy = true;
     assert_refused(
         unstage("pvc-1", &detached),
         ErrorKind::Unavailable,

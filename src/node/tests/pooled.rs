@@ -109,9 +109,9 @@ fn rule_04_unstage_keeps_a_shared_controller() {
 fn a_raw_volume_is_cut_off_when_its_shared_controller_is() {
     let with = |state| UnstageState {
         is_pooled: true,
-        shared_controllers: vec![controller(state)],
+        pooled_controllers: vec![controller(state)],
         ..unstage_state(PathState::Directory, vec![])
     };
-    assert!(with("connecting").is_cut_off());
-    assert!(!with("live").is_cut_off());
+    assert!(with("connecting").has_no_live_controller());
+    assert!(!with("live").has_no_live_controller());
 }

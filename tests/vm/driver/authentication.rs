@@ -46,10 +46,10 @@ fn can_connect(
     node: &str,
     port: u16,
     [nqn, host_nqn, host_id]: [&str; 3],
-    proof: &str,
+    credentials: &str,
 ) -> bool {
     let options = format!(
-        "transport=tcp,traddr={},trsvcid={port},ctrl_loss_tmo=0,nqn={nqn},hostnqn={host_nqn},hostid={host_id}{proof}",
+        "transport=tcp,traddr={},trsvcid={port},ctrl_loss_tmo=0,nqn={nqn},hostnqn={host_nqn},hostid={host_id}{credentials}",
         fleet.vm("storage0").ipv4()
     );
     let connect = format!("printf %s {} > /dev/nvme-fabrics", quote(&options));

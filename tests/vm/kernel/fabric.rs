@@ -47,7 +47,7 @@ pub(super) fn new_disk() -> LoopDevice {
 fn host_identity(number: u16) -> HostIdentity {
     let id = Uuid::from_u128(0x1000 + u128::from(number));
     HostIdentity {
-        proof: None,
+        credentials: None,
         nqn: format!("nqn.2014-08.org.nvmexpress:uuid:{id}"),
         id,
     }

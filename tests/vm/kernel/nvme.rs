@@ -111,7 +111,7 @@ fn a_connect_returns_the_controller_and_a_uevent_names_the_namespace() {
 
     let again = fabric.connect();
     assert!(
-        matches!(&again, Err(Error::Already { nqn }) if nqn == fabric.nqn()),
+        matches!(&again, Err(Error::AlreadyConnected { nqn }) if nqn == fabric.nqn()),
         "{again:?}"
     );
     assert_eq!(fabric.controllers().len(), 1);

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use crate::nvme::{ConnectOptions, Error, NQN_MAX_BYTES, Proof, Transport};
+use crate::nvme::{ConnectOptions, Error, NQN_MAX_BYTES, Credentials, Transport};
 
 /// The longest interface name: `IFNAMSIZ` without the NUL.
 const IFNAME_MAX_BYTES: usize = 15;
@@ -47,7 +47,7 @@ pub(super) fn connect_line(options: &ConnectOptions) -> Result<String, Error> {
             line.put_identity(options)?;
         }
     }
-    if options.host.proof == Some(Proof::Tls) {
+    if options.host.credentials == Some(Credentials::Tls) {
         line.0.push_str(",tls");
     }
     let (positive, or_never) = (1..=INT_MAX, -1..=i32::MAX);

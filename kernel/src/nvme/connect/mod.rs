@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::unistd::{SysconfVar, sysconf};
 use zeroize::Zeroizing;
 
-use super::{ConnectOptions, Connected, Error, Proof, value_of};
+use super::{ConnectOptions, Connected, Error, Credentials, value_of};
 use crate::error::SysError;
 use line::connect_line;
 
@@ -21,10 +21,11 @@ pub fn connect(dev: &Path, options: &ConnectOptions) -> Result<Connected, Error>
 }
 
 /// Connects: one write to `<dev>/nvme-fabrics`, and one read. Blocks until the controller is live
-/// or the kernel gives up, which takes about 3 s when nothing answers, and at most its time-out of
-/// 60 s for admin commands. The kernel makes one connect at a time.
+/// or the kernel gives up. It gives up after about 3 s if nothing answers, and at the latest after
+/// 60 s, the admin command timeout. The kernel serialises connects.
 ///
 /// The errno says why a connect failed:
+/// - `EALREADY`: such a controller already exists. This is returned as `Error::AlreadyConnected`.
 /// - `EXDEV`: a queue has no online CPU.
 /// - `EIO`: the target does not admit the host or does not know the subsystem. The kernel log says
 ///   which.
@@ -44,7 +45,7 @@ pub fn connect_duplicate(dev: &Path, options: &ConnectOptions) -> Result<Connect
 fn connect_with(dev: &Path, options: &ConnectOptions, line: String) -> Result<Connected, Error> {
     let mut line_with_keys = Zeroizing::new(String::with_capacity(1024));
     line_with_keys.push_str(&line);
-    if let Some(Proof::Dhchap(keys)) = &options.host.proof {
+    if let Some(Credentials::Dhchap(keys)) = &options.host.credentials {
         line_with_keys.push_str(",dhchap_secret=");
         line_with_keys.push_str(keys.host.text());
         if let Some(target) = &keys.target {
@@ -61,7 +62,7 @@ fn connect_with(dev: &Path, options: &ConnectOptions, line: String) -> Result<Co
     if let Err(e) = fabrics.write_all(line_with_keys.as_bytes()) {
         let error = SysError::io("write", path, &e);
         return Err(match error.errno {
-            Errno::EALREADY => Error::Already {
+            Errno::EALREADY => Error::AlreadyConnected {
                 nqn: options.subsystem_nqn.clone(),
             },
             // Report only `line`, so that the keys stay out of the error.
@@ -85,15 +86,15 @@ fn parse_reply(reply: &str) -> Result<Connected, Error> {
     }
 }
 
-/// Half of `nr_io_queues`, or of [`default_queues`]. `None` when that was a single queue.
+/// Halves the number of queues, starting from [`default_queues`] if none was set. `None` if there is only one queue left.
 pub fn fewer_queues(nr_io_queues: Option<u32>) -> Option<u32> {
     let queues = nr_io_queues.unwrap_or_else(default_queues);
     Some(queues / 2).filter(|half| *half > 0)
 }
 
 /// The number of I/O queues of a connect without `nr_io_queues`: one for each online CPU
-/// (`nvmf_parse_options`). Unlike `available_parallelism`, the kernel also counts the CPUs that a
-/// container may not use.
+/// (`nvmf_parse_options`). We do not use `available_parallelism`, because it respects a container's
+/// CPU limits and the kernel does not.
 pub fn default_queues() -> u32 {
     let online = sysconf(SysconfVar::_NPROCESSORS_ONLN).ok().flatten();
     online
@@ -141,7 +142,7 @@ mod tests {
             host: HostIdentity {
                 nqn: "nqn.2026-11.t:host".into(),
                 id: HOST_ID,
-                proof: None,
+                credentials: None,
             },
             nr_io_queues: None,
             queue_size: None,
@@ -229,7 +230,7 @@ mod tests {
         std::os::unix::fs::symlink("/dev/full", dev.path().join("nvme-fabrics")).unwrap();
         let key = || DhchapKey::new(&[7; 32]);
         let mut options = options("192.0.2.1:4420");
-        options.host.proof = Some(Proof::Dhchap(DhchapKeys {
+        options.host.credentials = Some(Credentials::Dhchap(DhchapKeys {
             host: key(),
             target: Some(key()),
         }));

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use zvolt_kernel::{net, nfsd};
 
-use self::silence::{AdmittedNode, Listener};
+use self::silence::{AdmittedNode, TrafficTracker};
 use crate::model::volume::{Admission, Volume, VolumeType};
 use crate::store::connections::{Findings, Reporter, SAMPLE_PERIOD};
 
@@ -85,7 +85,7 @@ async fn report(mut samples: mpsc::Receiver<Admitted>, reporter: Reporter) {
     };
     // Discard the sample that was queued while we waited for the Lease. It may be out of date.
     drop(samples.try_recv());
-    let (mut listener, mut has_warned) = (Listener::new(inherited), false);
+    let (mut listener, mut has_warned) = (TrafficTracker::new(inherited), false);
     let mut strangers = BTreeSet::new();
     while let Some(Admitted { nodes, ports }) = samples.recv().await {
         let ports: Vec<u16> = ports.into_iter().collect();

@@ -57,14 +57,14 @@ struct Node {
 
 /// Tracks the traffic from the admitted nodes across samples.
 #[derive(Debug)]
-pub(super) struct Listener {
+pub(super) struct TrafficTracker {
     last_look: Option<Instant>,
     peers: BTreeMap<Path, Peer>,
     nodes: BTreeMap<String, Node>,
     seen: BTreeSet<String>,
 }
 
-impl Listener {
+impl TrafficTracker {
     /// `seen` is [`Findings::seen`] of the previous agent. Without it, a node that died before this agent started would look the same as a
     /// node behind NAT.
     pub(super) fn new(seen: BTreeSet<String>) -> Self {

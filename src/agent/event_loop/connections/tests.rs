@@ -11,7 +11,7 @@ const PORTAL: &str = "192.0.2.10:4420";
 
 /// A storage host with the nodes `a` (192.0.2.1) and `b` (192.0.2.2).
 struct Host {
-    listener: Listener,
+    listener: TrafficTracker,
     nodes: BTreeMap<String, AdmittedNode>,
     now: Instant,
     last: Option<Findings>,
@@ -31,7 +31,7 @@ impl Host {
             (name.to_owned(), node)
         };
         Self {
-            listener: Listener::new(BTreeSet::new()),
+            listener: TrafficTracker::new(BTreeSet::new()),
             nodes: [node("a", "192.0.2.1"), node("b", "192.0.2.2")].into(),
             now: Instant::now(),
             last: None,
@@ -69,7 +69,7 @@ impl Host {
     }
 
     fn restart_agent(&mut self) {
-        self.listener = Listener::new(self.last.take().unwrap().seen);
+        self.listener = TrafficTracker::new(self.last.take().unwrap().seen);
     }
 }
 
@@ -118,7 +118,7 @@ fn silence_restarts_after_an_agent_restart_a_pause_or_an_unserved_volume() {
     assert_eq!(host.run(20, &[]), Some(26));
 
     host.now += SAMPLE_LIFETIME;
-    assert_eq!(host.run(10, &[]), None, "the agent was stopped");
+    assert_eq!(host.run(10, &[]), None, "a gap between samples resets the silence");
     assert_eq!(host.run(20, &[]), Some(26));
 
     host.nodes.get_mut("a").unwrap().is_kept_waiting = true;
@@ -141,7 +141,7 @@ fn a_node_that_was_never_seen_at_an_address_of_its_own_counts_as_connected() {
 #[test]
 fn an_unknown_address_may_be_the_node_unless_both_were_active_at_once() {
     let mut host = Host::connected();
-    assert_eq!(host.run(60, &["192.0.2.77"]), None, "it has a new address");
+    assert_eq!(host.run(60, &["192.0.2.77"]), None, "the unknown address may be the node's new one");
     assert_eq!(host.run(10, &["192.0.2.1", "192.0.2.77"]), None);
     assert_eq!(host.run(60, &["192.0.2.77"]), Some(58));
 }
@@ -163,7 +163,7 @@ fn traffic_from_discovery_or_a_detached_node_does_not_hide_a_silent_node() {
     assert_eq!(discovery, Some(18));
     assert_eq!(host.run(10, &["192.0.2.2"]), Some(28));
     let elsewhere = host.run_with(10, |_| vec![connection("203.0.113.10:2049", "203.0.113.1")]);
-    assert_eq!(elsewhere, Some(38), "it has no volume at that address");
+    assert_eq!(elsewhere, Some(38), "traffic to an address that serves none of the node's volumes is ignored");
     host.run(2, &["192.0.2.2"]);
     host.nodes.remove("b");
     assert_eq!(host.run(10, &["192.0.2.2"]), Some(50));

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::scene::{Life, Order, Request, Scene};
+use super::scene::{Crash, Order, Request, Scene};
 
 /// Every scene that can be reached by creating at most `volumes` volumes and `snapshots` snapshots in total.
 fn reachable(volumes: usize, snapshots: usize) -> Vec<Scene> {
@@ -18,7 +18,7 @@ fn reachable(volumes: usize, snapshots: usize) -> Vec<Scene> {
         to_visit.extend(
             requests
                 .iter()
-                .map(|request| scene.after(request, Life::Uninterrupted).unwrap()),
+                .map(|request| scene.apply(request, Crash::Never).unwrap()),
         );
         all.push(scene);
     }
@@ -34,7 +34,7 @@ fn rule_06_every_order_of_deletion_loses_nothing_and_leaves_nothing() {
     let ends: Vec<_> = all.iter().filter(is_empty).collect();
     assert!(ends.iter().all(|s| s.world.zvols.is_empty()));
     let is_kept = |s: &&Scene| s.world.zvols.keys().any(|z| z.contains("/deleted/"));
-    assert!(all.iter().any(|s| is_kept(&s)), "some are kept for a while");
+    assert!(all.iter().any(|s| is_kept(&s)), "some scene keeps a deleted volume's zvol for its snapshots");
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn crash_rule_06_a_kill_before_any_act_loses_nothing_and_leaves_nothing() {
         for request in scene.requests(3, 1) {
             for order in [Order::ByName, Order::Reversed] {
                 for act in 0.. {
-                    let life = Life::Killed(act, order, None);
-                    if scene.after(&request, life).is_none() {
+                    let crash = Crash::BeforeAct(act, order, None);
+                    if scene.apply(&request, crash).is_none() {
                         break;
                     }
                     kills += 1;
@@ -65,12 +65,12 @@ fn crash_rule_06_a_deletion_during_an_interrupted_creation_leaves_nothing() {
         let making = |request: &Request| {
             matches!(
                 request,
-                Request::Take(_) | Request::Clone(_) | Request::Restore(..)
+                Request::CreateSnapshot(_) | Request::Clone(_) | Request::Restore(..)
             )
         };
         for request in scene.requests(3, 1).into_iter().filter(making) {
             let made = match request {
-                Request::Take(_) => Request::DeleteSnapshot(format!("s{}", scene.snapshots_made)),
+                Request::CreateSnapshot(_) => Request::DeleteSnapshot(format!("s{}", scene.snapshots_made)),
                 _ => Request::DeleteVolume(format!("v{}", scene.volumes_made)),
             };
             // With limits of 0, only deletions are possible.
@@ -80,8 +80,8 @@ fn crash_rule_06_a_deletion_during_an_interrupted_creation_leaves_nothing() {
                 for order in [Order::ByName, Order::Reversed] {
                     // Later acts are the same as for a volume without a source.
                     for act in 1..4 {
-                        let life = Life::Killed(act, order, Some(deletion));
-                        kills += usize::from(scene.after(&request, life).is_some());
+                        let crash = Crash::BeforeAct(act, order, Some(deletion));
+                        kills += usize::from(scene.apply(&request, crash).is_some());
                     }
                 }
             }
@@ -108,7 +108,7 @@ fn rule_06_two_deletions_at_once_lose_nothing_and_leave_nothing() {
             for other in &deletions {
                 if one != other {
                     let both = [one.clone(), other.clone()];
-                    scene.after_all(&both, Life::Uninterrupted).unwrap();
+                    scene.apply_all(&both, Crash::Never).unwrap();
                 }
             }
         }

@@ -235,7 +235,7 @@ fn a_snapshot_is_only_taken_of_the_volume_that_the_member_names() {
     assert_eq!(
         failure(&wanted(&["v", "w"]), &both).reason,
         reason::SOURCE_MISSING,
-        "all or none"
+        "a group snapshot fails if any source is missing"
     );
     let mut elsewhere = wanted(&["v"]);
     elsewhere.spec.members[0].dataset_path = "tank/home".into();
@@ -285,7 +285,7 @@ fn a_deletion_destroys_snapshots_that_the_status_does_not_list() {
     now.strays = vec![taken("tank/csi/block/c", 5)];
     let Some(Work::Finish(_, acts)) = plan(&deleting(wanted(&["v"])), &now, &site()).unwrap()
     else {
-        panic!("a deletion");
+        panic!("expected a deletion plan");
     };
     assert!(
         matches!(&acts[0], SnapshotAct::Destroy { snapshot, .. }
@@ -305,7 +305,7 @@ fn rule_15_a_deletion_waits_for_the_pool_that_may_hold_the_snapshot() {
     assert_eq!(
         failure(&deleting(wanted(&["v"])), &away).reason,
         reason::POOL_NOT_FOUND,
-        "it may have been taken just before the pool went"
+        "the snapshot may have been taken just before the pool disappeared"
     );
     let mut failed = deleting(wanted(&["v"]));
     failed.status.state = SnapshotState::Error;

@@ -21,9 +21,9 @@ use crate::store::conformance;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
     /// Create an empty volume.
-    Make,
+    CreateVolume,
     /// Take a snapshot, or a group snapshot, of these volumes.
-    Take(Vec<String>),
+    CreateSnapshot(Vec<String>),
     /// Create a volume from a snapshot. The fields are the snapshot's name, and the name of the volume that it was taken of.
     Restore(String, String),
     /// Create a volume from this volume.
@@ -39,23 +39,23 @@ pub(super) struct Scene {
     pub(super) volumes: BTreeMap<String, Volume>,
     pub(super) snapshots: BTreeMap<String, Snapshot>,
     /// The expected data of each volume.
-    written: BTreeMap<String, u64>,
+    expected_volume_data: BTreeMap<String, u64>,
     /// The expected data of each snapshot, by the names of the snapshot and its source volume.
-    taken: BTreeMap<(String, String), u64>,
+    expected_snapshot_data: BTreeMap<(String, String), u64>,
     /// Counts the writes to all volumes.
-    clock: u64,
+    write_counter: u64,
     pub(super) volumes_made: usize,
     pub(super) snapshots_made: usize,
 }
 
 /// Whether the agent crashes while it handles a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Life<'a> {
+pub(super) enum Crash<'a> {
     /// The agent does not crash.
-    Uninterrupted,
+    Never,
     /// The agent is killed before the act with this index. The next agent reconciles the volumes in the given order. The optional request
     /// is a deletion that a client makes while no agent is running.
-    Killed(usize, Order, Option<&'a Request>),
+    BeforeAct(usize, Order, Option<&'a Request>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,9 +79,9 @@ impl Scene {
             world,
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
-            written: BTreeMap::new(),
-            taken: BTreeMap::new(),
-            clock: 0,
+            expected_volume_data: BTreeMap::new(),
+            expected_snapshot_data: BTreeMap::new(),
+            write_counter: 0,
             volumes_made: 0,
             snapshots_made: 0,
         }
@@ -93,7 +93,7 @@ impl Scene {
         let names: Vec<&String> = self.volumes.keys().collect();
         if self.volumes_made < volumes {
             if names.is_empty() && self.snapshots.is_empty() {
-                requests.push(Request::Make);
+                requests.push(Request::CreateVolume);
             }
             requests.extend(names.iter().map(|v| Request::Clone((*v).clone())));
             for (name, snapshot) in &self.snapshots {
@@ -106,12 +106,12 @@ impl Scene {
             }
         }
         if self.snapshots_made < snapshots {
-            requests.extend(names.iter().map(|v| Request::Take(vec![(*v).clone()])));
+            requests.extend(names.iter().map(|v| Request::CreateSnapshot(vec![(*v).clone()])));
             for (at, second) in names.iter().enumerate() {
                 let pairs = names[..at]
                     .iter()
                     .map(|first| vec![(*first).clone(), (*second).clone()]);
-                requests.extend(pairs.map(Request::Take));
+                requests.extend(pairs.map(Request::CreateSnapshot));
             }
         }
         requests.extend(names.into_iter().map(|v| Request::DeleteVolume(v.clone())));
@@ -125,23 +125,23 @@ impl Scene {
 
     /// Applies a request to a copy of this scene, runs the agent until it is idle, checks the result, and writes new data to every volume.
     /// Returns the new scene, or `None` if the agent finished before the act at which it was to be killed.
-    pub(super) fn after(&self, request: &Request, life: Life<'_>) -> Option<Self> {
-        self.after_all(std::slice::from_ref(request), life)
+    pub(super) fn apply(&self, request: &Request, crash: Crash<'_>) -> Option<Self> {
+        self.apply_all(std::slice::from_ref(request), crash)
     }
 
-    /// Like [`Self::after`], with several requests at once.
-    pub(super) fn after_all(&self, requests: &[Request], life: Life<'_>) -> Option<Self> {
+    /// Like [`Self::apply`], with several requests at once.
+    pub(super) fn apply_all(&self, requests: &[Request], crash: Crash<'_>) -> Option<Self> {
         let mut next = self.clone();
         let mut agent = next.agent();
         let work: Vec<Work> = requests
             .iter()
             .map(|request| agent.write_request(&mut next, request))
             .collect();
-        if let Life::Killed(act, ..) = life {
+        if let Crash::BeforeAct(act, ..) = crash {
             agent.kill_after(act);
         }
         agent.work(work);
-        if let Life::Killed(_, order, request_while_down) = life {
+        if let Crash::BeforeAct(_, order, request_while_down) = crash {
             if !agent.is_dead() {
                 return None;
             }
@@ -156,7 +156,7 @@ impl Scene {
         for request in requests {
             next.expect_content(request);
         }
-        next.check(&format!("{requests:?} {life:?}"));
+        next.check(&format!("{requests:?} {crash:?}"));
         next.write_to_volumes();
         Some(next)
     }
@@ -178,26 +178,26 @@ impl Scene {
     /// Records the content that the new volume or snapshot must have.
     fn expect_content(&mut self, request: &Request) {
         match request {
-            Request::Make | Request::Clone(_) | Request::Restore(..) => {
+            Request::CreateVolume | Request::Clone(_) | Request::Restore(..) => {
                 let name = format!("v{}", self.volumes_made);
                 self.volumes_made += 1;
                 if self.volumes.contains_key(&name) {
                     let written = match request {
-                        Request::Clone(source) => self.written[source],
+                        Request::Clone(source) => self.expected_volume_data[source],
                         Request::Restore(source, member) => {
-                            self.taken[&(source.clone(), member.clone())]
+                            self.expected_snapshot_data[&(source.clone(), member.clone())]
                         }
                         _ => 0,
                     };
-                    self.written.insert(name, written);
+                    self.expected_volume_data.insert(name, written);
                 }
             }
-            Request::Take(volumes) => {
+            Request::CreateSnapshot(volumes) => {
                 let name = format!("s{}", self.snapshots_made);
                 self.snapshots_made += 1;
                 for volume in volumes {
-                    let written = self.written[volume];
-                    self.taken.insert((name.clone(), volume.clone()), written);
+                    let written = self.expected_volume_data[volume];
+                    self.expected_snapshot_data.insert((name.clone(), volume.clone()), written);
                 }
             }
             Request::DeleteVolume(_) | Request::DeleteSnapshot(_) => {}
@@ -207,14 +207,14 @@ impl Scene {
     /// Writes new content to every volume.
     fn write_to_volumes(&mut self) {
         for name in self.volumes.keys() {
-            self.clock += 1;
-            self.written.insert(name.clone(), self.clock);
+            self.write_counter += 1;
+            self.expected_volume_data.insert(name.clone(), self.write_counter);
             let zvol = self
                 .world
                 .zvols
                 .get_mut(&names::zvol("tank", name))
                 .unwrap();
-            (zvol.written, zvol.content) = (self.clock, Content::Data);
+            (zvol.written, zvol.content) = (self.write_counter, Content::Data);
         }
     }
 
@@ -229,8 +229,8 @@ impl Scene {
                 "{name} {when}: {volume:?}"
             );
             let zvol = self.world.zvols.get(&path);
-            let zvol = zvol.unwrap_or_else(|| panic!("{path} is lost {when}"));
-            assert_eq!(zvol.written, self.written[name], "{name} {when}");
+            let zvol = zvol.unwrap_or_else(|| panic!("{path} is missing after {when}"));
+            assert_eq!(zvol.written, self.expected_volume_data[name], "{name} {when}");
             assert_eq!(zvol.properties[&property_name("uid")], volume.metadata.uid);
         }
         for (name, snapshot) in &self.snapshots {
@@ -244,16 +244,16 @@ impl Scene {
                 let guid: u64 = member_status.guid.parse().unwrap();
                 let place = self.world.find_snapshot(guid);
                 let (dataset, at) = place.unwrap_or_else(|| {
-                    panic!("{name} of {} is lost {when}", member_status.volume_id)
+                    panic!("snapshot {name} of {} is missing after {when}", member_status.volume_id)
                 });
                 let found = &self.world.zvols[dataset].snapshots[at];
                 let key = (name.clone(), member_status.volume_id.clone());
-                assert_eq!(found.written, self.taken[&key], "{key:?} {when}");
+                assert_eq!(found.written, self.expected_snapshot_data[&key], "{key:?} {when}");
                 assert!(!found.is_deferred, "{key:?} {when}");
                 assert_eq!(
                     self.world.path_of(guid).as_ref(),
                     Some(&member_status.snapshot_path),
-                    "{key:?} has another path in its status {when}"
+                    "{key:?} has the wrong path in its status after {when}"
                 );
                 wanted_guids.push(guid);
             }
@@ -269,7 +269,7 @@ impl Scene {
                     .any(|s| wanted_guids.contains(&s.guid));
             assert!(
                 is_live || is_kept,
-                "{path} is left {when}: {:?}",
+                "{path} was not cleaned up after {when}: {:?}",
                 self.summary()
             );
             for snap in &zvol.snapshots {
@@ -278,7 +278,7 @@ impl Scene {
                 let path = format!("{path}@{}", snap.component);
                 assert!(
                     wanted_guids.contains(&snap.guid) || is_used,
-                    "{path} is left {when}: {:?}",
+                    "{path} was not cleaned up after {when}: {:?}",
                     self.summary()
                 );
             }
@@ -317,7 +317,7 @@ impl SimAgent {
     fn write_request(&self, scene: &mut Scene, request: &Request) -> Work {
         let volume = format!("v{}", scene.volumes_made);
         match request {
-            Request::Make => self.store.volumes.put(conformance::volume(&volume)),
+            Request::CreateVolume => self.store.volumes.put(conformance::volume(&volume)),
             Request::Clone(source) => {
                 let mut wanted = conformance::volume(&volume);
                 wanted.spec.source_volume_id = Some(source.clone());
@@ -328,7 +328,7 @@ impl SimAgent {
                 wanted.spec.source_snapshot_id = Some(format!("{member}@{source}"));
                 self.store.volumes.put(wanted);
             }
-            Request::Take(sources) => {
+            Request::CreateSnapshot(sources) => {
                 let name = format!("s{}", scene.snapshots_made);
                 let members: Vec<&Volume> = sources.iter().map(|v| &scene.volumes[v]).collect();
                 self.store.snapshots.put(snapshot(&name, &members));
@@ -351,7 +351,7 @@ impl SimAgent {
         let mut left = 200;
         while !work.is_empty() && !self.is_dead() {
             left -= 1;
-            assert!(left > 0, "it does not settle: {work:?}");
+            assert!(left > 0, "reconciling does not converge: {work:?}");
             let next = work.remove(0);
             let (again, effects) = match next.clone() {
                 Work::Volume(name) => self.effects_of::<Volume>(&name),
@@ -390,7 +390,7 @@ impl SimAgent {
         self.work(volumes.into_iter().map(Work::Volume).collect());
         let snapshots = names_of(&self.store.snapshots.all());
         self.work(snapshots.into_iter().map(Work::Snapshot).collect());
-        let moved = self.reconciler.collect_all(&["tank".to_owned()]);
+        let moved = self.reconciler.collect_garbage(&["tank".to_owned()]);
         self.work(self.snapshots_moved_from(&moved));
     }
 
@@ -415,8 +415,8 @@ impl SimAgent {
     /// Asserts that no garbage collection is pending, and copies the state of the host and the store into `scene`.
     fn save_state_to(self, scene: &mut Scene) {
         assert!(
-            !self.reconciler.take_full_collection(),
-            "something was left behind"
+            !self.reconciler.take_full_gc_request(),
+            "a garbage collection is still pending"
         );
         scene.world = self.host.world.lock().unwrap().clone();
         scene.volumes = by_name(self.store.volumes.all());

@@ -52,7 +52,7 @@ impl Rules {
         let Some(volume) = volume else {
             return assert!(
                 connected.is_empty(),
-                "rule 4: {connected:?} outlive the volume"
+                "rule 4: {connected:?} are still connected to a deleted volume"
             );
         };
         let status = &volume.status;
@@ -88,11 +88,11 @@ impl Rules {
         assert!(namespaces.any(|n| n.nsid == NEIGHBOUR && n.enabled && !n.is_inaccessible));
         assert!(
             world.controllers.contains(&(nqn.clone(), host.clone())),
-            "the neighbour's controller"
+            "the neighbour volume lost its controller"
         );
         assert!(
             world.in_flight.contains(&(nqn, NEIGHBOUR, host)),
-            "the neighbour's requests"
+            "the neighbour volume lost its in-flight requests"
         );
     }
 }
@@ -108,7 +108,7 @@ fn check_read_only(world: &World) {
         }
         let is_for_readers = matches!(Subsystem::parse(nqn), Some(Subsystem::Readers { .. }));
         let is_protected = world.protected.contains(nqn);
-        assert_eq!(is_for_readers, is_protected, "rule 5: {host}");
+        assert_eq!(is_for_readers, is_protected, "rule 5: exactly the readers' subsystems must be write-protected ({host})");
     }
 }
 
@@ -130,7 +130,7 @@ impl Simulation {
             let mut namespaces = subsystem.namespaces.iter();
             let found = namespaces
                 .find(|n| n.nsid == admission.nsid)
-                .expect("its namespace exists");
+                .expect("every admission has a namespace");
             assert_eq!(Some(found.uuid), admission.device_uuid);
             assert_eq!(Some(found.nguid), admission.nguid());
             assert!(subsystem.allowed_hosts.contains(&admission.initiator_id));
@@ -140,7 +140,7 @@ impl Simulation {
         assert_eq!(
             all.filter(|n| n.nsid != NEIGHBOUR).count(),
             nsids.len(),
-            "no other namespace is left"
+            "every namespace belongs to an admission"
         );
     }
 }

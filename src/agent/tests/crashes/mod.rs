@@ -120,7 +120,7 @@ impl Simulation {
     fn drive_and_kill_after(&mut self, acts: usize) {
         self.agent.kill_after(acts);
         self.reconcile();
-        assert!(!self.is_running, "killed on the way, before act {acts}");
+        assert!(!self.is_running, "the agent should have been killed before act {acts}");
         self.agent.stop_killing();
     }
 
@@ -235,7 +235,7 @@ fn crash_one_agent(scenario: &dyn Fn() -> Simulation) {
     uninterrupted.drive().unwrap();
     let acts = uninterrupted.take_done().len();
     let outcome = uninterrupted.outcome();
-    assert!(acts > 1, "the scenario has acts to be killed before");
+    assert!(acts > 1, "the scenario needs at least two acts");
     for subsystem in uninterrupted.world().subsystems.values() {
         let is_agent = |host: &String| *host == names::agent_nqn(NODE);
         assert!(
@@ -251,8 +251,8 @@ fn crash_one_agent(scenario: &dyn Fn() -> Simulation) {
         let mut sim = scenario();
         sim.drive_and_kill_after(kill_at);
         sim.drive()
-            .unwrap_or_else(|e| panic!("killed before act {kill_at}, then: {e:?}"));
-        assert_eq!(sim.outcome(), outcome, "killed before act {kill_at}");
+            .unwrap_or_else(|e| panic!("recovery failed after a kill before act {kill_at}: {e:?}"));
+        assert_eq!(sim.outcome(), outcome, "different outcome after a kill before act {kill_at}");
     }
 }
 

@@ -164,7 +164,7 @@ fn crash_rule_05_readers_of_a_pooled_volume_share_a_namespace() {
         sim.drive().unwrap();
         let admissions = sim.status().namespaces();
         let [one, other] = &admissions[..] else {
-            panic!("two readers");
+            panic!("expected admissions for two readers");
         };
         assert_eq!((&one.target_nqn, one.nsid), (&other.target_nqn, other.nsid));
         sim

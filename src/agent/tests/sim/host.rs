@@ -480,7 +480,7 @@ impl Datasets for SimHost {
                 let zvol = world.zvols.get_mut(dataset).unwrap();
                 assert!(
                     matches!(zvol.content, Content::Fresh(_)),
-                    "recorded before it was made"
+                    "the format was recorded before the filesystem was created"
                 );
                 zvol.properties
                     .insert(property_name("format"), record.clone());
@@ -503,7 +503,7 @@ impl Datasets for SimHost {
                 let found = world.zvols.get(dataset);
                 assert!(
                     found.is_none_or(|zvol| zvol.properties["guid"] == guid.to_string()),
-                    "rule 6: it destroys another zvol"
+                    "rule 6: attempt to destroy a different zvol"
                 );
                 world.destroy(dataset)?;
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Instant;
 
-use zvolt_kernel::zfs::{KeyMention, Properties};
+use zvolt_kernel::zfs::{KeyUser, Properties};
 
 use super::{SimHost, Zvol};
 use crate::agent::host::failure::Failure;
@@ -36,12 +36,12 @@ impl KeyHost for SimHost {
         &self.keys.locks
     }
 
-    fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure> {
+    fn key_users(&self, pool: &str, reference: &str) -> Result<Vec<KeyUser>, Failure> {
         if *self.keys.is_damaged.lock().unwrap() {
             return Err(Failure::kernel("tank/damaged cannot be read"));
         }
         let world = self.world.lock().unwrap();
-        let mention = |(dataset, zvol): (&String, &Zvol)| KeyMention {
+        let mention = |(dataset, zvol): (&String, &Zvol)| KeyUser {
             dataset: dataset.clone(),
             location: zvol
                 .properties
@@ -51,7 +51,7 @@ impl KeyHost for SimHost {
             value: zvol.properties.get(&property_name(KEY)).cloned(),
             is_local: true,
         };
-        let matches_reference = |found: &KeyMention| {
+        let matches_reference = |found: &KeyUser| {
             let mut texts = found.value.iter().chain([&found.location]);
             found.dataset.starts_with(&format!("{pool}/")) && texts.any(|t| t.contains(reference))
         };

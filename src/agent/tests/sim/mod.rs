@@ -75,7 +75,7 @@ impl Zvol {
             ("refreservation", "none") => put(property, "0".into()),
             ("volsize", _) => {
                 let larger: u64 = value.parse().unwrap();
-                assert!(larger > size, "rule 9: it shrinks");
+                assert!(larger > size, "rule 9: attempt to shrink a zvol");
                 if reserved.is_some_and(|bytes| bytes == full(size).to_string()) {
                     put("refreservation", full(larger).to_string());
                 }
@@ -154,7 +154,7 @@ pub(crate) struct HostState {
     /// The ownership claim of each pool, by pool name.
     pub(crate) claims: Mutex<BTreeMap<String, String>>,
     /// The disks and the address of a pool that can move.
-    pub(crate) shelf: Mutex<Shelf>,
+    pub(crate) shelf: Mutex<SharedDisks>,
     /// A pool import blocks while a test holds this lock.
     pub(crate) import_ends: tokio::sync::Mutex<()>,
     /// Receives the host's events.
@@ -168,7 +168,7 @@ pub(crate) struct HostState {
 
 /// The shared disks and the IP address of a movable pool, as this host sees them.
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
+pub(crate) struct SharedDisks {
     /// The GUID of the pool on the disks.
     pub(crate) guid: Option<u64>,
     /// Whether the labels name another host.
@@ -289,7 +289,7 @@ impl SimHost {
     fn link(&self, nqn: &str, port: u16) -> Result<(), Failure> {
         self.record(format!("link {port}"))?;
         let mut world = self.world.lock().unwrap();
-        let subsystem = world.subsystems.get_mut(nqn).expect("a subsystem to link");
+        let subsystem = world.subsystems.get_mut(nqn).expect("the subsystem to link exists");
         if !subsystem.ports.contains(&port) {
             subsystem.ports.push(port);
             subsystem.ports.sort_unstable();
@@ -300,7 +300,7 @@ impl SimHost {
 
     fn allow(&self, nqn: &str, host: &str) {
         let mut world = self.world.lock().unwrap();
-        let subsystem = world.subsystems.get_mut(nqn).expect("a subsystem");
+        let subsystem = world.subsystems.get_mut(nqn).expect("the subsystem exists");
         subsystem.allowed_hosts.push(host.to_owned());
         subsystem.allowed_hosts.sort();
         subsystem.allowed_hosts.dedup();
@@ -311,7 +311,7 @@ impl SimHost {
     fn namespace(&self, backing: &ZvolNamespace) -> Result<(), Failure> {
         self.record("namespace".into())?;
         let mut world = self.world.lock().unwrap();
-        let zvol = world.zvols.get(&backing.dataset).expect("a zvol to export");
+        let zvol = world.zvols.get(&backing.dataset).expect("the zvol to export exists");
         let record = zvol
             .properties
             .get(&property_name("format"))
@@ -323,11 +323,11 @@ impl SimHost {
         let size = zvol.volsize();
         let (nqn, nsid) = (&backing.nqn, backing.nsid);
         world.sizes_seen_by_hosts.insert((nqn.clone(), nsid), size);
-        let subsystem = world.subsystems.get_mut(nqn).expect("a subsystem");
+        let subsystem = world.subsystems.get_mut(nqn).expect("the subsystem exists");
         let is_used = |n: &ObservedNamespace| n.nsid == nsid && n.uuid != backing.uuid;
         assert!(
             !subsystem.namespaces.iter().any(is_used),
-            "a namespace ID is used again"
+            "a namespace ID was reused"
         );
         subsystem.namespaces.retain(|n| n.nsid != nsid);
         subsystem.namespaces.push(ObservedNamespace {

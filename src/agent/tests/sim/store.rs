@@ -149,7 +149,7 @@ impl<T: Object> Objects<T> for Kind<T> {
     async fn create(&self, object: T) -> Result<T, Error> {
         let name = object.metadata().name.clone();
         self.put(object);
-        Ok(self.find(&name).expect("it was put there"))
+        Ok(self.find(&name).expect("the object is in the store"))
     }
 
     async fn get(&self, name: &str) -> Result<Option<T>, Error> {

@@ -1,11 +1,12 @@
-//! The properties of a new dataset. A single `lzc_create` writes them all, including those that identify its volume.
+//! The properties of a new dataset or clone. They are all passed in the call that creates it, but ZFS writes them in a second step, so a
+//! power cut can leave the dataset without them: see `is_unfinished`.
 
 use super::{changes, record};
 use crate::agent::host::properties::{KEY_ROTATION, PropertyList, property_name};
 use crate::model::volume::Volume;
 
-/// The native ZFS properties, without sizes and reservation. `volmode` and `snapdev` are inherited from the parent dataset, because setting
-/// each on the zvol would cost another transaction group.
+/// The native properties that zvols and filesystems share. The caller adds the size and the reservation. We leave out `volmode` and
+/// `snapdev`: zvols inherit them, which saves a transaction group each.
 pub(super) fn native_properties(volume: &Volume) -> PropertyList {
     changes::zfs_properties(volume)
         .into_iter()
@@ -14,8 +15,9 @@ pub(super) fn native_properties(volume: &Volume) -> PropertyList {
         .collect()
 }
 
-/// The user properties: those that say which volume the dataset belongs to, and its format record.
-pub(super) fn user_properties(volume: &Volume, record: String) -> PropertyList {
+/// The user properties: the volume's identity, its recorded spec, zvolt's version, the key rotation label, and `format`, which says whether
+/// the volume is raw, formatted, or not formatted yet.
+pub(super) fn user_properties(volume: &Volume, format_state: String) -> PropertyList {
     let spec = &volume.spec;
     let fs_type = volume.filesystem_name().unwrap_or("none");
     let mut properties = vec![
@@ -25,7 +27,7 @@ pub(super) fn user_properties(volume: &Volume, record: String) -> PropertyList {
             property_name("version"),
             env!("CARGO_PKG_VERSION").to_owned(),
         ),
-        (property_name("format"), record),
+        (property_name("format"), format_state),
     ];
     properties.extend(record::properties(volume));
     if !spec.tuning.key_rotation.is_empty() {

@@ -13,7 +13,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::{Dependents, Owner, SnapshotAct, is_ours, owner};
 use crate::agent::host::zfs::DatasetAct;
-use crate::agent::keys::acts::{KeyAct, OwnKey, Proof};
+use crate::agent::keys::acts::{KeyAct, OwnKey, DatasetFate};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::model::names;
@@ -176,7 +176,7 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
                 .into(),
         ),
         Next::Destroy if is_key_unused(volume) => {
-            let shredding = key.map(|key| KeyAct::Shred(key, Proof::NeverUsed).into());
+            let shredding = key.map(|key| KeyAct::Shred(key, DatasetFate::NeverUsed).into());
             let acts = destroy(&dataset, found, None).into_iter();
             Plan::Finish(acts.chain(shredding).collect())
         }
@@ -208,12 +208,12 @@ pub(crate) fn destroy(name: &str, found: &Dataset, key: Option<OwnKey>) -> Vec<V
     {
         Some(root) => vec![
             destruction,
-            KeyAct::Shred(key, Proof::ForeignRoot(root)).into(),
+            KeyAct::Shred(key, DatasetFate::ForeignRoot(root)).into(),
         ],
         None => vec![
             KeyAct::Note(key.clone()).into(),
             destruction,
-            KeyAct::Shred(key, Proof::Destroyed).into(),
+            KeyAct::Shred(key, DatasetFate::Destroyed).into(),
         ],
     }
 }
@@ -222,13 +222,13 @@ pub(crate) fn destroy(name: &str, found: &Dataset, key: Option<OwnKey>) -> Vec<V
 /// says what else is known.
 fn finish_without_dataset(volume: &Volume, key: Option<OwnKey>) -> Vec<VolumeAct> {
     let status = &volume.status;
-    let proof = match (status.was_ready, &status.pool_guid) {
-        (true, _) => Proof::Missing,
+    let fate = match (status.was_ready, &status.pool_guid) {
+        (true, _) => DatasetFate::Missing,
         (false, None) => return Vec::new(),
-        (false, Some(_)) if is_key_unused(volume) => Proof::NeverUsed,
-        (false, Some(_)) => Proof::NeverCopied,
+        (false, Some(_)) if is_key_unused(volume) => DatasetFate::NeverUsed,
+        (false, Some(_)) => DatasetFate::NeverCopied,
     };
-    let shredding = key.map(|key| KeyAct::Shred(key, proof).into());
+    let shredding = key.map(|key| KeyAct::Shred(key, fate).into());
     shredding.into_iter().collect()
 }
 

@@ -247,7 +247,7 @@ impl Task<'_> {
             .admitting
             .extract_if(|node, _| is_published(node) || !is_mapped(node));
         for (node, mut timeline) in admitted {
-            timeline.waited("volume.await-admitted");
+            timeline.record_wait("volume.await-admitted");
             timeline.finish(match is_published(&node) {
                 true => Ok(()),
                 false => Err("the admission has ended before the agent made it".into()),
@@ -257,7 +257,7 @@ impl Task<'_> {
             .fencing
             .extract_if(|node, _| !is_published(node) || is_mapped(node));
         for (_, mut timeline) in fenced {
-            timeline.waited("volume.await-fenced");
+            timeline.record_wait("volume.await-fenced");
             timeline.finish(Ok(()));
         }
     }

@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_secs(5);
 
 /// A pool, as one host reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Reported {
+struct ReportedPool {
     ownership: PoolOwnership,
     network_domain: Option<String>,
 }
@@ -33,14 +33,14 @@ struct Reported {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Reports {
     /// The reports of the hosts that claim to serve it, the highest tenure first.
-    claims: Vec<Reported>,
+    claims: Vec<ReportedPool>,
     /// All hosts that report the pool in any state, or can see its disks.
     hosts: BTreeSet<String>,
 }
 
 /// The reports with which a Pool object was last updated.
 #[derive(Debug)]
-struct Settled {
+struct AppliedReports {
     reports: Reports,
     /// Whether the newest claim was rejected. That can change even if the reports do not, for example when a Lease expires.
     is_disputed: bool,
@@ -52,7 +52,7 @@ pub async fn follow_owners<S: Store>(store: Arc<S>) {
     let mut pool_changes = store.pools().watch(None);
     let mut agents = store.agents();
     let mut hosts: BTreeMap<String, Arc<StorageNode>> = BTreeMap::new();
-    let mut settled: HashMap<String, Settled> = HashMap::new();
+    let mut settled: HashMap<String, AppliedReports> = HashMap::new();
     let mut is_listed = false;
     loop {
         if !is_listed && let Ok(listed) = store.storage_nodes().list().await {
@@ -86,7 +86,7 @@ async fn settle_all<S: Store>(
     store: &S,
     mut all: BTreeMap<String, Reports>,
     agents: &Agents,
-    settled: &mut HashMap<String, Settled>,
+    settled: &mut HashMap<String, AppliedReports>,
 ) -> bool {
     // Include the known pools that no host reports any more.
     for guid in settled.keys() {
@@ -113,7 +113,7 @@ async fn settle_all<S: Store>(
                     tracing::warn!(guid, note = event.note, "a report of a pool does not count");
                     store.publish_event(event);
                 }
-                let now = Settled {
+                let now = AppliedReports {
                     reports,
                     is_disputed,
                 };
@@ -141,7 +141,7 @@ fn reports_by_guid<'a>(hosts: impl Iterator<Item = &'a StorageNode>) -> BTreeMap
         for pool in pools.iter().filter(|pool| pool.tenure > 0) {
             let claims = &mut found.entry(pool.guid.clone()).or_default().claims;
             let at = claims.partition_point(|other| other.ownership.tenure >= pool.tenure);
-            let reported = Reported {
+            let reported = ReportedPool {
                 ownership: ownership(host, pool),
                 network_domain: host.status.network_domain.clone(),
             };
@@ -216,7 +216,7 @@ async fn settle<S: Store>(
 async fn give_to<S: Store>(
     store: &S,
     mut object: Pool,
-    now: &Reported,
+    now: &ReportedPool,
     reports: &Reports,
 ) -> Result<(), store::Error> {
     let ownership = &now.ownership;
@@ -240,7 +240,7 @@ async fn give_to<S: Store>(
 async fn reassign<S: Store>(
     store: &S,
     guid: &str,
-    now: &Reported,
+    now: &ReportedPool,
     earlier: &BTreeSet<String>,
 ) -> Result<(), store::Error> {
     let PoolOwnership { name, node, .. } = &now.ownership;

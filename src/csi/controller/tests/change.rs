@@ -129,7 +129,7 @@ async fn rule_07_an_expand_that_zfs_rejects_is_reverted() {
     assert_eq!(
         cluster.volume().await.unwrap().spec.capacity,
         GIB + BLOCK,
-        "the agent finds nothing to retry"
+        "the size is reverted, so the agent does not retry"
     );
     // Each call writes its change again, and gets an answer of its own.
     assert_refused(
@@ -185,7 +185,7 @@ async fn a_stale_rejection_does_not_fail_the_next_call() {
     assert_eq!(
         cluster.expand(5 * GIB, 0).await,
         Ok(5 * GIB),
-        "there is space by then"
+        "a retry succeeds once there is space"
     );
     assert_eq!(
         cluster.volume().await.unwrap().metadata.generation,
@@ -309,7 +309,7 @@ async fn a_change_that_succeeds_after_its_rejection_is_not_reverted() {
     assert_eq!(
         now.unwrap().status.actual_capacity,
         Some(2 * GIB),
-        "the agent has applied it after all"
+        "the agent applied the change despite the error"
     );
     assert_eq!(cluster.volume().await.unwrap().spec.capacity, 2 * GIB);
 }

@@ -57,17 +57,17 @@ async fn rule_07_a_retry_that_asks_for_something_else_is_refused() {
     cluster
         .create(&request_with(|r| r.capacity_range = None))
         .await
-        .expect("the retry asks for no size");
+        .expect("a retry without a size matches the existing volume");
     cluster
         .create(&request_with_parameter("pool", "other,tank"))
         .await
-        .expect("the volume is in one of these pools");
+        .expect("a retry that lists the volume's pool matches");
     cluster
         .create(&request_with(|r| {
             r.volume_capabilities = vec![mount(Mode::MultiNodeReaderOnly)];
         }))
         .await
-        .expect("the volume supports this mode too");
+        .expect("a retry with another supported access mode matches");
 }
 
 #[tokio::test]
@@ -219,7 +219,7 @@ async fn a_raw_device_ignores_fs_type_and_has_no_minimum_size() {
     assert_eq!(made.capacity_bytes.unsigned_abs(), BLOCK);
     let volume = cluster.volume().await.unwrap();
     assert_eq!(volume.spec.volume_mode, VolumeMode::Block);
-    cluster.create(&raw).await.expect("a retry");
+    cluster.create(&raw).await.expect("a retry succeeds");
     let plain = request_with(|r| {
         r.volume_capabilities = raw.volume_capabilities.clone();
         r.capacity_range = raw.capacity_range;
@@ -251,7 +251,7 @@ async fn mutable_parameters_override_parameters() {
         tuning.provisioning,
         crate::model::volume::Provisioning::Thick
     );
-    cluster.create(&both).await.expect("a retry");
+    cluster.create(&both).await.expect("a retry succeeds");
 }
 
 #[test]

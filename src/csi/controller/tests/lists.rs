@@ -216,6 +216,6 @@ async fn validation_confirms_matching_requests_and_explains_mismatches() {
         ),
     ] {
         let message = wrong.unwrap_err();
-        assert!(message.contains(word), "{word} is missing in {message}");
+        assert!(message.contains(word), "{word} is missing from {message}");
     }
 }

@@ -507,7 +507,7 @@ pub(super) fn assert_refused<T: std::fmt::Debug>(
     assert_eq!(refusal.kind, kind, "{}", refusal.message);
     assert!(
         refusal.message.contains(word),
-        "{word} is missing in {}",
+        "{word} is missing from {}",
         refusal.message
     );
 }

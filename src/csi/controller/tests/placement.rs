@@ -247,7 +247,7 @@ async fn a_reservation_holds_its_space_until_it_is_dropped() {
         .controller
         .reserve("b", &demand, deadline())
         .await
-        .expect("free again");
+        .expect("dropping the reservation frees the space");
 }
 
 #[tokio::test]
@@ -262,7 +262,7 @@ async fn capacity_reports_the_space_that_volumes_can_really_use() {
     assert_eq!(
         cluster.get_capacity(|_| ()).await,
         (5 * GIB, 5 * GIB, BLOCK),
-        "available are 4 + 1 GiB in two pools; a thin volume could take all of tank, which has 4 GiB free and 1 GiB used"
+        "the two pools have 4 + 1 GiB available; a thin volume could take all of tank, which has 4 GiB free and 1 GiB used"
     );
     let of = |given: &'static [(&str, &str)]| {
         cluster.get_capacity(move |r| r.parameters = parameters(given))
@@ -286,7 +286,7 @@ async fn capacity_reports_the_space_that_volumes_can_really_use() {
     assert_eq!(
         of(&[("pool", "tank"), ("provisioning", "thick")]).await.0,
         GIB,
-        "space that is promised does not count"
+        "space reserved for a thick volume is not available"
     );
     let xfs = cluster
         .get_capacity(|r| {

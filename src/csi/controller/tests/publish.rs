@@ -13,7 +13,7 @@ async fn rule_04_one_writer_until_it_is_fenced() {
     assert_eq!(target.nqn, crate::model::subsystem::format1("pvc-1"));
     assert_eq!(target.dataset, "tank/csi/block/pvc-1");
     assert_eq!(target.read_only, ReadOnly::No);
-    assert_eq!(cluster.publish("node0").await.unwrap(), target, "a retry");
+    assert_eq!(cluster.publish("node0").await.unwrap(), target, "a retry returns the same target");
     assert_refused(
         cluster.publish("node1").await,
         ErrorKind::FailedPrecondition,
@@ -27,7 +27,7 @@ async fn rule_04_one_writer_until_it_is_fenced() {
     cluster
         .unpublish("node1")
         .await
-        .expect("node1 does not have it");
+        .expect("unpublishing from a node that does not have the volume succeeds");
     assert_refused(
         cluster.publish("node1").await,
         ErrorKind::FailedPrecondition,
@@ -40,7 +40,7 @@ async fn rule_04_one_writer_until_it_is_fenced() {
         .controller
         .unpublish("pvc-1", None, deadline())
         .await
-        .expect("from all");
+        .expect("unpublishing from all nodes succeeds");
     assert_eq!(
         cluster.volume().await.unwrap().status.published_initiators,
         [""; 0]
@@ -162,7 +162,7 @@ async fn rule_05_readers_share_a_volume_and_no_writer_joins_them() {
         "node1",
     );
     cluster.unpublish("node1").await.unwrap();
-    cluster.publish("node2").await.expect("alone again");
+    cluster.publish("node2").await.expect("publishing succeeds once the other node is unpublished");
     assert_refused(
         cluster.publish_as("node0", &readers, false).await,
         ErrorKind::FailedPrecondition,
@@ -201,7 +201,7 @@ async fn a_second_access_mode_on_the_same_node_is_refused_unless_it_means_the_sa
     as_mode(Mode::SingleNodeWriter).await.unwrap();
     as_mode(Mode::SingleNodeMultiWriter)
         .await
-        .expect("the newer name of the same mode");
+        .expect("the newer name of the same access mode is compatible");
     for mode in [
         Mode::SingleNodeSingleWriter,
         Mode::MultiNodeReaderOnly,
@@ -292,7 +292,7 @@ async fn only_configured_consumers_get_volumes() {
     cluster
         .publish("storage0")
         .await
-        .expect("the owner is always allowed");
+        .expect("the volume's own storage host is always allowed");
 }
 
 /// Publishes the volume to node0, and marks the admission as adopted by direct attach.

@@ -63,7 +63,7 @@ async fn a_snapshot_is_taken_once_and_reports_its_size_and_time_from_zfs() {
     assert_eq!(
         cluster.snapshot("snap-1", "pvc-1").await.unwrap(),
         taken,
-        "it outlives its volume"
+        "the snapshot outlives its volume"
     );
     cluster.delete_snapshot("pvc-1@snap-1").await.unwrap();
     cluster.delete_snapshot("pvc-1@snap-1").await.unwrap();
@@ -188,7 +188,7 @@ async fn a_group_is_taken_at_one_moment_in_one_pool() {
     assert_eq!(
         cluster.group("g", &["pvc-1", "pvc-2"]).await.unwrap(),
         group,
-        "in any order"
+        "the order of the members does not matter"
     );
     assert_refused(
         cluster.group("g", &["pvc-1"]).await,

@@ -68,7 +68,7 @@ async fn a_copy_inherits_block_size_and_filesystem() {
             ),
             (snapshot, volume)
         );
-        assert_eq!(cluster.create(&request).await.unwrap(), made, "a retry");
+        assert_eq!(cluster.create(&request).await.unwrap(), made, "a retry returns the same volume");
         let other = copy(from_volume("pvc-3"));
         assert_refused(
             cluster.create(&other).await,
@@ -194,7 +194,7 @@ async fn a_copy_with_another_pool_block_size_or_filesystem_is_refused() {
     cluster
         .create(&with("pool", "other,tank"))
         .await
-        .expect("the source's pool is one of them");
+        .expect("the list of pools includes the source's pool");
     let mut volume = cluster.volume().await.unwrap();
     volume.spec.vol_block_size = String::new();
     cluster
@@ -233,7 +233,7 @@ async fn rule_01_a_copy_of_a_raw_device_must_be_raw() {
         cluster
             .create(&request)
             .await
-            .expect("a raw copy of a raw device");
+            .expect("a raw volume can be copied to a raw volume");
         cluster.delete("pvc-2").await.unwrap();
     }
 }

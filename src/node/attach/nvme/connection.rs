@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use zvolt_kernel::keyring;
-use zvolt_kernel::nvme::{self, ConnectOptions, HostIdentity, Proof, Transport};
+use zvolt_kernel::nvme::{self, ConnectOptions, HostIdentity, Credentials, Transport};
 
 use crate::model::authentication::Keys;
 use crate::model::names;
@@ -28,16 +28,16 @@ pub(super) fn identity_for(node: &Node, request: &StageRequest) -> Result<HostId
     let subsystem = &request.target.nqn;
     let nqn = names::authenticated_host_nqn(&node.host.nqn, subsystem);
     let keys = authentication.keys(secret, &nqn, subsystem);
-    let proof = match keys.map_err(refuse)? {
-        Keys::Dhchap(keys) => Proof::Dhchap(keys),
+    let credentials = match keys.map_err(refuse)? {
+        Keys::Dhchap(keys) => Credentials::Dhchap(keys),
         Keys::Tls(key) => {
             keyring::add(&nqn, subsystem, &key)?;
-            Proof::Tls
+            Credentials::Tls
         }
     };
     Ok(HostIdentity {
         id: names::host_id(&nqn),
-        proof: Some(proof),
+        credentials: Some(credentials),
         nqn,
     })
 }
@@ -73,10 +73,10 @@ pub(super) fn connect(
         keep_alive_tmo: Some(config.keep_alive_tmo),
     };
     let connected = match nvme::connect_once(&roots.dev, &options) {
-        Err(nvme::Error::Already { .. }) => return Ok(None),
+        Err(nvme::Error::AlreadyConnected { .. }) => return Ok(None),
         Err(error) => {
             // Remove the TLS key only if the subsystem has no other controller. A controller needs the key to reconnect.
-            if options.host.proof == Some(Proof::Tls) && !has_others {
+            if options.host.credentials == Some(Credentials::Tls) && !has_others {
                 keyring::remove(&options.host.nqn, nqn)?;
             }
             return Err(error);

@@ -35,7 +35,7 @@ pub(crate) fn delete_controllers(node: &Node, controllers: &[Controller]) -> Res
         };
         // Skip TLS connections. They also fail immediately if tlshd is not running on this node, which would look like a refusal although
         // the target may still accept the unwritten data.
-        if host.proof.is_none() && is_authenticated(&host.nqn) {
+        if host.credentials.is_none() && is_authenticated(&host.nqn) {
             continue;
         }
         let options = ConnectOptions {

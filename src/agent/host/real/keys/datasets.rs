@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use zvolt_kernel::zfs::{self, CloneSpec, KeyMention, Properties};
+use zvolt_kernel::zfs::{self, CloneSpec, KeyUser, Properties};
 
 use super::job::{Job, NewDataset};
 use crate::agent::host::dataset::pool_of;
@@ -23,8 +23,8 @@ impl KeyHost for KernelHost {
         &self.keys.locks
     }
 
-    fn key_mentions(&self, pool: &str, reference: &str) -> Result<Vec<KeyMention>, Failure> {
-        let found = self.zfs.key_mentions(pool, &property_name(KEY), reference);
+    fn key_users(&self, pool: &str, reference: &str) -> Result<Vec<KeyUser>, Failure> {
+        let found = self.zfs.key_users(pool, &property_name(KEY), reference);
         found.map_err(zfs_failure)
     }
 
@@ -58,7 +58,7 @@ impl KeyHost for KernelHost {
         let change = Job::Change(dataset.to_owned());
         self.keys.run(SourceKind::of(reference), change, deadline)?;
         let pool = pool_of(dataset);
-        let found = self.key_mentions(pool, reference)?;
+        let found = self.key_users(pool, reference)?;
         outdated(&found).try_for_each(|found| self.record_key(&found.dataset))
     }
 
@@ -94,7 +94,7 @@ impl KeyHost for KernelHost {
             return Ok(());
         };
         // Searching for "/" finds all keys, because every reference contains a slash.
-        for found in outdated(&self.key_mentions(pool, "/")?) {
+        for found in outdated(&self.key_users(pool, "/")?) {
             let _lock = self.lock_key_of(&found.dataset)?;
             self.record_key(&found.dataset)?;
         }
@@ -118,8 +118,8 @@ impl KeyHost for KernelHost {
 }
 
 /// The datasets whose local key record may differ from the record of their encryption root.
-fn outdated(found: &[KeyMention]) -> impl Iterator<Item = &KeyMention> {
-    let is_root = |found: &KeyMention| found.location != "none";
+fn outdated(found: &[KeyUser]) -> impl Iterator<Item = &KeyUser> {
+    let is_root = |found: &KeyUser| found.location != "none";
     // Several roots can share a reference: a replica in the same pool is a root too, and its record may equal the outdated record of its
     // source's clones. So a match proves a record current only if its reference has a single root.
     let mut root_records: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn a_record_is_outdated_unless_it_matches_the_only_root_of_its_key() {
         let outdated = |all: &[(&str, &str, &str)]| -> Vec<String> {
-            let mention = |(dataset, location, value): &(&str, &str, &str)| KeyMention {
+            let mention = |(dataset, location, value): &(&str, &str, &str)| KeyUser {
                 dataset: (*dataset).to_owned(),
                 location: (*location).to_owned(),
                 value: Some((*value).to_owned()),

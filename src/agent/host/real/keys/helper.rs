@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use zvolt_kernel::helper::protect_memory;
 use zvolt_kernel::zfs::{self, Encryption, FilesystemSpec, Properties, WrappingKey, Zfs, ZvolSpec};
 
-use super::job::{Job, NewDataset, Order, Outcomes, Problem, ProblemKind};
+use super::job::{Job, NewDataset, JobRequest, Outcomes, Problem, ProblemKind};
 use super::source::{KeySource, Sources, refused};
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::properties::{KEY, property_name};
@@ -29,7 +29,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-fn read_order() -> Result<Order, Problem> {
+fn read_order() -> Result<JobRequest, Problem> {
     let mut text = Vec::new();
     let read = std::io::stdin().read_to_end(&mut text);
     let order = read.map_err(|e| e.to_string());
@@ -41,7 +41,7 @@ fn read_order() -> Result<Order, Problem> {
     })
 }
 
-fn do_job(order: Order) -> Outcomes {
+fn do_job(order: JobRequest) -> Outcomes {
     let deadline = Instant::now() + Duration::from_millis(order.millis);
     let mut sources = Sources::new(order.settings, deadline);
     let zfs = || Ok::<_, Problem>(Zfs::load()?.with_deadline(deadline));
@@ -233,7 +233,7 @@ fn current_record(
         // whether the recorded key is still the right one.
         (None, Some(record)) => {
             let key = sources.find(&record.reference)?.find(&record.wrapped)?;
-            Ok(zfs.has_key(root, key)?.then_some(record))
+            Ok(zfs.is_correct_key(root, key)?.then_some(record))
         }
         (located, _) => Ok(located),
     }
@@ -326,7 +326,7 @@ mod tests {
             assert!(check(other, &nothing).is_err(), "{other}");
         }
         let received = Properties::from([(property_name(KEY), "kv/a#1".to_owned())]);
-        assert!(check(ours, &received).is_err(), "a replica");
+        assert!(check(ours, &received).is_err(), "a replica with a received key record is rejected");
     }
 
     #[test]

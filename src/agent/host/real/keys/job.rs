@@ -9,7 +9,7 @@ use crate::agent::host::config::KeySettings;
 
 /// The input of the helper process: a job, its settings and its time limit.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct JobRequest {
     pub(super) settings: KeySettings,
     /// The time limit of the job, in milliseconds.
     pub(super) millis: u64,

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::helper as process;
 
-use self::job::{Job, Order, Outcomes, Problem, ProblemKind};
-use self::pause::Pause;
+use self::job::{Job, JobRequest, Outcomes, Problem, ProblemKind};
+use self::pause::CircuitBreaker;
 use crate::agent::host::config::{KeySettings, Login};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::SourceKind;
@@ -39,7 +39,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(crate) struct KeyJobs {
     settings: KeySettings,
-    pause: Pause,
+    pause: CircuitBreaker,
     locks: PoolLocks,
     /// The GUIDs of the pools that `complete_key_records` has already finished.
     completed_pools: Mutex<BTreeSet<u64>>,
@@ -52,7 +52,7 @@ impl KeyJobs {
         let has_token_file = openbao.is_some_and(|o| matches!(o.login, Login::TokenFile(_)));
         let keys = Arc::new(Self {
             settings,
-            pause: Pause::default(),
+            pause: CircuitBreaker::default(),
             locks: PoolLocks::default(),
             completed_pools: Mutex::default(),
         });
@@ -88,7 +88,7 @@ impl KeyJobs {
         let time = deadline
             .saturating_duration_since(Instant::now())
             .min(TIMEOUT);
-        let order = Order {
+        let order = JobRequest {
             settings: self.settings.clone(),
             millis: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
             job,

@@ -26,7 +26,7 @@ const TRUST: Duration = Duration::from_secs(10);
 
 /// Decides whether a job may contact OpenBao.
 #[derive(Debug, Default)]
-pub(crate) struct Pause {
+pub(crate) struct CircuitBreaker {
     state: Mutex<State>,
     /// Lets only one job at a time try an AppRole secret that was not accepted recently.
     first_login: PoolLocks,
@@ -37,7 +37,7 @@ struct State {
     outage: Option<Outage>,
     wrong_secret: Option<WrongSecret>,
     /// The secret that was last accepted, and when.
-    accepted: Option<(Stamp, Instant)>,
+    accepted: Option<(CredentialFileIds, Instant)>,
 }
 
 #[derive(Debug)]
@@ -50,16 +50,16 @@ struct Outage {
 
 #[derive(Debug)]
 struct WrongSecret {
-    stamp: Stamp,
+    stamp: CredentialFileIds,
     tries: u32,
     tried_at: Instant,
     failure: Failure,
 }
 
 /// The inodes and ctimes of an AppRole's two files. With these, the agent detects a new secret without reading the files.
-type Stamp = [Option<(u64, i64, i64)>; 2];
+type CredentialFileIds = [Option<(u64, i64, i64)>; 2];
 
-fn stamp(login: &Login) -> Option<Stamp> {
+fn stamp(login: &Login) -> Option<CredentialFileIds> {
     let Login::AppRole { folder, .. } = login else {
         return None;
     };
@@ -69,7 +69,7 @@ fn stamp(login: &Login) -> Option<Stamp> {
     }))
 }
 
-impl Pause {
+impl CircuitBreaker {
     /// Runs a job that needs OpenBao, unless we are backing off. After a back-off, a single job checks whether the server is back. Other
     /// jobs still fail at once in the meantime, so that they do not delay the agent's work on other volumes.
     pub(super) fn run(
@@ -98,12 +98,12 @@ impl Pause {
 }
 
 impl State {
-    fn trusts(&self, stamp: Stamp) -> bool {
-        let is_recent = |(known, at): (Stamp, Instant)| known == stamp && at.elapsed() < TRUST;
+    fn trusts(&self, stamp: CredentialFileIds) -> bool {
+        let is_recent = |(known, at): (CredentialFileIds, Instant)| known == stamp && at.elapsed() < TRUST;
         self.accepted.is_some_and(is_recent)
     }
 
-    fn check(&self, stamp: Option<Stamp>, now: Instant) -> Result<(), Failure> {
+    fn check(&self, stamp: Option<CredentialFileIds>, now: Instant) -> Result<(), Failure> {
         if let Some(wrong) = &self.wrong_secret
             && Some(wrong.stamp) == stamp
             && wrong.tries >= TRIES
@@ -119,7 +119,7 @@ impl State {
         }
     }
 
-    fn begin(&mut self, stamp: Option<Stamp>, now: Instant) -> Result<(), Failure> {
+    fn begin(&mut self, stamp: Option<CredentialFileIds>, now: Instant) -> Result<(), Failure> {
         self.check(stamp, now)?;
         if let Some(outage) = &mut self.outage {
             outage.is_probed = true;
@@ -128,7 +128,7 @@ impl State {
     }
 
     /// Records how a job ended. A problem that affects all keys starts the short back-off, and any other outcome ends it.
-    fn end(&mut self, stamp: Option<Stamp>, outcomes: &[Result<(), Problem>], now: Instant) {
+    fn end(&mut self, stamp: Option<CredentialFileIds>, outcomes: &[Result<(), Problem>], now: Instant) {
         let mut problems = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
         let problem = problems.find(|problem| problem.kind.concerns_all_keys());
         self.outage = problem.map(|problem| Outage {
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(tries, [0, 5, 965, 1925, 2885]);
         let now = start + Duration::from_secs(3600);
         assert!(state.begin(old, now).is_err());
-        state.begin(new, now).expect("the files have changed");
+        state.begin(new, now).expect("new credential files end the backoff");
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
             mount: "approle".into(),
             folder: "/nonexistent".into(),
         };
-        let (pause, logins) = (Pause::default(), AtomicU32::new(0));
+        let (pause, logins) = (CircuitBreaker::default(), AtomicU32::new(0));
         let job = || {
             logins.fetch_add(1, Ordering::Relaxed);
             std::thread::park_timeout(Duration::from_millis(50));
@@ -218,6 +218,6 @@ mod tests {
         state.end(None, &failed(ProblemKind::Away), now);
         assert!(state.begin(None, now).is_err());
         state.begin(None, now + PAUSE).unwrap();
-        assert!(state.begin(None, now + PAUSE).is_err(), "one job asks");
+        assert!(state.begin(None, now + PAUSE).is_err(), "only one job probes the server after an outage");
     }
 }

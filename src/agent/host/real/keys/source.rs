@@ -70,7 +70,7 @@ impl Sources {
             KeyRef::Transit(name) => Box::new(TransitKey {
                 client: self.openbao(reference)?,
                 name: name.to_owned(),
-                is_of_one_volume: key.is_of_one_volume(),
+                is_per_volume: key.is_per_volume(),
             }),
             KeyRef::Kv(path) => Box::new(Secret {
                 client: self.openbao(reference)?,

@@ -26,7 +26,7 @@ const CONNECTIONS: u32 = 65_536;
 
 /// The kernel's NFS server, once this agent answers its upcalls.
 #[derive(Debug)]
-pub(super) struct Attached {
+pub(super) struct NfsdHandle {
     pub(super) server: Server,
     pub(super) upcalls: Upcalls,
     /// Upcalls that cannot be answered yet. This lock is also held while any answer is decided and written to the kernel.
@@ -43,7 +43,7 @@ impl KernelServer {
     /// The kernel's cached answers point to the mounts of the agent that gave them. If that agent ran in a container, no share is mounted
     /// below its root any more, and no node could mount another volume. So we replace each answer as soon as we can: the root's answer now,
     /// and a share's answer when the share is exported. Until then, the old answer keeps serving the node.
-    pub(super) fn attach(self: &Arc<Self>, server: Server) -> Result<&Attached, Failure> {
+    pub(super) fn attach(self: &Arc<Self>, server: Server) -> Result<&NfsdHandle, Failure> {
         self.make_root()?;
         server.allow_connections(CONNECTIONS)?;
         let upcalls = Upcalls::open(&self.proc)?;
@@ -60,7 +60,7 @@ impl KernelServer {
         for handle in &inherited {
             self.shares.locked().note_granted(handle);
         }
-        let attached = self.attached.get_or_init(|| Attached {
+        let attached = self.attached.get_or_init(|| NfsdHandle {
             server,
             upcalls,
             open: Mutex::default(),
@@ -72,7 +72,7 @@ impl KernelServer {
         Ok(attached)
     }
 
-    fn answer_all(&self, attached: &Attached) {
+    fn answer_all(&self, attached: &NfsdHandle) {
         loop {
             match attached.upcalls.next() {
                 Ok(new) => self.answer(new),
@@ -97,7 +97,7 @@ impl KernelServer {
     }
 
     /// Writes the answers for these file handles to the kernel without waiting for upcalls. Skips handles that have no answer yet.
-    pub(super) fn renew(&self, attached: &Attached, handles: BTreeSet<Handle>) {
+    pub(super) fn renew(&self, attached: &NfsdHandle, handles: BTreeSet<Handle>) {
         for handle in handles.into_iter().filter(|h| h.domain.starts_with(DOMAIN)) {
             let _turn = attached.open.locked();
             self.try_answer(attached, &Upcall::Handle(handle));
@@ -105,14 +105,14 @@ impl KernelServer {
     }
 
     /// Flushes all paths from the kernel's cache, which drops its references to all mounts. Then restores the answers that nodes need.
-    pub(super) fn renew_all(&self, attached: &Attached) -> Result<(), Failure> {
+    pub(super) fn renew_all(&self, attached: &NfsdHandle) -> Result<(), Failure> {
         attached.upcalls.forget_paths()?;
         self.restore(attached).map(drop)
     }
 
     /// Restores the answers that nodes need and that the kernel no longer caches, because somebody has flushed or overwritten them. Without
     /// them, nodes would hang whenever the agent is down. Returns whether any answer was missing.
-    pub(super) fn restore(&self, attached: &Attached) -> Result<bool, Failure> {
+    pub(super) fn restore(&self, attached: &NfsdHandle) -> Result<bool, Failure> {
         let mut missing = self.shares.locked().granted();
         if missing.is_empty() {
             return Ok(false);
@@ -135,7 +135,7 @@ impl KernelServer {
     }
 
     /// Returns whether the upcall needs no further answer.
-    fn try_answer(&self, attached: &Attached, upcall: &Upcall) -> bool {
+    fn try_answer(&self, attached: &NfsdHandle, upcall: &Upcall) -> bool {
         // If no node uses a filesystem volume here, the host may run its own NFS server by now. Leave new clients to that server.
         let is_unused = || {
             let shares = self.shares.locked();

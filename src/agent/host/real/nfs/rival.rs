@@ -14,14 +14,14 @@ use crate::model::volume::reason;
 
 /// Another user of the kernel's NFS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Rival {
+pub(super) enum OtherNfsUser {
     /// This process also answers the server's upcalls, and refuses the agent's clients.
     Daemon(Daemon),
     /// The server is running, but was not started by an agent.
     Starter,
 }
 
-impl Rival {
+impl OtherNfsUser {
     /// Looks for a rival, which scans all processes and changes nothing. `control` is where the server's control files may be mounted.
     pub(super) fn find(proc: &Path, control: &Path) -> Option<Self> {
         let is_foreign = || nfsd::state(control, LEASE_SECONDS) == State::OtherSettings;
@@ -30,7 +30,7 @@ impl Rival {
     }
 }
 
-impl fmt::Display for Rival {
+impl fmt::Display for OtherNfsUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the kernel's NFS server on this host is used by somebody else")?;
         if let Self::Daemon(Daemon { pid, command }) = self {
@@ -43,8 +43,8 @@ impl fmt::Display for Rival {
     }
 }
 
-impl From<Rival> for Failure {
-    fn from(rival: Rival) -> Self {
+impl From<OtherNfsUser> for Failure {
+    fn from(rival: OtherNfsUser) -> Self {
         Self::transient(reason::BUSY, rival.to_string())
     }
 }
@@ -53,7 +53,7 @@ impl From<Rival> for Failure {
 /// not visible in a pod.
 pub fn is_server_taken(proc: &Path) -> bool {
     let folders = [proc.join("fs/nfsd"), Path::new(RUN).join(CONTROL)];
-    folders.iter().any(|f| Rival::find(proc, f).is_some())
+    folders.iter().any(|f| OtherNfsUser::find(proc, f).is_some())
 }
 
 #[cfg(test)]
@@ -68,12 +68,12 @@ mod tests {
         let control = proc.path().join("fs/nfsd");
         fs::create_dir_all(&control).unwrap();
         let write = |file: &str, text: &str| fs::write(control.join(file), text).unwrap();
-        let rival = || Rival::find(proc.path(), &control);
+        let rival = || OtherNfsUser::find(proc.path(), &control);
         assert_eq!(rival(), None);
         write("threads", "0\n");
         assert_eq!(rival(), None);
         write("threads", "8\n");
-        assert_eq!(rival(), Some(Rival::Starter));
+        assert_eq!(rival(), Some(OtherNfsUser::Starter));
         assert!(is_server_taken(proc.path()));
         // Every zvolt release so far has started the server with these settings.
         write("versions", "-3 +4 -4.0 +4.1 +4.2\n");

@@ -15,9 +15,9 @@ use zvolt_kernel::mount::{self, Access, FsMount};
 use zvolt_kernel::nfsd::{self, PORT, Request, Server, State};
 use zvolt_kernel::{SysError, module};
 
-use super::answers::Attached;
+use super::answers::NfsdHandle;
 use super::fence::{requests, wait_for_requests};
-use super::rival::Rival;
+use super::rival::OtherNfsUser;
 use super::shares::Shares;
 use super::upkeep::threads_for;
 use super::{CONTROL, LEASE_SECONDS, SHARES};
@@ -71,7 +71,7 @@ pub struct KernelServer {
     pub(super) shares: Mutex<Shares>,
     /// For each share that is being fenced, the requests that the fence is still waiting for.
     pub(super) unfinished: Mutex<BTreeMap<Share, Vec<Request>>>,
-    pub(super) attached: OnceLock<Attached>,
+    pub(super) attached: OnceLock<NfsdHandle>,
     /// Held while the server is being started.
     starting: Mutex<()>,
     /// When the last `release_datasets` began its flush. One flush is enough for all callers that were waiting at that time.
@@ -234,8 +234,8 @@ impl KernelServer {
     }
 
     /// Looks for another user of the server. This scans all processes.
-    pub(super) fn rival(&self) -> Option<Rival> {
-        Rival::find(&self.proc, &self.run.join(CONTROL))
+    pub(super) fn rival(&self) -> Option<OtherNfsUser> {
+        OtherNfsUser::find(&self.proc, &self.run.join(CONTROL))
     }
 
     /// Creates the root folder of the shares. Clients may enter it but not list it, because knowing a share's name gives access to it.
@@ -410,11 +410,11 @@ mod tests {
             server
         };
         let is_started = |server: &KernelServer| !server.observe(&there).is_served;
-        assert!(is_started(&begun(0)), "the time has passed");
+        assert!(is_started(&begun(0)), "the server starts when the wait times out");
         let server = begun(3600);
         assert!(!is_started(&server));
         server.act(&NfsAct::Withdraw(share)).unwrap();
-        assert!(is_started(&server), "no node has the late share any more");
+        assert!(is_started(&server), "the server starts once the awaited share is withdrawn");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::{SysError, mount};
 
-use super::answers::Attached;
+use super::answers::NfsdHandle;
 use super::server::KernelServer;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::machine::HostEvent;
@@ -125,7 +125,7 @@ impl KernelServer {
     }
 
     /// Adds threads when there are more clients. Never removes any, so an administrator may add more.
-    fn add_threads(&self, attached: &Attached) -> Result<(), Failure> {
+    fn add_threads(&self, attached: &NfsdHandle) -> Result<(), Failure> {
         let granted = self.shares.locked().granted();
         let clients: BTreeSet<&String> = granted.iter().map(|handle| &handle.domain).collect();
         let (server, wanted) = (&attached.server, threads_for(clients.len()));

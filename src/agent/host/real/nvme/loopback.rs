@@ -36,7 +36,7 @@ impl Loopback {
                 has_tls: false,
             },
             host: HostIdentity {
-                proof: None,
+                credentials: None,
                 id: names::host_id(&nqn),
                 nqn,
             },

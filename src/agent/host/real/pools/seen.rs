@@ -91,11 +91,11 @@ pub(crate) fn labels(zfs: &Zfs, sys: &Path) -> Result<Vec<Label>, SysError> {
 }
 
 /// The label reads in progress, each with its device name and start time.
-struct Reads(Mutex<Vec<(String, Instant)>>);
+struct LabelReads(Mutex<Vec<(String, Instant)>>);
 
-static READS: Reads = Reads(Mutex::new(Vec::new()));
+static READS: LabelReads = LabelReads(Mutex::new(Vec::new()));
 
-impl Reads {
+impl LabelReads {
     /// Runs `read`, unless an earlier read of this device has been running for `limit`. Otherwise one hanging disk would hide all pools,
     /// and block another thread on every scan.
     fn unless_hung<T>(
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_hangs_is_left_out_until_it_has_answered() {
-        let reads = Reads(Mutex::default());
+        let reads = LabelReads(Mutex::default());
         let read = |name| reads.unless_hung(name, Duration::ZERO, || Some(()));
         let meanwhile =
             reads.unless_hung("sda", Duration::ZERO, || Some([read("sda"), read("sdb")]));

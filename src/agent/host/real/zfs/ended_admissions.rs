@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(*pool.written.lock().unwrap(), [batch]);
         assert!(
             ended.state.locked().writers.is_empty(),
-            "the thread has ended"
+            "the writer thread has exited"
         );
     }
 
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(*pool.written.lock().unwrap(), []);
         assert!(
             ended.state.locked().writers.is_empty(),
-            "the thread has ended"
+            "the writer thread has exited"
         );
     }
 }

@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(
             killed(OURS),
             Verdict::Format(OldContent::Unknown),
-            "it may have written anywhere"
+            "an interrupted mkfs may have written anywhere"
         );
         assert!(matches!(killed(Uuid::from_u128(8)), Verdict::Refuse(_)));
     }
@@ -224,7 +224,7 @@ mod tests {
         refused(FsKind::Xfs, &[(0, &xfs(Uuid::from_u128(8), 1))]);
         assert!(
             refused(FsKind::Ext4, &[(0, &xfs(OURS, 0))]).contains("xfs"),
-            "another kind"
+            "a filesystem of another type is not overwritten"
         );
         refused(FsKind::Ext4, &[(0, b"#!/bin/sh")]);
         refused(FsKind::Ext4, &[(65_536, b"_BHRfS_M")]);

@@ -20,15 +20,17 @@ pub(crate) fn status_without_space(pool: &Pool) -> PoolStatus {
 }
 
 impl KernelHost {
-    /// The free space of a pool and its costs. For a suspended pool, reports only the health, because further ZFS calls would hang.
+    /// A pool's free and used space, and how much space a GiB of zvol takes in it. If the pool is not usable, leaves out the space, because
+    /// ZFS calls on a suspended pool hang.
     pub(super) fn pool_status(&self, pool: &Pool) -> Result<PoolStatus, Failure> {
         let mut status = status_without_space(pool);
         if !status.is_usable() {
             return Ok(status);
         }
         let parent = names::block_parent(&pool.name);
-        let above = parent.rsplit_once('/').map_or("", |(above, _)| above);
-        for dataset in [&parent, above, &pool.name] {
+        let grandparent = parent.rsplit_once('/').map_or("", |(grandparent, _)| grandparent);
+        // Use the first that exists: POOL/csi/block, POOL/csi, POOL.
+        for dataset in [&parent, grandparent, &pool.name] {
             let properties = match self.zfs.properties(dataset) {
                 Ok(properties) => properties,
                 Err(zfs::Error::NotFound { .. }) => continue,
@@ -41,18 +43,19 @@ impl KernelHost {
             }
             break;
         }
-        status.cost_of_gib = self.costs(pool)?;
+        status.cost_of_gib = self.allocation_per_gib(pool)?;
         Ok(status)
     }
 
-    /// The space that a full GiB takes, by block size. It changes only with the pool's vdevs, so it is cached until the
+    /// The space that 1 GiB of a fully written zvol takes, by block size. It changes only with the pool's vdevs, so it is cached until the
     /// pool's size changes.
-    fn costs(&self, pool: &Pool) -> Result<BTreeMap<u64, u64>, Failure> {
+    fn allocation_per_gib(&self, pool: &Pool) -> Result<BTreeMap<u64, u64>, Failure> {
         let key = (pool.guid, pool.size);
         if let Some(known) = self.costs.locked().get(&key) {
             return Ok(known.clone());
         }
         let mut costs = BTreeMap::new();
+        // 512 B to 128 KiB.
         for block in (9..=17).map(|shift| 1 << shift) {
             costs.insert(block, self.full_reservation(&pool.name, 1 << 30, block)?);
         }

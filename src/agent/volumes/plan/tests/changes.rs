@@ -154,7 +154,7 @@ fn rule_09_a_size_never_shrinks() {
     assert_eq!(
         written(&volume, &now).actual_capacity,
         Some(1 << 30),
-        "what ZFS has"
+        "the status reports the zvol's actual size"
     );
 }
 
@@ -304,7 +304,7 @@ fn rule_14_no_volume_becomes_write_back_where_zfs_ignores_flushes() {
         ..dataset_with(&[("sync", "standard"), (&record, &site.boot_id)])
     };
     let Ok(Plan::Run(_, steps)) = plan(&volume, &observed(write_back), &site) else {
-        panic!("one that is write-back already is served")
+        panic!("a zvol that is already write-back is still served")
     };
     let [VolumeStep::Status(status)] = &steps[..] else {
         panic!("{steps:?}")

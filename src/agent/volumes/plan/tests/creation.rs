@@ -34,7 +34,7 @@ fn a_new_volume_is_observed_then_created_then_made_ready() {
     assert_eq!(status.state, State::Ready);
     assert!(status.was_ready);
     assert_eq!(status.portal.as_deref(), Some("192.0.2.1:4420"));
-    assert_eq!(status.target_nqn, None, "no host has it");
+    assert_eq!(status.target_nqn, None, "an unpublished volume has no target NQN");
     assert_eq!(
         status.zvol_path.as_deref(),
         Some("/dev/zvol/tank/csi/block/v")
@@ -68,7 +68,7 @@ fn creating_a_zvol_also_writes_which_volume_it_belongs_to() {
         key,
     } = kind::of(&volume).create().unwrap()
     else {
-        panic!("a create")
+        panic!("expected DatasetAct::Create")
     };
     assert_eq!((provisioning, key), (Provisioning::Thin, None));
     assert_eq!(spec.dataset, "tank/csi/block/v");
@@ -77,7 +77,7 @@ fn creating_a_zvol_also_writes_which_volume_it_belongs_to() {
     assert!(spec.properties.contains(&tuned), "{:?}", spec.properties);
     assert!(
         !spec.properties.iter().any(|(k, _)| k == "refreservation"),
-        "thin"
+        "a thin volume has no refreservation"
     );
     for (key, value) in [
         ("handle", "v"),
@@ -114,7 +114,7 @@ fn rule_01_only_the_volumes_own_pending_zvol_is_formatted() {
         !run(&volume, &with_format(made.clone(), |_| {}))
             .1
             .contains(&"zvol.format"),
-        "it is formatted already"
+        "a formatted zvol is not formatted again"
     );
     for (what, now) in [
         ("no record", with_format(Format::Absent, |_| {})),
@@ -159,7 +159,7 @@ fn rule_01_only_the_volumes_own_pending_zvol_is_formatted() {
     assert_eq!(
         failure(&again, &with_format(Format::Pending, |_| {})).reason,
         reason::DATASET_FOREIGN,
-        "the volume was Ready once"
+        "a volume that was ever Ready is never formatted"
     );
 }
 
@@ -168,7 +168,7 @@ fn rule_01_a_raw_volume_is_never_formatted() {
     let mut volume = new_volume();
     volume.spec.volume_mode = VolumeMode::Block;
     let DatasetAct::Create { spec, .. } = kind::of(&volume).create().unwrap() else {
-        panic!("a create")
+        panic!("expected DatasetAct::Create")
     };
     let record = |key: &str| {
         let key = property_name(key);
@@ -266,6 +266,6 @@ fn rule_07_the_size_is_a_multiple_of_the_block_size_and_read_back() {
     assert_eq!(
         written(&new_volume(), &now).actual_capacity,
         Some(1 << 31),
-        "what ZFS has, not what was asked for"
+        "the status reports the actual size, not the requested one"
     );
 }

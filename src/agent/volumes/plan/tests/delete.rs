@@ -33,7 +33,7 @@ fn rule_06_only_its_own_dataset_is_destroyed() {
     assert_eq!(
         destroys(ready(&[], &[]), None),
         ["store.finalize"],
-        "gone already"
+        "if the dataset is already gone, only the finalizer is removed"
     );
     let foreign = |change: fn(&mut Dataset)| {
         let mut found = dataset();
@@ -94,7 +94,7 @@ fn a_deletion_waits_for_the_pool_that_holds_the_data() {
     assert_eq!(
         run(&deleting(new_volume()), &now).1,
         ["store.finalize"],
-        "the volume was never Ready there"
+        "a volume that was never Ready can be deleted without its pool"
     );
     let mut other = storage(None);
     other.pool.as_mut().unwrap().guid += 1;
@@ -221,7 +221,7 @@ fn rule_06_internal_snapshots_are_destroyed_and_wanted_ones_are_kept() {
     };
     assert!(
         matches!(&acts[1], VolumeAct::Dataset(DatasetAct::Rollback { snapshot }) if snapshot.ends_with("@t")),
-        "the newest"
+        "the rollback targets the newest snapshot"
     );
     assert!(
         matches!(&acts[2], VolumeAct::Dataset(DatasetAct::KeepDeleted { to, .. }) if to == "tank/csi/deleted/v.uid-1"),

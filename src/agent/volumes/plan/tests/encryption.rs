@@ -4,7 +4,7 @@ use zvolt_kernel::zfs::{self, SnapshotAndClones};
 
 use super::*;
 use crate::agent::host::snapshots::Dependents;
-use crate::agent::keys::acts::{KeyAct, Proof};
+use crate::agent::keys::acts::{KeyAct, DatasetFate};
 use crate::agent::volumes::status;
 
 const KEY: &str = "transit/zvolt-v-0a1b2c3d";
@@ -26,7 +26,7 @@ fn encrypted_by(root: &str, locked: bool) -> Dataset {
 fn a_new_volume_is_created_with_its_key_and_says_so() {
     let volume = encrypted(new_volume(), KEY);
     let Ok(DatasetAct::Create { key, .. }) = kind::of(&volume).create() else {
-        panic!("a create")
+        panic!("expected DatasetAct::Create")
     };
     assert_eq!(key.as_deref(), Some(KEY));
     let own = volume.dataset();
@@ -50,7 +50,7 @@ fn a_key_that_is_not_loaded_is_loaded_before_anything_else() {
         let failure = Failure::transient(reason::KEY_SOURCE, "sealed");
         let status = status::failed(&volume, &failure, NOW);
         assert_eq!(status.key_status.as_deref(), Some("Unavailable"));
-        assert_eq!(status.state, volume.status.state, "it comes back by itself");
+        assert_eq!(status.state, volume.status.state, "a temporary key error does not change the state");
     }
 }
 
@@ -85,12 +85,12 @@ fn rule_15_a_key_stays_for_an_encryption_root_that_zvolt_has_not_made() {
     let volume = deleting(encrypted(ready(&[], &[]), KEY));
     let now = seen(None, Some(storage(Some(encrypted_by("tank/mine", false)))));
     let Ok(Plan::Finish(acts)) = plan(&volume, &now, &site()) else {
-        panic!("a deletion")
+        panic!("expected a deletion plan")
     };
-    let [_, VolumeAct::Key(KeyAct::Shred(_, proof))] = acts.as_slice() else {
+    let [_, VolumeAct::Key(KeyAct::Shred(_, fate))] = acts.as_slice() else {
         panic!("{acts:?}")
     };
-    assert_eq!(*proof, Proof::ForeignRoot("tank/mine".into()));
+    assert_eq!(*fate, DatasetFate::ForeignRoot("tank/mine".into()));
 }
 
 /// ZFS refuses to rename a clone that uses its origin's key.

@@ -108,7 +108,7 @@ fn an_export_without_faults_is_not_touched() {
     assert_eq!(
         plan_restoration(&volume, &now, &site()),
         Ok(Some(Restoration::default())),
-        "also at start"
+        "there is nothing to restore at start-up either"
     );
 }
 

@@ -138,7 +138,7 @@ fn a_pooled_volume_keeps_its_namespace_id_and_identity() {
         &["node0", "storage0"],
     );
     let [admission] = &volume.namespaces()[..] else {
-        panic!("the consumer on the storage host has none");
+        panic!("expected one admission, because a consumer on the storage host needs no namespace");
     };
     assert_eq!((admission.nsid, &admission.target_nqn), (7, &pooled.nqn()));
     assert_eq!(admission.device_uuid, Some(identity().namespace_uuid));

@@ -145,7 +145,7 @@ fn rule_01_a_restored_volume_is_a_clone_and_is_not_formatted() {
     assert_eq!(
         spec.origin,
         moved_snapshot().name,
-        "the snapshot where it is now"
+        "the clone uses the snapshot's current path"
     );
     assert_eq!(thick, None);
     for (key, value) in [("handle", "v"), ("uid", "uid-1")] {
@@ -154,7 +154,7 @@ fn rule_01_a_restored_volume_is_a_clone_and_is_not_formatted() {
     assert_eq!(
         get(&spec.user_properties, &property_name("format")),
         Format::record(FsType::Ext4, FILESYSTEM),
-        "never pending"
+        "a clone is recorded as formatted from the start"
     );
 }
 
@@ -264,7 +264,7 @@ fn a_volume_is_cloned_by_way_of_an_internal_snapshot_that_is_then_released() {
         ..dataset()
     };
     let steps = run(&volume, &now(Some(internal(false)), Some(own.clone()))).1;
-    assert_eq!(steps, ["zfs.destroy-snapshot"], "then it looks again");
+    assert_eq!(steps, ["zfs.destroy-snapshot"], "the plan only destroys the internal snapshot, and then observes again");
     let steps = run(&volume, &now(Some(internal(true)), Some(own.clone()))).1;
     assert_eq!(steps, ["zvol.appear", "zvol.replay", "store.status"]);
     let promoted = Dataset {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::view::View;
-use super::policy::{Absent, Nodes};
+use super::policy::{NotReadyNode, Nodes};
 use crate::model::workload::{Node, Pod, PodRef};
 
 /// Collects the nodes that use volumes over the network. Local volumes are ignored, since a storage host cannot report its own death.
@@ -18,7 +18,7 @@ pub(super) fn nodes(view: &View) -> Nodes {
         for name in admitted.filter(|name| **name != volume.host) {
             all.insert(name);
             if let Some(node) = view.node(name).filter(|node| !node.is_ready) {
-                let found = absent.entry(name.clone()).or_insert(Absent {
+                let found = absent.entry(name.clone()).or_insert(NotReadyNode {
                     episode: node.ready_changed,
                     hosts: BTreeSet::new(),
                 });
@@ -31,14 +31,14 @@ pub(super) fn nodes(view: &View) -> Nodes {
 }
 
 /// Whether the freshly read `node` is still not Ready, and has not been Ready at any time since the verdict.
-pub(super) fn is_still_absent(judged: &Absent, node: Option<Node>) -> bool {
+pub(super) fn is_still_absent(judged: &NotReadyNode, node: Option<Node>) -> bool {
     node.is_some_and(|node| !node.is_ready && node.ready_changed == judged.episode)
 }
 
 /// The volumes and pods that failover takes away from a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in super::super) struct GivenUp {
-    /// The [`Absent::episode`] in which the node was given up.
+    /// The [`NotReadyNode::episode`] in which the node was given up.
     episode: Option<i64>,
     /// The volumes from which the node is fenced once its pods are deleted.
     volumes: BTreeSet<String>,
@@ -50,7 +50,7 @@ pub(in super::super) struct GivenUp {
 impl GivenUp {
     /// Whether the node is still given up. Deleted pods cannot be brought back, so the fence must follow even if a report is missing or a
     /// storage host hears from the node again. Only if the node has been Ready in the meantime does it release its volumes itself.
-    pub(super) fn lasts(&self, node: Option<&Absent>) -> bool {
+    pub(super) fn lasts(&self, node: Option<&NotReadyNode>) -> bool {
         node.is_some_and(|node| node.episode == self.episode)
     }
 

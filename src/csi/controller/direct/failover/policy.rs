@@ -19,7 +19,7 @@ const REPORT_LIFETIME: Duration = RENEWAL_PERIOD.saturating_add(LONGEST_GAP);
 
 /// A node that is not Ready, and has volumes over the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Absent {
+pub(super) struct NotReadyNode {
     /// Identifies this period of not being Ready: it is the time at which the Ready condition last changed.
     pub(super) episode: Option<i64>,
     /// The storage hosts of these volumes.
@@ -31,7 +31,7 @@ pub(super) struct Absent {
 pub(super) struct Nodes {
     /// How many there are, Ready or not.
     pub(super) count: usize,
-    pub(super) absent: BTreeMap<String, Absent>,
+    pub(super) absent: BTreeMap<String, NotReadyNode>,
 }
 
 /// The policy's decision about an absent node.
@@ -128,7 +128,7 @@ impl Policy {
         }
         // A node's absence is timed from the first poll that saw its current episode.
         let before = std::mem::take(&mut self.absences);
-        for (name, Absent { episode, .. }) in &nodes.absent {
+        for (name, NotReadyNode { episode, .. }) in &nodes.absent {
             let same = before.get(name).filter(|(known, _)| known == episode);
             let since = same.map_or(now, |(_, since)| *since);
             self.absences.insert(name.clone(), (*episode, since));
@@ -144,12 +144,12 @@ impl Policy {
 
     fn judge(&self, nodes: &Nodes, now: Instant) -> BTreeMap<String, Verdict> {
         // Also count the nodes whose time is not up yet, because nodes that fail together time out a few seconds apart.
-        let is_suspect = |(name, node): &(&String, &Absent)| {
+        let is_suspect = |(name, node): &(&String, &NotReadyNode)| {
             let mut reports = node.hosts.iter().filter_map(|host| self.fresh(host, now));
             reports.any(|silences| silences.of(name).is_some())
         };
         let are_many = nodes.absent.iter().filter(is_suspect).count() > most_at_once(nodes.count);
-        let verdict = |name: &String, node: &Absent| {
+        let verdict = |name: &String, node: &NotReadyNode| {
             let is_due = |(_, since): &(Option<i64>, Instant)| now >= *since + self.after;
             let is_lost = |report: &&Silences| report.of(name).is_some_and(|s| s >= self.after);
             let reports = node.hosts.iter().map(|host| self.fresh(host, now));
@@ -221,7 +221,7 @@ mod tests {
         }
 
         fn lose(&mut self, node: &str, episode: i64) {
-            let absent = Absent {
+            let absent = NotReadyNode {
                 episode: Some(episode),
                 hosts: ["s".into(), "t".into()].into(),
             };
@@ -280,7 +280,7 @@ mod tests {
         let mut cluster = Cluster::without(&["a"]);
         cluster.run(0);
         cluster.agents.remove("t");
-        assert_eq!(cluster.run(AFTER), Unreported, "its age is unknown");
+        assert_eq!(cluster.run(AFTER), Unreported, "the last report of a stopped agent has an unknown age");
 
         let mut cluster = Cluster::without(&["a"]);
         cluster.run(10);
@@ -289,7 +289,7 @@ mod tests {
 
         let mut cluster = Cluster::without(&["a"]);
         cluster.agents.remove("t");
-        assert_eq!(cluster.run(AFTER), Unreported, "it has no Lease");
+        assert_eq!(cluster.run(AFTER), Unreported, "the report of an agent without a Lease is ignored");
     }
 
     #[test]

@@ -14,9 +14,9 @@ use crate::store::Store as _;
 
 /// The timestamp of the last cache loss that was handled, by volume handle. Pure.
 #[derive(Debug, Default)]
-pub(super) struct Losses(HashMap<String, String>);
+pub(super) struct HandledCacheLosses(HashMap<String, String>);
 
-impl Losses {
+impl HandledCacheLosses {
     /// Returns the pods to restart because of new losses, each with the handle of its volume.
     ///
     /// The volume may still report the loss after the restart, so only pods that are older than the loss are restarted. That compares the
@@ -46,7 +46,7 @@ impl Losses {
 
 pub(super) async fn run(direct: &DirectAttach) {
     let mut changes = direct.view_changes.subscribe();
-    let (mut losses, mut due) = (Losses::default(), HashMap::new());
+    let (mut losses, mut due) = (HandledCacheLosses::default(), HashMap::new());
     loop {
         let new = losses.take_new(&direct.lock().view);
         due.extend(new.into_iter().map(|entry| (entry.0.uid.clone(), entry)));

@@ -2,7 +2,7 @@
 
 use super::super::view::View;
 use super::pods::{self, Plan};
-use super::restart::Losses;
+use super::restart::HandledCacheLosses;
 use crate::model::workload::{
     Claim, ClusterUpdate, Loss, Node, PersistentVolume, Pod, PodClaim, PodRef, Update,
     VolumeSummary,
@@ -174,11 +174,11 @@ fn a_lost_write_cache_restarts_the_affected_pods_once() {
         let (found, writers) = (found.into(), vec!["a".into()]);
         cluster.volume("v", |v| v.loss = Some(Loss { found, writers }));
     };
-    let restarted = |losses: &mut Losses, cluster: &Cluster| -> Vec<String> {
+    let restarted = |losses: &mut HandledCacheLosses, cluster: &Cluster| -> Vec<String> {
         let pods = losses.take_new(&cluster.0).into_iter();
         pods.map(|(pod, _)| pod.name).collect()
     };
-    let mut losses = Losses::default();
+    let mut losses = HandledCacheLosses::default();
     cluster.volume("v", unchanged);
     cluster.pod("old", &["v"], unchanged);
     cluster.pod("bare", &["v"], |pod| pod.has_controller = false);
@@ -192,7 +192,7 @@ fn a_lost_write_cache_restarts_the_affected_pods_once() {
     let by_a_wrong_clock = restarted(&mut losses, &cluster);
     assert_eq!(by_a_wrong_clock, [""; 0]);
     cluster.pod("next", &["v"], |pod| pod.created = FOUND.into());
-    let by_a_new_controller = restarted(&mut Losses::default(), &cluster);
+    let by_a_new_controller = restarted(&mut HandledCacheLosses::default(), &cluster);
     assert_eq!(by_a_new_controller, [""; 0]);
 
     lose(&mut cluster, LATER);

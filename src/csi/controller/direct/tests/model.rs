@@ -248,14 +248,14 @@ fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission()
         assert_eq!(
             runs,
             !world.pods.is_empty(),
-            "seed {seed}: no pod has the volume"
+            "seed {seed}: no pod got the volume"
         );
 
         world.pods.clear();
         world.run_without_faults(&mut random, seed);
         let status = &world.volume.status;
         let is_free = status.mapped_initiators.is_empty() && status.published_initiators.is_empty();
-        assert!(is_free, "seed {seed}: an admission is left");
+        assert!(is_free, "seed {seed}: an admission was not cleaned up");
     }
     assert!(fences > 100, "only {fences} admissions have ended");
 }

@@ -125,7 +125,7 @@ fn a_node_keeps_using_the_network_after_the_pool_has_moved_to_it() {
     volume.status.admissions = vec![NamespaceAdmission::new(host, nqn, HANDLE, 7, 9).into()];
     volume.spec.owner_node = "a".into();
     let Some(Notice::Admitted { context, .. }) = plan::notice(Some(&volume), &facts, "a") else {
-        panic!("not admitted");
+        panic!("expected Notice::Admitted");
     };
     assert_ne!(context["ownerNode"], "a");
 }

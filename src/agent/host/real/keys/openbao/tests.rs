@@ -1,5 +1,6 @@
-//! Tests the client against the lab's mock of OpenBao. To run the tests of the engines and of AppRole against a real test server, set
+//! Tests the client against the mock OpenBao in `zvolt_lab`. To run the transit, KV and AppRole tests against a real test server, set
 //! `ZVOLT_TEST_OPENBAO=https://HOST:PORT`, and put its root token in `ZVOLT_TEST_OPENBAO_TOKEN`.
+//! The numbered rules are in docs/architecture.md.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use crate::agent::host::real::keys::source::{KeySource, Sources};
 
 struct Server {
     /// The mock server; `None` when testing against a real server.
-    own: Option<zvolt_lab::openbao::OpenBao>,
+    mock: Option<zvolt_lab::openbao::OpenBao>,
     files: TempDir,
     settings: OpenBao,
 }
@@ -28,22 +29,22 @@ fn deadline() -> Instant {
 
 impl Server {
     /// The server in `ZVOLT_TEST_OPENBAO` if that is set, and otherwise a mock.
-    fn any() -> Self {
+    fn real_or_mock() -> Self {
         match std::env::var("ZVOLT_TEST_OPENBAO") {
             Ok(address) => {
                 let token = std::env::var("ZVOLT_TEST_OPENBAO_TOKEN").unwrap_or_default();
                 Self::at(address, &token, None)
             }
-            Err(_) => Self::own(),
+            Err(_) => Self::mock(),
         }
     }
 
-    fn own() -> Self {
+    fn mock() -> Self {
         let server = zvolt_lab::openbao::OpenBao::start().unwrap();
         Self::at(server.url(), ROOT_TOKEN, Some(server))
     }
 
-    fn at(address: String, token: &str, own: Option<zvolt_lab::openbao::OpenBao>) -> Self {
+    fn at(address: String, token: &str, mock: Option<zvolt_lab::openbao::OpenBao>) -> Self {
         let files = tempfile::tempdir().unwrap();
         std::fs::write(files.path().join("token"), format!("{token}\n")).unwrap();
         let settings = OpenBao {
@@ -55,7 +56,7 @@ impl Server {
             kv: "kv".into(),
         };
         let server = Self {
-            own,
+            mock,
             files,
             settings,
         };
@@ -95,7 +96,7 @@ fn unique(name: &str) -> String {
 }
 
 /// Checks the life cycle that every source of per-volume keys must support.
-fn check_life_of_a_key(source: &impl KeySource) {
+fn check_key_lifecycle(source: &impl KeySource) {
     let (first, wrapped) = source.generate().unwrap();
     assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
     let (second, rotated) = source.rotate(&wrapped).unwrap();
@@ -103,53 +104,54 @@ fn check_life_of_a_key(source: &impl KeySource) {
     // Until ZFS has the new key, the old one is needed.
     assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
     let (old, new) = (version_in(&wrapped).unwrap(), version_in(&rotated).unwrap());
+    // `retire` keeps the versions in the set, and destroys the other old ones.
     source.retire(new, &[old].into()).unwrap();
     assert_eq!(source.find(&wrapped).unwrap().bytes(), first.bytes());
     source.retire(new, &BTreeSet::new()).unwrap();
     source
         .retire(new, &[old].into())
-        .expect("what is gone stays gone");
+        .expect("asking to keep a destroyed version is not an error");
     assert_eq!(source.find(&rotated).unwrap().bytes(), second.bytes());
-    assert!(source.find(&wrapped).is_err(), "the old one is useless now");
+    assert!(source.find(&wrapped).is_err(), "the old version was destroyed");
     source.shred().unwrap();
     let problem = source.find(&rotated).unwrap_err();
     assert_eq!(problem.kind, ProblemKind::Rejected, "{}", problem.message);
-    source.shred().expect("it was deleted before");
+    source.shred().expect("deleting a key twice is not an error");
 }
 
 #[test]
-fn a_transit_key_of_one_volume_is_rotated_and_deleted() {
-    let server = Server::any();
-    check_life_of_a_key(&TransitKey {
+fn a_per_volume_transit_key_is_rotated_and_deleted() {
+    let server = Server::real_or_mock();
+    check_key_lifecycle(&TransitKey {
         client: &server.client(),
         name: unique("zvolt-pvc-1"),
-        is_of_one_volume: true,
+        is_per_volume: true,
     });
 }
 
 #[test]
-fn a_secret_of_one_volume_is_rotated_and_deleted() {
-    let server = Server::any();
-    check_life_of_a_key(&Secret {
+fn a_per_volume_kv_secret_is_rotated_and_deleted() {
+    let server = Server::real_or_mock();
+    check_key_lifecycle(&Secret {
         client: &server.client(),
         path: format!("zvolt/{}", unique("pvc-1")),
     });
 }
 
 #[test]
-fn a_transit_key_of_many_volumes_stays() {
-    let server = Server::any();
+fn a_shared_transit_key_is_never_created_or_deleted() {
+    let server = Server::real_or_mock();
     let client = server.client();
     let key = TransitKey {
         client: &client,
         name: unique("team"),
-        is_of_one_volume: false,
+        is_per_volume: false,
     };
     let problem = key.generate().unwrap_err();
     assert_eq!(
         problem.kind,
         ProblemKind::Rejected,
-        "nobody has made it: {}",
+        "the shared key does not exist yet: {}",
         problem.message
     );
     let path = format!("transit/keys/{}", key.name);
@@ -162,8 +164,8 @@ fn a_transit_key_of_many_volumes_stays() {
 }
 
 #[test]
-fn a_role_logs_in_and_its_token_ends_with_the_client() {
-    let server = Server::any();
+fn an_approle_token_is_revoked_when_the_client_is_dropped() {
+    let server = Server::real_or_mock();
     let admin = server.client();
     let role = format!("auth/approle/role/{}", unique("zvolt"));
     admin
@@ -186,9 +188,9 @@ fn a_role_logs_in_and_its_token_ends_with_the_client() {
         folder: folder.clone(),
     };
     let client = server.log_in(login()).unwrap();
-    let own = client.requests.get("auth/token/lookup-self").unwrap();
-    assert!(own["data"].is_object());
-    if let Some(server) = &server.own {
+    let token_info = client.requests.get("auth/token/lookup-self").unwrap();
+    assert!(token_info["data"].is_object());
+    if let Some(server) = &server.mock {
         assert_eq!(server.token_count(), 1);
         drop(client);
         assert_eq!(server.token_count(), 0);
@@ -201,12 +203,12 @@ fn a_role_logs_in_and_its_token_ends_with_the_client() {
         "{}",
         problem.message
     );
-    assert!(!problem.message.contains("wrong"), "rule 11");
+    assert!(!problem.message.contains("wrong"), "the error must not contain the secret ID (rule 11)");
 }
 
 #[test]
 fn a_pod_logs_in_with_its_service_account() {
-    let server = Server::own();
+    let server = Server::mock();
     let token = server.files.path().join("jwt");
     std::fs::write(&token, POD_TOKEN).unwrap();
     let login = |token| Login::Kubernetes {
@@ -219,13 +221,13 @@ fn a_pod_logs_in_with_its_service_account() {
     assert_eq!(
         problem.kind,
         ProblemKind::Away,
-        "kubelet may be about to write it"
+        "a missing token file is a temporary error, because kubelet may be about to write it"
     );
 }
 
 #[test]
 fn a_namespace_has_engines_of_its_own() {
-    let server = Server::own();
+    let server = Server::mock();
     let settings = OpenBao {
         namespace: Some("team/a".into()),
         ..server.settings.clone()
@@ -234,7 +236,7 @@ fn a_namespace_has_engines_of_its_own() {
     let key = TransitKey {
         client: &client,
         name: "zvolt-x".into(),
-        is_of_one_volume: true,
+        is_per_volume: true,
     };
     let problem = key.generate().unwrap_err();
     assert!(
@@ -247,36 +249,36 @@ fn a_namespace_has_engines_of_its_own() {
         .post("sys/mounts/transit", &json!({"type": "transit"}))
         .unwrap();
     key.generate().unwrap();
-    assert_eq!(server.own.unwrap().keys(), ["team/a/transit/zvolt-x"]);
+    assert_eq!(server.mock.unwrap().keys(), ["team/a/transit/zvolt-x"]);
 }
 
 #[test]
-fn a_server_that_cannot_answer_now_is_asked_again_later() {
-    let server = Server::own();
-    let own = server.own.as_ref().unwrap();
+fn a_redirect_is_followed_and_a_loop_a_seal_or_a_timeout_is_a_temporary_error() {
+    let server = Server::mock();
+    let mock = server.mock.as_ref().unwrap();
     let client = server.client();
     let key = TransitKey {
         client: &client,
         name: "zvolt-x".into(),
-        is_of_one_volume: true,
+        is_per_volume: true,
     };
     key.generate().unwrap();
-    let active = Server::own();
-    own.set_mode(Mode::Standby(active.settings.address.clone()));
+    let active = Server::mock();
+    mock.set_mode(Mode::Standby(active.settings.address.clone()));
     key.generate()
-        .expect("the standby server sends on to the active one");
-    assert_eq!(active.own.unwrap().keys(), ["transit/zvolt-x"]);
-    own.set_mode(Mode::Standby(server.settings.address.clone()));
+        .expect("the standby redirects to the active server");
+    assert_eq!(active.mock.unwrap().keys(), ["transit/zvolt-x"]);
+    mock.set_mode(Mode::Standby(server.settings.address.clone()));
     assert_eq!(
         key.generate().unwrap_err().kind,
         ProblemKind::Away,
-        "in a circle"
+        "a redirect loop is a temporary error"
     );
-    own.set_mode(Mode::Sealed);
+    mock.set_mode(Mode::Sealed);
     let problem = key.generate().unwrap_err();
     assert_eq!(problem.kind, ProblemKind::Away);
     assert!(problem.message.contains("sealed"), "{}", problem.message);
-    own.set_mode(Mode::Silent);
+    mock.set_mode(Mode::Silent);
     let soon = Instant::now() + Duration::from_millis(100);
     let problem = Requests::new(&server.settings, soon)
         .unwrap()
@@ -288,7 +290,7 @@ fn a_server_that_cannot_answer_now_is_asked_again_later() {
 
 #[test]
 fn an_expired_token_is_refused_with_a_hint() {
-    let server = Server::own();
+    let server = Server::mock();
     std::fs::write(server.files.path().join("token"), "old").unwrap();
     let problem = server.client().renew_token().unwrap_err();
     assert_eq!(problem.kind, ProblemKind::Refused);
@@ -333,17 +335,18 @@ fn secret(client: &Client) -> Secret<'_> {
     Secret { client, path }
 }
 
-fn own_transit_key(client: &Client) -> TransitKey<'_> {
+fn per_volume_transit_key(client: &Client) -> TransitKey<'_> {
     TransitKey {
         client,
         name: "zvolt-pvc-1".into(),
-        is_of_one_volume: true,
+        is_per_volume: true,
     }
 }
 
 #[test]
 fn the_mock_erases_versions_and_locks_roles_like_the_real_server() {
-    let server = Server::own();
+    // OpenBao's defaults: it keeps 10 versions, and locks a role after 5 failed logins in a row.
+    let server = Server::mock();
     let client = server.client();
     let has_first = || {
         !client
@@ -368,15 +371,15 @@ fn the_mock_erases_versions_and_locks_roles_like_the_real_server() {
 }
 
 #[test]
-fn rule_15_no_change_that_fails_pushes_the_live_key_out_of_the_kv_store() {
+fn rule_15_failed_rotations_do_not_evict_the_current_key() {
     for limit in [0, 1] {
-        let server = Server::own();
-        let (client, own) = (server.client(), server.own.as_ref().unwrap());
+        let server = Server::mock();
+        let (client, mock) = (server.client(), server.mock.as_ref().unwrap());
         let config = json!({"max_versions": limit, "cas_required": true});
         client.requests.post("kv/config", &config).unwrap();
         let secret = secret(&client);
         let (live, wrapped) = secret.generate().unwrap();
-        own.set_fault(Fault::LosesAnswers("POST kv/data/"));
+        mock.set_fault(Fault::LosesAnswers("POST kv/data/"));
         assert_eq!(secret.rotate(&wrapped).unwrap_err().kind, ProblemKind::Away);
         // Simulate a rotation that is retried many times, because ZFS never gets the new key.
         for _ in 0..20 {
@@ -384,7 +387,7 @@ fn rule_15_no_change_that_fails_pushes_the_live_key_out_of_the_kv_store() {
         }
         assert_eq!(secret.find(&wrapped).unwrap().bytes(), live.bytes());
         // Successful rotations do not push out old versions either, which replicas may need.
-        own.set_fault(Fault::None);
+        mock.set_fault(Fault::None);
         for version in 2..20 {
             secret.rotate(&version.to_string()).unwrap();
         }
@@ -394,7 +397,7 @@ fn rule_15_no_change_that_fails_pushes_the_live_key_out_of_the_kv_store() {
 
 #[test]
 fn rule_15_a_key_that_the_kv_store_would_delete_is_not_used() {
-    let server = Server::own();
+    let server = Server::mock();
     let client = server.client();
     let post = |path: &str, body: Value| drop(client.requests.post(path, &body).unwrap());
     let secret = secret(&client);
@@ -414,8 +417,8 @@ fn rule_15_a_key_that_the_kv_store_would_delete_is_not_used() {
 }
 
 #[test]
-fn a_job_logs_in_once_also_when_that_fails() {
-    let server = Server::own();
+fn a_job_tries_to_log_in_only_once_even_if_the_login_fails() {
+    let server = Server::mock();
     let folder = server.files.path().to_owned();
     for name in ["role-id", "secret-id"] {
         std::fs::write(folder.join(name), "stale").unwrap();
@@ -428,42 +431,42 @@ fn a_job_logs_in_once_also_when_that_fails() {
         }),
         folder: None,
     };
-    let own = server.own.as_ref().unwrap();
-    own.take_requests();
+    let mock = server.mock.as_ref().unwrap();
+    mock.take_requests();
     let mut sources = Sources::new(settings, deadline());
     for volume in 0..8 {
         let problem = sources.find(&format!("kv/{volume}")).err().unwrap();
         assert_eq!(problem.kind, ProblemKind::WrongSecret);
     }
-    assert_eq!(own.take_requests(), ["POST auth/approle/login"]);
+    assert_eq!(mock.take_requests(), ["POST auth/approle/login"]);
 }
 
 #[test]
-fn a_stale_read_from_a_standby_is_retried_and_not_treated_as_a_deleted_key() {
-    let server = Server::own();
-    let (client, own) = (server.client(), server.own.as_ref().unwrap());
-    let (key, secret) = (own_transit_key(&client), secret(&client));
-    own.set_fault(Fault::ReadsOldData);
+fn a_stale_read_from_a_standby_is_a_temporary_error_and_not_a_deleted_key() {
+    let server = Server::mock();
+    let (client, mock) = (server.client(), server.mock.as_ref().unwrap());
+    let (key, secret) = (per_volume_transit_key(&client), secret(&client));
+    mock.set_fault(Fault::ReadsOldData);
     assert_eq!(key.generate().unwrap_err().kind, ProblemKind::NotYet);
     secret.generate().unwrap();
     assert_eq!(secret.generate().unwrap_err().kind, ProblemKind::NotYet);
     key.shred().unwrap();
     secret.shred().unwrap();
-    assert_eq!(own.keys(), [""; 0]);
-    own.set_fault(Fault::None);
+    assert_eq!(mock.keys(), [""; 0]);
+    mock.set_fault(Fault::None);
     let (_, wrapped) = key.generate().unwrap();
-    own.set_fault(Fault::ReadsOldData);
+    mock.set_fault(Fault::ReadsOldData);
     assert_eq!(key.rotate(&wrapped).unwrap_err().kind, ProblemKind::NotYet);
 }
 
 #[test]
 fn a_key_in_a_moved_engine_is_not_treated_as_deleted() {
-    let server = Server::own();
-    let (client, own) = (server.client(), server.own.as_ref().unwrap());
-    let sources: [&dyn KeySource; 2] = [&own_transit_key(&client), &secret(&client)];
+    let server = Server::mock();
+    let (client, mock) = (server.client(), server.mock.as_ref().unwrap());
+    let sources: [&dyn KeySource; 2] = [&per_volume_transit_key(&client), &secret(&client)];
     for (source, path) in sources.into_iter().zip(["transit", "kv"]) {
         let (_, wrapped) = source.generate().unwrap();
-        own.remount(path, &format!("moved-{path}"));
+        mock.remount(path, &format!("moved-{path}"));
         for problem in [source.shred().err(), source.find(&wrapped).err()] {
             let message = problem.expect(path).message;
             assert!(message.contains("its engine"), "{message}");

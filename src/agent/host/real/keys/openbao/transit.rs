@@ -15,7 +15,7 @@ pub(crate) struct TransitKey<'a> {
     pub(crate) client: &'a Client,
     pub(crate) name: String,
     /// Whether the key was made for one volume, and is deleted with it.
-    pub(crate) is_of_one_volume: bool,
+    pub(crate) is_per_volume: bool,
 }
 
 impl TransitKey<'_> {
@@ -33,7 +33,7 @@ impl TransitKey<'_> {
 
 impl KeySource for TransitKey<'_> {
     fn generate(&self) -> Result<(WrappingKey, String), Problem> {
-        if !self.is_of_one_volume {
+        if !self.is_per_volume {
             return self.new_data_key();
         }
         // Create the key. This changes nothing if it already exists.
@@ -52,7 +52,7 @@ impl KeySource for TransitKey<'_> {
     }
 
     fn rotate(&self, live: &str) -> Result<(WrappingKey, String), Problem> {
-        if !self.is_of_one_volume {
+        if !self.is_per_volume {
             return self.new_data_key();
         }
         let path = format!("{}/rotate", self.path("keys"));
@@ -68,7 +68,7 @@ impl KeySource for TransitKey<'_> {
 
     /// The engine can only discard all versions below a minimum, so keeping one version also keeps all later ones.
     fn retire(&self, newest: u64, kept: &BTreeSet<u64>) -> Result<(), Problem> {
-        if !self.is_of_one_volume {
+        if !self.is_per_volume {
             return Ok(());
         }
         let (requests, keys) = (&self.client.requests, self.path("keys"));
@@ -83,7 +83,7 @@ impl KeySource for TransitKey<'_> {
     }
 
     fn shred(&self) -> Result<(), Problem> {
-        if !self.is_of_one_volume {
+        if !self.is_per_volume {
             return Ok(());
         }
         let (requests, keys) = (&self.client.requests, self.path("keys"));

@@ -87,12 +87,12 @@ fn rule_04_a_client_gets_its_own_share_and_no_other_and_nothing_after_the_fence(
     assert_eq!(
         may_use(&shares, CLIENT, &other),
         Some(false),
-        "another network"
+        "a share for another network is denied"
     );
     assert_eq!(
         may_use(&shares, CLIENT, &Share::new("v")),
         Some(false),
-        "no such path"
+        "an unknown path is denied"
     );
     shares.withdraw(&one);
     assert_eq!(may_use(&shares, CLIENT, &one), Some(false));
@@ -114,12 +114,12 @@ fn an_upcall_stays_open_until_its_share_is_exported_or_withdrawn() {
     assert_eq!(
         may_use(&shares, CLIENT, &share),
         None,
-        "its pool is missing"
+        "the answer is postponed while the share's pool is missing"
     );
     assert_eq!(
         may_use(&shares, CLIENT, &left),
         None,
-        "its volume may be unreadable"
+        "the answer is postponed, because the share's Volume may be unreadable"
     );
     assert_eq!(shares.observe(&volume, false).stale, [left.clone()].into());
     shares.export(&exported(&share, NETWORK));
@@ -163,7 +163,7 @@ fn the_nodes_of_a_pool_that_leaves_are_not_refused() {
     assert_eq!(may_use(&shares, CLIENT, &share), None);
     volume.status.admissions.clear();
     let seen = shares.observe(&volume, false);
-    assert_eq!(seen.stale, [share].into(), "it was fenced on another host");
+    assert_eq!(seen.stale, [share].into(), "a share that was fenced on another host is stale");
 }
 
 #[test]
@@ -179,15 +179,15 @@ fn the_server_waits_only_for_shares_that_nodes_have_at_the_addresses_of_this_hos
 #[test]
 fn there_is_a_grace_period_only_if_a_node_may_have_had_locks_on_this_host() {
     let (mut volume, share) = admitted("v");
-    assert!(begun(&[&volume], &[]).has_clients(), "after a reboot");
+    assert!(begun(&[&volume], &[]).has_clients(), "an admitted node may have held locks before the reboot");
     volume.spec.owner_node = "elsewhere".into();
     let mut shares = begun(&[&volume], &[]);
     shares.export(&exported(&share, NETWORK));
-    assert!(!shares.has_clients(), "its locks were on another host");
+    assert!(!shares.has_clients(), "the node's locks were on another host");
     shares.note_granted(&handle(&share, CLIENT, CLIENT));
     assert!(
         shares.has_clients(),
-        "after somebody has stopped the server"
+        "a node that was granted access may hold locks when the server is restarted"
     );
     shares.withdraw(&share);
     assert!(!shares.has_clients());

@@ -1,8 +1,8 @@
-//! Decides whether a key, or a version of it, may be deleted (rule 15). Pure.
+//! Decides whether a key, or a version of it, may be deleted (rule 15 in docs/architecture.md). This module does no I/O.
 
 use std::collections::BTreeSet;
 
-use zvolt_kernel::zfs::KeyMention;
+use zvolt_kernel::zfs::KeyUser;
 
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::snapshots::is_ours;
@@ -25,8 +25,9 @@ pub(crate) enum Verdict {
 }
 
 /// The verdict if any dataset in the pool uses the key; `None` if none does.
-pub(crate) fn by_datasets(found: &[KeyMention]) -> Option<Verdict> {
+pub(crate) fn from_datasets(found: &[KeyUser]) -> Option<Verdict> {
     let first = &found.first()?.dataset;
+    // We know only the names of the datasets, so `is_ours` decides by their paths.
     Some(match found.iter().any(|f| is_ours(&f.dataset, None)) {
         true => Verdict::Shared,
         false => Verdict::Keep(format!("{first} is encrypted with it")),
@@ -35,7 +36,7 @@ pub(crate) fn by_datasets(found: &[KeyMention]) -> Option<Verdict> {
 
 /// The Volumes and Snapshots in the store that refer to one key.
 #[derive(Debug, Default)]
-pub(crate) struct Naming {
+pub(crate) struct KeyReferrers {
     pub(crate) volumes: Vec<Volume>,
     pub(crate) snapshots: Vec<Snapshot>,
     /// The names of objects that cannot be read, and so might refer to the key.
@@ -43,57 +44,59 @@ pub(crate) struct Naming {
 }
 
 /// A storage host and one of its pools.
-pub(crate) type Place<'a> = (&'a str, &'a str);
+pub(crate) type PoolLocation<'a> = (&'a str, &'a str);
 
-impl Naming {
+impl KeyReferrers {
     /// The verdict on a key that no dataset in the pool uses.
-    pub(crate) fn verdict(&self, place: Place<'_>) -> Verdict {
-        if let Some(other) = self.elsewhere(place) {
+    pub(crate) fn verdict(&self, location: PoolLocation<'_>) -> Verdict {
+        if let Some(other) = self.first_in_another_pool(location) {
             return Verdict::Keep(format!("{other} of another pool names it"));
         }
-        let stays =
+        let keeps_its_data =
             |v: &&Volume| !v.is_deleting() || v.spec.deletion_policy == DeletionPolicy::Retain;
-        let volumes = self.volumes.iter().filter(stays);
+        let volumes = self.volumes.iter().filter(keeps_its_data);
         let snapshots = self.snapshots.iter().filter(|s| !Object::is_deleting(*s));
-        let staying: Vec<(String, bool)> = volumes
+        let remaining: Vec<(String, bool)> = volumes
             .map(|v| (describe(v), v.status.was_ready))
             .chain(snapshots.map(|s| (describe(s), s.status.was_ready)))
             .collect();
-        // An object that was Ready once has data, which was moved out of the pool and may come back. Keep the key.
-        if let Some((lost, _)) = staying.iter().find(|(_, was_ready)| *was_ready) {
-            return Verdict::Keep(format!("{lost} names it"));
+        // If an object has ever been Ready, it had data. That data is not in the pool now, but it may come back, so keep the key.
+        if let Some((name, _)) = remaining.iter().find(|(_, was_ready)| *was_ready) {
+            return Verdict::Keep(format!("{name} names it"));
         }
-        // An object that was never Ready is a copy whose source is gone. It will fail and be deleted, so check again later.
-        if let Some((new, _)) = staying.first() {
-            return Verdict::Later(format!("{new} names it"));
+        // An object that was never Ready must be a clone, restore or snapshot whose source was deleted first. It will fail and be
+        // deleted, so check again later.
+        if let Some((name, _)) = remaining.first() {
+            return Verdict::Later(format!("{name} names it"));
         }
-        self.doubt().map_or(Verdict::Delete, Verdict::Later)
+        self.unreadable_object_reason().map_or(Verdict::Delete, Verdict::Later)
     }
 
     /// Why something outside this pool may need old versions of the key; `None` if only the pool's datasets can need them.
-    pub(crate) fn other_users(&self, place: Place<'_>) -> Option<String> {
-        let other = self.elsewhere(place);
+    pub(crate) fn reason_to_keep_old_versions(&self, location: PoolLocation<'_>) -> Option<String> {
+        let other = self.first_in_another_pool(location);
         let other = other.map(|other| format!("{other} of another pool names it"));
-        other.or_else(|| self.doubt())
+        other.or_else(|| self.unreadable_object_reason())
     }
 
     /// How long a version is kept after it was replaced, in seconds. This is the longest retention that any of the volumes asks for.
     pub(crate) fn retention(&self) -> u64 {
-        let asked = self.volumes.iter().map(|v| &v.spec.tuning.key_retention);
-        let asked = asked.filter(|text| !text.is_empty());
-        let seconds = asked.map(|text| retention_seconds(text).unwrap_or(u64::MAX));
+        let retentions = self.volumes.iter().map(|v| &v.spec.tuning.key_retention);
+        let retentions = retentions.filter(|text| !text.is_empty());
+        // Keep the version forever if the retention cannot be parsed.
+        let seconds = retentions.map(|text| retention_seconds(text).unwrap_or(u64::MAX));
         seconds.max().unwrap_or(0)
     }
 
-    fn elsewhere(&self, place: Place<'_>) -> Option<String> {
+    fn first_in_another_pool(&self, location: PoolLocation<'_>) -> Option<String> {
         let mut volumes = self.volumes.iter();
         let mut snapshots = self.snapshots.iter();
-        let volume = volumes.find(|v| (&*v.spec.owner_node, &*v.spec.pool) != place);
-        let snapshot = snapshots.find(|s| (&*s.spec.owner_node, &*s.spec.pool) != place);
+        let volume = volumes.find(|v| (&*v.spec.owner_node, &*v.spec.pool) != location);
+        let snapshot = snapshots.find(|s| (&*s.spec.owner_node, &*s.spec.pool) != location);
         volume.map(describe).or(snapshot.map(describe))
     }
 
-    fn doubt(&self) -> Option<String> {
+    fn unreadable_object_reason(&self) -> Option<String> {
         let name = self.unreadable.first()?;
         Some(format!("the object {name} cannot be read, and may name it"))
     }
@@ -103,10 +106,10 @@ fn describe<T: Object>(object: &T) -> String {
     format!("{} {}", T::KIND, object.metadata().name)
 }
 
-/// The newest record of this key among the datasets, and all versions that they use. The records can differ, because a replica in the same
-/// pool may have an older one than its source.
+/// Returns the newest `KeyRecord` that any dataset has for this key, and all key versions in use. The records can differ, because a replica
+/// in the same pool may have an older one than its source. `None` if no dataset has a record, or if a record has no version.
 pub(crate) fn versions_in_use(
-    found: &[KeyMention],
+    found: &[KeyUser],
     reference: &str,
 ) -> Option<(KeyRecord, BTreeSet<u64>)> {
     let texts = found
