@@ -35,7 +35,8 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     for found in machine.find(&subject) {
         let staged = found.node.into_iter();
         let mount_points = staged.clone().flat_map(|volume| &volume.places);
-        let mounted = mount_points.filter(|place| !matches!(place.state, State::Foreign | State::Empty));
+        let mounted =
+            mount_points.filter(|place| !matches!(place.state, State::Foreign | State::Empty));
         paths.extend(mounted.map(|place| place.path.clone()));
         devices.extend(staged.filter_map(|volume| Some(volume.device.as_ref()?.name.clone())));
         let zvol = found.export.and_then(|export| export.zvol.as_ref());

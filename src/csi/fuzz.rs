@@ -156,7 +156,10 @@ pub fn node_volume(data: &[u8]) {
         check_path(&request.staging_path);
         for flag in &request.mount_flags {
             assert!(!flag.is_empty() && flag.len() <= 2 * MOUNT_FLAG_MAX);
-            assert!(!matches!(flag.as_str(), "ro" | "rw"), "ro and rw must not be passed as mount flags");
+            assert!(
+                !matches!(flag.as_str(), "ro" | "rw"),
+                "ro and rw must not be passed as mount flags"
+            );
         }
     }
     let publish = csi::NodePublishVolumeRequest {
@@ -184,7 +187,9 @@ pub fn node_volume(data: &[u8]) {
 
 /// Checks that a path leads to something below kubelet's directory (rule 12).
 fn check_path(path: &Path) {
-    let below = path.strip_prefix(KUBELET_DIR).expect("the path is below kubelet's directory");
+    let below = path
+        .strip_prefix(KUBELET_DIR)
+        .expect("the path is below kubelet's directory");
     let mut parts = below.components();
     assert!(parts.all(|part| matches!(part, std::path::Component::Normal(_))));
     assert!(below.components().count() > 0);

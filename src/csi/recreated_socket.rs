@@ -342,7 +342,10 @@ mod tests {
         };
         let mut next = pin!(acceptor.next());
         let soon = timeout(ACCEPT_PAUSE / 10, &mut next).await;
-        assert!(soon.is_err(), "an accept error would make the server retry in a busy loop");
+        assert!(
+            soon.is_err(),
+            "an accept error would make the server retry in a busy loop"
+        );
         socket.renew().await.unwrap();
         let _client = UnixStream::connect(&path).await.unwrap();
         let accepted = timeout(Duration::from_secs(10), next).await;

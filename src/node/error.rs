@@ -20,9 +20,9 @@ impl From<nvme::Error> for Error {
             // Only the kernel log has the exact reason.
             nvme::Error::Sys(sys) if sys.call == "write" => ErrorKind::Unavailable,
             nvme::Error::BadOption { .. } => ErrorKind::InvalidArgument,
-            nvme::Error::Sys(_) | nvme::Error::AlreadyConnected { .. } | nvme::Error::BadReply { .. } => {
-                ErrorKind::Internal
-            }
+            nvme::Error::Sys(_)
+            | nvme::Error::AlreadyConnected { .. }
+            | nvme::Error::BadReply { .. } => ErrorKind::Internal,
         };
         Self::new(kind, error.to_string())
     }

@@ -56,7 +56,9 @@ pub fn exports(configfs: &Path) -> Result<Vec<Export>, SysError> {
 }
 
 fn folders(parent: &Path) -> Result<Vec<PathBuf>, SysError> {
-    let paths = list_if_present(parent)?.into_iter().map(|name| parent.join(name));
+    let paths = list_if_present(parent)?
+        .into_iter()
+        .map(|name| parent.join(name));
     Ok(paths.filter(|path| path.is_dir()).collect())
 }
 

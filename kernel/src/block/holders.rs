@@ -27,7 +27,11 @@ pub fn holders(sys: &Path, name: &str) -> Result<Vec<Holder>, SysError> {
         other.starts_with(name) && directory.join(other).join("partition").exists()
     };
     let mut names = list_if_present(&directory.join("holders"))?;
-    names.extend(list_if_present(&directory)?.into_iter().filter(is_partition));
+    names.extend(
+        list_if_present(&directory)?
+            .into_iter()
+            .filter(is_partition),
+    );
     names.sort_unstable();
     let mut found = Vec::new();
     for name in names {

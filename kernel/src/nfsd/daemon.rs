@@ -21,12 +21,15 @@ pub struct Daemon {
 pub fn find_daemon(proc: &Path) -> Option<Daemon> {
     let network = |process: &str| fs::read_link(proc.join(process).join("ns/net")).ok();
     let own = network("self")?;
-    let daemons = attr::list_if_present(proc).ok()?.into_iter().filter_map(|process| {
-        let pid = process.parse().ok()?;
-        let command = attr::read(&proc.join(&process).join("comm")).ok()?;
-        let is_daemon = COMMANDS.contains(&command.as_str()) && network(&process)? == own;
-        is_daemon.then_some(Daemon { pid, command })
-    });
+    let daemons = attr::list_if_present(proc)
+        .ok()?
+        .into_iter()
+        .filter_map(|process| {
+            let pid = process.parse().ok()?;
+            let command = attr::read(&proc.join(&process).join("comm")).ok()?;
+            let is_daemon = COMMANDS.contains(&command.as_str()) && network(&process)? == own;
+            is_daemon.then_some(Daemon { pid, command })
+        });
     daemons.min_by_key(|daemon| daemon.pid)
 }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use uuid::Uuid;
 
-use super::{Controller, HostIdentity, Namespace, Credentials, Subsystem};
+use super::{Controller, Credentials, HostIdentity, Namespace, Subsystem};
 use crate::attr::{self, check_name, list_if_present};
 use crate::dhchap::{DhchapKey, DhchapKeys};
 use crate::error::{SysError, errno_of};

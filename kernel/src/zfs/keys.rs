@@ -120,12 +120,7 @@ impl Zfs {
     /// The result is either complete and consistent, or an error. libzfs cannot guarantee that: its iteration stops early, without an
     /// error, when a dataset is renamed or the pool is exported. So we use a channel program, during which no dataset can be created,
     /// renamed, promoted or destroyed.
-    pub fn key_users(
-        &self,
-        pool: &str,
-        property: &str,
-        text: &str,
-    ) -> Result<Vec<KeyUser>, Error> {
+    pub fn key_users(&self, pool: &str, property: &str, text: &str) -> Result<Vec<KeyUser>, Error> {
         const CALL: &str = "lzc_channel_program_nosync";
         let root = name::dataset(pool)?;
         let (property, _) = name::user_property(pool, property, "")?;

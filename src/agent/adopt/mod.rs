@@ -73,7 +73,10 @@ pub fn find_volume_datasets(
 }
 
 /// Like `find_volume_datasets`, but lists the datasets of deleted volumes, which are only kept for their snapshots. Blocks.
-pub fn find_deleted_volume_datasets(node: &str, pools: &[String]) -> Result<Vec<BackingDataset>, Failure> {
+pub fn find_deleted_volume_datasets(
+    node: &str,
+    pools: &[String],
+) -> Result<Vec<BackingDataset>, Failure> {
     survey_below(&[names::deleted_parent], &site(node, None), pools)
 }
 

@@ -42,6 +42,10 @@ mod tests {
         assert_eq!(update(&["a", "b"], Search::New), ["b"]);
         assert_eq!(update(&["a", "b"], Search::All), ["a", "b"]);
         assert_eq!(update(&["b"], Search::New), [""; 0]);
-        assert_eq!(update(&["a", "b"], Search::New), ["a"], "a pool that was exported and imported again counts as new");
+        assert_eq!(
+            update(&["a", "b"], Search::New),
+            ["a"],
+            "a pool that was exported and imported again counts as new"
+        );
     }
 }

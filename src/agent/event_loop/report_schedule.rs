@@ -102,7 +102,11 @@ mod tests {
         assert_eq!(period(Some(&new)), 30);
         assert_eq!(period(Some(&new)), 60);
         assert_eq!(period(None), 30);
-        assert_eq!(period(Some(&[])), 30, "the period is not doubled after a failed report");
+        assert_eq!(
+            period(Some(&[])),
+            30,
+            "the period is not doubled after a failed report"
+        );
     }
 
     #[test]

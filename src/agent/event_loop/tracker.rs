@@ -329,10 +329,18 @@ mod tests {
         assert_eq!(delays[..4], [100, 200, 400, 800]);
         assert_eq!((delays[10], delays[39]), (60_000, 60_000));
         tracker.on_event(version(2));
-        assert_eq!(tracker.retry_delay().as_millis(), 100, "a new event resets the retry delay");
+        assert_eq!(
+            tracker.retry_delay().as_millis(),
+            100,
+            "a new event resets the retry delay"
+        );
         tracker.on_finished(outcome(2, &[], true));
         tracker.start();
         tracker.on_finished(outcome(2, &[], false));
-        assert_eq!(tracker.retry_delay().as_millis(), 100, "a success resets the retry delay");
+        assert_eq!(
+            tracker.retry_delay().as_millis(),
+            100,
+            "a success resets the retry delay"
+        );
     }
 }

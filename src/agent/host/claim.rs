@@ -189,7 +189,11 @@ mod tests {
             claim.map(|claim| claim.tenure)
         };
         assert_eq!(claim("a", "storage0"), Some(1));
-        assert_eq!(claim("a", "storage0"), Some(1), "a repeated claim by the same host keeps its tenure");
+        assert_eq!(
+            claim("a", "storage0"),
+            Some(1),
+            "a repeated claim by the same host keeps its tenure"
+        );
         assert_eq!(claim("a", "storage1"), Some(2));
         host.world
             .lock()
@@ -201,7 +205,11 @@ mod tests {
         assert!(refused.message.contains("storage1"), "{refused}");
         Claims::default().check(&host, "a", POOL).unwrap();
         host.world.lock().unwrap().zvols.clear();
-        assert_eq!(claim("b", "storage0"), Some(3), "another cluster may claim a pool without volumes");
+        assert_eq!(
+            claim("b", "storage0"),
+            Some(3),
+            "another cluster may claim a pool without volumes"
+        );
     }
 
     #[test]

@@ -300,7 +300,11 @@ mod tests {
             read(&properties(&pairs)).unwrap().reserved
         };
         assert_eq!(reserved("0"), Reserved::Nothing);
-        assert_eq!(reserved("1000"), Reserved::Part, "reserving only the volume's size is a partial reservation");
+        assert_eq!(
+            reserved("1000"),
+            Reserved::Part,
+            "reserving only the volume's size is a partial reservation"
+        );
         assert_eq!(reserved("1100"), Reserved::All);
         assert_eq!(reserved("2000"), Reserved::All);
     }

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use tokio::runtime::Handle;
 use zvolt_kernel::zfs::SUSPENDED;
 
-use super::acts::{KeyAct, OwnKey, DatasetFate, is_own};
+use super::acts::{DatasetFate, KeyAct, OwnKey, is_own};
 use super::notes::{self, OldVersions};
 use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
@@ -102,7 +102,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
         match self.carry_out(key, &verdict, deadline) {
             // The source refuses to delete the key, and has most likely refused to create it too. So do not block the volume's deletion.
-            Err(failure) if *fate == DatasetFate::NeverUsed && failure.reason == reason::KEY_REFUSED => {
+            Err(failure)
+                if *fate == DatasetFate::NeverUsed && failure.reason == reason::KEY_REFUSED =>
+            {
                 self.report_kept(reference, &format!("stays, if it was made: {failure}"));
                 Ok(())
             }
@@ -118,7 +120,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             // Postpone the decision instead of failing, so that one damaged dataset does not block the deletion of all other volumes.
             Err(error) => Verdict::Later(format!("its pool cannot be searched: {error}")),
             Ok(Some(verdict)) => verdict,
-            Ok(None) => self.referrers(&key.reference)?.verdict((self.node, &key.pool)),
+            Ok(None) => self
+                .referrers(&key.reference)?
+                .verdict((self.node, &key.pool)),
         };
         if verdict == Verdict::Delete && self.host.has_checkpoint(&key.pool)? {
             return Ok(Verdict::Later(CHECKPOINT.to_owned()));
@@ -188,7 +192,10 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             .host
             .has_checkpoint(pool)?
             .then(|| CHECKPOINT.to_owned());
-        if let Some(why) = referrers.reason_to_keep_old_versions((self.node, pool)).or(checkpoint) {
+        if let Some(why) = referrers
+            .reason_to_keep_old_versions((self.node, pool))
+            .or(checkpoint)
+        {
             self.report_kept(reference, &format!("keeps its old versions: {why}"));
         } else if let Some((newest, mut kept)) = verdict::versions_in_use(&found, reference) {
             kept.extend(old.until.keys());

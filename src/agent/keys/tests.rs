@@ -113,7 +113,10 @@ fn rule_15_a_clone_that_fails_leaves_the_key_of_its_source() {
         assert!(agent.has_key(), "{aside}");
         assert_eq!(agent.remove("a"), None);
         agent.collect();
-        assert!(agent.has_key(), "the key is kept, because zvolt did not destroy {aside}");
+        assert!(
+            agent.has_key(),
+            "the key is kept, because zvolt did not destroy {aside}"
+        );
         assert!(agent.kept().contains(KEY));
     }
 }
@@ -312,13 +315,17 @@ fn rule_15_a_volume_that_was_never_ready_waits_for_the_pool_that_has_its_zvol() 
     assert!(!begun.status.was_ready && agent.has_key());
     assert!(encrypted("a").must_be_durable(&begun));
     let pools = std::mem::take(&mut agent.world().pools);
-    let waiting = agent.remove("a").expect("the deletion waits for the pool, or the zvol would leak");
+    let waiting = agent
+        .remove("a")
+        .expect("the deletion waits for the pool, or the zvol would leak");
     assert_eq!(waiting.status.conditions[0].reason, reason::POOL_NOT_FOUND);
     agent
         .world()
         .pools
         .insert("tank".into(), (78, "ONLINE".into()));
-    let waiting = agent.remove("a").expect("the deletion still waits, because this pool has another GUID");
+    let waiting = agent
+        .remove("a")
+        .expect("the deletion still waits, because this pool has another GUID");
     assert_eq!(waiting.status.conditions[0].reason, reason::POOL_REPLACED);
     agent.world().pools = pools;
     assert_eq!(agent.remove("a"), None);

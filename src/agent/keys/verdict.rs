@@ -69,7 +69,8 @@ impl KeyReferrers {
         if let Some((name, _)) = remaining.first() {
             return Verdict::Later(format!("{name} names it"));
         }
-        self.unreadable_object_reason().map_or(Verdict::Delete, Verdict::Later)
+        self.unreadable_object_reason()
+            .map_or(Verdict::Delete, Verdict::Later)
     }
 
     /// Why something outside this pool may need old versions of the key; `None` if only the pool's datasets can need them.

@@ -121,7 +121,11 @@ mod tests {
             pool: None,
             ..view(&own, false, false)
         };
-        assert_eq!(decide(&unknown), Next::Serve, "a pool that was imported by hand is served");
+        assert_eq!(
+            decide(&unknown),
+            Next::Serve,
+            "a pool that was imported by hand is served"
+        );
     }
 
     #[test]

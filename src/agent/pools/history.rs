@@ -85,7 +85,11 @@ mod tests {
 
     #[test]
     fn a_pool_that_no_host_has_claimed_a_minute_after_it_left_is_abandoned() {
-        let (mut history, known, begin) = (History::default(), ClusterObjects::default(), Instant::now());
+        let (mut history, known, begin) = (
+            History::default(),
+            ClusterObjects::default(),
+            Instant::now(),
+        );
         let mut pool = Pool::new("7", "b");
         pool.status.tenure = 3;
         let late = begin + ARRIVAL_LIMIT;

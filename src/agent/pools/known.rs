@@ -152,6 +152,9 @@ mod tests {
         assert!(see("first", begin));
         assert!(see("first", begin + IMPORTER_LIMIT / 2));
         assert!(!see("first", begin + IMPORTER_LIMIT));
-        assert!(see("second", begin + IMPORTER_LIMIT), "a new import attempt restarts the timeout");
+        assert!(
+            see("second", begin + IMPORTER_LIMIT),
+            "a new import attempt restarts the timeout"
+        );
     }
 }

@@ -11,7 +11,7 @@ use super::decide::{Next, View, decide};
 use super::history::History;
 use super::importer::{self, ImportLockResult};
 use super::known::{ClusterObjects, OtherClaims};
-use super::moves::{Arrival, ServedPool, IMPORT_LIMIT};
+use super::moves::{Arrival, IMPORT_LIMIT, ServedPool};
 use crate::agent::host::Host;
 use crate::agent::host::claim::{Claim, read_claim};
 use crate::agent::host::failure::Failure;
@@ -116,7 +116,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 let is_taken_back = view.is_abandoned && pool.spec.owner_node != node;
                 let imported = self.import(check, pool, is_taken_back).await;
                 if imported.is_err() {
-                    check.history.note_failed_import(is_reported, Instant::now());
+                    check
+                        .history
+                        .note_failed_import(is_reported, Instant::now());
                 }
                 imported
             }
@@ -148,7 +150,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Stops serving the pool: removes its address, no matter who added it, and stops reconciling its volumes. A fence that this host
     /// confirmed now would not be in effect on the next host.
-    async fn silence(self: &Arc<Self>, check: &mut PoolCheck, standing: Ownership) -> Result<(), Failure> {
+    async fn silence(
+        self: &Arc<Self>,
+        check: &mut PoolCheck,
+        standing: Ownership,
+    ) -> Result<(), Failure> {
         let (name, is_lost) = (check.pool.clone(), standing == Ownership::Lost);
         let is_newly_lost = is_lost && !self.pool_gates.is_lost(&name);
         if is_newly_lost {
@@ -203,7 +209,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let turn = importer::win(self.store.pools(), pool, node).await?;
         // Without the lock, never take a pool back. The other host may still be in ZFS's activity check, and ZFS skips that check on this
         // host.
-        if turn == ImportLockResult::Missed || (turn == ImportLockResult::Unguarded && is_taken_back) {
+        if turn == ImportLockResult::Missed
+            || (turn == ImportLockResult::Unguarded && is_taken_back)
+        {
             return Ok(());
         }
         if is_taken_back {
@@ -233,7 +241,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         guid: u64,
     ) -> Result<(), Failure> {
         let name = check.pool.clone();
-        let left = self.blocking(move |this| this.release_pool(&name, guid)).await;
+        let left = self
+            .blocking(move |this| this.release_pool(&name, guid))
+            .await;
         let Err(failure) = left else {
             check.history.note_departure(pool, Instant::now());
             check.done = PoolChange::Left;

@@ -107,7 +107,10 @@ mod tests {
     fn closing_a_gate_blocks_new_work_and_waits_for_running_work() {
         let gates = PoolGates::default();
         let working = gates.enter("tank").unwrap();
-        assert!(!gates.close("tank", Instant::now()), "the gate cannot close while work is running");
+        assert!(
+            !gates.close("tank", Instant::now()),
+            "the gate cannot close while work is running"
+        );
         assert!(gates.enter("tank").is_none() && gates.is_closed("tank"));
         assert!(gates.enter("other").is_some());
         let soon = Instant::now() + Duration::from_secs(20);

@@ -88,6 +88,9 @@ mod tests {
         for n in 0..REMEMBERED {
             moves.record("n", &n.to_string());
         }
-        assert!(moves.destinations("a").is_empty(), "the oldest moves are evicted");
+        assert!(
+            moves.destinations("a").is_empty(),
+            "the oldest moves are evicted"
+        );
     }
 }

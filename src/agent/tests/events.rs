@@ -44,7 +44,11 @@ fn a_volume_has_one_event_for_each_transition() {
     agent.import("other", (5, "ONLINE".into()));
     assert_eq!(agent.events_of_reconciles(2), [event_reason::RECOVERED]);
     change(|v| v.status.mapped_initiators = vec![initiator("node0")]);
-    assert_eq!(agent.events_of_reconciles(2), [""; 0], "a publish emits no event");
+    assert_eq!(
+        agent.events_of_reconciles(2),
+        [""; 0],
+        "a publish emits no event"
+    );
     change(|v| v.status.mapped_initiators.clear());
     assert_eq!(agent.events_of_reconciles(2), [event_reason::NODE_FENCED]);
     let failure = Failure::permanent(reason::NO_SPACE, "other: no space left");
@@ -57,7 +61,11 @@ fn a_volume_has_one_event_for_each_transition() {
         agent.events_of_reconciles(3),
         [event_reason::EXPANSION_FAILED]
     );
-    assert_eq!(agent.events_of_reconciles(1), [""; 0], "a successful expansion emits no event");
+    assert_eq!(
+        agent.events_of_reconciles(1),
+        [""; 0],
+        "a successful expansion emits no event"
+    );
     let status = agent.store.volumes.find("v").unwrap().status;
     assert_eq!(status.actual_capacity, Some(2 << 30));
 }

@@ -118,7 +118,11 @@ async fn a_ready_volume_is_not_written_by_a_restart_or_an_unrelated_change() {
     let (before, acts) = (rig.get("v").await, rig.host.done.lock().unwrap().len());
     rig.stop().await;
     rig.start().await;
-    assert_eq!(rig.get("v").await, before, "a restart does not write to the Volume");
+    assert_eq!(
+        rig.get("v").await,
+        before,
+        "a restart does not write to the Volume"
+    );
     assert_eq!(rig.names("v", 1).await, ["agent.create"]);
     assert_eq!(rig.host.done.lock().unwrap().len(), acts);
     // Neither an irrelevant change nor the events of the agent's own writes start a loop.

@@ -13,7 +13,11 @@ async fn publish_all(rig: &Rig) -> Vec<NamespaceAdmission> {
         let published = rig.create_pooled(&format!("v{n}")).await;
         admissions.extend(published.status.namespaces());
     }
-    assert_eq!(admissions.len(), MANY, "every publish returns with its admission in the status");
+    assert_eq!(
+        admissions.len(),
+        MANY,
+        "every publish returns with its admission in the status"
+    );
     admissions
 }
 

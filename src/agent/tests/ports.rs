@@ -24,7 +24,11 @@ async fn a_missing_portal_address_delays_nothing_and_is_linked_when_it_appears()
     let done = rig.host.done.lock().unwrap().clone();
     assert!(done.ends_with(&["ports.hold", "link 1", "ports.open"].map(String::from)));
     rig.settled().await;
-    assert_eq!(rig.get("v").await, published, "reopening the ports does not write to the Volume");
+    assert_eq!(
+        rig.get("v").await,
+        published,
+        "reopening the ports does not write to the Volume"
+    );
 }
 
 /// If the port answered too early, the target would reject the node, and the node would stop reconnecting.

@@ -97,7 +97,10 @@ fn rule_04_a_store_from_a_backup_brings_no_fenced_namespace_back() {
             *agent.host.check.lock().unwrap() = None;
             let new = admission(&agent);
             assert_eq!(exported(&agent.host), [new.nsid]);
-            assert_eq!(new.device_guid, old.device_guid, "the publish context stays valid");
+            assert_eq!(
+                new.device_guid, old.device_guid,
+                "the publish context stays valid"
+            );
             assert!(current(&agent).condition(LOST_CONDITION).is_none());
             was_killed
         });
@@ -177,7 +180,11 @@ fn rule_14_a_node_never_reaches_its_old_namespace_after_a_power_cut() {
             assert!(current(&agent).condition(LOST_CONDITION).is_some());
 
             start_again(&mut agent);
-            assert_eq!(exported(&agent.host), [new.nsid], "another restart keeps the new namespace");
+            assert_eq!(
+                exported(&agent.host),
+                [new.nsid],
+                "another restart keeps the new namespace"
+            );
             agent
                 .store
                 .volumes
@@ -198,7 +205,11 @@ fn rule_14_a_flush_covers_only_the_next_reboot() {
         flush(&agent);
         agent.host.reboot();
         let was_killed = start_with_a_kill(&mut agent, acts);
-        assert_eq!(exported(&agent.host), [old.nsid], "the node keeps its namespace");
+        assert_eq!(
+            exported(&agent.host),
+            [old.nsid],
+            "the node keeps its namespace"
+        );
         agent.host.reboot();
         start_again(&mut agent);
         assert_ne!(exported(&agent.host), [old.nsid]);

@@ -75,7 +75,9 @@ mod tests {
         let volumes = [Arc::new(volume("v"))];
         let pools = StartupPools::of_volumes(&host, &volumes);
         assert_eq!(pools.0.keys().collect::<Vec<_>>(), ["tank"]);
-        pools.check_unchanged(&host).expect("an unchanged pool passes the check");
+        pools
+            .check_unchanged(&host)
+            .expect("an unchanged pool passes the check");
         let replace = |pool: Option<u64>| {
             let mut world = host.world.lock().unwrap();
             world.pools.remove("tank");

@@ -252,7 +252,11 @@ mod tests {
         assert_eq!(refused.observed_generation, 2);
         assert_eq!(refused.state, volume.status.state);
         volume.status = refused;
-        assert_eq!(volume.why_not_ready(), None, "a refused change leaves the volume Ready");
+        assert_eq!(
+            volume.why_not_ready(),
+            None,
+            "a refused change leaves the volume Ready"
+        );
         assert!(!is_current(&volume));
     }
 }

@@ -76,11 +76,17 @@ async fn rule_04_a_release_waits_for_a_running_stage_and_no_stage_follows_it() {
         let soon = Instant::now() + Duration::from_millis(50);
         timeout_at(soon.into(), release).await.is_err()
     };
-    assert!(is_pending(&mut release).await, "the release waits for the running stage");
+    assert!(
+        is_pending(&mut release).await,
+        "the release waits for the running stage"
+    );
     is_mounted.store(true, Ordering::SeqCst);
     staging.set_staged();
     drop(staging);
-    assert!(is_pending(&mut release).await, "the release waits while the volume is mounted");
+    assert!(
+        is_pending(&mut release).await,
+        "the release waits while the volume is mounted"
+    );
 
     is_mounted.store(false, Ordering::SeqCst);
     admissions.look_again(VOLUME);
@@ -128,14 +134,26 @@ async fn a_driver_that_stops_waits_only_for_the_release_of_what_was_just_unmount
     let admissions = connected();
     admissions.update(VOLUME, admitted("1"));
     drop(permit_within(&admissions, 20).await.unwrap());
-    assert!(stops_soon(&admissions).await, "shutdown does not wait for a volume that a pod uses");
+    assert!(
+        stops_soon(&admissions).await,
+        "shutdown does not wait for a volume that a pod uses"
+    );
     let unpublishing = admissions.begin_unpublish(VOLUME);
-    assert!(!stops_soon(&admissions).await, "shutdown waits for a running unpublish");
+    assert!(
+        !stops_soon(&admissions).await,
+        "shutdown waits for a running unpublish"
+    );
     drop(unpublishing);
     admissions.look_again(VOLUME);
-    assert!(!stops_soon(&admissions).await, "shutdown waits for the release after the pod has ended");
+    assert!(
+        !stops_soon(&admissions).await,
+        "shutdown waits for the release after the pod has ended"
+    );
     admissions.update(VOLUME, None);
-    assert!(stops_soon(&admissions).await, "shutdown proceeds once the volume is released");
+    assert!(
+        stops_soon(&admissions).await,
+        "shutdown proceeds once the volume is released"
+    );
     let refusal = permit_within(&admissions, 60_000).await.unwrap_err();
     assert!(refusal.message.contains("stops"), "{refusal}");
 }

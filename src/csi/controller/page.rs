@@ -131,7 +131,11 @@ mod tests {
         let (_, token) = page(2, "").select(names(&["a", "c", "e"]), Clone::clone);
         let later = names(&["aa", "b", "d", "e"]);
         let (rest, _) = page(0, &token).select(later, Clone::clone);
-        assert_eq!(rest, names(&["d", "e"]), "the listing resumes after c, although c was deleted");
+        assert_eq!(
+            rest,
+            names(&["d", "e"]),
+            "the listing resumes after c, although c was deleted"
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use zvolt_kernel::nvme;
 
 use super::plan::{self, UnstageState, UnstageStep};
 use crate::node::attach::nvme::{disconnect, refused};
-use crate::node::observe::{Attachment, Observer, PathState, mount_access, filesystem_root_mounts};
+use crate::node::observe::{Attachment, Observer, PathState, filesystem_root_mounts, mount_access};
 use crate::node::paths::MountPoint;
 use crate::node::{Error, Node};
 use crate::ops::bounded::bounded;

@@ -74,6 +74,9 @@ mod tests {
             3 0 259:1 / /k/other rw shared:1 - ext4 /dev/y rw\n";
         std::fs::write(proc.path().join("self/mountinfo"), table).unwrap();
         let expected = Path::new("/k/pods/1/volumes/kubernetes.io~csi/pv/mount");
-        assert_eq!(filesystem_root_mounts(proc.path(), NVME).unwrap(), [expected]);
+        assert_eq!(
+            filesystem_root_mounts(proc.path(), NVME).unwrap(),
+            [expected]
+        );
     }
 }

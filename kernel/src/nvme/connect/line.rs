@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use crate::nvme::{ConnectOptions, Error, NQN_MAX_BYTES, Credentials, Transport};
+use crate::nvme::{ConnectOptions, Credentials, Error, NQN_MAX_BYTES, Transport};
 
 /// The longest interface name: `IFNAMSIZ` without the NUL.
 const IFNAME_MAX_BYTES: usize = 15;

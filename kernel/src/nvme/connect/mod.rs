@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::unistd::{SysconfVar, sysconf};
 use zeroize::Zeroizing;
 
-use super::{ConnectOptions, Connected, Error, Credentials, value_of};
+use super::{ConnectOptions, Connected, Credentials, Error, value_of};
 use crate::error::SysError;
 use line::connect_line;
 

@@ -118,7 +118,11 @@ fn silence_restarts_after_an_agent_restart_a_pause_or_an_unserved_volume() {
     assert_eq!(host.run(20, &[]), Some(26));
 
     host.now += SAMPLE_LIFETIME;
-    assert_eq!(host.run(10, &[]), None, "a gap between samples resets the silence");
+    assert_eq!(
+        host.run(10, &[]),
+        None,
+        "a gap between samples resets the silence"
+    );
     assert_eq!(host.run(20, &[]), Some(26));
 
     host.nodes.get_mut("a").unwrap().is_kept_waiting = true;
@@ -141,7 +145,11 @@ fn a_node_that_was_never_seen_at_an_address_of_its_own_counts_as_connected() {
 #[test]
 fn an_unknown_address_may_be_the_node_unless_both_were_active_at_once() {
     let mut host = Host::connected();
-    assert_eq!(host.run(60, &["192.0.2.77"]), None, "the unknown address may be the node's new one");
+    assert_eq!(
+        host.run(60, &["192.0.2.77"]),
+        None,
+        "the unknown address may be the node's new one"
+    );
     assert_eq!(host.run(10, &["192.0.2.1", "192.0.2.77"]), None);
     assert_eq!(host.run(60, &["192.0.2.77"]), Some(58));
 }
@@ -163,7 +171,11 @@ fn traffic_from_discovery_or_a_detached_node_does_not_hide_a_silent_node() {
     assert_eq!(discovery, Some(18));
     assert_eq!(host.run(10, &["192.0.2.2"]), Some(28));
     let elsewhere = host.run_with(10, |_| vec![connection("203.0.113.10:2049", "203.0.113.1")]);
-    assert_eq!(elsewhere, Some(38), "traffic to an address that serves none of the node's volumes is ignored");
+    assert_eq!(
+        elsewhere,
+        Some(38),
+        "traffic to an address that serves none of the node's volumes is ignored"
+    );
     host.run(2, &["192.0.2.2"]);
     host.nodes.remove("b");
     assert_eq!(host.run(10, &["192.0.2.2"]), Some(50));

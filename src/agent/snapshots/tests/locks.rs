@@ -22,7 +22,10 @@ fn rule_06_a_snapshot_is_not_moved_while_it_is_being_deleted() {
     let reconciler = agent.reconciler.clone();
     let check = move || {
         let lock = reconciler.pool_locks.lock("tank", Instant::now());
-        assert!(lock.is_err(), "the pool must be locked, because deleting the volume can move the snapshot");
+        assert!(
+            lock.is_err(),
+            "the pool must be locked, because deleting the volume can move the snapshot"
+        );
     };
     *agent.host.check.lock().unwrap() = Some(Box::new(check));
     agent.reconcile::<Snapshot>("s");
@@ -56,5 +59,8 @@ fn an_internal_snapshot_that_moves_just_before_its_release_is_released() {
     let [internal] = world.zvols[CLONE].snapshots.as_slice() else {
         panic!("{world:?}");
     };
-    assert!(internal.is_deferred, "the internal snapshot is marked for deferred destruction");
+    assert!(
+        internal.is_deferred,
+        "the internal snapshot is marked for deferred destruction"
+    );
 }

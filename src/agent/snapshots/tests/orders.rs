@@ -34,7 +34,10 @@ fn rule_06_every_order_of_deletion_loses_nothing_and_leaves_nothing() {
     let ends: Vec<_> = all.iter().filter(is_empty).collect();
     assert!(ends.iter().all(|s| s.world.zvols.is_empty()));
     let is_kept = |s: &&Scene| s.world.zvols.keys().any(|z| z.contains("/deleted/"));
-    assert!(all.iter().any(|s| is_kept(&s)), "some scene keeps a deleted volume's zvol for its snapshots");
+    assert!(
+        all.iter().any(|s| is_kept(&s)),
+        "some scene keeps a deleted volume's zvol for its snapshots"
+    );
 }
 
 #[test]
@@ -70,7 +73,9 @@ fn crash_rule_06_a_deletion_during_an_interrupted_creation_leaves_nothing() {
         };
         for request in scene.requests(3, 1).into_iter().filter(making) {
             let made = match request {
-                Request::CreateSnapshot(_) => Request::DeleteSnapshot(format!("s{}", scene.snapshots_made)),
+                Request::CreateSnapshot(_) => {
+                    Request::DeleteSnapshot(format!("s{}", scene.snapshots_made))
+                }
                 _ => Request::DeleteVolume(format!("v{}", scene.volumes_made)),
             };
             // With limits of 0, only deletions are possible.

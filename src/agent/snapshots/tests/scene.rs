@@ -106,7 +106,11 @@ impl Scene {
             }
         }
         if self.snapshots_made < snapshots {
-            requests.extend(names.iter().map(|v| Request::CreateSnapshot(vec![(*v).clone()])));
+            requests.extend(
+                names
+                    .iter()
+                    .map(|v| Request::CreateSnapshot(vec![(*v).clone()])),
+            );
             for (at, second) in names.iter().enumerate() {
                 let pairs = names[..at]
                     .iter()
@@ -197,7 +201,8 @@ impl Scene {
                 self.snapshots_made += 1;
                 for volume in volumes {
                     let written = self.expected_volume_data[volume];
-                    self.expected_snapshot_data.insert((name.clone(), volume.clone()), written);
+                    self.expected_snapshot_data
+                        .insert((name.clone(), volume.clone()), written);
                 }
             }
             Request::DeleteVolume(_) | Request::DeleteSnapshot(_) => {}
@@ -208,7 +213,8 @@ impl Scene {
     fn write_to_volumes(&mut self) {
         for name in self.volumes.keys() {
             self.write_counter += 1;
-            self.expected_volume_data.insert(name.clone(), self.write_counter);
+            self.expected_volume_data
+                .insert(name.clone(), self.write_counter);
             let zvol = self
                 .world
                 .zvols
@@ -230,7 +236,10 @@ impl Scene {
             );
             let zvol = self.world.zvols.get(&path);
             let zvol = zvol.unwrap_or_else(|| panic!("{path} is missing after {when}"));
-            assert_eq!(zvol.written, self.expected_volume_data[name], "{name} {when}");
+            assert_eq!(
+                zvol.written, self.expected_volume_data[name],
+                "{name} {when}"
+            );
             assert_eq!(zvol.properties[&property_name("uid")], volume.metadata.uid);
         }
         for (name, snapshot) in &self.snapshots {
@@ -244,11 +253,17 @@ impl Scene {
                 let guid: u64 = member_status.guid.parse().unwrap();
                 let place = self.world.find_snapshot(guid);
                 let (dataset, at) = place.unwrap_or_else(|| {
-                    panic!("snapshot {name} of {} is missing after {when}", member_status.volume_id)
+                    panic!(
+                        "snapshot {name} of {} is missing after {when}",
+                        member_status.volume_id
+                    )
                 });
                 let found = &self.world.zvols[dataset].snapshots[at];
                 let key = (name.clone(), member_status.volume_id.clone());
-                assert_eq!(found.written, self.expected_snapshot_data[&key], "{key:?} {when}");
+                assert_eq!(
+                    found.written, self.expected_snapshot_data[&key],
+                    "{key:?} {when}"
+                );
                 assert!(!found.is_deferred, "{key:?} {when}");
                 assert_eq!(
                     self.world.path_of(guid).as_ref(),

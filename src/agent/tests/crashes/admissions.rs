@@ -66,7 +66,11 @@ fn rule_04_no_host_is_admitted_while_the_storage_host_uses_the_zvol() {
     map(&mut sim, &["node1"]);
     let busy = sim.drive().unwrap_err();
     assert_eq!(busy.reason, reason::BUSY);
-    assert_eq!(sim.status().state, State::Ready, "a temporary error leaves the volume Ready");
+    assert_eq!(
+        sim.status().state,
+        State::Ready,
+        "a temporary error leaves the volume Ready"
+    );
     assert_eq!(
         sim.status().published_initiators,
         [names::host_nqn(NODE)],
@@ -135,7 +139,11 @@ fn rule_04_a_hung_disk_delays_the_next_admission_but_not_the_fence() {
         sim.world().hung.insert("tank".into());
         map(&mut sim, &[]);
         assert_eq!(sim.drive().unwrap_err().reason, reason::BUSY);
-        assert_eq!(sim.status().state, State::Ready, "a temporary error leaves the volume Ready");
+        assert_eq!(
+            sim.status().state,
+            State::Ready,
+            "a temporary error leaves the volume Ready"
+        );
         assert_eq!(
             sim.status().published_initiators,
             Vec::<String>::new(),

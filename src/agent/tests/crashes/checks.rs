@@ -108,7 +108,10 @@ fn check_read_only(world: &World) {
         }
         let is_for_readers = matches!(Subsystem::parse(nqn), Some(Subsystem::Readers { .. }));
         let is_protected = world.protected.contains(nqn);
-        assert_eq!(is_for_readers, is_protected, "rule 5: exactly the readers' subsystems must be write-protected ({host})");
+        assert_eq!(
+            is_for_readers, is_protected,
+            "rule 5: exactly the readers' subsystems must be write-protected ({host})"
+        );
     }
 }
 

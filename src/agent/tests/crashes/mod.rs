@@ -120,7 +120,10 @@ impl Simulation {
     fn drive_and_kill_after(&mut self, acts: usize) {
         self.agent.kill_after(acts);
         self.reconcile();
-        assert!(!self.is_running, "the agent should have been killed before act {acts}");
+        assert!(
+            !self.is_running,
+            "the agent should have been killed before act {acts}"
+        );
         self.agent.stop_killing();
     }
 
@@ -252,7 +255,11 @@ fn crash_one_agent(scenario: &dyn Fn() -> Simulation) {
         sim.drive_and_kill_after(kill_at);
         sim.drive()
             .unwrap_or_else(|e| panic!("recovery failed after a kill before act {kill_at}: {e:?}"));
-        assert_eq!(sim.outcome(), outcome, "different outcome after a kill before act {kill_at}");
+        assert_eq!(
+            sim.outcome(),
+            outcome,
+            "different outcome after a kill before act {kill_at}"
+        );
     }
 }
 

@@ -289,7 +289,10 @@ impl SimHost {
     fn link(&self, nqn: &str, port: u16) -> Result<(), Failure> {
         self.record(format!("link {port}"))?;
         let mut world = self.world.lock().unwrap();
-        let subsystem = world.subsystems.get_mut(nqn).expect("the subsystem to link exists");
+        let subsystem = world
+            .subsystems
+            .get_mut(nqn)
+            .expect("the subsystem to link exists");
         if !subsystem.ports.contains(&port) {
             subsystem.ports.push(port);
             subsystem.ports.sort_unstable();
@@ -311,7 +314,10 @@ impl SimHost {
     fn namespace(&self, backing: &ZvolNamespace) -> Result<(), Failure> {
         self.record("namespace".into())?;
         let mut world = self.world.lock().unwrap();
-        let zvol = world.zvols.get(&backing.dataset).expect("the zvol to export exists");
+        let zvol = world
+            .zvols
+            .get(&backing.dataset)
+            .expect("the zvol to export exists");
         let record = zvol
             .properties
             .get(&property_name("format"))

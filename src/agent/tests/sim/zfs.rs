@@ -99,7 +99,10 @@ impl World {
             .ok_or_else(|| gone(&spec.origin))?;
         let (guid, content, written) = (origin.guid, origin.content, origin.written);
         let origin_size: u64 = origin.volsize.parse().unwrap();
-        assert!(!self.zvols.contains_key(&spec.dataset), "the dataset already exists");
+        assert!(
+            !self.zvols.contains_key(&spec.dataset),
+            "the dataset already exists"
+        );
         let pairs: Vec<_> = [&spec.properties, &spec.user_properties]
             .into_iter()
             .flatten()
@@ -119,7 +122,9 @@ impl World {
         let guid = promoted
             .origin
             .ok_or_else(|| Failure::kernel(format!("{clone} is no clone")))?;
-        let (from, at) = self.find_snapshot(guid).expect("the origin snapshot exists");
+        let (from, at) = self
+            .find_snapshot(guid)
+            .expect("the origin snapshot exists");
         let from = from.clone();
         let moving = &self.zvols[&from].snapshots[..=at];
         let has_name_conflict = |s: &Snap| {

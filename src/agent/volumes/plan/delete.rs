@@ -13,7 +13,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::{Dependents, Owner, SnapshotAct, is_ours, owner};
 use crate::agent::host::zfs::DatasetAct;
-use crate::agent::keys::acts::{KeyAct, OwnKey, DatasetFate};
+use crate::agent::keys::acts::{DatasetFate, KeyAct, OwnKey};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::model::names;

@@ -31,7 +31,11 @@ fn problems(entries: &[(Health, &str)]) -> Vec<(Health, String)> {
 async fn a_healthy_volume_reports_no_problem() {
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create_default().await;
-    assert_eq!(cluster.health().await, [], "a volume is healthy while no host has reported its pools");
+    assert_eq!(
+        cluster.health().await,
+        [],
+        "a volume is healthy while no host has reported its pools"
+    );
     cluster
         .report_pools("storage0", vec![pool("tank", GIB)])
         .await;
@@ -74,7 +78,11 @@ async fn conditions_of_a_volume_are_reported_as_its_health() {
         problems(&[(Health::Degraded, reason::BAD_PROPERTY)])
     );
     cluster.edit_status(|v| v.status.was_ready = false).await;
-    assert_eq!(cluster.health().await, [], "a volume that was never ready reports no problems");
+    assert_eq!(
+        cluster.health().await,
+        [],
+        "a volume that was never ready reports no problems"
+    );
 }
 
 #[tokio::test]

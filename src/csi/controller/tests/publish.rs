@@ -13,7 +13,11 @@ async fn rule_04_one_writer_until_it_is_fenced() {
     assert_eq!(target.nqn, crate::model::subsystem::format1("pvc-1"));
     assert_eq!(target.dataset, "tank/csi/block/pvc-1");
     assert_eq!(target.read_only, ReadOnly::No);
-    assert_eq!(cluster.publish("node0").await.unwrap(), target, "a retry returns the same target");
+    assert_eq!(
+        cluster.publish("node0").await.unwrap(),
+        target,
+        "a retry returns the same target"
+    );
     assert_refused(
         cluster.publish("node1").await,
         ErrorKind::FailedPrecondition,
@@ -162,7 +166,10 @@ async fn rule_05_readers_share_a_volume_and_no_writer_joins_them() {
         "node1",
     );
     cluster.unpublish("node1").await.unwrap();
-    cluster.publish("node2").await.expect("publishing succeeds once the other node is unpublished");
+    cluster
+        .publish("node2")
+        .await
+        .expect("publishing succeeds once the other node is unpublished");
     assert_refused(
         cluster.publish_as("node0", &readers, false).await,
         ErrorKind::FailedPrecondition,

@@ -143,7 +143,10 @@ async fn rule_02_a_failed_create_does_not_delete_a_newer_volume_of_that_name() {
         .delete_seen(failed)
         .await
         .expect("the cleanup succeeds although the failed volume is already gone");
-    let volume = cleans_up.volume().await.expect("the new volume with the same name survives");
+    let volume = cleans_up
+        .volume()
+        .await
+        .expect("the new volume with the same name survives");
     assert!(volume.status.was_ready && !volume.is_deleting());
 }
 
@@ -188,7 +191,11 @@ async fn rule_04_a_mapping_that_was_admitted_meanwhile_is_kept() {
         .await
         .unwrap();
     let status = cleans_up.volume().await.unwrap().status;
-    assert_eq!(status.mapped_initiators, [], "a mapping without an admission is removed");
+    assert_eq!(
+        status.mapped_initiators,
+        [],
+        "a mapping without an admission is removed"
+    );
 }
 
 #[tokio::test]
@@ -230,7 +237,11 @@ async fn rule_07_space_that_two_controllers_promise_is_given_once() {
         "cannot be made",
     );
     let volumes = one.controller.store.volumes();
-    assert_eq!(volumes.get("b").await.unwrap(), None, "the rejected volume was cleaned up");
+    assert_eq!(
+        volumes.get("b").await.unwrap(),
+        None,
+        "the rejected volume was cleaned up"
+    );
     // A retry finds the pool that has space.
     one.set_agent(Agent::Succeeds);
     other.create(&thick("b")).await.unwrap();

@@ -68,7 +68,11 @@ async fn a_copy_inherits_block_size_and_filesystem() {
             ),
             (snapshot, volume)
         );
-        assert_eq!(cluster.create(&request).await.unwrap(), made, "a retry returns the same volume");
+        assert_eq!(
+            cluster.create(&request).await.unwrap(),
+            made,
+            "a retry returns the same volume"
+        );
         let other = copy(from_volume("pvc-3"));
         assert_refused(
             cluster.create(&other).await,

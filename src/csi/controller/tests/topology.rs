@@ -57,7 +57,11 @@ async fn a_volume_is_placed_in_the_first_preferred_domain_that_has_space() {
     let mut request = wanted("large", &["a", "b"], &["a", "b"]);
     request.capacity_range = Some(range(6 << 30, 0));
     let made = cluster.create(&request).await.unwrap();
-    assert_eq!(made.accessible_topology, [segment("b")], "the volume goes to b, because a has no space");
+    assert_eq!(
+        made.accessible_topology,
+        [segment("b")],
+        "the volume goes to b, because a has no space"
+    );
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use zvolt_kernel::keyring;
-use zvolt_kernel::nvme::{self, ConnectOptions, HostIdentity, Credentials, Transport};
+use zvolt_kernel::nvme::{self, ConnectOptions, Credentials, HostIdentity, Transport};
 
 use crate::model::authentication::Keys;
 use crate::model::names;

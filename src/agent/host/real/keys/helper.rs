@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use zvolt_kernel::helper::protect_memory;
 use zvolt_kernel::zfs::{self, Encryption, FilesystemSpec, Properties, WrappingKey, Zfs, ZvolSpec};
 
-use super::job::{Job, NewDataset, JobRequest, Outcomes, Problem, ProblemKind};
+use super::job::{Job, JobRequest, NewDataset, Outcomes, Problem, ProblemKind};
 use super::source::{KeySource, Sources, refused};
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::properties::{KEY, property_name};
@@ -326,7 +326,10 @@ mod tests {
             assert!(check(other, &nothing).is_err(), "{other}");
         }
         let received = Properties::from([(property_name(KEY), "kv/a#1".to_owned())]);
-        assert!(check(ours, &received).is_err(), "a replica with a received key record is rejected");
+        assert!(
+            check(ours, &received).is_err(),
+            "a replica with a received key record is rejected"
+        );
     }
 
     #[test]

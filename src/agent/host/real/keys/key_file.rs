@@ -142,7 +142,10 @@ mod tests {
             assert!(problem.message.contains(reason), "{}", problem.message);
             assert!(problem.message.contains(name));
             assert!(!problem.kind.concerns_all_keys());
-            assert!(!problem.message.contains("secret"), "the error must not contain the key (rule 11)");
+            assert!(
+                !problem.message.contains("secret"),
+                "the error must not contain the key (rule 11)"
+            );
         }
     }
 }

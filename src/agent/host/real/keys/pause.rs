@@ -99,7 +99,8 @@ impl CircuitBreaker {
 
 impl State {
     fn trusts(&self, stamp: CredentialFileIds) -> bool {
-        let is_recent = |(known, at): (CredentialFileIds, Instant)| known == stamp && at.elapsed() < TRUST;
+        let is_recent =
+            |(known, at): (CredentialFileIds, Instant)| known == stamp && at.elapsed() < TRUST;
         self.accepted.is_some_and(is_recent)
     }
 
@@ -128,7 +129,12 @@ impl State {
     }
 
     /// Records how a job ended. A problem that affects all keys starts the short back-off, and any other outcome ends it.
-    fn end(&mut self, stamp: Option<CredentialFileIds>, outcomes: &[Result<(), Problem>], now: Instant) {
+    fn end(
+        &mut self,
+        stamp: Option<CredentialFileIds>,
+        outcomes: &[Result<(), Problem>],
+        now: Instant,
+    ) {
         let mut problems = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
         let problem = problems.find(|problem| problem.kind.concerns_all_keys());
         self.outage = problem.map(|problem| Outage {
@@ -184,7 +190,9 @@ mod tests {
         assert_eq!(tries, [0, 5, 965, 1925, 2885]);
         let now = start + Duration::from_secs(3600);
         assert!(state.begin(old, now).is_err());
-        state.begin(new, now).expect("new credential files end the backoff");
+        state
+            .begin(new, now)
+            .expect("new credential files end the backoff");
     }
 
     #[test]
@@ -218,6 +226,9 @@ mod tests {
         state.end(None, &failed(ProblemKind::Away), now);
         assert!(state.begin(None, now).is_err());
         state.begin(None, now + PAUSE).unwrap();
-        assert!(state.begin(None, now + PAUSE).is_err(), "only one job probes the server after an outage");
+        assert!(
+            state.begin(None, now + PAUSE).is_err(),
+            "only one job probes the server after an outage"
+        );
     }
 }

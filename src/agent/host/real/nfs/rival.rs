@@ -53,7 +53,9 @@ impl From<OtherNfsUser> for Failure {
 /// not visible in a pod.
 pub fn is_server_taken(proc: &Path) -> bool {
     let folders = [proc.join("fs/nfsd"), Path::new(RUN).join(CONTROL)];
-    folders.iter().any(|f| OtherNfsUser::find(proc, f).is_some())
+    folders
+        .iter()
+        .any(|f| OtherNfsUser::find(proc, f).is_some())
 }
 
 #[cfg(test)]

@@ -410,11 +410,17 @@ mod tests {
             server
         };
         let is_started = |server: &KernelServer| !server.observe(&there).is_served;
-        assert!(is_started(&begun(0)), "the server starts when the wait times out");
+        assert!(
+            is_started(&begun(0)),
+            "the server starts when the wait times out"
+        );
         let server = begun(3600);
         assert!(!is_started(&server));
         server.act(&NfsAct::Withdraw(share)).unwrap();
-        assert!(is_started(&server), "the server starts once the awaited share is withdrawn");
+        assert!(
+            is_started(&server),
+            "the server starts once the awaited share is withdrawn"
+        );
     }
 
     #[test]

@@ -138,8 +138,14 @@ mod tests {
         let at = |done, in_flight| Requests { done, in_flight };
         assert!(has_finished(at(10, 0), at(10, 0)));
         assert!(has_finished(at(10, 4), at(14, 0)));
-        assert!(!has_finished(at(10, 4), at(10, 4)), "no request has completed");
+        assert!(
+            !has_finished(at(10, 4), at(10, 4)),
+            "no request has completed"
+        );
         assert!(!has_finished(at(10, 4), at(13, 9)));
-        assert!(has_finished(at(10, 4), at(15, 9)), "enough requests have completed, although newer ones are in flight");
+        assert!(
+            has_finished(at(10, 4), at(15, 9)),
+            "enough requests have completed, although newer ones are in flight"
+        );
     }
 }

@@ -96,7 +96,10 @@ mod tests {
         write("2026-11", &"3".repeat(64));
         let problem = keys(&old).unwrap_err().message;
         assert!(problem.contains("put that back"), "{problem}");
-        assert!(!problem.contains("333"), "the error must not contain the secret (rule 11)");
+        assert!(
+            !problem.contains("333"),
+            "the error must not contain the secret (rule 11)"
+        );
     }
 
     #[test]

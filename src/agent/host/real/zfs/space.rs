@@ -28,7 +28,9 @@ impl KernelHost {
             return Ok(status);
         }
         let parent = names::block_parent(&pool.name);
-        let grandparent = parent.rsplit_once('/').map_or("", |(grandparent, _)| grandparent);
+        let grandparent = parent
+            .rsplit_once('/')
+            .map_or("", |(grandparent, _)| grandparent);
         // Use the first that exists: POOL/csi/block, POOL/csi, POOL.
         for dataset in [&parent, grandparent, &pool.name] {
             let properties = match self.zfs.properties(dataset) {

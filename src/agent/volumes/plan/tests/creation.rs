@@ -34,7 +34,10 @@ fn a_new_volume_is_observed_then_created_then_made_ready() {
     assert_eq!(status.state, State::Ready);
     assert!(status.was_ready);
     assert_eq!(status.portal.as_deref(), Some("192.0.2.1:4420"));
-    assert_eq!(status.target_nqn, None, "an unpublished volume has no target NQN");
+    assert_eq!(
+        status.target_nqn, None,
+        "an unpublished volume has no target NQN"
+    );
     assert_eq!(
         status.zvol_path.as_deref(),
         Some("/dev/zvol/tank/csi/block/v")

@@ -4,7 +4,7 @@ use zvolt_kernel::zfs::{self, SnapshotAndClones};
 
 use super::*;
 use crate::agent::host::snapshots::Dependents;
-use crate::agent::keys::acts::{KeyAct, DatasetFate};
+use crate::agent::keys::acts::{DatasetFate, KeyAct};
 use crate::agent::volumes::status;
 
 const KEY: &str = "transit/zvolt-v-0a1b2c3d";
@@ -50,7 +50,10 @@ fn a_key_that_is_not_loaded_is_loaded_before_anything_else() {
         let failure = Failure::transient(reason::KEY_SOURCE, "sealed");
         let status = status::failed(&volume, &failure, NOW);
         assert_eq!(status.key_status.as_deref(), Some("Unavailable"));
-        assert_eq!(status.state, volume.status.state, "a temporary key error does not change the state");
+        assert_eq!(
+            status.state, volume.status.state,
+            "a temporary key error does not change the state"
+        );
     }
 }
 

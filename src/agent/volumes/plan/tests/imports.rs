@@ -20,7 +20,11 @@ fn an_import_grows_only_on_request_and_after_its_end_is_checked() {
     };
     let mut volume = imported(&[], &[]);
     volume.spec.capacity *= 2;
-    assert_eq!(planned(&volume), [""; 0], "an imported zvol that is smaller than its spec is not resized");
+    assert_eq!(
+        planned(&volume),
+        [""; 0],
+        "an imported zvol that is smaller than its spec is not resized"
+    );
     volume.metadata.generation += 1;
     assert_eq!(planned(&volume), ["import.check-end", "zfs.set"]);
     volume.spec.volume_mode = VolumeMode::Block;

@@ -264,7 +264,11 @@ fn a_volume_is_cloned_by_way_of_an_internal_snapshot_that_is_then_released() {
         ..dataset()
     };
     let steps = run(&volume, &now(Some(internal(false)), Some(own.clone()))).1;
-    assert_eq!(steps, ["zfs.destroy-snapshot"], "the plan only destroys the internal snapshot, and then observes again");
+    assert_eq!(
+        steps,
+        ["zfs.destroy-snapshot"],
+        "the plan only destroys the internal snapshot, and then observes again"
+    );
     let steps = run(&volume, &now(Some(internal(true)), Some(own.clone()))).1;
     assert_eq!(steps, ["zvol.appear", "zvol.replay", "store.status"]);
     let promoted = Dataset {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::view::View;
-use super::policy::{NotReadyNode, Nodes};
+use super::policy::{Nodes, NotReadyNode};
 use crate::model::workload::{Node, Pod, PodRef};
 
 /// Collects the nodes that use volumes over the network. Local volumes are ignored, since a storage host cannot report its own death.

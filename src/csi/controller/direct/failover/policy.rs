@@ -280,7 +280,11 @@ mod tests {
         let mut cluster = Cluster::without(&["a"]);
         cluster.run(0);
         cluster.agents.remove("t");
-        assert_eq!(cluster.run(AFTER), Unreported, "the last report of a stopped agent has an unknown age");
+        assert_eq!(
+            cluster.run(AFTER),
+            Unreported,
+            "the last report of a stopped agent has an unknown age"
+        );
 
         let mut cluster = Cluster::without(&["a"]);
         cluster.run(10);
@@ -289,7 +293,11 @@ mod tests {
 
         let mut cluster = Cluster::without(&["a"]);
         cluster.agents.remove("t");
-        assert_eq!(cluster.run(AFTER), Unreported, "the report of an agent without a Lease is ignored");
+        assert_eq!(
+            cluster.run(AFTER),
+            Unreported,
+            "the report of an agent without a Lease is ignored"
+        );
     }
 
     #[test]

@@ -112,11 +112,16 @@ fn check_key_lifecycle(source: &impl KeySource) {
         .retire(new, &[old].into())
         .expect("asking to keep a destroyed version is not an error");
     assert_eq!(source.find(&rotated).unwrap().bytes(), second.bytes());
-    assert!(source.find(&wrapped).is_err(), "the old version was destroyed");
+    assert!(
+        source.find(&wrapped).is_err(),
+        "the old version was destroyed"
+    );
     source.shred().unwrap();
     let problem = source.find(&rotated).unwrap_err();
     assert_eq!(problem.kind, ProblemKind::Rejected, "{}", problem.message);
-    source.shred().expect("deleting a key twice is not an error");
+    source
+        .shred()
+        .expect("deleting a key twice is not an error");
 }
 
 #[test]
@@ -203,7 +208,10 @@ fn an_approle_token_is_revoked_when_the_client_is_dropped() {
         "{}",
         problem.message
     );
-    assert!(!problem.message.contains("wrong"), "the error must not contain the secret ID (rule 11)");
+    assert!(
+        !problem.message.contains("wrong"),
+        "the error must not contain the secret ID (rule 11)"
+    );
 }
 
 #[test]

@@ -163,7 +163,11 @@ fn the_nodes_of_a_pool_that_leaves_are_not_refused() {
     assert_eq!(may_use(&shares, CLIENT, &share), None);
     volume.status.admissions.clear();
     let seen = shares.observe(&volume, false);
-    assert_eq!(seen.stale, [share].into(), "a share that was fenced on another host is stale");
+    assert_eq!(
+        seen.stale,
+        [share].into(),
+        "a share that was fenced on another host is stale"
+    );
 }
 
 #[test]
@@ -179,11 +183,17 @@ fn the_server_waits_only_for_shares_that_nodes_have_at_the_addresses_of_this_hos
 #[test]
 fn there_is_a_grace_period_only_if_a_node_may_have_had_locks_on_this_host() {
     let (mut volume, share) = admitted("v");
-    assert!(begun(&[&volume], &[]).has_clients(), "an admitted node may have held locks before the reboot");
+    assert!(
+        begun(&[&volume], &[]).has_clients(),
+        "an admitted node may have held locks before the reboot"
+    );
     volume.spec.owner_node = "elsewhere".into();
     let mut shares = begun(&[&volume], &[]);
     shares.export(&exported(&share, NETWORK));
-    assert!(!shares.has_clients(), "the node's locks were on another host");
+    assert!(
+        !shares.has_clients(),
+        "the node's locks were on another host"
+    );
     shares.note_granted(&handle(&share, CLIENT, CLIENT));
     assert!(
         shares.has_clients(),
