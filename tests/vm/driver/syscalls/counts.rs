@@ -17,7 +17,7 @@ const GUARD: f64 = 1.25;
 
 /// Today's counts: the operation, its system calls, and its store writes. The test prints this table as it has measured it.
 const TODAY: [(&str, u32, u32); 10] = [
-    ("create a volume with ext4", 449, 4),
+    ("create a volume with ext4", 449, 3),
     ("controller publish", 260, 2),
     ("stage and publish, over an existing connection", 265, 0),
     ("unpublish and unstage", 200, 0),
@@ -25,7 +25,7 @@ const TODAY: [(&str, u32, u32); 10] = [
     ("stage and publish, with a connect", 419, 0),
     ("stage and publish a local zvol", 122, 0),
     ("stage and publish over NFS", 121, 0),
-    ("delete a volume", 187, 2),
+    ("delete a volume", 187, 1),
     ("start the agent, and export eight volumes", 3389, 0),
 ];
 
@@ -174,7 +174,10 @@ fn count(trace: &str) -> (u32, u32) {
         let [_, name] = start.split_whitespace().collect::<Vec<_>>()[..] else {
             continue;
         };
-        calls += u32::from(!NOT_COUNTED.contains(&name));
+        // The agent looks through all processes for another NFS daemon, and their number varies.
+        let mut below_proc = arguments.split("/proc/").skip(1);
+        let is_about_a_process = below_proc.any(|path| path.starts_with(char::is_numeric));
+        calls += u32::from(!NOT_COUNTED.contains(&name) && !is_about_a_process);
         writes += u32::from(name.starts_with("rename") && arguments.contains(&volumes));
     }
     (calls, writes)
