@@ -17,16 +17,16 @@ const GUARD: f64 = 1.25;
 
 /// Today's counts: the operation, its system calls, and its store writes. The test prints this table as it has measured it.
 const TODAY: [(&str, u32, u32); 10] = [
-    ("create a volume with ext4", 449, 3),
+    ("create a volume with ext4", 442, 3),
     ("controller publish", 260, 2),
     ("stage and publish, over an existing connection", 265, 0),
-    ("unpublish and unstage", 200, 0),
+    ("unpublish and unstage", 176, 0),
     ("controller unpublish", 310, 2),
     ("stage and publish, with a connect", 419, 0),
     ("stage and publish a local zvol", 122, 0),
-    ("stage and publish over NFS", 121, 0),
+    ("stage and publish over NFS", 90, 0),
     ("delete a volume", 187, 1),
-    ("start the agent, and export eight volumes", 3389, 0),
+    ("start the agent, and export eight volumes", 3318, 0),
 ];
 
 /// Waits for events, and calls of the memory allocator. Their number depends on how the threads are scheduled.
@@ -74,6 +74,10 @@ fn trace_all() -> Vec<String> {
     // The first use of a library or a connection has costs of its own.
     let first = fleet.create(&pooled("pvc-first"));
     first.attach_and_mount("node0");
+    let first_share = fleet.create(&shares::wanted("pvc-first-nfs"));
+    first_share.attach_and_mount("node0");
+    first_share.unmount_and_detach("node0");
+    first_share.delete();
     let mut traces = trace_life(&fleet);
     first.unmount_and_detach("node0");
     first.delete();
