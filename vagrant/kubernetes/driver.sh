@@ -7,6 +7,6 @@ kubectl apply --kustomize snapshot-definitions
 kubectl wait --for=condition=Established --timeout=5m crd --all
 kubectl apply --kustomize snapshot-controller
 kubectl label --overwrite node storage0 zfs.csi.randomvariable.co.uk/storage=true
-# Direct attach needs a Service, and this cluster has no kube-proxy.
+# Direct attach and the tickets of nodes need a Service, and this cluster has no kube-proxy.
 helm upgrade --install zvolt chart --namespace zvolt-system --create-namespace --values chart/examples/first.yaml \
-  --set controller.replicas=1,attach.mode=attacher
+  --set controller.replicas=1,attach.mode=attacher,access.mode=none

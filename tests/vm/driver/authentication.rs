@@ -288,7 +288,8 @@ fn a_filesystem_volume_with_tls_is_only_for_nodes_with_a_certificate() {
 
 #[test]
 fn a_class_is_refused_where_storage_hosts_have_no_secrets() {
-    let fleet = Fleet::fresh();
+    // With `--access`, the pool would supply the secret.
+    let fleet = Fleet::fresh().with_storage(Member::storage(lab()).with_access(None));
     let wanted = Wanted::named("pvc-guarded").parameter("authentication", "chap");
     let refused = fleet.controller.create(&wanted);
     assert_refused(refused, Code::FailedPrecondition, &["--node-secrets"]);

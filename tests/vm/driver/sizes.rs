@@ -260,6 +260,19 @@ fn imported<'a>(fleet: &'a Fleet, dataset: &str) -> TestVolume<'a> {
     handle(fleet, object["status"]["volumeHandle"].as_str().unwrap())
 }
 
+/// Such a pool has no dataset for the keys and addresses of nodes yet.
+#[test]
+fn an_imported_dataset_is_shared_from_a_pool_that_never_had_a_volume() {
+    with_small_pool(|fleet| {
+        on_storage(fleet, "zfs create -o refquota=16M small/old");
+        let volume = imported(fleet, "small/old");
+        volume.attach_and_mount("node0");
+        assert_seen_size(&volume, 16 * MIB);
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    });
+}
+
 #[test]
 fn an_expanded_import_has_room_or_the_refusal_names_the_quota() {
     let fleet = Fleet::fresh();

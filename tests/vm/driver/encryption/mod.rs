@@ -49,7 +49,9 @@ fn encrypted(name: &str) -> Wanted {
 
 /// Exports and imports the pool: ZFS forgets all keys then.
 fn forget_keys(fleet: &Fleet) {
-    let command = "udevadm settle; zpool export tank && zpool import -d /dev/disk/by-id tank || zpool import tank";
+    // The pool is busy for a moment whenever the agent reads or writes the keys of nodes.
+    let command = "udevadm settle; for _ in $(seq 20); do zpool export tank && break; sleep 0.5; done; \
+                   zpool import -d /dev/disk/by-id tank || zpool import tank";
     fleet.vm("storage0").ok(command).unwrap();
 }
 

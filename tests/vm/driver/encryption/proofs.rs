@@ -198,6 +198,8 @@ fn slow_rule_15_an_adopted_replica_has_its_snapshots_and_no_key_goes_that_is_nee
     let said = on_storage(&fleet, &adopt);
     assert!(said.contains("gets the deletionPolicy Retain"), "{said}");
     fleet.storage.start().unwrap();
+    // The nodes have got new tickets. Their new keys must be in the pool before its checkpoint.
+    fleet.storage.wait_for_keys().unwrap();
     let controller = fleet.storage.csi().unwrap();
     assert_keys_load(&[&clone]);
     controller.delete_snapshot(&snapshot.snapshot_id).unwrap();
