@@ -57,6 +57,8 @@ fn the_other_controller_takes_over_when_the_leader_dies() {
         .unwrap_or_else(|| panic!("{leases:?}"));
     cluster.replicas.retain(|replica| replica.pod != *dead);
     assert_eq!(cluster.replicas.len(), 1);
+    // The Service would now lead the nodes to this replica for their tickets.
+    cluster.channel.point_all_to(&cluster.replicas[0]);
     let begin = Instant::now();
     cluster.objects.claim("after", CLASS, json!({}));
     let after = cluster.objects.bound("after");

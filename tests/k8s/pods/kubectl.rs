@@ -55,6 +55,16 @@ fn check_plugin(cluster: &Cluster) -> Vec<String> {
         "parameters": {"pool": "tank", "type": "filesystem", "nfsExportCIDRs": "10.0.0.0/8,fd00::/8"},
     });
     objects.create(CLASSES, &class);
+    // The classes of a closed installation name no Secret. This one does, so that the node's driver gets a secret that it could leak.
+    let class = json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "zvolt-older"}, "provisioner": DRIVER,
+        "parameters": {
+            "pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "authentication": "mutual-chap",
+            "csi.storage.k8s.io/node-stage-secret-name": "zvolt-nodes", "csi.storage.k8s.io/node-stage-secret-namespace": NAMESPACE,
+            "csi.storage.k8s.io/node-publish-secret-name": "zvolt-nodes", "csi.storage.k8s.io/node-publish-secret-namespace": NAMESPACE,
+        },
+    });
+    objects.create(CLASSES, &class);
     let running = start_pods(objects);
     let (data, site) = (objects.bound("data"), objects.bound("site"));
     let share = objects.get(&driver_objects(&format!("volumes/{}", site.handle)));
@@ -67,12 +77,13 @@ fn check_plugin(cluster: &Cluster) -> Vec<String> {
     objects.delete_claim(&data);
     objects.delete_claim(&site);
     objects.delete(&format!("{CLASSES}/zvolt-files"));
+    objects.delete(&format!("{CLASSES}/zvolt-older"));
     user.failures
 }
 
 /// Starts a pod on node0 with an authenticated volume and a filesystem volume, and a pod on node1 that waits for the first of them.
 fn start_pods(objects: &Objects) -> Pod<'_> {
-    objects.claim("data", "zvolt-authenticated", json!({}));
+    objects.claim("data", "zvolt-older", json!({}));
     objects.claim(
         "site",
         "zvolt-files",
