@@ -17,8 +17,9 @@ const MAX_FAILURES: usize = 8;
 /// The kind of change that an event reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PoolEvent {
-    /// A pool was imported or exported, or the pool or one of its devices has changed its state or
-    /// size.
+    /// A pool was created, imported, exported or destroyed, or has got another GUID.
+    Presence,
+    /// A pool or one of its devices has changed its state or size.
     State,
     /// A dataset or a snapshot was created, changed or destroyed.
     History,
@@ -33,6 +34,9 @@ impl PoolEvent {
                 "history_event" => Some(Self::History),
                 // This event accompanies each of the others.
                 "config_sync" => None,
+                "pool_create" | "pool_import" | "pool_export" | "pool_destroy" | "pool_reguid" => {
+                    Some(Self::Presence)
+                }
                 _ => Some(Self::State),
             };
         }
@@ -130,9 +134,9 @@ mod tests {
     #[test]
     fn only_changes_of_a_pool_or_dataset_are_reported() {
         for (class, event) in [
-            ("sysevent.fs.zfs.pool_create", Some(PoolEvent::State)),
-            ("sysevent.fs.zfs.pool_import", Some(PoolEvent::State)),
-            ("sysevent.fs.zfs.pool_export", Some(PoolEvent::State)),
+            ("sysevent.fs.zfs.pool_create", Some(PoolEvent::Presence)),
+            ("sysevent.fs.zfs.pool_import", Some(PoolEvent::Presence)),
+            ("sysevent.fs.zfs.pool_export", Some(PoolEvent::Presence)),
             ("sysevent.fs.zfs.vdev_add", Some(PoolEvent::State)),
             ("sysevent.fs.zfs.resilver_finish", Some(PoolEvent::State)),
             ("resource.fs.zfs.statechange", Some(PoolEvent::State)),

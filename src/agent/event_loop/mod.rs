@@ -156,9 +156,12 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.volumes.reconcile_where(|_| true);
                 self.open_ports_when_linked().await?;
             }
-            HostEvent::Pools => {
+            HostEvent::Pools | HostEvent::PoolHealth => {
                 self.reconciler.claims.forget();
-                self.reconciler.forget_access();
+                // Reading the keys again needs the disks, which may be failing just now.
+                if matches!(event, HostEvent::Pools) {
+                    self.reconciler.forget_access();
+                }
                 self.look_at_pools();
                 self.report_within(report_schedule::SOON);
                 // A pool may have been imported or have recovered, so retry everything that is not ready.

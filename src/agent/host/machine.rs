@@ -12,8 +12,10 @@ pub enum HostEvent {
     ZvolAppeared(String),
     /// The address of a port has appeared, so that the target can listen on it.
     AddressAppeared,
-    /// A pool was imported or exported, or its health has changed.
+    /// A pool was imported or exported.
     Pools,
+    /// The health or the size of a pool has changed.
+    PoolHealth,
     /// Datasets of a pool have changed.
     Datasets,
     /// The NFS server, or a mount that it serves, needs to be repaired by a reconcile.

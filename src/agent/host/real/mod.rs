@@ -61,7 +61,8 @@ pub struct KernelHost {
 fn forward_pool_events(zfs: &Zfs, host_events: Arc<HostEventSender>) -> Result<(), ZfsError> {
     zfs.on_pool_event(move |event| {
         match event {
-            Ok(PoolEvent::State) => host_events.send(HostEvent::Pools),
+            Ok(PoolEvent::Presence) => host_events.send(HostEvent::Pools),
+            Ok(PoolEvent::State) => host_events.send(HostEvent::PoolHealth),
             Ok(PoolEvent::History) => host_events.send(HostEvent::Datasets),
             Err(error) => tracing::warn!(
                 %error,

@@ -99,8 +99,8 @@ fn pool_events_are_received() {
     });
     must("zpool", &["online", &pool.name, leg]);
     retry(|| (zfs.pool(&pool.name).unwrap().health == "ONLINE").then_some(()));
-    assert_causes(PoolEvent::State, &|| pool.export());
-    assert_causes(PoolEvent::State, &|| pool.import());
+    assert_causes(PoolEvent::Presence, &|| pool.export());
+    assert_causes(PoolEvent::Presence, &|| pool.import());
 }
 
 #[test]
