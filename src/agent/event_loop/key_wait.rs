@@ -1,4 +1,4 @@
-//! Decides how long to hold the ports of encrypted volumes while keys are missing. A held port does not answer.
+//! Decides how long to hold ports while encryption keys or the keys of nodes are missing. A held port does not answer.
 //!
 //! If the target rejects a node, the node stops reconnecting; if it gets no answer, it keeps trying. But holding a port also blocks the
 //! volumes on it that do have their keys. So a port is held without a time limit in only two cases: no node needs any of its ready volumes,
@@ -29,6 +29,7 @@ pub(crate) fn lacks_key(volume: &Volume) -> bool {
     has_failed(volume, "Ready", reason::KEY_SOURCE)
         || has_failed(volume, "Applied", reason::KEY_SOURCE)
         || (is_needed && has_failed(volume, "Ready", reason::KEY_REFUSED))
+        || (is_needed && has_failed(volume, "Ready", reason::NODE_SECRET))
 }
 
 fn has_failed(volume: &Volume, condition: &str, reason: &str) -> bool {
@@ -68,7 +69,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let volumes = hold.awaited_volumes().to_vec();
         tracing::warn!(
             ?volumes,
-            "the portals of encrypted volumes stay silent until these have their keys"
+            "the portals stay silent until these volumes have their keys"
         );
         hold.hold_for_volumes(volumes, now + self.await_pools);
         true
@@ -84,6 +85,6 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let site = &self.reconciler.site;
         let is_here = |volume: &Volume| site.ports_in_use(volume) == *group;
         let mut volumes = self.volumes.all();
-        volumes.any(|v| status::is_ready(v) && !v.admissions().is_empty() && is_here(v))
+        volumes.any(|v| status::is_ready(v) && !v.namespaces().is_empty() && is_here(v))
     }
 }

@@ -74,7 +74,7 @@ pub(crate) struct Effects {
     pub(crate) moved_from: Vec<String>,
     /// Whether the space of a pool may have changed.
     pub(crate) has_changed_space: bool,
-    /// Whether a key source was unreachable or denied access.
+    /// Whether a key source was unreachable or denied access, or the keys of nodes were missing.
     pub(crate) lacks_key: bool,
 }
 

@@ -200,8 +200,8 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             ReconcileError::Conflict => return Err(ReconcileError::Conflict),
             ReconcileError::Vanished => return Err(ReconcileError::Vanished),
         };
-        self.effects.lacks_key |=
-            [reason::KEY_SOURCE, reason::KEY_REFUSED].contains(&failure.reason);
+        self.effects.lacks_key |= [reason::KEY_SOURCE, reason::KEY_REFUSED, reason::NODE_SECRET]
+            .contains(&failure.reason);
         let reconciler = self.reconciler;
         let mut wanted = T::clone(object);
         *wanted.status_mut() = status;
