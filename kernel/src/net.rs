@@ -1,5 +1,5 @@
 //! IP addresses and routes of this machine. This file checks whether a server can listen on an address,
-//! and reports new addresses (`NETLINK_ROUTE`, rtnetlink(7), groups `RTNLGRP_IPV4_IFADDR` and
+//! and reports changes of addresses (`NETLINK_ROUTE`, rtnetlink(7), groups `RTNLGRP_IPV4_IFADDR` and
 //! `RTNLGRP_IPV6_IFADDR`).
 //!
 //! The kernel's NVMe target can only listen on an address that is assigned to an interface. We test
@@ -78,11 +78,23 @@ pub fn source_addresses() -> Result<Vec<IpAddr>, SysError> {
 pub enum AddressEvent {
     /// The address was added to an interface, or has passed duplicate address detection.
     Appeared(IpAddr),
+    /// An address was removed.
+    Removed,
     /// The kernel dropped notifications (`ENOBUFS`): any address may have appeared.
     Overrun,
 }
 
-/// Receives notifications of new addresses. Open it *before* the first [`can_listen`]:
+/// Subscribes to notifications of new and removed addresses, on the caller's Tokio runtime.
+pub fn address_events() -> Result<impl Stream<Item = AddressEvent> + Send + Unpin, SysError> {
+    let (connection, _, messages) = new_multicast_connection(&[Ipv4Ifaddr, Ipv6Ifaddr])
+        .map_err(|error| SysError::os("socket", SUBJECT, error))?;
+    tokio::spawn(connection);
+    // Other processes can send to the socket too, so accept only the kernel, whose port number is 0.
+    let from_kernel = messages.filter(|(_, sender)| sender.port_number() == 0);
+    Ok(from_kernel.filter_map(|(message, _)| event_of(&message.payload)))
+}
+
+/// The blocking form of [`address_events`]. Open it *before* the first [`can_listen`]:
 /// otherwise an address that appears in between is missed.
 pub struct AddressEvents {
     runtime: Runtime,
@@ -94,13 +106,8 @@ impl AddressEvents {
     pub fn open() -> Result<Self, SysError> {
         let runtime = runtime()?;
         let entered = runtime.enter();
-        let (connection, _, messages) = new_multicast_connection(&[Ipv4Ifaddr, Ipv6Ifaddr])
-            .map_err(|error| SysError::os("socket", SUBJECT, error))?;
+        let events = address_events()?;
         drop(entered);
-        runtime.spawn(connection);
-        // Other processes can send to the socket too, so accept only the kernel, whose port number is 0.
-        let from_kernel = messages.filter(|(_, sender)| sender.port_number() == 0);
-        let events = from_kernel.filter_map(|(message, _)| event_of(&message.payload));
         Ok(Self {
             runtime,
             events: Box::pin(events),
@@ -118,6 +125,9 @@ fn event_of(payload: &NetlinkPayload<RouteNetlinkMessage>) -> Option<AddressEven
     match payload {
         NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(message)) => {
             address_in(message).map(AddressEvent::Appeared)
+        }
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelAddress(_)) => {
+            Some(AddressEvent::Removed)
         }
         NetlinkPayload::Overrun(_) => Some(AddressEvent::Overrun),
         _ => None,
@@ -145,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_new_addresses_are_reported_and_the_local_one_is_preferred_to_the_peer() {
+    fn changes_of_addresses_are_reported_and_the_local_one_is_preferred_to_the_peer() {
         let (here, peer): (IpAddr, IpAddr) =
             ("192.0.2.9".parse().unwrap(), "192.0.2.1".parse().unwrap());
         // As the kernel reports `ip address add 192.0.2.9/32 peer 192.0.2.1 dev lo`.
@@ -159,7 +169,7 @@ mod tests {
         assert_eq!(new, Some(AddressEvent::Appeared(here)));
         assert_eq!(
             event(RouteNetlinkMessage::DelAddress(message.clone())),
-            None
+            Some(AddressEvent::Removed)
         );
         // Without a peer, as with most IPv6 addresses, there is no IFA_LOCAL.
         message.attributes.pop();

@@ -20,6 +20,7 @@ pub fn encode_login(pool: u64, login: &Login, tls_ports: &BTreeMap<u16, u16>) ->
         tls_ports: ports
             .map(|(plain, tls)| ((*plain).into(), (*tls).into()))
             .collect(),
+        is_only: false,
     }
 }
 

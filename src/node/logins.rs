@@ -57,6 +57,8 @@ pub struct PoolLogin {
     /// The name of the storage host that has sent it.
     pub host: String,
     pub login: Login,
+    /// Whether the target accepts no other login of this node.
+    pub is_only: bool,
     /// The port for TLS that belongs to each plain port.
     pub tls_ports: BTreeMap<u16, u16>,
 }
@@ -179,6 +181,11 @@ impl Logins {
         });
     }
 
+    /// Makes the node connect ahead again to what a host offers.
+    pub(super) fn repeat_offers(&self, name: &str) {
+        self.change_host(name, |host| host.version += 1);
+    }
+
     fn wait<T>(
         &self,
         deadline: Instant,
@@ -274,9 +281,15 @@ impl Logins {
     /// The subsystems that are offered at a portal.
     pub(super) fn offered_at(&self, portal: SocketAddr) -> Vec<String> {
         let state = self.state.locked();
-        let offers = state
-            .hosts_at(portal.ip())
-            .flat_map(|(_, host)| &host.offers);
+        // After a takeover, the offers of the pool's former host are still known.
+        let offers = state.hosts_at(portal.ip()).flat_map(|(name, host)| {
+            let state = &state;
+            host.offers.iter().filter(move |(nqn, _)| {
+                state
+                    .login(nqn, portal.ip())
+                    .is_ok_and(|login| login.host == *name)
+            })
+        });
         let here = offers.filter(|(_, portals)| portals.contains(&portal));
         here.map(|(nqn, _)| nqn.clone()).collect()
     }

@@ -55,15 +55,14 @@ async fn keep_updating<S: Store, H: Host>(
     loop {
         let mut next_retry: Option<Instant> = None;
         let reported = pools.borrow_and_update().clone();
-        for pool in reported.into_iter().filter(PoolStatus::is_usable) {
-            let Some(guid) = pool
-                .guid
-                .parse()
-                .ok()
-                .filter(|guid| !running.contains(guid))
-            else {
+        for pool in reported {
+            let Ok(guid) = pool.guid.parse() else {
                 continue;
             };
+            access.note_usable(guid, pool.is_usable());
+            if !pool.is_usable() || running.contains(&guid) {
+                continue;
+            }
             let is_outdated = access.is_outdated(guid);
             match retries.get(&guid) {
                 Some(retry) if retry.at > Instant::now() && (retry.has_failed || !is_outdated) => {

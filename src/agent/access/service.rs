@@ -224,7 +224,9 @@ async fn relay(
         tokio::select! {
             notice = notices.recv() => {
                 let body = match notice? {
-                    Notice::Login(pool, login) => host_message::Body::Login(encode_login(pool, &login, &access.tls_ports())),
+                    Notice::Login { pool, login, is_only } => {
+                        host_message::Body::Login(proto::Login { is_only, ..encode_login(pool, &login, &access.tls_ports()) })
+                    }
                     Notice::Offer(subsystem, portals) => host_message::Body::Offer(proto::Offer { subsystem, portals: texts_of(&portals) }),
                     Notice::ListSockets(answer) => {
                         (request, waiting) = (request + 1, Some(answer));

@@ -8,12 +8,13 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use zvolt_kernel::authentication::{self, Support};
-use zvolt_kernel::net::{self, AddressEvents};
+use zvolt_kernel::net;
 use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_client::KeysClient;
 use zvolt_proto::access::{host_message, node_message};
@@ -35,20 +36,19 @@ const LARGE_REQUESTS_END: Duration = Duration::from_secs(3);
 /// The shortest and the longest pause before a failed switch is tried again. The pause doubles each time.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
-/// Notifies whenever this machine gets an address.
+/// Notifies whenever this machine gets or loses an address.
 pub(super) fn watch_addresses() -> watch::Receiver<()> {
     let (sender, receiver) = watch::channel(());
-    spawn_blocking(move || {
-        let watched = AddressEvents::open().and_then(|mut events| {
-            while sender.send(()).is_ok() {
-                events.recv()?;
-            }
-            Ok(())
-        });
-        if let Err(error) = watched {
+    match net::address_events() {
+        Ok(mut events) => {
+            tokio::spawn(async move {
+                while events.next().await.is_some() && sender.send(()).is_ok() {}
+            });
+        }
+        Err(error) => {
             tracing::warn!(%error, "storage hosts do not learn of new addresses of this node until its driver restarts");
         }
-    });
+    }
     receiver
 }
 
@@ -96,16 +96,17 @@ async fn follow_once(
 ) -> Result<()> {
     let host = listed.borrow_and_update().clone();
     let (outgoing, sent) = mpsc::channel(16);
+    let (connection, hello) = tokio::join!(connect(node, &host), hello_of(node, role));
+    let (connection, mut hello) = (connection?, hello?);
     let mut session = Session {
         node: node.clone(),
-        client: KeysClient::new(connect(node, &host).await?).max_decoding_message_size(MESSAGE_MAX),
+        client: KeysClient::new(connection).max_decoding_message_size(MESSAGE_MAX),
         host,
         role,
         outgoing,
         logins: HashMap::new(),
         tasks: JoinSet::new(),
     };
-    let mut hello = session.hello().await?;
     session.send(hello.clone()).await?;
     let request = session.request(ReceiverStream::new(sent));
     let failed = |status: Status| anyhow!("{}", status.message());
@@ -129,7 +130,7 @@ async fn follow_once(
             Some(request) = requests.recv() => session.fetch_keys(request),
             Some(_) = session.tasks.join_next() => {}
             Ok(()) = address_changes.changed() => {
-                let now = session.hello().await?;
+                let now = hello_of(node, role).await?;
                 if now != std::mem::replace(&mut hello, now.clone()) {
                     session.send(now).await?;
                 }
@@ -156,6 +157,26 @@ async fn connect(node: &Node, host: &Host) -> Result<Channel> {
         }
     }
     bail!("{}", problems.join("; "))
+}
+
+/// What this node says about itself. A command says nothing.
+async fn hello_of(node: &Node, role: Role) -> Result<Option<node_message::Body>> {
+    static SUPPORT: OnceCell<Support> = OnceCell::const_new();
+    if role == Role::Command {
+        return Ok(None);
+    }
+    let roots = node.roots().clone();
+    let examine = async || {
+        let support = spawn_blocking(move || authentication::of_host(&roots.sys, &roots.dev));
+        anyhow::Ok(support.await??)
+    };
+    let Support { has_chap, has_tls } = *SUPPORT.get_or_try_init(examine).await?;
+    let addresses = texts_of(&spawn_blocking(net::source_addresses).await??);
+    Ok(Some(node_message::Body::Hello(proto::Hello {
+        has_chap,
+        has_tls,
+        addresses,
+    })))
 }
 
 struct Session {
@@ -189,27 +210,6 @@ impl Session {
         sent.ok().context("the agent has ended the connection")
     }
 
-    /// What this node says about itself. A command says nothing.
-    async fn hello(&self) -> Result<Option<node_message::Body>> {
-        static SUPPORT: OnceCell<Support> = OnceCell::const_new();
-        if self.role == Role::Command {
-            return Ok(None);
-        }
-        let roots = self.node.roots().clone();
-        let examine = async || {
-            Ok::<_, anyhow::Error>(
-                spawn_blocking(move || authentication::of_host(&roots.sys, &roots.dev)).await??,
-            )
-        };
-        let Support { has_chap, has_tls } = *SUPPORT.get_or_try_init(examine).await?;
-        let addresses = texts_of(&spawn_blocking(net::source_addresses).await??);
-        Ok(Some(node_message::Body::Hello(proto::Hello {
-            has_chap,
-            has_tls,
-            addresses,
-        })))
-    }
-
     async fn handle(&mut self, message: proto::HostMessage) -> Result<()> {
         let host = self.host.name.clone();
         match message.body {
@@ -219,6 +219,7 @@ impl Session {
                 let login = PoolLogin {
                     host,
                     login,
+                    is_only: sent.is_only,
                     tls_ports,
                 };
                 if let Some((_, Some(switch))) = self.logins.insert(sent.pool, (login, None)) {

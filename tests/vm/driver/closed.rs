@@ -2,9 +2,8 @@
 
 use zvolt::model::names;
 use zvolt_lab::fleet::{Member, TICKETS};
-use zvolt_lab::orchestrator::{Wanted, single_writer};
+use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::{Vm, quote};
-use zvolt_proto::csi;
 
 use crate::fleet::{Fleet, MACHINES, TestVolume, lab};
 
@@ -192,17 +191,7 @@ fn stop_io() -> String {
 }
 
 fn mount_for_reading(volume: &TestVolume<'_>) {
-    let request = csi::ControllerPublishVolumeRequest {
-        volume_id: volume.id.clone(),
-        node_id: "node0".into(),
-        volume_capability: Some(single_writer("ext4")),
-        readonly: true,
-        ..Default::default()
-    };
-    let controller = &volume.fleet.controller;
-    let mut client = controller.controller();
-    let reply = controller.call(client.controller_publish_volume(controller.request(request)));
-    let context = reply.unwrap().publish_context;
+    let context = volume.attach_read_only("node0").unwrap();
     volume.stage("node0", &context).unwrap();
     volume.publish("node0", &context, true).unwrap();
 }
@@ -355,4 +344,118 @@ fn closed_classes_with_authentication_need_no_secret_on_the_node() {
     }
     remove(&fleet, &volumes.each_ref());
     set_tlshd("stop");
+}
+
+/// A network stall can make the authentication of a reconnect fail, as `docs/access.md` describes. That depends on a race in the target, so
+/// this test gives the target a wrong key for a moment, which causes the same error on the node.
+#[test]
+fn closed_a_failed_authentication_gives_io_errors_and_keeps_what_was_flushed() {
+    let fleet = Fleet::fresh();
+    let (host, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    let volume = fleet.create(&Wanted::named("pvc-stalled"));
+    let context = volume.attach_and_mount("node0");
+    let flushed = volume.write("node0");
+    let cached = format!("{}/cached", volume.target());
+    node.ok(&format!("dmesg -C; echo text > {cached}")).unwrap();
+
+    let file = format!(
+        "/sys/kernel/config/nvmet/hosts/{}/dhchap_ctrl_key",
+        Login::of_node0().host
+    );
+    let key = host.ok(&format!("cat {file}")).unwrap();
+    host.ok(&format!("echo {WRONG_KEY} > {file} && ss -K sport 4420"))
+        .unwrap();
+    wait_until(
+        node,
+        "dmesg | grep 'Removing controller (-129)' && ! ls /dev/nvme*n*",
+    );
+    host.ok(&format!("echo {} > {file}", key.trim())).unwrap();
+    assert_ne!(node.run(&format!("sync {cached}")).unwrap().status, 0);
+    volume.assert_takes_no_write("node0");
+
+    // The pod is restarted on the same node, and so keeps its admission.
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+    volume.stage("node0", &context).unwrap();
+    volume.publish("node0", &context, false).unwrap();
+    assert_eq!(volume.read("node0"), flushed);
+    assert_eq!(volume.write("node0"), volume.read("node0"));
+    remove(&fleet, &[&volume]);
+}
+
+/// The kernel takes a failed handshake for an outage, and so keeps the controller with the revoked key.
+#[test]
+fn closed_with_tls_a_removed_node_can_join_again_without_a_reboot() {
+    let fleet = Fleet::fresh();
+    set_tlshd("start");
+    let fleet = fleet.with_storage(storage(Some("tls"), ""));
+    let (host, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    let volume = fleet.create(&Wanted::named("pvc-again"));
+    wait_for_no_gaps();
+    volume.attach_and_mount("node0");
+    let written = volume.write("node0");
+    volume.unmount_and_detach("node0");
+    host.ok("zvolt access revoke node0").unwrap();
+    wait_until(node, "grep connecting /sys/class/nvme/*/state");
+
+    fleet.storage.grant(node).unwrap();
+    wait_until(node, "! grep connecting /sys/class/nvme/*/state");
+    volume.attach_and_mount("node0");
+    assert_eq!(volume.read("node0"), written);
+
+    // This time the node is cut off, so its kernel still has the namespace when it comes back.
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+    node.ok("systemctl stop tlshd; ss -K dport 4424").unwrap();
+    wait_until(node, "grep connecting /sys/class/nvme/*/state");
+    let login = host_nqns_of_node0().remove(0);
+    volume.detach("node0").unwrap();
+    host.ok("zvolt access revoke node0").unwrap();
+    wait_until(
+        host,
+        &format!("[ ! -e /sys/kernel/config/nvmet/hosts/{login} ]"),
+    );
+    node.ok("ls /dev/nvme*n* && systemctl start tlshd").unwrap();
+    fleet.storage.grant(node).unwrap();
+    volume.attach("node0").unwrap();
+    wait_until(node, "! grep connecting /sys/class/nvme/*/state");
+    volume.attach_and_mount("node0");
+    assert_eq!(volume.read("node0"), written);
+    remove(&fleet, &[&volume]);
+    set_tlshd("stop");
+}
+
+#[test]
+fn closed_nodes_keep_their_mounts_while_the_keys_in_the_pool_cannot_be_read() {
+    let fleet = Fleet::fresh();
+    let (host, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    let volume = fleet.create(&Wanted::named("pvc-late-keys"));
+    volume.attach_and_mount("node0");
+    wait_for_no_gaps();
+    start_io(&[&volume]);
+    let in_dataset = |command: &str| {
+        let script =
+            format!("mount -t zfs tank/csi/access /mnt && cd /mnt && {command} && sync -f .");
+        host.ok(&format!("unshare -m sh -c {}", quote(&script)))
+            .unwrap();
+    };
+    host.reboot_hard().unwrap();
+    host.wait_ready(zvolt_lab::BOOT).unwrap();
+    host.ok("systemctl start zvolt-lab-pool && udevadm settle")
+        .unwrap();
+    in_dataset("mv record.json kept && echo damaged > record.json");
+    fleet
+        .storage
+        .start_with(&[("ZVOLT_AWAIT_POOLS", "3")])
+        .unwrap();
+    wait_until(
+        host,
+        "[ $(journalctl -b -u zvolt | grep -c 'stay silent') -ge 4 ]",
+    );
+
+    in_dataset("mv kept record.json");
+    node.ok("rm /run/io.began").unwrap();
+    wait_until(node, "[ -e /run/io.began ]");
+    stop_io();
+    remove(&fleet, &[&volume]);
 }

@@ -157,6 +157,21 @@ impl TestVolume<'_> {
             .controller_publish(&self.id, node, &self.fs_type)
     }
 
+    /// ControllerPublishVolume with `readonly`, which admits the node as a reader.
+    pub(crate) fn attach_read_only(&self, node: &str) -> Result<HashMap<String, String>, Status> {
+        let request = csi::ControllerPublishVolumeRequest {
+            volume_id: self.id.clone(),
+            node_id: node.into(),
+            volume_capability: Some(single_writer(&self.fs_type)),
+            readonly: true,
+            ..Default::default()
+        };
+        let controller = &self.fleet.controller;
+        let mut client = controller.controller();
+        let reply = controller.call(client.controller_publish_volume(controller.request(request)));
+        Ok(reply?.publish_context)
+    }
+
     pub(crate) fn detach(&self, node: &str) -> Result<(), Status> {
         self.fleet.controller.controller_unpublish(&self.id, node)
     }

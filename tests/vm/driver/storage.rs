@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use tonic::Code;
 use zvolt_lab::Vm;
-use zvolt_lab::fleet::REMOVE_EXPORTS;
-use zvolt_lab::orchestrator::{Wanted, single_writer};
-use zvolt_proto::csi;
+use zvolt_lab::fleet::{REMOVE_EXPORTS, STORE};
+use zvolt_lab::orchestrator::Wanted;
 
 use crate::crash::kill_during;
 use crate::fleet::{Fleet, assert_refused, retry_until_explained};
@@ -236,6 +235,13 @@ fn fault_a_pool_whose_key_is_not_loaded_and_one_that_comes_late() {
              timeout 5 sh -c 'until [ -e ports/1/subsystems/*:pvc-late:* ]; do :; done'",
         )
         .expect("the agent exports the volume once its pool is imported");
+    // The agent writes the status after the link.
+    let is_old = format!("grep -q PoolNotFound {STORE}/volumes/pvc-late.json");
+    storage
+        .ok(&format!(
+            "timeout 5 sh -c 'while {is_old}; do sleep 0.1; done'"
+        ))
+        .unwrap();
     late.attach_and_mount("node0");
     late.write("node0");
 
@@ -310,26 +316,15 @@ fn crash_rule_05_in_the_midst_of_a_readers_admission() {
     }
     let fleet = Fleet::fresh();
     let volume = fleet.create(&Wanted::named("pvc-reader"));
-    let (storage, controller) = (fleet.vm("storage0"), &fleet.controller);
-    let attach = || {
-        let request = csi::ControllerPublishVolumeRequest {
-            volume_id: volume.id.clone(),
-            node_id: "node0".into(),
-            volume_capability: Some(single_writer("ext4")),
-            readonly: true,
-            ..Default::default()
-        };
-        let mut client = controller.controller();
-        let call = client.controller_publish_volume(controller.request(request));
-        controller.call(call)
-    };
+    let storage = fleet.vm("storage0");
+    let attach = || volume.attach_read_only("node0");
     for point in [
         "nvmet.namespace:after",
         "nvme.write-protect:after",
         "nvmet.link:after",
     ] {
         kill_during(&fleet.storage, point, || attach().map(drop));
-        let context = attach().unwrap().publish_context;
+        let context = attach().unwrap();
         volume.stage("node0", &context).unwrap();
         let read_only = fleet
             .vm("node0")

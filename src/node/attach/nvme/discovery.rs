@@ -63,8 +63,11 @@ impl Node {
                     let mut listed = BTreeSet::from_iter(self.logins.offered_at(portal));
                     listed.extend(subsystems.iter().cloned());
                     let node = Arc::clone(self);
-                    // This fails only if the thread panics, which is logged. The next change of the list tries again.
-                    let _ = spawn_blocking(move || node.connect_to_listed(portal, &listed)).await;
+                    let connects = spawn_blocking(move || node.connect_to_listed(portal, &listed));
+                    // An offer can arrive by another route while this portal is down. Starting over tells us when it is back.
+                    if matches!(connects.await, Ok(false)) {
+                        return Err(SysError::new("connect", portal, Errno::EAGAIN));
+                    }
                 }
                 tokio::select! {
                     changed = &mut log_changed => break changed?,
@@ -76,8 +79,9 @@ impl Node {
 
     /// Connects to the listed pooled subsystems. Skips per-volume subsystems: only an unstage disconnects those, so the connection would
     /// leak if the volume were never staged. If this portal is used for multipath, also adds it as a path to every listed subsystem that is
-    /// already connected through another portal.
-    fn connect_to_listed(&self, portal: SocketAddr, subsystems: &BTreeSet<String>) {
+    /// already connected through another portal. Returns false if a connect has failed.
+    fn connect_to_listed(&self, portal: SocketAddr, subsystems: &BTreeSet<String>) -> bool {
+        let mut is_done = true;
         let is_multipath_portal = self.path_portals.locked().contains(&portal);
         for nqn in subsystems {
             let is_pooled = matches!(Subsystem::parse(nqn), Some(Subsystem::Pool { .. }));
@@ -98,6 +102,7 @@ impl Node {
             if !is_pooled && !is_multipath_portal {
                 continue;
             }
+            let began = Instant::now();
             match connect() {
                 Ok(None) => {}
                 Ok(Some(controller)) => {
@@ -108,10 +113,16 @@ impl Node {
                     );
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the connection is made when a volume is staged")
+                    tracing::debug!(%error, "connecting ahead has failed");
+                    is_done = false;
+                    // The kernel runs one connect at a time, so more timeouts would hold up other storage hosts.
+                    if began.elapsed() > ANSWER_TIMEOUT {
+                        break;
+                    }
                 }
             }
         }
+        is_done
     }
 
     /// Connects the remaining multipath paths of a volume that was just staged, in the background. If a portal does not answer, we connect

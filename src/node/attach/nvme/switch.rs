@@ -113,23 +113,31 @@ impl<'a> Switch<'a> {
         }
         let offered = node.logins.portals_of(&self.login.host, nqn);
         let is_down = !any_live(&old) && !any_live(&new);
+        let sys = &node.config.roots.sys;
+        if is_down
+            && nvme::namespaces_by_nqn(sys)?
+                .iter()
+                .all(|(found, _)| found != nqn)
+        {
+            // Without a namespace, there is no data to lose. The next connect uses the new login.
+            disconnect::disconnect(node, &old)?;
+            node.logins.repeat_offers(&self.login.host);
+            return Ok(Vec::new());
+        }
         if offered.is_empty() && is_down {
             // The node was probably fenced, and kernels before 6.12 would keep these controllers for ever.
             refused::delete_controllers(node, &old)?;
         }
-        // Without a working path, the successor would get requests before their size is limited. The old login is still valid, so we wait for
-        // the kernel to reconnect. But TLS may be the very thing that does not work.
+        // Without a working path, the successor would get requests before their size is limited. So we wait for the kernel to reconnect,
+        // unless that may never happen: the old login is revoked, or TLS is the very thing that does not work.
         let leaves_tls =
             !names::has_tls(&self.host_nqn) && old.iter().all(|c| names::has_tls(&c.host_nqn));
-        if offered.is_empty() || (is_down && !leaves_tls) {
+        if offered.is_empty() || (is_down && !leaves_tls && !self.login.is_only) {
             return Err(Error::unavailable(format!(
                 "{nqn} cannot be reached at the moment"
             )));
         }
-        let (sys, volume) = (
-            &node.config.roots.sys,
-            Subsystem::parse(nqn).and_then(|s| s.handle()),
-        );
+        let volume = Subsystem::parse(nqn).and_then(|s| s.handle());
         node.run_operation(
             "node.switch-key",
             volume.unwrap_or_default(),
@@ -182,6 +190,9 @@ impl<'a> Switch<'a> {
         timeline.step("predecessor.delete", || {
             disconnect::disconnect(self.node, old)
         })?;
+        if !lost.is_empty() {
+            self.node.logins.repeat_offers(&self.login.host);
+        }
         Ok(lost)
     }
 

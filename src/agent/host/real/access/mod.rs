@@ -97,6 +97,8 @@ struct PoolAccess {
     version: u64,
     imports: u64,
     failure: Option<Failure>,
+    /// Whether the pool was last reported as usable. If not, another host may have taken it.
+    is_usable: bool,
     /// Whether the target is known to accept all logins of the record, so that nodes may be told.
     is_applied: bool,
     /// Whether a removed node keeps its logins because it still has an admission.
@@ -168,6 +170,13 @@ impl Access {
         });
     }
 
+    /// Notes whether a pool is reported as usable.
+    pub(crate) fn note_usable(&self, guid: u64, is_usable: bool) {
+        if let Some(pool) = self.state.locked().pools.get_mut(&guid) {
+            pool.is_usable = is_usable;
+        }
+    }
+
     /// Notes that this subsystem belongs to the pool with this GUID, whichever GUID is in its name.
     pub(crate) fn note_pool_of(&self, nqn: &str, guid: u64) {
         if let Some(old) = pool_of(nqn).filter(|named| *named != guid) {
@@ -179,9 +188,7 @@ impl Access {
     pub(crate) fn is_loaded(&self, guid: u64) -> bool {
         let state = self.state.locked();
         let pool = state.pools.get(&guid);
-        pool.is_some_and(|pool| {
-            pool.imports == state.imports && pool.is_applied && !pool.relies_on_admissions
-        })
+        pool.is_some_and(|pool| pool.is_loaded(state.imports))
     }
 
     /// Whether something has changed since the last update of the pool's record.
@@ -462,6 +469,11 @@ impl Access {
 }
 
 impl PoolAccess {
+    /// `imports` is the present value of `State::imports`.
+    fn is_loaded(&self, imports: u64) -> bool {
+        self.imports == imports && self.is_applied && !self.relies_on_admissions
+    }
+
     fn open_revocations(&self) -> Option<u64> {
         let record = self.record.as_ref().filter(|_| self.is_applied)?;
         let enforced = record.revocations_enforced.max(self.revocations_enforced);

@@ -18,8 +18,12 @@ const SESSIONS_OF_A_NODE: usize = 8;
 /// A message for a node.
 #[derive(Debug)]
 pub(crate) enum Notice {
-    /// Its login for the pool with this GUID.
-    Login(u64, Login),
+    /// Its login for the pool with this GUID, and whether that is the only one that the target accepts.
+    Login {
+        pool: u64,
+        login: Login,
+        is_only: bool,
+    },
     /// A subsystem and its portals, of which there are none if it is gone.
     Offer(String, Vec<SocketAddr>),
     /// Asks for the node's ends of its connections to this host.
@@ -57,8 +61,26 @@ impl Session {
         };
         if self.told.get(&guid).is_none_or(|(told, _)| *told != login) {
             self.told.insert(guid, (login.clone(), false));
-            self.tell(Notice::Login(guid, login));
+            self.tell(Notice::Login {
+                pool: guid,
+                login,
+                is_only: record.logins_of(&self.node).len() == 1,
+            });
         }
+    }
+
+    /// Whether the record has all that this session's hello says. After a boot, the node may not have all its addresses yet.
+    fn is_known_to(&self, record: &AccessRecord) -> bool {
+        let Some(hello) = self.hello.as_ref().filter(|_| record.is_closed) else {
+            return true;
+        };
+        let stored = record
+            .nodes
+            .get(&self.node)
+            .and_then(|entry| entry.hello.as_ref());
+        stored.is_some_and(|stored| {
+            hello.highest == stored.highest && hello.addresses.is_subset(&stored.addresses)
+        })
     }
 
     pub(super) fn forget(&mut self, guid: u64) {
@@ -113,8 +135,8 @@ impl Access {
         });
     }
 
-    /// Begins a session, and returns its number and its messages. `None` if the node is not that member. The node gets its logins after the
-    /// next update of each pool, by which time the record has its addresses.
+    /// Begins a session, and returns its number and its messages. `None` if the node is not that member. If a pool's record already has what
+    /// the node says about itself, as after the node's reboot, the node gets its login at once. Otherwise it has to wait for the next update.
     pub(crate) fn begin_session(
         &self,
         node: String,
@@ -141,6 +163,16 @@ impl Access {
             for (nqn, offer) in &state.offers {
                 if offer.nodes.contains(&session.node) {
                     session.tell(Notice::Offer(nqn.clone(), offer.portals.clone()));
+                }
+            }
+            for (guid, pool) in &state.pools {
+                if let Some(record) = &pool.record
+                    && pool.is_loaded(state.imports)
+                    && pool.is_usable
+                    && pool.failure.is_none()
+                    && session.is_known_to(record)
+                {
+                    session.tell_login(*guid, record);
                 }
             }
             state.sessions_begun += 1;

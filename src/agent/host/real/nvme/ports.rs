@@ -399,6 +399,7 @@ impl Ports {
                 .specs()
                 .iter()
                 .any(|port| port.address.is_some_and(|address| address.ip() == ip)),
+            AddressEvent::Removed => false,
             AddressEvent::Overrun => true,
         }
     }
