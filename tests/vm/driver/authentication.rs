@@ -193,7 +193,7 @@ fn with_tls_nothing_can_be_read_on_the_network_and_nobody_connects_without_a_key
     open.unmount_and_detach("node0");
     open.delete();
 
-    let login = "cd /sys/class/nvme/$(ls /sys/class/nvme | head -1) && cat subsysnqn hostnqn hostid | paste -sd,";
+    let login = "cd $(dirname $(grep -l trsvcid=4422 /sys/class/nvme/*/address)) && cat subsysnqn hostnqn hostid | paste -sd,";
     let login = fleet.vm("node0").ok(login).unwrap();
     let login: Vec<&str> = login.trim().split(',').collect();
     let host = login.try_into().unwrap();

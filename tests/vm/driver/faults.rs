@@ -26,7 +26,7 @@ fn fault_a_quota_that_is_reached() {
     assert!(!left.contains("block/pvc-quota"), "{left}");
     // The agent may still be writing the keys of nodes to the new pool.
     storage
-        .ok("udevadm settle; for _ in $(seq 20); do zpool destroy capped && break; sleep 0.5; done; rm /var/tmp/capped.img")
+        .ok("udevadm settle; for _ in $(seq 20); do zpool destroy capped && break; sleep 0.5; done; ! zpool list capped && rm /var/tmp/capped.img")
         .unwrap();
     fleet.assert_clean();
 }
