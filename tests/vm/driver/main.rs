@@ -7,6 +7,7 @@
 
 mod adopt;
 mod authentication;
+mod bare_move;
 mod bases;
 mod busy_node;
 mod by_hand;
