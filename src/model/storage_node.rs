@@ -35,6 +35,7 @@ impl StorageNode {
             },
             spec: StorageNodeSpec {
                 node_name: node_name.to_owned(),
+unschedulable: false,
             },
             status: StorageNodeStatus::default(),
         }
@@ -54,6 +55,9 @@ pub struct StorageNodeSpec {
     /// The CSI node ID of the host, as in a Volume's `ownerNode`.
     #[cfg_attr(test, schemars(length(min = 1, max = 256)))]
     pub node_name: String,
+    /// Whether the host gets no new volumes and replicas. `zvolt host drain` sets it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unschedulable: bool,
 }
 
 /// What the agent has observed. Only the agent writes it.
@@ -86,10 +90,25 @@ pub struct StorageNodeStatus {
     /// How the host checks who connects. Absent if its agent runs without `--access`, and so checks only the names of nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessStatus>,
+    /// How other agents reach this one to copy volumes. Absent if it runs without `--copy-port`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copies: Option<CopyEndpoint>,
     /// When the agent last observed the host. Absent before its first report.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     pub observed_at: String,
+}
+
+/// How other agents reach an agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct CopyEndpoint {
+    /// Its public key.
+    #[cfg_attr(test, schemars(length(max = 128)))]
+    pub key: String,
+    /// The addresses and ports on which it listens.
+    #[cfg_attr(test, schemars(length(max = 64), inner(length(max = 64))))]
+    pub addresses: Vec<String>,
 }
 
 /// The health that is reported for a pool that is still imported, though another host has taken it over.

@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::copies::{ArrivalStatus, CopyStatus, MoveStatus};
 use super::access::AccessMode;
 use super::earlier_formats;
 use super::names::{self, Identity};
@@ -15,6 +16,7 @@ use super::workload::PodRef;
 use super::write_cache::{self, CacheMode};
 
 mod admission;
+pub mod copies;
 pub mod reason;
 mod spec;
 
@@ -214,6 +216,23 @@ pub struct VolumeStatus {
     ///
     /// That is rule 2.
     pub was_ready: bool,
+    /// The replica has everything that was written before this time. Absent if there is no replica to fail over to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
+    pub replicated_at: Option<String>,
+    /// The copies of the volume in other pools.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 64)))]
+    pub copies: Vec<CopyStatus>,
+    /// How far the move to another pool has come.
+    #[serde(rename = "move", skip_serializing_if = "Option::is_none")]
+    pub moving: Option<MoveStatus>,
+    /// The last move or failover that the agent has completed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub arrival: ArrivalStatus,
+    /// The value of `spec.resyncs` that the agent has last acted on.
+    #[serde(skip_serializing_if = "is_default")]
+    pub resyncs: u64,
 }
 
 impl Object for Volume {
@@ -224,7 +243,8 @@ impl Object for Volume {
 
     /// A write must be durable at once if it removes a node, or changes the spec, `was_ready` or the pool's GUID. After a power cut, a
     /// fenced node must not be admitted again, and a promised size must not be forgotten. The volume must also not look as if it was
-    /// never created or used, because that decides what its deletion destroys (rule 15).
+    /// never created or used, because that decides what its deletion destroys (rule 15). Nor may a copy or a step of a move be
+    /// forgotten.
     fn must_be_durable(&self, next: &Self) -> bool {
         let is_kept = |old: &MappedInitiator| {
             let same = |new: &MappedInitiator| new.initiator_id == old.initiator_id;
@@ -234,6 +254,10 @@ impl Object for Volume {
             || self.spec != next.spec
             || self.status.was_ready != next.status.was_ready
             || self.status.pool_guid != next.status.pool_guid
+            || self.move_phase() != next.move_phase()
+            || self.status.arrival != next.status.arrival
+            || self.status.resyncs != next.status.resyncs
+            || self.status.copies.len() != next.status.copies.len()
     }
 }
 

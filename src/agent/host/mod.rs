@@ -6,6 +6,7 @@
 pub(crate) mod access;
 pub(crate) mod claim;
 pub(crate) mod config;
+pub(crate) mod copy_record;
 pub(crate) mod dataset;
 pub(crate) mod failure;
 pub(crate) mod key_record;

@@ -101,6 +101,11 @@ pub fn handle_of_zvol(dataset: &str) -> Option<&str> {
     (parent == block_parent(own_base(dataset)?) && is_handle(handle)).then_some(handle)
 }
 
+/// The dataset into which the copies of other pools' volumes are received. Its zvols have no devices.
+pub fn replica_parent(base: &str) -> String {
+    format!("{}/replicas", container(base))
+}
+
 /// The dataset that contains the zvols of deleted volumes that still have snapshots.
 pub fn deleted_parent(base: &str) -> String {
     format!("{}/deleted", container(base))

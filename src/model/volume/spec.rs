@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::copies::{Arrival, Place};
 use crate::model::authentication;
 use crate::model::names;
 use crate::model::values::parse_variant;
@@ -151,6 +152,22 @@ pub struct Tuning {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 5), pattern("^[0-9]{1,4}[hd]$")))]
     pub key_retention: String,
+    /// The pool or dataset in which the class wants a replica. `replica` says where it is now.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = names::BASE_MAX)))]
+    pub replica_pool: String,
+    /// The storage host on which the class wants the replica. If absent, any other host that has the pool will do.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 256)))]
+    pub replica_host: String,
+    /// How often the replica is updated, such as `30s`, `5m`, `2h` or `1d`. If absent, `5m`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 8), pattern("^[0-9]{1,7}[smhd]$")))]
+    pub replica_interval: String,
+    /// The volumes of one namespace that have the same group are copied as of one moment.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 63)))]
+    pub replica_group: String,
 }
 
 /// The filesystem on a block volume.
@@ -302,6 +319,18 @@ pub struct VolumeSpec {
     /// The PersistentVolumeClaim for which the volume was created, if the provisioner has passed its name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<Claim>,
+    /// Where the volume's replica is to be. If absent, it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<Place>,
+    /// Where the volume is to move. `zvolt volume move` sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_to: Option<Place>,
+    /// The last move or failover. Absent if the volume is still in the pool in which it was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrival: Option<Arrival>,
+    /// `zvolt volume resync` raises this number. The agent then destroys the copies that have diverged.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resyncs: u64,
 }
 
 impl VolumeSpec {
