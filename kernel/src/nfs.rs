@@ -51,6 +51,13 @@ pub fn set_client_identifier(sys: &Path, identifier: &str) -> Result<(), SysErro
     attr::write_if_present(&sys.join("fs/nfs/net/nfs_client/identifier"), identifier)
 }
 
+/// Makes all present and future requests of a mounted filesystem fail (`shutdown_store`). Does nothing before Linux 6.5. Some kernels
+/// also stop renewing the lease of the server's other filesystems, so this is only for a server that is gone.
+pub fn shut_down(sys: &Path, device: DevId) -> Result<(), SysError> {
+    let path = format!("fs/nfs/{}:{}/shutdown", device.major, device.minor);
+    attr::write_if_present(&sys.join(path), "1")
+}
+
 /// Parses a line such as `v4 0a4d000a 801 0:58 1a2b:3c4d no` (`nfs_volume_list_show`).
 fn parse(line: &str) -> Option<Mounted> {
     let mut words = line.split_whitespace().skip(3);

@@ -7,6 +7,7 @@ use zvolt_proto::access as proto;
 
 use crate::model::host_access::AccessLevel;
 use crate::model::login::{Login, Secret};
+use crate::model::volume::NamespaceAdmission;
 
 /// The message for a login. `tls_ports` has the port for TLS that belongs to each plain port.
 pub fn encode_login(pool: u64, login: &Login, tls_ports: &BTreeMap<u16, u16>) -> proto::Login {
@@ -47,4 +48,12 @@ pub fn texts_of(addresses: &[impl ToString]) -> Vec<String> {
 /// Parses addresses with ports, and skips invalid ones.
 pub fn addresses_in(texts: &[String]) -> Vec<SocketAddr> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
+}
+
+/// The message that names the namespace or the share of an admission.
+pub fn encode_export(admission: &NamespaceAdmission) -> proto::Export {
+    proto::Export {
+        name: admission.target_nqn.clone(),
+        namespace_uuid: admission.device_uuid.map(String::from).unwrap_or_default(),
+    }
 }

@@ -168,6 +168,37 @@ fn stage(
     Ok(())
 }
 
+/// Stages a volume before a publish, because kubelet may wrongly believe that it is staged.
+fn stage_again(
+    node: &Arc<Node>,
+    request: &StageRequest<Published>,
+    deadline: Instant,
+) -> Result<(), Error> {
+    match stage(node, request, deadline) {
+        // The volume is already staged with the other access (read-only or read-write). The publish handles that.
+        Err(error) if error.kind == ErrorKind::AlreadyExists => Ok(()),
+        outcome => outcome,
+    }
+}
+
+/// Replaces a context from before a move or a failover. Returns whether it has.
+fn update_context(
+    node: &Node,
+    volume: &str,
+    permit: &mut Permit,
+    deadline: Instant,
+) -> Result<bool, Error> {
+    if !permit.is_direct()
+        && let Some(newer) = node
+            .relocations()
+            .newer_context(volume, &permit.context, deadline)?
+    {
+        permit.context = newer;
+        return Ok(true);
+    }
+    Ok(false)
+}
+
 fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
@@ -233,13 +264,22 @@ impl csi::node_server::Node for NodeService {
                 let call = check::StageCall::new(&message, self.kubelet_dir())?;
                 let volume = call.volume.clone();
                 let Some(admissions) = &self.admissions else {
-                    let request = call.with_context(&message.publish_context, &message.secrets)?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
+                        let newer = node.relocations().newer_context(
+                            &call.volume,
+                            &message.publish_context,
+                            deadline,
+                        )?;
+                        let request = call.with_context(
+                            newer.as_ref().unwrap_or(&message.publish_context),
+                            &message.secrets,
+                        )?;
                         stage(node, &request, deadline).map(|()| csi::NodeStageVolumeResponse {})
                     }));
                 };
                 let asked = (volume, call.staging_path.clone(), message.publish_context);
                 let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
+                    update_context(node, &call.volume, &mut permit, deadline)?;
                     let request = call.with_context(&permit.context, &message.secrets)?;
                     stage(node, &request, deadline)?;
                     permit.set_staged();
@@ -283,21 +323,30 @@ impl csi::node_server::Node for NodeService {
                 let call = check::PublishCall::new(&message, self.kubelet_dir())?;
                 let volume = call.stage.volume.clone();
                 let Some(admissions) = &self.admissions else {
-                    let request = call.with_context(&message.publish_context, &message.secrets)?;
                     return Ok(self.on_volume(volume, move |node, deadline| {
+                        let newer = node.relocations().newer_context(
+                            &call.stage.volume,
+                            &message.publish_context,
+                            deadline,
+                        )?;
+                        let request = call.with_context(
+                            newer.as_ref().unwrap_or(&message.publish_context),
+                            &message.secrets,
+                        )?;
+                        if newer.is_some() {
+                            stage_again(node, &request.stage, deadline)?;
+                        }
                         node.publish(&request, deadline)?;
                         Ok(csi::NodePublishVolumeResponse {})
                     }));
                 };
                 let asked = (volume, call.target_path.clone(), message.publish_context);
                 let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
+                    let was_stale =
+                        update_context(node, &call.stage.volume, &mut permit, deadline)?;
                     let request = call.with_context(&permit.context, &message.secrets)?;
-                    if !permit.is_staged() {
-                        match stage(node, &request.stage, deadline) {
-                            // The volume is already staged with the other access (read-only or read-write). The publish handles that.
-                            Err(error) if error.kind == ErrorKind::AlreadyExists => {}
-                            outcome => outcome?,
-                        }
+                    if was_stale || !permit.is_staged() {
+                        stage_again(node, &request.stage, deadline)?;
                         permit.set_staged();
                     }
                     node.publish(&request, deadline)?;

@@ -13,7 +13,7 @@ use zvolt_kernel::dhchap::{DhchapKey, DhchapKeys};
 use zvolt_kernel::keyring::TlsKey;
 
 use super::login::Secret;
-use super::names::{self, TLS_SUFFIX, is_label_value};
+use super::names::{self, GUEST_MARK, TLS_SUFFIX, is_label_value};
 use super::values::parse_variant;
 
 /// Minimum length of a secret, in bytes.
@@ -129,6 +129,15 @@ impl Authentication {
         }
     }
 
+    /// Like [`Self::by_pool`], but the same for all guests of one member, so that they can share a connection.
+    pub fn for_guest(method: Method, rotation: &str, member: &str) -> Self {
+        Self {
+            method,
+            secret: pool_secret_name(rotation),
+            fingerprint: format!("{:08x}", names::derived_uuid(member).as_fields().0),
+        }
+    }
+
     /// Whether the keys are derived from the secret in the pool.
     pub fn is_by_pool(&self) -> bool {
         self.secret.starts_with(POOL_SECRET)
@@ -237,6 +246,72 @@ impl TryFrom<String> for Authentication {
 
     fn try_from(text: String) -> Result<Self, String> {
         Self::parse(&text).ok_or_else(|| format!("{text:?} is no METHOD/SECRET/FINGERPRINT"))
+    }
+}
+
+/// Marks an admission that has moved in use, and so has kept the subsystem of another pool. The node connects with a host NQN that names
+/// the new pool. That tells its controllers from those to the old host, and both sides which pool has the keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Guest {
+    /// The GUID of the pool that has the volume now.
+    pub pool: u64,
+}
+
+impl Guest {
+    /// Parses the text form, which is the GUID in decimal.
+    pub fn parse(text: &str) -> Option<Self> {
+        text.parse().ok().map(|pool| Self { pool })
+    }
+
+    /// The guest that connects with this host NQN; `None` for any other NQN.
+    pub fn in_host_nqn(host_nqn: &str) -> Option<Self> {
+        let node = names::host_nqn_of_label(names::node_of(host_nqn));
+        let rest = host_nqn.strip_prefix(&node)?.strip_prefix(GUEST_MARK)?;
+        Self::parse(rest.split('-').next()?)
+    }
+
+    /// The host NQN with which the node with the host NQN `node` connects to a subsystem. No two keys share one.
+    pub fn host_nqn(
+        self,
+        node: &str,
+        subsystem_nqn: &str,
+        authentication: Option<&Authentication>,
+    ) -> String {
+        let nqn = format!("{node}{GUEST_MARK}{}", self.pool);
+        let Some(authentication) = authentication else {
+            return nqn;
+        };
+        let (digest, _) =
+            names::derived_uuid(&format!("{subsystem_nqn} {authentication}")).as_u64_pair();
+        let suffix = if authentication.has_tls() {
+            TLS_SUFFIX
+        } else {
+            ""
+        };
+        format!("{nqn}-{digest:016x}{suffix}")
+    }
+
+    /// The namespace ID that a guest gets for one that its pool has allocated. The subsystem's own pool counts through the same
+    /// numbers, so it is scattered over a range that a counter reaches only after 260,000 starts of the agent.
+    pub fn namespace_id(self, allocated: u32) -> u32 {
+        const FIRST: u32 = 1 << 30;
+        let offset = names::derived_uuid(&self.pool.to_string()).as_fields().0;
+        FIRST + offset.wrapping_add(allocated) % FIRST
+    }
+}
+
+impl From<Guest> for String {
+    fn from(guest: Guest) -> Self {
+        guest.pool.to_string()
+    }
+}
+
+impl TryFrom<String> for Guest {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        Self::parse(&text).ok_or_else(|| format!("{text:?} is not the GUID of a pool"))
     }
 }
 

@@ -112,6 +112,7 @@ pub(super) fn volume_namespace(volume: &Volume, host: String) -> NamespaceAdmiss
         device_guid: volume.status.device_guid.clone(),
         portal: None,
         authentication: None,
+        guest: None,
     }
 }
 

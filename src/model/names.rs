@@ -135,6 +135,9 @@ pub fn host_nqn_of_label(label: &str) -> String {
 /// The end of host NQNs that authenticate in-band inside TLS. sysfs does not reliably show whether a lost connection uses TLS.
 pub const TLS_SUFFIX: &str = "-tls";
 
+/// What follows the node's name in the host NQN of a [guest](super::authentication::Guest).
+pub(super) const GUEST_MARK: &str = ":guest-";
+
 /// Whether the host with this NQN authenticates in-band inside TLS.
 pub fn has_tls(host_nqn: &str) -> bool {
     is_authenticated(host_nqn) && host_nqn.ends_with(TLS_SUFFIX)
@@ -174,11 +177,14 @@ pub fn authenticated_host_nqn(host_nqn: &str, subsystem_nqn: &str) -> String {
     format!("{host_nqn}:{}", digest.simple())
 }
 
-/// Whether the host with this NQN has a key: it is an [`authenticated_host_nqn`], or that of a login with a key.
+/// Whether the host with this NQN has a key: it is an [`authenticated_host_nqn`], or that of a login or a guest with a key.
 pub fn is_authenticated(host_nqn: &str) -> bool {
     let node = host_nqn.strip_prefix(NQN_PREFIX);
     node.and_then(|rest| rest.strip_prefix(".node:"))
-        .is_some_and(|rest| rest.contains(':'))
+        .is_some_and(|rest| match rest.split_once(GUEST_MARK) {
+            Some((_, guest)) => guest.contains('-'),
+            None => rest.contains(':'),
+        })
 }
 
 /// Whether a controller with `host_nqn` was connected by the node with the host NQN `node`.

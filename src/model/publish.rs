@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use uuid::Uuid;
 
 use super::access::ReadOnly;
-use super::authentication::Authentication;
+use super::authentication::{Authentication, Guest};
 use super::names::is_node_id;
 use super::quote;
 use super::share::Share;
@@ -40,6 +40,8 @@ pub struct Target {
     pub dataset: String,
     /// How the node authenticates; `None` if it need not.
     pub authentication: Option<Authentication>,
+    /// Set if the volume has moved while this node was using it.
+    pub guest: Option<Guest>,
 }
 
 /// Where a node finds a filesystem volume.
@@ -178,6 +180,8 @@ const DATASET: &str = "dataset";
 const AUTHENTICATION: &str = "authentication";
 /// The value of `authentication` for a filesystem volume. It names no secret, because NFS uses certificates.
 const TLS: &str = "tls";
+const GUEST: &str = "guest";
+const ARRIVAL: &str = "arrival";
 const NFS_SERVER: &str = "nfsServer";
 const NFS_PATH: &str = "nfsPath";
 
@@ -200,6 +204,10 @@ impl Target {
         if let Some(authentication) = &self.authentication {
             context.insert(AUTHENTICATION.into(), authentication.to_string());
         }
+        context.extend(
+            self.guest
+                .map(|guest| (GUEST.to_owned(), String::from(guest))),
+        );
         if self.has_write_cache {
             context.insert(WRITE_CACHE.into(), true.to_string());
         }
@@ -258,6 +266,15 @@ impl Target {
             dataset: parse_entry(context, DATASET, "a dataset", |v| {
                 is_dataset(v).then(|| v.to_owned())
             })?,
+            guest: match context.contains_key(GUEST) {
+                true => Some(parse_entry(
+                    context,
+                    GUEST,
+                    "the GUID of a pool",
+                    Guest::parse,
+                )?),
+                false => None,
+            },
             authentication: match context.contains_key(AUTHENTICATION) {
                 true => Some(parse_entry(
                     context,
@@ -302,12 +319,31 @@ fn parse_entry<T>(
     })
 }
 
+/// Notes in a publish context how many moves and failovers its volume has had, so that a node can tell which of two contexts is newer.
+pub fn with_arrival(
+    mut context: HashMap<String, String>,
+    volume: &Volume,
+) -> HashMap<String, String> {
+    let number = volume.status.arrival.number;
+    context.extend((number > 0).then(|| (ARRIVAL.to_owned(), number.to_string())));
+    context
+}
+
+/// The number that [`with_arrival`] has noted.
+pub fn arrival_in(context: &HashMap<String, String>) -> u64 {
+    context
+        .get(ARRIVAL)
+        .and_then(|number| number.parse().ok())
+        .unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn target() -> Target {
         Target {
+            guest: None,
             nqn: crate::model::subsystem::format1("pvc-1"),
             portal: "[fd00::1]:4420".parse().unwrap(),
             other_portals: Vec::new(),

@@ -3,6 +3,7 @@
 //! A node keeps no state files, and finds the controllers of a volume by these names. The names do not contain the
 //! storage host, so that another machine can serve the pool under the same names.
 
+use super::authentication::Guest;
 use super::earlier_formats;
 #[cfg(test)]
 pub use super::earlier_formats::volume_nqn as format1;
@@ -160,6 +161,13 @@ impl<'a> Subsystem<'a> {
             Self::Format1Volume { .. } | Self::Format1Pooled { .. } => None,
         }
     }
+}
+
+/// The GUID of the pool that has the keys of an admission to the subsystem `nqn`; `None` in format 1.
+pub fn pool_with_keys(nqn: &str, guest: Option<Guest>) -> Option<u64> {
+    guest
+        .map(|guest| guest.pool)
+        .or_else(|| Subsystem::parse(nqn)?.pool())
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
 use super::Error;
-use crate::model::authentication::{Authentication, KeyMaterial};
+use crate::model::authentication::{Authentication, Guest, KeyMaterial};
 use crate::model::login::Login;
-use crate::model::subsystem::Subsystem;
+use crate::model::subsystem::pool_with_keys;
 use crate::ops::Locked as _;
 
 /// How long a call waits for a key. Then it fails, so that the pod's Events say why.
@@ -68,6 +68,7 @@ pub struct PoolLogin {
 pub struct KeyRequest {
     pub subsystem: String,
     pub authentication: Authentication,
+    pub guest: Option<Guest>,
     pub answer: blocking::Sender<Result<KeyMaterial, String>>,
 }
 
@@ -79,7 +80,11 @@ impl State {
 
     /// The login for a subsystem at this address, or why it is not known yet.
     fn login(&self, nqn: &str, address: IpAddr) -> Result<PoolLogin, String> {
-        let Some(pool) = Subsystem::parse(nqn).and_then(|s| s.pool()) else {
+        self.login_to(pool_with_keys(nqn, None), address)
+    }
+
+    fn login_to(&self, pool: Option<u64>, address: IpAddr) -> Result<PoolLogin, String> {
+        let Some(pool) = pool else {
             return Ok(PoolLogin::default());
         };
         match (
@@ -210,6 +215,25 @@ impl Logins {
         self.wait(deadline, |state| state.login(nqn, address))
     }
 
+    /// Like [`Self::wait_for_login`], for the pool with this GUID.
+    pub(super) fn wait_for_pool(
+        &self,
+        pool: Option<u64>,
+        address: IpAddr,
+        deadline: Instant,
+    ) -> Result<PoolLogin, Error> {
+        self.wait(deadline, |state| state.login_to(pool, address))
+    }
+
+    /// The names of the hosts that have this address.
+    pub(super) fn names_at(&self, address: IpAddr) -> Vec<String> {
+        let state = self.state.locked();
+        state
+            .hosts_at(address)
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
     /// The login of a subsystem that a storage host has listed at this address. `None` if it is not known yet, or if the pool belongs to
     /// another host.
     pub(super) fn login_for_listed(&self, nqn: &str, address: IpAddr) -> Option<PoolLogin> {
@@ -229,10 +253,11 @@ impl Logins {
         &self,
         (nqn, address): (&str, IpAddr),
         authentication: &Authentication,
+        guest: Option<Guest>,
         deadline: Instant,
     ) -> Result<Option<KeyMaterial>, Error> {
         let requests = self.wait(deadline, |state| {
-            let name = state.login(nqn, address)?.host;
+            let name = state.login_to(pool_with_keys(nqn, guest), address)?.host;
             let host = state.hosts.get(&name);
             host.map(|host| host.requests.clone().ok_or_else(|| host.explain(&name)))
                 .transpose()
@@ -245,6 +270,7 @@ impl Logins {
         drop(requests.send(KeyRequest {
             subsystem: nqn.to_owned(),
             authentication: authentication.clone(),
+            guest,
             answer,
         }));
         let keys = answered.recv_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -310,6 +336,7 @@ fn no_key(why: String) -> Error {
 mod tests {
     use super::*;
     use crate::model::login::Secret;
+    use crate::model::subsystem::Subsystem;
 
     #[test]
     fn closed_a_connect_waits_for_the_key_of_a_listed_host_and_no_other_host_gets_it() {

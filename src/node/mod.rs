@@ -17,6 +17,7 @@
 //! - `devices/`: an index of NVMe devices, kept current by uevents.
 //! - `paths/`: resolves the paths of a call, and mounts on them.
 //! - `logins.rs`: the keys that storage hosts have given to this node.
+//! - `relocations.rs`: where this node's volumes have moved or failed over to.
 //! - `kubelet.rs`: the layout of kubelet's directories.
 //!
 //! `pod_wait/` breaks down how long a pod waited for a volume. `tests/` contains the tests of all plans.
@@ -34,6 +35,7 @@ mod observe;
 mod paths;
 pub mod pod_wait;
 mod release;
+pub(crate) mod relocations;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -79,6 +81,7 @@ pub struct Node {
     paths: PathResolver,
     devices: Arc<Devices>,
     logins: Logins,
+    relocations: relocations::Relocations,
     gates: Gates,
     pins: Pins,
     /// Volumes with a `statfs` that has not returned yet.
@@ -111,6 +114,7 @@ impl Node {
         let devices = Devices::start(&config.roots.sys, &config.roots.dev, &host.nqn)?;
         Ok(Arc::new(Self {
             logins: Logins::default(),
+            relocations: Default::default(),
             gates: Gates::default(),
             pins: Pins::default(),
             config,

@@ -18,6 +18,7 @@ use zvolt_kernel::{SysError, nfsd, nvme};
 use super::observe::{Attachment, PathState};
 use super::paths::MountPoint;
 use super::{Error, Node};
+use crate::model::authentication::Guest;
 use crate::model::subsystem::Subsystem;
 use crate::ops::Locked as _;
 use crate::ops::bounded::Background;
@@ -56,7 +57,9 @@ impl Node {
             {
                 return Ok(());
             }
-            if !found.is_live() && self.stays_down(found.controllers(), deadline)? {
+            if self.lost_shares(volume)?.contains(&mounted.dev)
+                || (!found.is_live() && self.stays_down(found.controllers(), deadline)?)
+            {
                 warn_of_outage(volume);
                 return Ok(());
             }
@@ -111,7 +114,11 @@ impl Node {
             return Ok(false);
         };
         let now = self.devices.controllers(&first.subsystem_nqn)?;
-        Ok(now.iter().any(|controller| controller.state == "live"))
+        // After a move, the subsystem may also have controllers to a host that lacks the volume.
+        let guest = |controller: &nvme::Controller| Guest::in_host_nqn(&controller.host_nqn);
+        Ok(now
+            .iter()
+            .any(|c| c.state == "live" && controllers.iter().any(|own| guest(own) == guest(c))))
     }
 
     /// Whether the NFS server accepts a new connection within [`OUTAGE`]. A request on the mount's own connection would wait behind the

@@ -18,6 +18,7 @@ mod feature;
 mod identify;
 mod ioctl;
 mod key_files;
+mod paths;
 mod queue;
 mod sysfs;
 
@@ -33,7 +34,8 @@ pub use discovery::{DISCOVERY_NQN, Discovery};
 pub use feature::{WriteProtect, set_write_protect, write_protect};
 pub use identify::active_namespaces;
 pub use key_files::{HiddenControllers, hide_keys};
-pub use queue::{bound_heads, bound_paths, bound_requests};
+pub use paths::{NamespacePath, has_path, is_multipath, paths_of};
+pub use queue::{bound_head, bound_heads, bound_paths, bound_requests};
 pub use sysfs::{
     controller, controllers, delete, delete_observed, host_identity, namespace, namespaces,
     namespaces_by_nqn, observe_again, rescan, subsystem_of, use_all_paths, use_one_path,

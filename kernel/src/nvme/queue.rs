@@ -50,10 +50,15 @@ pub fn bound_requests(sys: &Path, block: &str, kib: u32) -> Result<(), SysError>
 pub fn bound_heads(sys: &Path, nqn: &str, kib: u32) -> Result<(), SysError> {
     for (found, namespace) in namespaces_by_nqn(sys)? {
         if found == nqn {
-            limit_queue(&sys.join("block").join(&namespace.block), kib)?;
+            bound_head(sys, &namespace.block, kib)?;
         }
     }
     Ok(())
+}
+
+/// Like [`bound_heads`], for the one head `block`.
+pub fn bound_head(sys: &Path, block: &str, kib: u32) -> Result<(), SysError> {
+    limit_queue(&sys.join("block").join(check_name(block)?), kib).map(drop)
 }
 
 /// Limits the size of requests to the namespaces `nsids` on one controller. Returns the IDs for which the controller has no queue yet.
@@ -76,7 +81,7 @@ pub fn bound_paths(
 
 /// The disks of a controller. Its directory also has some thirty attributes, none of which begins with
 /// "nvme".
-fn disks_in(controller: &Path) -> Result<Vec<String>, SysError> {
+pub(super) fn disks_in(controller: &Path) -> Result<Vec<String>, SysError> {
     let mut names = attr::list_if_present(controller)?;
     names.retain(|name| name.starts_with("nvme"));
     Ok(names)
@@ -103,7 +108,7 @@ fn limit_queue(disk: &Path, kib: u32) -> Result<bool, SysError> {
 /// The controller's disks that are paths to the namespace `nsid`, whose block device is `block`. We first try the name that the kernel
 /// normally gives the path (`nvme_mpath_set_disk_name`, drivers/nvme/host/multipath.c), and otherwise search all disks. The nsid is checked
 /// in both cases, because names can mislead: while our path is not registered yet, another namespace's disk may have the expected name.
-fn paths_to(
+pub(super) fn paths_to(
     dir: &Path,
     controller: &str,
     block: &str,

@@ -1,9 +1,10 @@
 //! The agent's end of the channel. It checks the tickets of nodes, and gives each node its own keys.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{set_ip_freebind, set_ipv6_freebind};
 use tokio::net::{TcpListener, TcpSocket};
@@ -22,11 +23,12 @@ use zvolt_proto::access::{host_message, node_message};
 use crate::agent::host::access::Hello;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::access::Access;
+use crate::agent::host::real::access::moves::PathQuestion;
 use crate::agent::host::real::access::sessions::Notice;
-use crate::channel::messages::{addresses_in, encode_login, texts_of};
+use crate::channel::messages::{addresses_in, encode_export, encode_login, texts_of};
 use crate::channel::ticket::{Claim, TICKET_KEY};
 use crate::channel::{self, NODE_ID_KEY, PublicKey, ServerKey};
-use crate::model::authentication::Authentication;
+use crate::model::authentication::{Authentication, Guest};
 use crate::model::host_access::{AccessLevel, Members};
 use crate::model::{names, quote};
 
@@ -34,6 +36,8 @@ use crate::model::{names, quote};
 const MESSAGE_MAX: usize = 4 << 20;
 /// How many addresses of a node are kept.
 const ADDRESSES_MAX: usize = 64;
+/// How many characters of a node's error message are kept.
+const PROBLEM_MAX: usize = 1024;
 /// How long a node may take to send its first message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -169,9 +173,11 @@ impl Keys for Service {
         let mut incoming = request.into_inner();
         let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("the node has sent nothing"))??;
-        let hello = match first.and_then(|message| message.body) {
-            Some(node_message::Body::Hello(hello)) => Some(decode_hello(&hello, peer)),
-            _ => None,
+        let (hello, confirms_paths) = match first.and_then(|message| message.body) {
+            Some(node_message::Body::Hello(hello)) => {
+                (Some(decode_hello(&hello, peer)), hello.confirms_paths)
+            }
+            _ => (None, false),
         };
         let access = self.access.clone();
         let session = access.begin_session(node, member, hello);
@@ -179,7 +185,14 @@ impl Keys for Service {
             session.ok_or_else(|| Status::unavailable("the list of nodes is changing"))?;
         let (outgoing, sent) = mpsc::channel(1);
         tokio::spawn(async move {
-            relay(&access, (number, peer), notices, (incoming, outgoing)).await;
+            relay(
+                &access,
+                (number, peer),
+                confirms_paths,
+                notices,
+                (incoming, outgoing),
+            )
+            .await;
             access.end_session(number);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(sent).map(Ok))))
@@ -195,7 +208,12 @@ impl Keys for Service {
         let authentication = authentication
             .ok_or_else(|| Status::invalid_argument("expected METHOD/SECRET/FINGERPRINT"))?;
         let keys = spawn_blocking(move || {
-            access.keys_of_admitted(&node, &asked.subsystem, &authentication)
+            access.keys_of_admitted(
+                &node,
+                &asked.subsystem,
+                &authentication,
+                asked.guest.map(|pool| Guest { pool }),
+            )
         });
         let keys = (keys.await.map_err(Failure::kernel).flatten())
             .map_err(|failure| Status::unavailable(failure.message))?
@@ -213,6 +231,7 @@ impl Keys for Service {
 async fn relay(
     access: &Access,
     (number, peer): (u64, Option<IpAddr>),
+    confirms_paths: bool,
     mut notices: mpsc::Receiver<Notice>,
     (mut incoming, outgoing): (
         Streaming<proto::NodeMessage>,
@@ -220,6 +239,7 @@ async fn relay(
     ),
 ) -> Option<()> {
     let (mut request, mut waiting) = (0, None);
+    let (mut last_question, mut questions) = (0, HashMap::<u64, PathQuestion>::new());
     loop {
         tokio::select! {
             notice = notices.recv() => {
@@ -228,6 +248,17 @@ async fn relay(
                         host_message::Body::Login(proto::Login { is_only, ..encode_login(pool, &login, &access.tls_ports()) })
                     }
                     Notice::Offer(subsystem, portals) => host_message::Body::Offer(proto::Offer { subsystem, portals: texts_of(&portals) }),
+                    Notice::ConfirmPath(question) if !confirms_paths => {
+                        drop(question.answer.send(Err("its driver is too old: upgrade it".into())));
+                        continue;
+                    }
+                    Notice::ConfirmPath(question) => {
+                        last_question += 1;
+                        let message = encode_question(last_question, &question);
+                        questions.retain(|_, earlier| earlier.deadline > Instant::now());
+                        questions.insert(last_question, *question);
+                        host_message::Body::ConfirmPath(message)
+                    }
                     Notice::ListSockets(answer) => {
                         (request, waiting) = (request + 1, Some(answer));
                         host_message::Body::ListSockets(proto::ListSockets { request, portals: texts_of(&access.portals()) })
@@ -244,8 +275,32 @@ async fn relay(
                         drop(answer.send(addresses_in(&sockets.addresses)));
                     }
                 }
+                Some(node_message::Body::PathAnswer(answer)) => {
+                    if let Some(question) = questions.remove(&answer.request) {
+                        let problem = answer.problem.map(|text| text.chars().take(PROBLEM_MAX).collect::<String>());
+                        drop(question.answer.send(problem.map_or(Ok(answer.has_path), Err)));
+                    }
+                }
                 None => {}
             },
         }
+    }
+}
+
+fn encode_question(request: u64, question: &PathQuestion) -> proto::ConfirmPath {
+    let admission = &question.admission;
+    // The node gives up a little earlier than we do, so that we learn why.
+    let timeout = question
+        .deadline
+        .saturating_duration_since(Instant::now())
+        .mul_f32(0.9);
+    proto::ConfirmPath {
+        request,
+        volume: question.volume.clone(),
+        namespace: Some(encode_export(admission)),
+        portal: admission.portal.clone().unwrap_or_default(),
+        authentication: admission.authentication.clone().map(String::from),
+        guest: admission.guest.map(|guest| guest.pool),
+        timeout_millis: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
     }
 }

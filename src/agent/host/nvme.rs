@@ -67,6 +67,16 @@ pub enum NvmeAct {
         /// Namespace ID.
         nsid: u32,
     },
+    /// Make the node queue its requests to a namespace, wait for those that have begun, and disable the namespace. The node must have
+    /// another path, or it loses its disk.
+    Pause {
+        /// Subsystem NQN.
+        nqn: String,
+        /// Namespace ID.
+        nsid: u32,
+        /// Full name of the dataset behind it.
+        dataset: String,
+    },
     /// Remove a host from the allowed hosts. This alone does not disconnect it.
     DisallowHost {
         /// Subsystem NQN.
@@ -120,6 +130,8 @@ pub struct ZvolNamespace {
     pub uuid: Uuid,
     /// The namespace's NGUID.
     pub nguid: [u8; 16],
+    /// Whether the node gets a path that it cannot use yet.
+    pub is_paused: bool,
 }
 
 impl ops::Step for NvmeAct {
@@ -133,6 +145,7 @@ impl ops::Step for NvmeAct {
             Self::AllowHost { .. } => "nvmet.allow-host",
             Self::Link { .. } => "nvmet.link",
             Self::MakeInaccessible { .. } => "nvmet.make-inaccessible",
+            Self::Pause { .. } => "nvmet.pause",
             Self::DisallowHost { .. } => "nvmet.disallow-host",
             Self::Unlink { .. } => "nvmet.unlink",
             Self::Cut { .. } => "nvmet.cut",

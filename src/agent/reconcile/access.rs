@@ -33,6 +33,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 
     /// Notes in which pool a volume's subsystems are. After `zpool reguid`, their names do not tell.
     pub(crate) fn note_subsystems(&self, volume: &Volume) {
+        if volume.pending_arrival().is_some() {
+            return; // The admissions are still those of the old pool.
+        }
         let guid = volume
             .status
             .pool_guid
@@ -40,7 +43,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             .and_then(|guid| guid.parse().ok());
         if let Some((access, guid)) = self.access.as_ref().zip(guid) {
             for admission in volume.namespaces() {
-                access.note_pool_of(&admission.target_nqn, guid);
+                access.note_pool_of(&admission.target_nqn, admission.guest, guid);
             }
         }
     }

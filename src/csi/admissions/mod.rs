@@ -24,6 +24,7 @@ use self::progress::Progress;
 pub use self::report::NodeChannel;
 use super::notice::Notice;
 use crate::model::error::Error;
+use crate::model::publish::arrival_in;
 use crate::ops::Locked as _;
 use crate::ops::{Journal, Timeline};
 
@@ -86,6 +87,11 @@ impl Permit {
     /// it, or a fence has made its mount unusable.
     pub(super) fn is_staged(&self) -> bool {
         self.id.is_none() || *self.turn.staged == self.id
+    }
+
+    /// Whether the context comes from direct attach, and so is never stale.
+    pub(super) fn is_direct(&self) -> bool {
+        self.id.is_some()
     }
 
     pub(super) fn set_staged(&mut self) {
@@ -268,7 +274,12 @@ fn usable_admission(
     };
     let why = match (notice, link) {
         (Some(Notice::Admitted { id, context }), _) => {
-            return Ok((Some(id.clone()), context.clone()));
+            // An admission keeps its ID through a failover, but the volume has to be staged again.
+            let id = match arrival_in(context) {
+                0 => id.clone(),
+                arrival => format!("{id}/{arrival}"),
+            };
+            return Ok((Some(id), context.clone()));
         }
         // Without a notice, use the call's own publish context, which comes from ControllerPublishVolume.
         (None, _) if !given.is_empty() => return Ok((None, given.clone())),

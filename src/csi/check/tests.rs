@@ -212,6 +212,7 @@ fn a_volume_of_the_other_mode_is_a_failed_precondition() {
             read_only: ReadOnly::No,
             owner_node: "storage0".into(),
             authentication: None,
+            guest: None,
             dataset: "tank/csi/block/pvc-1".into(),
         };
         let (context, capability) = (target.to_context(), Some(capability));

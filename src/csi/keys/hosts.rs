@@ -14,6 +14,7 @@ use tonic::Status;
 use zvolt_proto::access as proto;
 use zvolt_proto::access::tickets_client::TicketsClient;
 
+use super::moves::decode_relocation;
 use crate::channel::PublicKey;
 use crate::channel::messages::addresses_in;
 use crate::csi::to_controller::{self, WELCOME_TIMEOUT, pause_after};
@@ -101,7 +102,7 @@ impl TicketSource {
             let began = Instant::now();
             let ended = match &self {
                 Self::Controller(folder, domain) => {
-                    follow_controller(folder, (node.id(), domain.clone()), &lists).await
+                    follow_controller(folder, (&node, domain.clone()), &lists).await
                 }
                 Self::Files(folder) => follow_files(folder, node.id(), &lists).await,
             };
@@ -127,19 +128,26 @@ impl TicketSource {
 
 async fn follow_controller(
     folder: &Path,
-    (node_id, domain): (&str, Option<String>),
+    (node, domain): (&Arc<Node>, Option<String>),
     lists: &watch::Sender<Vec<Host>>,
 ) -> Result<()> {
     let asked = proto::FollowHosts {
         network_domain: domain.unwrap_or_default(),
     };
-    let (address, connection, request) = to_controller::connect(folder, node_id, asked).await?;
+    let (address, connection, request) = to_controller::connect(folder, node.id(), asked).await?;
     let failed = |status: Status| anyhow!("{address}: {}", status.message());
     let mut client = TicketsClient::new(connection);
     let welcome = timeout(WELCOME_TIMEOUT, client.follow(request)).await;
     let welcome = welcome.with_context(|| format!("{address} does not answer"))?;
     let mut messages = welcome.map_err(failed)?.into_inner();
     while let Some(message) = messages.message().await.map_err(failed)? {
+        node.relocations().set(
+            message
+                .relocations
+                .into_iter()
+                .map(decode_relocation)
+                .collect(),
+        );
         lists.send_replace(message.hosts.into_iter().filter_map(Host::decode).collect());
     }
     Ok(())

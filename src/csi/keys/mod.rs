@@ -1,6 +1,7 @@
 //! A node's side of `--access`. It learns which storage hosts hand out keys, and keeps a connection to the agent of each.
 
 mod hosts;
+pub(super) mod moves;
 mod session;
 
 use std::collections::HashMap;
@@ -25,10 +26,17 @@ pub enum Role {
 pub fn follow(node: Arc<Node>, source: TicketSource, role: Role) -> impl Future<Output = ()> {
     node.logins()
         .set_unlisted("it has not listed the storage hosts yet".into());
+    let follows_moves = role == Role::Driver && matches!(source, TicketSource::Controller(..));
+    if follows_moves {
+        node.relocations().expect_list();
+    }
     async move {
         let (sender, mut lists) = watch::channel(Vec::new());
         let mut tasks = JoinSet::new();
         tasks.spawn(source.follow(node.clone(), sender));
+        if follows_moves {
+            tasks.spawn(node.clone().follow_relocations());
+        }
         let address_changes = session::watch_addresses();
         let mut followed: HashMap<String, (watch::Sender<Host>, AbortHandle)> = HashMap::new();
         while lists.changed().await.is_ok() {

@@ -19,7 +19,7 @@ use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_client::KeysClient;
 use zvolt_proto::access::{host_message, node_message};
 
-use super::{Host, Role};
+use super::{Host, Role, moves};
 use crate::channel::messages::{addresses_in, decode_login, texts_of};
 use crate::channel::ticket::TICKET_KEY;
 use crate::channel::{self, NODE_ID_KEY};
@@ -31,6 +31,8 @@ use crate::node::{KeyRequest, Node, PoolLogin};
 const MESSAGE_MAX: usize = 16 << 10;
 /// For how many pools a host may send logins.
 const POOLS_MAX: usize = 256;
+/// How many tasks a host may keep busy. Each can take a thread.
+const TASKS_MAX: usize = POOLS_MAX + 64;
 /// How long a switch lets the requests from before [`Node::prepare_switch`] run. No event says when they have ended.
 const LARGE_REQUESTS_END: Duration = Duration::from_secs(3);
 /// The shortest and the longest pause before a failed switch is tried again. The pause doubles each time.
@@ -176,6 +178,7 @@ async fn hello_of(node: &Node, role: Role) -> Result<Option<node_message::Body>>
         has_chap,
         has_tls,
         addresses,
+        confirms_paths: true,
     })))
 }
 
@@ -248,6 +251,22 @@ impl Session {
                 })))
                 .await?;
             }
+            Some(host_message::Body::ConfirmPath(asked)) => {
+                ensure!(
+                    self.tasks.len() < TASKS_MAX,
+                    "it has asked for too many paths at once"
+                );
+                let (node, outgoing) = (self.node.clone(), self.outgoing.clone());
+                self.tasks.spawn(async move {
+                    if let Ok(answer) =
+                        spawn_blocking(move || moves::answer(&node, &host, asked)).await
+                    {
+                        let body = Some(node_message::Body::PathAnswer(answer));
+                        // If this fails, the agent asks again in the next session.
+                        drop(outgoing.send(proto::NodeMessage { body }).await);
+                    }
+                });
+            }
             None => {}
         }
         Ok(())
@@ -280,6 +299,7 @@ impl Session {
         let request = self.request(proto::AdmissionKeysRequest {
             subsystem: asked.subsystem,
             authentication: asked.authentication.to_string(),
+            guest: asked.guest.map(|guest| guest.pool),
         });
         let mut client = self.client.clone();
         self.tasks.spawn(async move {

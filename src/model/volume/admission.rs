@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::authentication::Authentication;
+use crate::model::authentication::{Authentication, Guest};
 use crate::model::names::Identity;
 use crate::model::share::Share;
 
@@ -62,6 +62,7 @@ impl From<Admission> for NamespaceAdmission {
                 device_guid: None,
                 portal: admission.portal,
                 authentication: None,
+                guest: None,
             },
         }
     }
@@ -141,6 +142,10 @@ pub struct NamespaceAdmission {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(with = "Option<String>", length(max = 96)))]
     pub authentication: Option<Authentication>,
+    /// The GUID of the pool to which the volume has moved in use, while it kept its subsystem. The keys come from that pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<String>", length(max = 20)))]
+    pub guest: Option<Guest>,
 }
 
 impl NamespaceAdmission {
@@ -156,11 +161,19 @@ impl NamespaceAdmission {
             device_guid: Some(identity.nguid_hex()),
             portal: None,
             authentication: None,
+            guest: None,
         }
     }
 
     /// The host NQN with which the host connects.
     pub fn connecting_nqn(&self) -> String {
+        if let Some(guest) = self.guest {
+            return guest.host_nqn(
+                &self.initiator_id,
+                &self.target_nqn,
+                self.authentication.as_ref(),
+            );
+        }
         match &self.authentication {
             Some(authentication) => authentication.host_nqn(&self.initiator_id, &self.target_nqn),
             None => self.initiator_id.clone(),
@@ -179,6 +192,36 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn volume_move_guests_are_told_apart_by_their_host_nqns() {
+        use crate::model::authentication::Method;
+        use crate::model::{login::Login, names};
+
+        let node = names::host_nqn("guest-1");
+        assert_eq!(Guest::in_host_nqn(&node), None);
+        for method in [None, Some(Method::MutualChap), Some(Method::Tls)] {
+            let guest = |handle, member| NamespaceAdmission {
+                guest: Some(Guest { pool: u64::MAX }),
+                authentication: method.map(|method| Authentication::for_guest(method, "", member)),
+                ..NamespaceAdmission::new(&node, "nqn.pooled".into(), handle, 7, 1025)
+            };
+            let nqn = guest("a", "uid").connecting_nqn();
+            assert_eq!(nqn, guest("b", "uid").connecting_nqn());
+            assert_eq!(
+                nqn == guest("a", "successor").connecting_nqn(),
+                method.is_none()
+            );
+            assert_eq!(Guest::in_host_nqn(&nqn), Some(Guest { pool: u64::MAX }));
+            assert_eq!(names::is_authenticated(&nqn), method.is_some());
+            assert_eq!(names::has_tls(&nqn), method == Some(Method::Tls));
+            assert_eq!(
+                (names::node_of(&nqn), Login::node_in(&nqn)),
+                ("guest-1", None)
+            );
+            assert_eq!(json!(guest("a", "uid"))["guest"], u64::MAX.to_string());
+        }
+    }
 
     #[test]
     fn a_share_is_stored_as_earlier_releases_stored_it() {

@@ -131,7 +131,11 @@ impl Observer<'_> {
         }
         let is_nfs = staged.is_some_and(|found| found.attachment == Attachment::Share);
         Ok(UnstageState {
-            zvol: self.find_zvol(volume)?,
+            // If the volume is mounted over NVMe, a zvol of its name is a copy, or is used only by the target.
+            zvol: match staged.map(|found| &found.attachment) {
+                Some(Attachment::Nvme { .. }) => None,
+                _ => self.find_zvol(volume)?,
+            },
             nfs_published_at: match (path_state.device(), staging) {
                 (Some(share), Some(staging)) if is_nfs => self.published_at(share.dev, staging)?,
                 _ => Vec::new(),

@@ -18,6 +18,7 @@ use uuid::Uuid;
 use zvolt_kernel::uevent::{Received, Uevent, UeventSocket};
 use zvolt_kernel::{SysError, nvme};
 
+use crate::model::authentication::Guest;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
 use crate::ops::Locked as _;
@@ -145,6 +146,28 @@ impl Devices {
             }));
         }
         Ok(found)
+    }
+
+    /// Our controllers that lead to the namespace `block` of this subsystem. Without a guest, all lead to the same namespaces.
+    pub(super) fn controllers_of_disk(
+        &self,
+        subsystem: nvme::Subsystem,
+        block: &str,
+    ) -> Result<Vec<nvme::Controller>, SysError> {
+        let all = self.read_controllers(subsystem.controllers, &subsystem.nqn)?;
+        let mut leading = Vec::new();
+        if all
+            .iter()
+            .any(|c| Guest::in_host_nqn(&c.host_nqn).is_some())
+        {
+            for controller in &all {
+                if nvme::has_path(&self.sys, &controller.name, block)? {
+                    leading.push(controller.clone());
+                }
+            }
+        }
+        // A disk can also appear a moment before its first path.
+        Ok(if leading.is_empty() { all } else { leading })
     }
 
     /// The subsystems of this driver that have a controller.

@@ -148,6 +148,12 @@ pub(crate) fn limit_waiting_requests(sys: &Path, nqn: &str) -> Result<(), SysErr
     nvme::bound_heads(sys, nqn, MAX_REQUEST_KIB)
 }
 
+/// Limits the size of requests on the multipath head `block`, and on the paths that it has now.
+pub(crate) fn limit_disk(sys: &Path, block: &str) -> Result<(), SysError> {
+    nvme::bound_head(sys, block, MAX_REQUEST_KIB)?;
+    nvme::bound_requests(sys, block, MAX_REQUEST_KIB)
+}
+
 /// Retries `attempt` while it fails with `EAGAIN`, which means that the multipath head is live but its path is not fully registered. We
 /// must wait, because without the limit the first large write would be lost. This is the only place where a stage polls: a path's queue
 /// belongs to a hidden disk, for which the kernel sends no uevent (`device_add_disk`, block/genhd.c).

@@ -89,9 +89,7 @@ impl Observer<'_> {
         let Some(owner) = Owner::of_namespace(&namespace, &subsystem.nqn) else {
             return Ok(Source::Foreign);
         };
-        let controllers = self
-            .devices
-            .read_controllers(subsystem.controllers, &subsystem.nqn)?;
+        let controllers = self.devices.controllers_of_disk(subsystem, &block)?;
         Ok(Source::Volume(AttachedVolume {
             owner,
             block,

@@ -59,6 +59,7 @@ fn target(content: Content) -> Target {
         read_only: ReadOnly::No,
         owner_node: "storage0".into(),
         authentication: None,
+        guest: None,
         dataset: "tank/csi/block/pvc-1".into(),
     }
 }

@@ -170,7 +170,7 @@ impl<'a> NvmeExport<'a> {
         let (nqn, nsid) = key.clone();
         let namespace = subsystem.namespaces.first();
         let mut acts = Vec::new();
-        if namespace.is_some_and(|n| n.enabled && !n.is_inaccessible) {
+        if namespace.is_some_and(|n| n.enabled && !n.is_inaccessible && !n.is_paused) {
             let nqn = nqn.clone();
             acts.push(NvmeAct::MakeInaccessible { nqn, nsid });
         }
@@ -190,6 +190,7 @@ impl<'a> NvmeExport<'a> {
         namespace.is_some_and(|n| {
             n.enabled
                 && !n.is_inaccessible
+                && !n.is_paused
                 && Some(n.uuid) == admission.device_uuid
                 && Some(n.nguid) == admission.nguid()
         })
@@ -200,6 +201,18 @@ impl<'a> NvmeExport<'a> {
         let mut remaining = self.remaining();
         remaining
             .all(|a| self.has_namespace(a) && self.allowed_hosts(a).contains(&a.connecting_nqn()))
+    }
+
+    /// Exports the volume to its admitted hosts through paused namespaces. A namespace that serves already is left as it is.
+    pub fn standby(&self) -> Vec<NvmeAct> {
+        let mut acts = self.build(HostPhase::Admitted);
+        for act in &mut acts {
+            if let NvmeAct::Namespace(namespace) = act {
+                namespace.is_paused = true;
+            }
+        }
+        acts.extend(self.link(HostPhase::Admitted));
+        acts
     }
 
     /// The namespaces of admitted writers that are missing from the target.
@@ -291,6 +304,7 @@ impl<'a> NvmeExport<'a> {
                 dataset: self.volume.dataset(),
                 uuid,
                 nguid,
+                is_paused: false,
             }));
         }
         if needs_protection && (is_missing || !self.is_write_protected(subsystem)) {

@@ -162,6 +162,15 @@ impl NvmeTarget for SimHost {
                 let namespaces = world.subsystems.get_mut(nqn).map(|s| &mut s.namespaces);
                 for namespace in namespaces.into_iter().flatten() {
                     namespace.is_inaccessible |= namespace.nsid == *nsid;
+                    namespace.is_paused &= namespace.nsid != *nsid;
+                }
+            }
+            NvmeAct::Pause { nqn, nsid, .. } => {
+                record()?;
+                let mut world = self.world.lock().unwrap();
+                let namespaces = world.subsystems.get_mut(nqn).map(|s| &mut s.namespaces);
+                for namespace in namespaces.into_iter().flatten().filter(|n| n.nsid == *nsid) {
+                    (namespace.is_paused, namespace.enabled) = (true, false);
                 }
             }
             NvmeAct::DisallowHost { nqn, host } => {

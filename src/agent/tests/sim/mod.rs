@@ -345,6 +345,7 @@ impl SimHost {
             nguid: backing.nguid,
             enabled: true,
             is_inaccessible: false,
+            is_paused: backing.is_paused,
         });
         subsystem.namespaces.sort_by_key(|n| n.nsid);
         world.connect(nqn);

@@ -1,5 +1,6 @@
 //! The controller's end of the channel to the nodes. Tickets and direct attach share its listener, its key and its check of tokens.
 
+mod relocations;
 mod tickets;
 
 use std::collections::BTreeSet;

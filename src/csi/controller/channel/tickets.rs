@@ -1,4 +1,4 @@
-//! Tells each node which storage hosts hand out keys, and gives it a ticket for each of them.
+//! Tells each node which storage hosts hand out keys, and gives it a ticket for each of them. It also learns where its volumes move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,9 +13,11 @@ use tonic::{Request, Response, Status};
 use zvolt_proto::access as proto;
 use zvolt_proto::access::tickets_server::{Tickets, TicketsServer};
 
+use super::relocations::{self, ByNode};
 use super::{CONNECTION_MAX, MESSAGE_MAX, Reviews, WELCOME_TIMEOUT, wait_until_cut_off};
 use crate::channel::ticket::Claim;
 use crate::channel::{PublicKey, ServerKey};
+use crate::model::names;
 use crate::model::pool::{self, Pool};
 use crate::model::storage_node::StorageNode;
 use crate::store::kube::{KubeStore, Mirrored, TokenNode, send_if_changed};
@@ -90,6 +92,8 @@ pub(super) struct Issuer {
     /// `None` until the StorageNodes and the Pools were listed.
     hosts: watch::Sender<Option<Vec<Host>>>,
     node_uids: watch::Sender<Mirrored<String>>,
+    /// By the host NQN of the node; `None` until the Volumes were listed.
+    relocations: watch::Sender<Mirrored<Vec<proto::Relocation>>>,
     first_call: Notify,
 }
 
@@ -105,6 +109,7 @@ impl Issuer {
             key,
             hosts: watch::Sender::new(None),
             node_uids: watch::Sender::new(None),
+            relocations: watch::Sender::new(None),
             first_call: Notify::new(),
         })
     }
@@ -123,6 +128,7 @@ impl Issuer {
         let (host_sender, mut hosts) = watch::channel(None);
         let (pool_sender, mut pools) = watch::channel(None);
         tokio::join!(
+            self.follow_relocations(),
             self.store.mirror_node_uids(&self.node_uids),
             self.store.mirror_storage(&host_sender, &pool_sender),
             async {
@@ -140,6 +146,27 @@ impl Issuer {
                     }
                 }
             },
+        );
+    }
+
+    async fn follow_relocations(&self) {
+        let (sender, mut volumes) = watch::channel::<Mirrored<ByNode>>(None);
+        let sort = async {
+            while volumes.changed().await.is_ok() {
+                let mut by_node = BTreeMap::<String, Vec<_>>::new();
+                for (node, message) in volumes.borrow().iter().flat_map(BTreeMap::values).flatten()
+                {
+                    by_node
+                        .entry(node.clone())
+                        .or_default()
+                        .push(message.clone());
+                }
+                send_if_changed(&self.relocations, Some(by_node));
+            }
+        };
+        tokio::join!(
+            self.store.mirror_volumes(relocations::of_object, &sender),
+            sort
         );
     }
 
@@ -177,13 +204,22 @@ impl Issuer {
             .filter(is_used)
             .map(|host| host.with_ticket(node, key))
             .collect();
-        Some(proto::Hosts { hosts })
+        let relocations = self
+            .relocations
+            .borrow()
+            .as_ref()?
+            .get(&names::host_nqn(&node.name))
+            .cloned();
+        Some(proto::Hosts {
+            hosts,
+            relocations: relocations.unwrap_or_default(),
+        })
     }
 
     /// Sends a node its list, at once and after each change.
     async fn send_lists(&self, node: &TokenNode, domain: &str, lists: &mpsc::Sender<proto::Hosts>) {
         let (mut hosts, mut key) = (self.hosts.subscribe(), self.key.clone());
-        let mut last = None;
+        let (mut relocations, mut last) = (self.relocations.subscribe(), None);
         loop {
             // Ed25519 has no random part, so the same claim always gives the same ticket.
             if let Some(now) = self
@@ -195,6 +231,7 @@ impl Issuer {
             }
             tokio::select! {
                 _ = hosts.changed() => {}
+                _ = relocations.changed() => {}
                 Ok(()) = key.changed() => {}
             }
         }

@@ -320,7 +320,7 @@ pub(super) fn wait(volume: Option<&Volume>, facts: &Facts, user: &User) -> Optio
 /// The notice for an active admission, or the reason to wait if the agent has not exported the volume to the node yet.
 fn admitted(volume: &Volume, mapping: &MappedInitiator, id: &str) -> Result<Notice, Wait> {
     let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
-    if !volume.is_published(&mapping.initiator_id) {
+    if !volume.is_published(&mapping.initiator_id) || volume.pending_arrival().is_some() {
         let why = volume
             .why_not_ready()
             .unwrap_or("see whether it is running");

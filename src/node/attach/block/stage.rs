@@ -13,6 +13,7 @@ use super::verify::{NEEDS_REPLAY, VerifiedDevice};
 use super::{ExpectedDevice, grow};
 use crate::model::mount_options;
 use crate::model::volume::FsType;
+use crate::node::attach::nvme::connection::Entrance;
 use crate::node::attach::{Stage, labels};
 use crate::node::observe::{DeviceKind, PathState, mount_access};
 use crate::node::{Error, ErrorKind};
@@ -30,7 +31,7 @@ pub(crate) fn observe(stage: &Stage<'_>, device_kind: DeviceKind) -> Result<Stag
     Ok(StageState {
         staging_access: mount_access(&staging, &stage.staging)?,
         staging,
-        controllers: stage.node.devices.controllers(&stage.request.target.nqn)?,
+        controllers: Entrance::of(stage.request).controllers(stage.node)?,
         used_at,
     })
 }

@@ -84,9 +84,7 @@ impl ExpectedDevice<'_> {
                 ),
             ));
         }
-        let controllers = node
-            .devices
-            .read_controllers(subsystem.controllers, &target.nqn)?;
+        let controllers = node.devices.controllers_of_disk(subsystem, &block)?;
         if any_live(&controllers) {
             return Ok(());
         }

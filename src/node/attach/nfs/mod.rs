@@ -33,6 +33,16 @@ impl Attach for Nfs {
         let Some(mounted) = mount_of(&stage.request.volume, &state) else {
             return Ok(Staging::Other(state));
         };
+        // The server from which the volume has failed over may never answer.
+        if stage
+            .node
+            .lost_shares(&stage.request.volume)?
+            .contains(&mounted.dev)
+        {
+            return Ok(Staging::Fenced {
+                used_at: observer.published_at(mounted.dev, staging)?,
+            });
+        }
         match timeline.step("nfs.ask", || ask_server(staging, stage.deadline)) {
             Ok(()) => Ok(Staging::Working(access_of(stage.node, staging)?)),
             Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(Staging::Fenced {

@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Instant;
 
+use zvolt_kernel::error::Errno;
 use zvolt_kernel::nvme::{
     self, ConnectOptions, Connected, Controller, Credentials, HostIdentity, Transport,
 };
 use zvolt_kernel::{keyring, net};
 
+use crate::model::authentication::{Authentication, Guest, NodeSecret};
 use crate::model::host_access::AccessLevel;
 use crate::model::login::tls_subsystem;
 use crate::model::names;
@@ -21,30 +23,96 @@ use crate::node::{Error, Node, PoolLogin, Roots, StageRequest};
 pub(super) const NEEDS_TICKET: &str =
     "if the storage host is closed, this node needs a ticket for it (--tickets or --tickets-from)";
 
+/// A subsystem, and how this node gets into it.
+#[derive(Clone, Copy)]
+pub(crate) struct Entrance<'a> {
+    pub(super) nqn: &'a str,
+    pub(super) authentication: Option<&'a Authentication>,
+    pub(super) guest: Option<Guest>,
+    pub(super) secret: Option<&'a NodeSecret>,
+}
+
+impl<'a> Entrance<'a> {
+    pub(crate) fn of(request: &'a StageRequest) -> Self {
+        let target = &request.target;
+        Self {
+            nqn: &target.nqn,
+            authentication: target.authentication.as_ref(),
+            guest: target.guest,
+            secret: request.secret.as_ref(),
+        }
+    }
+
+    pub(super) fn by_login(nqn: &'a str) -> Self {
+        Self {
+            nqn,
+            authentication: None,
+            guest: None,
+            secret: None,
+        }
+    }
+
+    fn guest_nqn(self, node: &Node) -> Option<String> {
+        Some(
+            self.guest?
+                .host_nqn(&node.host.nqn, self.nqn, self.authentication),
+        )
+    }
+
+    /// The controllers that use this entrance. After a move, the subsystem's others lead to another host, with other namespaces.
+    pub(crate) fn controllers(self, node: &Node) -> Result<Vec<Controller>, Error> {
+        let mut found = node.devices.controllers(self.nqn)?;
+        match self.guest_nqn(node) {
+            Some(own) => found.retain(|c| c.host_nqn == own),
+            None => found.retain(|c| Guest::in_host_nqn(&c.host_nqn).is_none()),
+        }
+        Ok(found)
+    }
+}
+
 /// The identity with which this node connects to a volume at `portal`, and the address to connect to.
 pub(super) fn identity_for(
     node: &Node,
-    request: &StageRequest,
-    portal: SocketAddr,
+    entrance: Entrance<'_>,
+    mut portal: SocketAddr,
     deadline: Instant,
 ) -> Result<(HostIdentity, SocketAddr), Error> {
-    let subsystem = &request.target.nqn;
-    let Some(authentication) = &request.target.authentication else {
+    let subsystem = entrance.nqn;
+    let (nqn, authentication) = match (entrance.guest_nqn(node), entrance.authentication) {
+        (None, None) => {
+            let login = node
+                .logins
+                .wait_for_login(subsystem, portal.ip(), deadline)?;
+            return identity_of(node, &login, (subsystem, portal));
+        }
+        (Some(nqn), None) => return Ok((identity(nqn, None), portal)),
+        (Some(nqn), Some(authentication)) => (nqn, authentication),
+        (None, Some(authentication)) => (
+            authentication.host_nqn(&node.host.nqn, subsystem),
+            authentication,
+        ),
+    };
+    if let Some(guest) = entrance.guest.filter(|_| authentication.has_tls()) {
+        // The portal of a class with TLS has no twin.
         let login = node
             .logins
-            .wait_for_login(subsystem, portal.ip(), deadline)?;
-        return identity_of(node, &login, (subsystem, portal));
-    };
-    let nqn = authentication.host_nqn(&node.host.nqn, subsystem);
-    let material = match &request.secret {
+            .wait_for_pool(Some(guest.pool), portal.ip(), deadline)?;
+        if let Some(twin) = login.tls_ports.get(&portal.port()) {
+            portal.set_port(*twin);
+        }
+    }
+    let material = match entrance.secret {
         Some(secret) => Some(
             authentication
                 .derive(secret, &nqn, subsystem)
                 .map_err(Error::failed_precondition)?,
         ),
-        None => node
-            .logins
-            .fetch_keys((subsystem, portal.ip()), authentication, deadline)?,
+        None => node.logins.fetch_keys(
+            (subsystem, portal.ip()),
+            authentication,
+            entrance.guest,
+            deadline,
+        )?,
     };
     let material = material.ok_or_else(|| {
         Error::failed_precondition(match authentication.is_by_pool() {
@@ -179,7 +247,8 @@ pub(super) fn connect(
     deadline: Instant,
 ) -> Result<Option<String>, nvme::Error> {
     let (config, roots) = (&node.config, &node.config.roots);
-    let has_others = !node.devices.controllers(nqn)?.is_empty();
+    let others = node.devices.controllers(nqn)?;
+    let has_others = !others.is_empty();
     if has_others {
         limit_waiting_requests(&roots.sys, nqn)?;
     }
@@ -201,11 +270,11 @@ pub(super) fn connect(
     let controller = match with_hidden_keys(node, &options, nvme::connect_once) {
         Err(nvme::Error::AlreadyConnected { .. }) => return Ok(None),
         Err(error) => {
-            // Remove the TLS key only if the subsystem has no other controller. A controller needs the key to reconnect.
+            // Remove the TLS key only if no other controller has it. A controller needs the key to reconnect.
             if matches!(
                 options.host.credentials,
                 Some(Credentials::Tls | Credentials::DhchapInTls(_, None))
-            ) && !has_others
+            ) && others.iter().all(|c| c.host_nqn != options.host.nqn)
             {
                 keyring::remove(&options.host.nqn, nqn)?;
             }
@@ -221,4 +290,23 @@ pub(super) fn connect(
         tracing::warn!(%error, controller, "large writes to other volumes may fail on this new connection");
     }
     Ok(Some(controller))
+}
+
+/// Like [`connect`], but tries again with fewer queues if one would have no online CPU.
+pub(super) fn connect_with_any_queues(
+    node: &Node,
+    nqn: &str,
+    (host, portal): (HostIdentity, SocketAddr),
+    deadline: Instant,
+) -> Result<(), Error> {
+    let events = node.devices.watch_controllers(nqn);
+    let mut queues = node.config.nr_io_queues;
+    loop {
+        let connected = connect(node, (nqn, portal), host.clone(), queues, &events, deadline);
+        queues = nvme::fewer_queues(queues);
+        match connected {
+            Err(nvme::Error::Sys(error)) if error.errno == Errno::EXDEV && queues.is_some() => {}
+            connected => return Ok(connected.map(drop)?),
+        }
+    }
 }

@@ -61,10 +61,14 @@ pub(super) fn disconnect(node: &Node, controllers: &[nvme::Controller]) -> Resul
                 left.name, left.state
             )));
         }
-        // Remove the TLS key along with the subsystem's last controller. The key of a login also serves other subsystems, and stays.
+        // Remove the TLS key along with its last controller. The key of a login also serves other subsystems, and stays.
         if is_authenticated(host)
             && Login::node_in(host).is_none()
-            && node.devices.controllers(subsystem)?.is_empty()
+            && node
+                .devices
+                .controllers(subsystem)?
+                .iter()
+                .all(|c| c.host_nqn != *host)
         {
             keyring::remove(host, subsystem)?;
         }

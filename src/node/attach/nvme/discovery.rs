@@ -14,7 +14,7 @@ use zvolt_kernel::SysError;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::nvme::{self, Discovery, HostIdentity};
 
-use super::connection;
+use super::connection::{self, Entrance};
 use super::gates::Purpose;
 use crate::model::publish::Published;
 use crate::model::subsystem::Subsystem;
@@ -91,9 +91,10 @@ impl Node {
                     return Ok(None);
                 };
                 let identity = || connection::identity_of(self, &login, (nqn, portal));
-                match self.devices.controllers(nqn)?.is_empty() {
+                let entrance = Entrance::by_login(nqn);
+                match entrance.controllers(self)?.is_empty() {
                     true if is_pooled => self.connect_to(nqn, identity()?),
-                    false if is_multipath_portal => self.add_path(nqn, portal, identity),
+                    false if is_multipath_portal => self.add_path(entrance, portal, identity),
                     // The kernel reconnects a lost connection by itself. If the old address never comes back, the next stage
                     // connects to another one.
                     _ => Ok(None),
@@ -143,12 +144,13 @@ impl Node {
             let node = Arc::clone(&self);
             let add = move || {
                 for portal in portals {
-                    let identity = || connection::identity_for(&node, &request, portal, soon());
+                    let entrance = Entrance::of(&request);
+                    let identity = || connection::identity_for(&node, entrance, portal, soon());
                     let entered = node
                         .gates
                         .enter(&request.target.nqn, Purpose::Connect, soon());
-                    let added = entered
-                        .and_then(|_entered| node.add_path(&request.target.nqn, portal, identity));
+                    let added =
+                        entered.and_then(|_entered| node.add_path(entrance, portal, identity));
                     if let Err(error) = added {
                         tracing::warn!(%error, volume = request.volume, %portal, "this path is not used yet");
                     }
@@ -172,11 +174,11 @@ impl Node {
     /// Adds a path through `portal` to a connected subsystem, unless that path already exists.
     fn add_path(
         &self,
-        nqn: &str,
+        entrance: Entrance<'_>,
         portal: SocketAddr,
         identity: impl FnOnce() -> Result<(HostIdentity, SocketAddr), Error>,
     ) -> Result<Option<String>, Error> {
-        let controllers = self.devices.controllers(nqn)?;
+        let (nqn, controllers) = (entrance.nqn, entrance.controllers(self)?);
         if controllers.is_empty() || controllers.iter().any(|c| connection::leads_to(c, portal)) {
             return Ok(None);
         }

@@ -1,11 +1,13 @@
 //! Stages and publishes block volumes of another machine, which this node reaches as NVMe/TCP namespaces.
 
-mod connection;
+pub(super) mod connection;
 pub(crate) mod disconnect;
 mod discovery;
 pub(crate) mod gates;
+mod left_behind;
 mod limits;
 pub(crate) mod metrics;
+mod new_path;
 pub(crate) mod pins;
 pub(crate) mod plan;
 mod portals;

@@ -9,8 +9,9 @@ use zvolt_kernel::block::{self, DevId};
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::nvme::{self, Credentials};
 
+use super::connection::{self, Entrance};
+use super::disconnect;
 use super::plan::NvmeStep;
-use super::{connection, disconnect};
 use crate::node::attach::Stage;
 use crate::node::attach::block::stage::StagedDevice;
 use crate::node::attach::block::stage_plan::Step;
@@ -118,7 +119,7 @@ impl<'a> StageRun<'a> {
     /// (`NVME_EVENT=connected`) and for every removal.
     fn await_controller(&mut self, node: &Node, deadline: Instant) -> Result<(), Error> {
         loop {
-            let controllers = node.devices.controllers(&self.stage.request.target.nqn)?;
+            let controllers = Entrance::of(self.stage.request).controllers(node)?;
             if controllers.is_empty() {
                 return self.connect(node, deadline);
             }
@@ -142,7 +143,7 @@ impl<'a> StageRun<'a> {
     /// Checks that a live controller really answers, and connects if none does. The kernel reports a controller as live until a keep-alive
     /// fails. A read sent in that window would wait for the old address, perhaps forever, and block this call.
     fn ask_controller(&mut self, node: &Node, deadline: Instant) -> Result<(), Error> {
-        for controller in node.devices.controllers(&self.stage.request.target.nqn)? {
+        for controller in Entrance::of(self.stage.request).controllers(node)? {
             let left = deadline.saturating_duration_since(Instant::now());
             let timeout = ANSWER_TIMEOUT.min(left);
             if controller.state == "live"
@@ -182,7 +183,8 @@ impl<'a> StageRun<'a> {
         deadline: Instant,
     ) -> Result<(), Error> {
         self.must_retry_connect = false;
-        let (host, portal) = connection::identity_for(node, self.stage.request, portal, deadline)?;
+        let (host, portal) =
+            connection::identity_for(node, Entrance::of(self.stage.request), portal, deadline)?;
         let target = (&*self.stage.request.target.nqn, portal);
         let credentials = host.credentials.clone();
         let (queues, events) = (self.nr_io_queues, &self.controller_events);
@@ -268,7 +270,7 @@ impl<'a> StageRun<'a> {
             if !rescanned {
                 // A live controller may have missed the target's event about a new or changed namespace.
                 rescanned = true;
-                let controllers = node.devices.controllers(&self.stage.request.target.nqn)?;
+                let controllers = Entrance::of(self.stage.request).controllers(node)?;
                 node.observer().rescan(&controllers)?;
             }
             if !self.namespace_events.wait(deadline) {

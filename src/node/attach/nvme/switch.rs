@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::error::Errno;
 use zvolt_kernel::keyring;
 use zvolt_kernel::nvme::{self, Controller};
 
@@ -114,11 +113,9 @@ impl<'a> Switch<'a> {
         let offered = node.logins.portals_of(&self.login.host, nqn);
         let is_down = !any_live(&old) && !any_live(&new);
         let sys = &node.config.roots.sys;
-        if is_down
-            && nvme::namespaces_by_nqn(sys)?
-                .iter()
-                .all(|(found, _)| found != nqn)
-        {
+        let is_empty =
+            |c: &Controller| nvme::paths_of(sys, &c.name).is_ok_and(|paths| paths.is_empty());
+        if is_down && old.iter().chain(&new).all(is_empty) {
             // Without a namespace, there is no data to lose. The next connect uses the new login.
             disconnect::disconnect(node, &old)?;
             node.logins.repeat_offers(&self.login.host);
@@ -197,26 +194,8 @@ impl<'a> Switch<'a> {
     }
 
     fn connect(&self, nqn: &str, portal: SocketAddr, deadline: Instant) -> Result<(), Error> {
-        let (host, portal) = connection::identity_of(self.node, &self.login, (nqn, portal))?;
-        let events = self.node.devices.watch_controllers(nqn);
-        let mut queues = self.node.config.nr_io_queues;
-        loop {
-            let connected = connection::connect(
-                self.node,
-                (nqn, portal),
-                host.clone(),
-                queues,
-                &events,
-                deadline,
-            );
-            queues = nvme::fewer_queues(queues);
-            match connected {
-                // A queue would have no online CPU.
-                Err(nvme::Error::Sys(error)) if error.errno == Errno::EXDEV && queues.is_some() => {
-                }
-                connected => return Ok(connected.map(drop)?),
-            }
-        }
+        let identity = connection::identity_of(self.node, &self.login, (nqn, portal))?;
+        connection::connect_with_any_queues(self.node, nqn, identity, deadline)
     }
 
     fn remove_old_tls_keys(&self) -> Result<(), Error> {

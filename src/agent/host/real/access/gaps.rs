@@ -6,6 +6,7 @@ use zvolt_kernel::authentication;
 
 use super::Access;
 use crate::model::host_access::{AccessLevel, Gap, gap};
+use crate::model::names;
 use crate::model::storage_node::PoolStatus;
 use crate::model::truncate;
 use crate::ops::Locked as _;
@@ -60,6 +61,16 @@ impl Access {
             }
         }
         let level = mode.min(self.highest);
+        let open_guests = state
+            .guests
+            .iter()
+            .filter(|host| level > AccessLevel::Open && !names::is_authenticated(host));
+        with_old_keys.extend(open_guests.map(|host| {
+            format!(
+                "{} (until its moved volumes are detached)",
+                names::node_of(host)
+            )
+        }));
         let lacks_tls = level == AccessLevel::Closed
             || (level == AccessLevel::Tls && !with_old_kernels.is_empty());
         let list = |text: &str, items: BTreeSet<String>| {

@@ -5,6 +5,7 @@
 
 pub(crate) mod file;
 mod gaps;
+pub(crate) mod moves;
 pub(crate) mod sessions;
 mod subsystems;
 
@@ -29,11 +30,11 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
 use crate::agent::host::nfs::Clients;
-use crate::model::authentication::{Authentication, KeyMaterial, Method};
+use crate::model::authentication::{Authentication, Guest, KeyMaterial, Method};
 use crate::model::host_access::AccessLevel;
 use crate::model::login::{Login, Secret};
 use crate::model::names;
-use crate::model::subsystem::Subsystem;
+use crate::model::subsystem::{Subsystem, pool_with_keys};
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
@@ -84,6 +85,8 @@ struct State {
     /// By subsystem NQN.
     offers: HashMap<String, Offer>,
     has_old_subsystems: bool,
+    /// The host NQNs of the guests at the last update of a closed host.
+    guests: BTreeSet<String>,
     /// Why the connections of revoked logins could not be ended.
     reset_failure: Option<String>,
 }
@@ -178,8 +181,8 @@ impl Access {
     }
 
     /// Notes that this subsystem belongs to the pool with this GUID, whichever GUID is in its name.
-    pub(crate) fn note_pool_of(&self, nqn: &str, guid: u64) {
-        if let Some(old) = pool_of(nqn).filter(|named| *named != guid) {
+    pub(crate) fn note_pool_of(&self, nqn: &str, guest: Option<Guest>, guid: u64) {
+        if let Some(old) = pool_with_keys(nqn, guest).filter(|named| *named != guid) {
             self.change(|state| state.new_guids.extend([(old, guid)]));
         }
     }
@@ -424,7 +427,8 @@ impl Access {
         if !authentication.is_by_pool() {
             return self.shared_secrets.keys(authentication, host, nqn);
         }
-        let record = self.record(pool_of(nqn).unwrap_or_default())?;
+        let record =
+            self.record(pool_with_keys(nqn, Guest::in_host_nqn(host)).unwrap_or_default())?;
         let missing = || {
             Failure::transient(
                 reason::NODE_SECRET,

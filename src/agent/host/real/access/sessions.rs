@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
 
+use super::moves::PathQuestion;
 use super::{Access, State};
 use crate::agent::host::access::{AccessRecord, Facts, Hello};
 use crate::model::login::Login;
+use crate::model::names;
 use crate::ops::Locked as _;
 
 /// How many messages may be queued for a node. If the queue overflows, the session ends.
@@ -28,6 +30,7 @@ pub(crate) enum Notice {
     Offer(String, Vec<SocketAddr>),
     /// Asks for the node's ends of its connections to this host.
     ListSockets(oneshot::Sender<Vec<SocketAddr>>),
+    ConfirmPath(Box<PathQuestion>),
 }
 
 /// The nodes that a subsystem allows, and where they find it.
@@ -217,6 +220,18 @@ impl Access {
         drivers.map(ask).collect()
     }
 
+    /// Sends a notice to the newest driver of a node. If none is connected, the notice is dropped.
+    pub(super) fn tell_driver(&self, node: &str, notice: Notice) {
+        let mut state = self.state.locked();
+        if let Some(session) = state
+            .sessions
+            .values_mut()
+            .rfind(|s| s.node == node && s.hello.is_some())
+        {
+            session.tell(notice);
+        }
+    }
+
     /// The members that some subsystem allows.
     pub(crate) fn exported_members(&self) -> BTreeSet<String> {
         let state = self.state.locked();
@@ -226,9 +241,15 @@ impl Access {
                 .as_ref()
                 .is_none_or(|all| all.contains_key(*node))
         };
+        let guests: Vec<String> = state
+            .guests
+            .iter()
+            .map(|host| names::node_of(host).to_owned())
+            .collect();
         state
             .exported_nodes()
             .into_iter()
+            .chain(&guests)
             .filter(is_member)
             .cloned()
             .collect()

@@ -10,7 +10,7 @@ use super::sessions::Offer;
 use super::{Access, pool_of};
 use crate::agent::host::access::{AccessRecord, Facts};
 use crate::agent::host::failure::Failure;
-use crate::model::authentication::{Authentication, KeyMaterial};
+use crate::model::authentication::{Authentication, Guest, KeyMaterial};
 use crate::model::host_access::AccessLevel;
 use crate::model::login::{Login, tls_subsystem};
 use crate::model::names;
@@ -196,18 +196,27 @@ impl Access {
             nodes: nodes_of(&found).into_iter().map(str::to_owned).collect(),
             portals: self.ports.addresses_of(&self.planned_ports(&found)),
         });
+        if offer.is_none() && !self.state.locked().guests.is_empty() {
+            // The next update lists the guests again.
+            self.change(|_| {});
+        }
         self.state.locked().set_offer(nqn, offer);
         Ok(())
     }
 
-    /// The keys of a node's admission to a volume whose class has `authentication`; `None` if it has no such admission.
+    /// The keys of a node's admission to a volume whose class has `authentication`, or as a guest; `None` if it has no such admission.
     pub(crate) fn keys_of_admitted(
         &self,
         node: &str,
         nqn: &str,
         authentication: &Authentication,
+        guest: Option<Guest>,
     ) -> Result<Option<KeyMaterial>, Failure> {
-        let host = authentication.host_nqn(&names::host_nqn_of_label(node), nqn);
+        let node = names::host_nqn_of_label(node);
+        let host = match guest {
+            Some(guest) => guest.host_nqn(&node, nqn, Some(authentication)),
+            None => authentication.host_nqn(&node, nqn),
+        };
         match Subsystem::parse(nqn).is_some() && self.target.allowed_hosts(nqn)?.contains(&host) {
             true => self.admission_keys(authentication, &host, nqn).map(Some),
             false => Ok(None),
@@ -219,7 +228,7 @@ impl Access {
         if !self.settings.is_closed() {
             return Ok(());
         }
-        let mut has_old_subsystems = false;
+        let (mut has_old_subsystems, mut guests) = (false, BTreeSet::new());
         for nqn in self.target.subsystems()? {
             match Subsystem::parse(&nqn).map(|subsystem| subsystem.pool()) {
                 Some(Some(pool)) if pool == guid => {
@@ -233,12 +242,15 @@ impl Access {
                 }
                 Some(None) => has_old_subsystems = true,
                 Some(Some(other)) => {
+                    let hosts = self.target.allowed_hosts(&nqn)?.into_iter();
+                    guests.extend(hosts.filter(|host| Guest::in_host_nqn(host).is_some()));
                     has_old_subsystems |= self.state.locked().new_guids.contains_key(&other)
                 }
                 None => {}
             }
         }
-        self.state.locked().has_old_subsystems = has_old_subsystems;
+        let mut state = self.state.locked();
+        (state.has_old_subsystems, state.guests) = (has_old_subsystems, guests);
         Ok(())
     }
 
@@ -287,7 +299,12 @@ impl Access {
         if wanted.is_empty() {
             return Ok(());
         }
-        let hosts: Vec<String> = wanted.keys().cloned().collect();
+        // A subsystem has both logins and guests if its pool has followed the guests to this host.
+        let guests = found
+            .allowed_hosts
+            .iter()
+            .filter(|host| Guest::in_host_nqn(host).is_some());
+        let hosts: Vec<String> = wanted.keys().chain(guests).cloned().collect();
         let ports = found.ports.iter().flat_map(|id| self.ports.served_by(*id));
         let links: BTreeSet<u16> = ports
             .flat_map(|port| self.links_for(port, &hosts))

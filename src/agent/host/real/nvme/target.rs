@@ -1,7 +1,7 @@
 //! Carries out `NvmeAct`s on the kernel's NVMe target.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use zvolt_kernel::nvmet::{NamespaceSpec, ObservedNamespace, ObservedSubsystem, Target};
@@ -14,6 +14,7 @@ use crate::agent::host::config::{AgentConfig, Roots};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
 use crate::agent::host::real::access::Access;
+use crate::model::authentication::Guest;
 use crate::model::login::Login;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
@@ -30,6 +31,8 @@ pub struct KernelTarget {
     pub ports: Arc<Ports>,
     pub(super) loopback: Loopback,
     access: Arc<Access>,
+    /// Keeps a new guest out of a subsystem that is being removed because its last guest has left.
+    guests: Mutex<()>,
 }
 
 impl KernelTarget {
@@ -47,6 +50,7 @@ impl KernelTarget {
             .find(|id| taken.iter().all(|(used, _)| used != id));
         Ok(Self {
             sys: sys.clone(),
+            guests: Mutex::default(),
             target,
             zvols,
             ports: access.ports.clone(),
@@ -111,6 +115,13 @@ impl KernelTarget {
             NvmeAct::MakeInaccessible { nqn, nsid } => {
                 self.target.make_inaccessible(nqn, *nsid)?;
             }
+            NvmeAct::Pause { nqn, nsid, dataset } => {
+                self.target.pause_namespace(nqn, *nsid)?;
+                let found = self.target.observe_one(nqn, *nsid)?;
+                let namespaces = found.map(|s| s.namespaces).unwrap_or_default();
+                let _opened = self.drain(&namespaces, Some(dataset), deadline)?;
+                self.target.disable_namespace(nqn, *nsid)?;
+            }
             NvmeAct::DisallowHost { nqn, host } => {
                 self.forget_tls_key(nqn, host)?;
                 self.access.disallow(nqn, host)?;
@@ -124,12 +135,26 @@ impl KernelTarget {
                 let removed = self.target.remove_namespace(nqn, *nsid);
                 drain::close_in_background(opened);
                 removed?;
+                self.remove_if_guests_have_left(nqn, deadline)?;
             }
             NvmeAct::Teardown { nqn, dataset } => {
                 self.teardown(nqn, dataset.as_deref(), deadline)?
             }
         }
         Ok(())
+    }
+
+    /// Removes an empty pooled subsystem of another host's pool. No new admission would ever use it.
+    fn remove_if_guests_have_left(&self, nqn: &str, deadline: Instant) -> Result<(), Failure> {
+        let hosts = self.target.allowed_hosts(nqn)?;
+        if hosts.is_empty() || hosts.iter().any(|host| Guest::in_host_nqn(host).is_none()) {
+            return Ok(());
+        }
+        let _guests = self.guests.locked();
+        match self.target.observe(nqn)? {
+            Some(found) if found.namespaces.is_empty() => self.teardown(nqn, None, deadline),
+            _ => Ok(()),
+        }
     }
 
     /// Removes the TLS key of an admission from the keyring, if it may have one. The key of a login stays.
@@ -153,7 +178,9 @@ impl KernelTarget {
             device: opened.device.clone(),
             uuid: backing.uuid,
             nguid: backing.nguid,
+            is_paused: backing.is_paused,
         };
+        let _guests = backing.is_paused.then(|| self.guests.locked());
         self.target.converge_namespace(&backing.nqn, &namespace)?;
         Ok(())
     }
