@@ -8,10 +8,11 @@ use std::path::PathBuf;
 
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 
-const PROTOS: [&str; 5] = [
+const PROTOS: [&str; 6] = [
     "access.proto",
     "channel.proto",
     "csi.proto",
+    "peers.proto",
     "registration.proto",
     "zvolt.proto",
 ];
@@ -33,6 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .generate_default_stubs(true)
         .skip_debug(with_secrets.iter().map(|m| format!(".{}", m.full_name())))
         .skip_debug([".zvolt.access.v1.Secret"])
+        .bytes(".zvolt.peers.v1.Part.data")
         .compile_fds(compiler.file_descriptor_set())?;
 
     let out = PathBuf::from(std::env::var("OUT_DIR")?);

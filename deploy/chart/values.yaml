@@ -63,6 +63,17 @@ access:
   # The port for block volumes in the mode `tls`. Volumes that are encrypted at rest use the next port.
   tlsPort: 4424
 
+# How storage hosts copy volumes to each other, for replicas and moves. Hosts in agent.externalHosts have these settings in their
+# file agent.env.
+copies:
+  # The port on which the agents reach each other, at the addresses of their portals. 0 turns it off. It is also off if it is 4418
+  # and another value of this chart uses that port.
+  port: 4418
+  # The limit for all that one host sends, in bytes per second with a unit, such as 100M or 1Gi. If empty, there is none.
+  bandwidth: ""
+  # With false, the data goes over plain TCP. That is faster, but whoever is on its path can read and change it.
+  tls: true
+
 # The controller answers the CSI sidecars, and records their requests in the Kubernetes API. It runs without root or other
 # privileges.
 controller:

@@ -42,3 +42,9 @@ pub mod access {
         }
     }
 }
+
+/// Package `zvolt.peers.v1`: the calls between agents.
+#[allow(clippy::all, clippy::pedantic, missing_docs, reason = "generated")]
+pub mod peers {
+    tonic::include_proto!("zvolt.peers.v1");
+}

@@ -2,6 +2,7 @@
 //! its public key.
 
 pub mod messages;
+pub mod peers;
 pub mod ticket;
 mod tls;
 
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt::{set_ip_freebind, set_ipv6_freebind};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -45,42 +47,68 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
 }
 
+/// Listens even if this host does not have the address yet, as with that of a pool on another host.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    match address {
+        SocketAddr::V4(_) => set_ip_freebind(&socket, true)?,
+        SocketAddr::V6(_) => set_ipv6_freebind(&socket, true)?,
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(1024)
+}
+
 /// Accepts connections, and yields them once their TLS handshake is complete. Each handshake uses the latest value of `key`. While there is
 /// no key, new connections are closed.
 pub fn accept(
     listener: TcpListener,
     key: watch::Receiver<Option<ServerKey>>,
 ) -> impl Stream<Item = io::Result<TlsStream<TcpStream>>> {
-    let (sender, accepted) = mpsc::channel(1);
-    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
-    tokio::spawn(async move {
-        while let Ok(permit) = handshakes.clone().acquire_owned().await {
-            let (stream, peer) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "a connection to the channel was not accepted");
-                    sleep_until(Instant::now() + ACCEPT_PAUSE).await;
-                    continue;
-                }
-            };
-            let Some(acceptor) = key.borrow().as_ref().map(ServerKey::acceptor) else {
-                continue;
-            };
-            let sender = sender.clone();
-            tokio::spawn(async move {
-                let _permit = permit;
-                let handshake = async {
-                    stream.set_nodelay(true)?;
-                    acceptor.accept(stream).await
-                };
-                match with_timeout(CONNECT_TIMEOUT, handshake).await {
-                    Ok(stream) => drop(sender.send(Ok(stream)).await),
-                    Err(error) => tracing::debug!(%peer, %error, "a handshake has failed"),
-                }
-            });
+    let (sender, accepted) = mpsc::channel::<io::Result<TlsStream<TcpStream>>>(1);
+    tokio::spawn(accept_each(listener, move |stream| {
+        let acceptor = key.borrow().as_ref().map(ServerKey::acceptor);
+        let sender = sender.clone();
+        async move {
+            if let Some(acceptor) = acceptor {
+                let stream = acceptor.accept(stream).await?;
+                drop(sender.send(Ok(stream)).await);
+            }
+            Ok(())
         }
-    });
+    }));
     ReceiverStream::new(accepted)
+}
+
+/// Runs `handshake` for each new connection, with limits on their number and duration.
+async fn accept_each<F>(listener: TcpListener, handshake: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    while let Ok(permit) = handshakes.clone().acquire_owned().await {
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "a connection to the channel was not accepted");
+                sleep_until(Instant::now() + ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        if stream.set_nodelay(true).is_err() {
+            continue;
+        }
+        let running = with_timeout(CONNECT_TIMEOUT, handshake(stream));
+        tokio::spawn(async move {
+            let _permit = permit;
+            if let Err(error) = running.await {
+                tracing::debug!(%peer, %error, "a handshake has failed");
+            }
+        });
+    }
 }
 
 /// Connects to the server at `address`, which must prove that it owns `key`. The returned channel does not reconnect.
@@ -111,9 +139,11 @@ pub async fn connect_from(
         stream.set_nodelay(true)?;
         key.connector()?.connect(address.ip().into(), stream).await
     };
-    let mut stream = Some(TokioIo::new(
-        with_timeout(CONNECT_TIMEOUT, handshake).await?,
-    ));
+    start_grpc(with_timeout(CONNECT_TIMEOUT, handshake).await?).await
+}
+
+async fn start_grpc(stream: tokio_rustls::client::TlsStream<TcpStream>) -> io::Result<Channel> {
+    let mut stream = Some(TokioIo::new(stream));
     let once = tower::service_fn(move |_| {
         std::future::ready(
             stream

@@ -94,6 +94,15 @@ impl ServerKey {
 pub struct PublicKey(Vec<u8>);
 
 impl PublicKey {
+    /// Whether this has the form of an Ed25519 key. Parsing checks only the Base64.
+    pub fn is_well_formed(&self) -> bool {
+        // What precedes the key in its SubjectPublicKeyInfo (RFC 8410).
+        const HEADER: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+        self.0
+            .strip_prefix(HEADER)
+            .is_some_and(|key| key.len() == ED25519_PUBLIC_KEY_LEN)
+    }
+
     pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
         // The SubjectPublicKeyInfo of an Ed25519 key ends with the key itself (RFC 8410).
         let key = self.0.last_chunk::<ED25519_PUBLIC_KEY_LEN>();

@@ -13,9 +13,11 @@ use tonic::transport::Endpoint as Collector;
 
 use super::access_options::{AccessOptions, TicketOptions};
 use super::key_options::KeyOptions;
+use super::serve::copy_options::{CopyOptions, parse_peer};
 use zvolt_kernel::net::OwnAddress;
 
 use crate::agent::{self, AgentConfig};
+use crate::channel::peers::Peer;
 use crate::csi::registration;
 use crate::csi::socket::Endpoint;
 use crate::csi::{Failover, healthz};
@@ -33,6 +35,12 @@ pub(super) struct Standalone {
     pub(super) consumers: Consumers,
     #[command(flatten)]
     pub(super) storage: Storage,
+    #[command(flatten)]
+    pub(super) copies: CopyOptions,
+    /// Another standalone host with which this one exchanges replicas and volumes: its --node-id, the key that `zvolt host identity`
+    /// prints there, and its address. Can be given several times. Each host must name the other. Implies --copy-port 4418
+    #[arg(long = "peer", value_name = "NAME=KEY@ADDR[:PORT]", env = "ZVOLT_PEERS", value_delimiter = ',', value_parser = parse_peer)]
+    pub(super) peers: Vec<Peer>,
     #[command(flatten)]
     pub(super) node: Node,
 }
@@ -109,6 +117,8 @@ pub(super) struct Agent {
     pub(super) cluster: Cluster,
     #[command(flatten)]
     pub(super) storage: Storage,
+    #[command(flatten)]
+    pub(super) copies: CopyOptions,
     #[command(flatten)]
     pub(super) network: Network,
     #[command(flatten)]

@@ -12,6 +12,7 @@ use zvolt_lab::chart::{self, Helm};
 
 mod access;
 mod clusters;
+mod copies;
 mod gitops;
 mod modes;
 mod rollout;

@@ -36,6 +36,11 @@ spec:
         request.operation != "CREATE" || request.resource.resource != "volumes" || object.spec.?provenance.orValue("") == "Imported"
       message: an agent may create a Volume only for what it imports
       reason: Forbidden
+    # Other agents go by these fields when they are asked to receive, cut off or destroy a copy.
+    - expression: >-
+        request.operation != "CREATE" || !(has(object.spec.replica) || has(object.spec.moveTo) || has(object.spec.arrival))
+      message: an agent may not create a Volume that has copies in other pools
+      reason: Forbidden
     - expression: request.operation == "CREATE" || object.spec == oldObject.spec
       message: an agent may change the status, but never the spec
       reason: Forbidden

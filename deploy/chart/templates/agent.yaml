@@ -131,6 +131,9 @@ spec:
             # This is a variable and not an option, because the agent of an older image would exit on an unknown option.
             - {name: ZVOLT_HEALTHZ, value: "127.0.0.1:{{ . }}"}
             {{- end }}
+            {{- with include "zvolt.copy-variables" $ }}
+            {{- . | nindent 12 }}
+            {{- end }}
             {{- include "zvolt.log" $ | nindent 12 }}
           {{- with $healthPort }}
           # An upgrade goes on to the next host only when this one has restored its exports. No traffic depends on this probe. There

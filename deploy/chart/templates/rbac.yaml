@@ -33,7 +33,10 @@ rules:
     # `patch` changes the owner, when the pool has moved to another storage host.
     verbs: [create, get, list, watch, patch, delete]
   - apiGroups: [{{ include "zvolt.driver" . }}]
-    resources: [storagenodes, volumeimports]
+    resources: [storagenodes]
+    verbs: [get, list, watch]
+  - apiGroups: [{{ include "zvolt.driver" . }}]
+    resources: [volumeimports]
     verbs: [list, watch]
   - apiGroups: [{{ include "zvolt.driver" . }}]
     resources: [pools]

@@ -46,6 +46,7 @@ impl Settings {
 /// The fuzz target for the agent's settings: whatever the lines before it are, the last assignment counts.
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz_settings(text: &str) {
+    crate::cli::serve::copy_options::fuzz(text);
     drop(Settings::find(text));
     let text = format!("{text}\n\nZVOLT_NAMESPACE=last\nZVOLT_KUBECONFIG=/file\n");
     assert!(Settings::find(&text).is_some_and(|found| found.namespace == "last"));

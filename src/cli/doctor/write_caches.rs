@@ -20,7 +20,12 @@ pub(super) fn cached_zvols(machine: &Machine) -> Vec<WriteCache> {
     };
     let parents = machine.bases.iter().map(|base| names::block_parent(base));
     let created = parents.flat_map(|parent| zfs.children(&parent).unwrap_or_default());
-    let mut datasets: BTreeSet<String> = created.collect();
+    // What a move or a failover has left behind has no device, so nobody writes to it.
+    let is_left_behind = |name: &str| {
+        zfs.properties(name)
+            .is_ok_and(|all| all.get("volmode").is_some_and(|mode| mode == "none"))
+    };
+    let mut datasets: BTreeSet<String> = created.filter(|name| !is_left_behind(name)).collect();
     // Skip this if any pool is suspended, because it opens zvols, which could then hang.
     if machine.pools.iter().all(|pool| pool.health != SUSPENDED) {
         datasets.extend(exported_zvols(machine));

@@ -2,6 +2,7 @@
 //! signal arrives, and stops its parts in order.
 
 mod agent;
+pub(super) mod copy_options;
 mod key_server;
 pub(super) mod metrics;
 mod shutdown_order;
@@ -25,20 +26,23 @@ use self::metrics::{CONTROLLER_CALLS, NODE_CALLS, metrics};
 use self::side_services::{SideServices, listen};
 use self::signals::Signals;
 use super::Exit;
+use super::access::key_in;
 use super::doctor::{Role, preflight_findings};
 use super::notify::{READY, STOPPING, WAITING, notify};
 use super::options::{self, host_name};
+use crate::channel::ServerKey;
 use crate::csi::recreated_socket::RecreatedSocket;
 use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
 use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::csi::topology::Topology;
 use crate::csi::{
-    AgentMetrics, DirectOptions, Failover, NodeChannel, follow_owners, keys, serve_channel,
+    AgentMetrics, DirectOptions, Failover, NodeChannel, follow_moves, follow_moves_with_peers,
+    follow_owners, keys, serve_channel,
 };
 use crate::model::portals;
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
-use crate::store::dir::DirStore;
+use crate::store::dir::{DirStore, MemberFolder};
 use crate::store::kube::{KubeStore, Reporter, token_expiry};
 use crate::store::{Store, connections};
 use crate::telemetry::metrics::Metrics;
@@ -75,15 +79,33 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
         let store = Arc::new(store.await??);
         let config = options.storage.config(&node_id, &options.node.network);
         let key_server = key_server::of_standalone(&config, &options.store)?;
-        let mut agent =
-            AgentTask::start(config, store.clone(), journal.clone(), None, key_server).await?;
+        let lasting_key = || key_in(&MemberFolder::open(&options.store)?);
+        let copies = options
+            .copies
+            .settings(&config, &options.peers, lasting_key)?;
+        let peers: Vec<String> = copies
+            .iter()
+            .flat_map(|copies| &copies.peers)
+            .map(|peer| peer.name.clone())
+            .collect();
+        let mut agent = AgentTask::start(
+            config,
+            store.clone(),
+            journal.clone(),
+            None,
+            key_server,
+            copies,
+        )
+        .await?;
         if !agent.wait_until_ready(signals).await? {
             return agent.stop().await;
         }
         tokio::spawn(follow_owners(store.clone()));
+        tokio::spawn(follow_moves_with_peers(store.clone(), peers.clone()));
         let controller = ControllerBackend {
             store,
             owner: Some(node_id),
+            peers,
             consumers: options.consumers.consumers,
             topology: Topology::of(options.node.network.network_domain.as_deref()),
             has_direct_attach: false,
@@ -152,6 +174,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             tokio::spawn(async move { store.publish_portals(&name).await });
         }
         tokio::spawn(follow_owners(store.clone()));
+        tokio::spawn(follow_moves(store.clone()));
         let (leases, agents) = (store.clone(), AgentMetrics(store.agents()));
         tokio::spawn(async move { leases.follow_leases().await });
         let imports = store.clone();
@@ -159,6 +182,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
         let controller = ControllerBackend {
             store: store.clone(),
             owner: None,
+            peers: Vec::new(),
             consumers: options.consumers.consumers.clone(),
             has_direct_attach: options.direct_attach.is_some(),
             topology: match options.topology {
@@ -231,8 +255,11 @@ pub(super) fn agent(options: options::Agent) -> Result<Exit> {
         tokio::spawn(async move { leases.hold_lease(&node, reports).await });
         let config = options.storage.config(&options.node_id, &options.network);
         let key_server = key_server::of_cluster(&config, store.clone())?;
+        let copies = options
+            .copies
+            .settings(&config, &[], || Ok(ServerKey::generate()?))?;
         let mut agent =
-            AgentTask::start(config, store, journal.clone(), reporter, key_server).await?;
+            AgentTask::start(config, store, journal.clone(), reporter, key_server, copies).await?;
         let metrics = metrics(&journal, None, Some(agent.pools()), None);
         // Telemetry starts before the agent is ready, so that it shows what delays the agent.
         let instance = ServiceInstance {

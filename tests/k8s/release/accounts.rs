@@ -35,7 +35,7 @@ async fn each_account_may_do_its_work_and_nothing_else() {
             here,
         ),
         ("controller", "patch", "zfs:volumes/status", here),
-        ("controller", "list watch", "zfs:storagenodes", here),
+        ("controller", "get list watch", "zfs:storagenodes", here),
         ("controller", "create get patch", "zfs:pools", here),
         ("controller", "update", "zfs:pools/status", here),
         (
@@ -113,7 +113,7 @@ async fn each_account_may_do_its_work_and_nothing_else() {
         ("agent", "get list watch patch", "zfs:volumes", here),
         ("agent", "get list watch patch", "zfs:snapshots", here),
         ("agent", "update", "zfs:volumes/status", here),
-        ("agent", "create get", "zfs:storagenodes", here),
+        ("agent", "create get list watch", "zfs:storagenodes", here),
         ("agent", "list watch", "zfs:pools", here),
         ("agent", "patch", "zfs:pools/status", here),
         ("agent", "create patch", "coordination.k8s.io:leases", here),
@@ -178,7 +178,7 @@ async fn each_account_may_do_its_work_and_nothing_else() {
         ("controller", "update patch", "snapshots/status"),
         (
             "controller",
-            "get create update patch delete deletecollection",
+            "create update patch delete deletecollection",
             "storagenodes",
         ),
         ("controller", "update patch", "storagenodes/status"),

@@ -112,6 +112,11 @@ async fn an_agent_creates_volumes_only_for_imports_and_these_can_be_deleted() {
     let made = create("import-a", "storage1", import.clone()).await;
     let refusal = made.expect_err("an import of another host").message;
     assert!(refusal.contains("may not write it"), "{refusal}");
+    let mut arrived = import.clone();
+    arrived["arrival"] =
+        json!({"number": 1, "kind": "Failover", "from": [{"node": "storage1", "pool": "tank"}]});
+    let made = create("import-a", "storage0", arrived).await;
+    made.expect_err("a claim to the copy of another host");
     create("import-a", "storage0", import).await.unwrap();
     // Its data stays, so this destroys nothing.
     let target = format!("{volumes}/import-a");
