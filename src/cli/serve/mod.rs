@@ -110,7 +110,14 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             topology: Topology::of(options.node.network.network_domain.as_deref()),
             has_direct_attach: false,
         };
-        let metrics = metrics(&journal, Some(controllers()), Some(agent.pools()), None);
+        // This reports only the replicas, because there are no Leases here.
+        let replicas = AgentMetrics(watch::channel(Default::default()).1);
+        let metrics = metrics(
+            &journal,
+            Some(controllers()),
+            Some(agent.pools()),
+            Some(replicas),
+        );
         let services = services(
             Some(controller),
             Some(node),
