@@ -19,6 +19,7 @@ use super::volume_import::VolumeImport;
 use super::workload::PodRef;
 use super::write_cache;
 
+mod copies;
 pub mod failover;
 
 /// Reasons that appear only in Events. All other Events use the reason of a condition.
@@ -69,6 +70,18 @@ pub mod reason {
         /// A key or its old versions were not deleted, because something may still need them.
         KEY_KEPT = "KeyKept", on "StorageNode",
             remedy "read the message, and see [when a key is deleted](encryption.md#when-a-key-is-deleted)";
+        /// The volume's [replica](replicas.md) cannot be updated. The volume keeps working, and the agent tries again.
+        REPLICA_FAILING = "ReplicaFailing", on "Volume, claim",
+            remedy "read the message";
+        /// A copy may have data that the volume lacks, so it is kept and receives nothing.
+        COPY_DIVERGED = "CopyDiverged", on "Volume, claim",
+            remedy "save what you need from it, then run `zvolt volume resync`";
+        /// The volume has moved to another pool, with all its data.
+        MOVED = "VolumeMoved", on "Volume, claim",
+            remedy "nothing";
+        /// A copy is served in place of the volume. It lacks what was written after its last update.
+        VOLUME_FAILED_OVER = "VolumeFailedOver", on "Volume, claim",
+            remedy "restart the pods that still use the volume";
         /// A pool is not imported any more.
         POOL_MISSING = "PoolMissing", on "StorageNode",
             remedy "import it: `zpool import`";
@@ -218,6 +231,7 @@ pub fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
     }
     events.extend(rejection_event(was("Applied"), after));
     events.extend(write_cache_events(before, after));
+    events.extend(copies::of_volume(before, after));
     let admitted = &after.status.published_initiators;
     let fenced = before.status.published_initiators.iter();
     for host in fenced.filter(|host| !admitted.contains(host)) {

@@ -4,6 +4,7 @@ mod faults;
 mod foreign;
 mod keys;
 mod reader;
+mod replica;
 mod table;
 
 use std::collections::HashMap;
@@ -12,6 +13,7 @@ pub use self::faults::{BadParameter, BadParameters, printable};
 pub use self::foreign::is_of_another_driver;
 pub use self::keys::{Meaning, closest, is_secret_key, meaning};
 use self::reader::Reader;
+pub use self::replica::ReplicaChanges;
 use self::table::*;
 pub use self::table::{Given, Known, TABLE, help};
 use super::authentication;
@@ -109,6 +111,8 @@ pub struct Changes {
     provisioning: Option<Provisioning>,
     key_rotation: Option<String>,
     key_retention: Option<String>,
+    /// The changes that concern the replica, and not the dataset.
+    pub replica: ReplicaChanges,
 }
 
 impl Changes {
@@ -137,6 +141,7 @@ impl Changes {
             primarycache: given.parse(PRIMARYCACHE, one_of(&["all", "metadata", "none"])),
             provisioning: None,
             key_rotation: None,
+            replica: ReplicaChanges::read(given),
             key_retention: given.parse(KEY_RETENTION, |text| {
                 let text = text
                     .to_ascii_lowercase()
@@ -160,7 +165,7 @@ impl Changes {
     /// Returns the properties `tuning` with these changes.
     #[must_use]
     pub fn apply(self, tuning: &Tuning) -> Tuning {
-        let old = tuning.clone();
+        let old = self.replica.apply(tuning.clone());
         Tuning {
             compression: self.compression.unwrap_or(old.compression),
             sync: self.sync.unwrap_or(old.sync),
@@ -169,6 +174,7 @@ impl Changes {
             provisioning: self.provisioning.unwrap_or(old.provisioning),
             key_rotation: self.key_rotation.unwrap_or(old.key_rotation),
             key_retention: self.key_retention.unwrap_or(old.key_retention),
+            ..old
         }
     }
 }
@@ -216,6 +222,9 @@ impl Parameters {
             provisioning: given.parse(PROVISIONING, any_case(parse_variant)),
             ..Changes::read_any_time(&mut given)
         };
+        if let Err(fault) = explicit.replica.check(&Tuning::default()) {
+            given.require(REPLICA_POOL, &fault.problem);
+        }
         let (attach, authentication) = read_connection(&mut given, volume_type);
         let deletion_policy = any_case(|text| match text {
             "delete" => Some(DeletionPolicy::Delete),

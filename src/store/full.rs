@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::time;
 use crate::model::access::AccessMode;
-use crate::model::authentication::{Authentication, Method};
+use crate::model::authentication::{Authentication, Guest, Method};
 use crate::model::host_access::{AccessLevel, AccessStatus, Gap, gap};
 use crate::model::names::host_nqn;
 use crate::model::pool::{Importer, Pool, PoolOwnership, PoolSpec};
@@ -15,8 +15,14 @@ use crate::model::snapshot::{
     self, MemberSpec, MemberStatus, Snapshot, SnapshotKind, SnapshotSpec, SnapshotState,
     SnapshotStatus,
 };
-use crate::model::storage_node::{PoolStatus, StorageNode, StorageNodeSpec, StorageNodeStatus};
+use crate::model::storage_node::{
+    CopyEndpoint, PoolStatus, StorageNode, StorageNodeSpec, StorageNodeStatus,
+};
 use crate::model::volume::NamespaceAdmission;
+use crate::model::volume::copies::{
+    Arrival, ArrivalKind, ArrivalStatus, CopyState, CopyStatus, MovePhase, MoveStatus, Place,
+    Progress,
+};
 use crate::model::volume::{
     self, Admission, AttachMode, BlockTransport, Claim, Condition, DeletionPolicy, DirectAdmission,
     FsType, MappedInitiator, Metadata, Provenance, Provisioning, State, Tuning, Volume, VolumeMode,
@@ -55,6 +61,30 @@ fn tuning() -> Tuning {
         provisioning: Provisioning::Thick,
         key_rotation: "2026-12".into(),
         key_retention: "30d".into(),
+        replica_pool: "backup/k8s".into(),
+        replica_host: "storage1".into(),
+        replica_interval: "90s".into(),
+        replica_group: "db".into(),
+    }
+}
+
+fn admission() -> NamespaceAdmission {
+    NamespaceAdmission {
+        initiator_id: host_nqn("node0"),
+        target_nqn: "nqn.2026-11.uk.co.randomvariable.csi.zfs:pooled".into(),
+        nsid: u32::MAX,
+        device_uuid: Some(Uuid::from_u128(5)),
+        device_guid: Some("fedcba9876543210fedcba9876543210".into()),
+        portal: Some("192.0.2.1:4420".into()),
+        authentication: Authentication::parse("mutual-chap/2026-12/0123abcd"),
+        guest: Some(Guest { pool: u64::MAX }),
+    }
+}
+
+fn place(node: &str) -> Place {
+    Place {
+        node: node.into(),
+        base: "backup/k8s".into(),
     }
 }
 
@@ -98,6 +128,18 @@ pub fn volume(name: &str) -> Volume {
                 namespace: "default".into(),
                 name: "claim.1".into(),
             }),
+            replica: Some(place("storage1")),
+            move_to: Some(place("storage2")),
+            arrival: Some(Arrival {
+                number: 2,
+                kind: ArrivalKind::Failover,
+                from: vec![place("storage1")],
+                hosts_off: vec!["storage1".into()],
+                as_of: Some(time::now()),
+                has_snapshots: true,
+                former_admissions: vec![Admission::Namespace(admission())],
+            }),
+            resyncs: 3,
         },
         status: VolumeStatus {
             conditions: conditions(),
@@ -127,15 +169,7 @@ pub fn volume(name: &str) -> Volume {
                 }),
             }],
             published_initiators: vec![host_nqn("node0")],
-            admissions: vec![Admission::Namespace(NamespaceAdmission {
-                initiator_id: host_nqn("node0"),
-                target_nqn: "nqn.2026-11.uk.co.randomvariable.csi.zfs:pooled".into(),
-                nsid: u32::MAX,
-                device_uuid: Some(Uuid::from_u128(5)),
-                device_guid: Some("fedcba9876543210fedcba9876543210".into()),
-                portal: Some("192.0.2.1:4420".into()),
-                authentication: Authentication::parse("mutual-chap/2026-12/0123abcd"),
-            })],
+            admissions: vec![Admission::Namespace(admission())],
             key_status: Some("Available".into()),
             zvol_path: Some("/dev/zvol/tank/csi/block/x".into()),
             dataset_path: Some("tank/csi/block/x".into()),
@@ -144,6 +178,32 @@ pub fn volume(name: &str) -> Volume {
             filesystem_uuid: Some(Uuid::from_u128(2)),
             write_protect: WriteProtect::Changing,
             was_ready: true,
+            replicated_at: Some("2026-12-24T00:00:00.123Z".into()),
+            copies: vec![CopyStatus {
+                place: place("storage1"),
+                state: CopyState::Diverged,
+                as_of: Some(time::now()),
+                group: "db".into(),
+                progress: Some(Progress {
+                    done_bytes: 1 << 30,
+                    total_bytes: 1 << 40,
+                }),
+                sent_bytes: 1 << 41,
+                key_version: Some(4),
+                has_paths: true,
+                message: "the pool is full".into(),
+            }],
+            moving: Some(MoveStatus {
+                to: place("storage2"),
+                phase: MovePhase::AwaitingDetach,
+                message: "node0 is attached".into(),
+                admissions: vec![admission()],
+            }),
+            arrival: ArrivalStatus {
+                number: 2,
+                snapshots: vec![u64::MAX.to_string()],
+            },
+            resyncs: 3,
         },
     }
 }
@@ -249,6 +309,7 @@ pub fn storage_node(name: &str) -> StorageNode {
         metadata: metadata(name, None),
         spec: StorageNodeSpec {
             node_name: "Storage_0.example".into(),
+            unschedulable: true,
         },
         status: StorageNodeStatus {
             pools: vec![PoolStatus {
@@ -279,6 +340,10 @@ pub fn storage_node(name: &str) -> StorageNode {
                     reason: gap::OLD_KEYS.into(),
                     message: "node0 has not switched".into(),
                 }],
+            }),
+            copies: Some(CopyEndpoint {
+                key: "a2V5".into(),
+                addresses: vec!["[fd00::1]:4418".into()],
             }),
             observed_at: time::now(),
         },

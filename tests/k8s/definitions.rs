@@ -274,6 +274,12 @@ async fn snapshots_and_storage_nodes_are_immutable() {
         assert!(refusal.message.contains("spec is immutable"), "{refusal:?}");
         assert!(refusal.fields.contains(&"spec".to_owned()), "{refusal:?}");
     }
+    let moved = |fields: Value| json!({"pool": "other", "poolGUID": "2", "members": [with(member.clone(), fields)]});
+    let of_another = moved(json!({"volumeID": "w"}));
+    snapshots.patch("s", "spec", &of_another).await.unwrap_err();
+    let followed = moved(json!({"datasetPath": "other/v"}));
+    snapshots.patch("s", "spec", &followed).await.unwrap();
+
     let nodes = Objects {
         target: snapshots.target.replace("/snapshots", "/storagenodes"),
         api: Api::new().await,
@@ -303,7 +309,12 @@ async fn kubectl_shows_pool_type_capacity_state_and_age() {
         .iter()
         .map(|column| column["name"].as_str().unwrap())
         .collect();
-    assert_eq!(names, ["Name", "Pool", "Type", "Capacity", "State", "Age"]);
+    assert_eq!(
+        names,
+        [
+            "Name", "Pool", "Type", "Capacity", "State", "Age", "Host", "Replica", "Move"
+        ]
+    );
     let cells = table["rows"][0]["cells"].as_array().unwrap();
     assert_eq!(
         cells[..5],
@@ -324,4 +335,28 @@ async fn kubectl_shows_pool_type_capacity_state_and_age() {
         (&json!(["zvoltvol", "zv"]), &json!(true))
     );
     assert!(all.iter().any(|r| r["name"] == "volumes/status"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn volume_move_changes_the_pool_only_with_a_new_arrival() {
+    let volumes = Objects::new("arrivals", "volumes", "Volume").await;
+    let to = json!({"node": "storage1", "pool": "other/k8s"});
+    volumes.create("v", &spec()).await.unwrap();
+    let phase = |phase: &str| json!({"move": {"to": to, "phase": phase}});
+    for (part, fields) in [
+        ("status", phase("Copying")),
+        ("spec", json!({"moveTo": to})),
+        ("status", phase("Switching")),
+    ] {
+        volumes.patch("v", part, &fields).await.unwrap();
+    }
+    volumes.assert_refuses("v", "moveTo", Value::Null).await;
+    let arrived = json!({
+        "pool": "other", "baseDataset": "other/k8s", "provenance": "Nested", "moveTo": null,
+        "arrival": {"number": 1, "kind": "Move", "from": []},
+    });
+    volumes.patch("v", "spec", &arrived).await.unwrap();
+    for field in ["pool", "baseDataset"] {
+        volumes.assert_refuses("v", field, "tank".into()).await;
+    }
 }

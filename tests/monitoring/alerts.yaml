@@ -139,3 +139,20 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltAccessNotClosed",alertstate="firing",instance="storage0",reason="QueuesUnchecked",severity="warning"}', value: 1}
+
+  - name: one replica falls behind, a daily one does not, and a copy has diverged
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_replica_age_seconds{instance="c",volume="v",claim="shop/db"}', values: 0+60x70}
+      - {series: 'zvolt_replica_interval_seconds{instance="c",volume="v",claim="shop/db"}', values: 300x70}
+      - {series: 'zvolt_diverged_copies{instance="c",volume="v",claim="shop/db"}', values: 0x70}
+      - {series: 'zvolt_replica_age_seconds{instance="c",volume="w"}', values: 0+60x70}
+      - {series: 'zvolt_replica_interval_seconds{instance="c",volume="w"}', values: 86400x70}
+      - {series: 'zvolt_diverged_copies{instance="c",volume="w"}', values: 1x70}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 65m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltReplicaBehind",alertstate="firing",volume="v",claim="shop/db",severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltCopyDiverged",alertstate="firing",volume="w",severity="warning"}', value: 1}

@@ -106,3 +106,21 @@ groups:
           runbook: >-
             zvolt trace shows which step takes the time: fabrics.connect is the network or the storage host, mount.attach the
             replay of a journal, namespace.await a subsystem with many volumes.
+      - alert: ZvoltReplicaBehind
+        expr: min by (volume, claim) (zvolt_replica_age_seconds) > 3 * max by (volume, claim) (zvolt_replica_interval_seconds)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica of {{ $labels.volume }} ({{ $labels.claim }}) is more than three intervals behind: a failover would lose that much"
+          runbook: >-
+            zvolt volume copies VOLUME shows how far the transfer has come, or why it fails. The first copy of a large volume may
+            just need more time. Otherwise: are both hosts up, has the replica's pool space, is --copy-bandwidth enough?
+      - alert: ZvoltCopyDiverged
+        expr: max by (volume, claim) (zvolt_diverged_copies) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A copy of {{ $labels.volume }} ({{ $labels.claim }}) may have data that the volume lacks, and receives nothing"
+          runbook: >-
+            zvolt volume copies VOLUME says where it is. Save what you need from it. Then zvolt volume resync VOLUME --yes destroys
+            it, and makes a new replica if it was one.

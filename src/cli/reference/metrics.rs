@@ -18,6 +18,7 @@ pub(super) fn table() -> String {
         let (name, help) = line.strip_prefix("# HELP ")?.split_once(' ')?;
         let kind = kind_of(&text, name);
         let name = match kind {
+            "counter" => format!("{name}_total"),
             "info" => format!("{name}_info"),
             _ => name.to_owned(),
         };

@@ -1,4 +1,4 @@
-//! The `agent_up` metric, which shows which agents are running.
+//! The `agent_up` metric, which shows which agents are running, and the metrics of their replicas.
 
 use std::fmt;
 
@@ -6,17 +6,19 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use tokio::sync::watch;
 
+use super::replica_metrics::REPLICAS;
 use crate::store::agents::Agents;
 use crate::telemetry::metrics::encode_gauges;
 
-/// Reports whether each agent is up, based on its Lease.
+/// Reports whether each agent is up, based on its Lease, and how current the replicas are.
 #[derive(Debug, Clone)]
 pub struct AgentMetrics(pub watch::Receiver<Agents>);
 
 impl AgentMetrics {
-    /// An example with one running agent.
+    /// An example with one running agent and one replica.
     #[cfg(test)]
     pub(crate) fn example() -> Self {
+        REPLICAS.record(&crate::store::full::volume("example"));
         let agents = Agents::Leases([("storage0".to_owned(), true)].into());
         Self(watch::channel(agents).1)
     }
@@ -24,6 +26,7 @@ impl AgentMetrics {
 
 impl Collector for AgentMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        REPLICAS.encode(&mut encoder)?;
         let Agents::Leases(leases) = self.0.borrow().clone() else {
             return Ok(());
         };

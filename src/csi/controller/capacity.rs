@@ -78,7 +78,7 @@ impl<S: Store> Controller<S> {
         };
         let (mut nodes, claims) = self.pools_and_claims(deadline).await?;
         let agents = self.agents();
-        nodes.retain(|host| !agents.is_down(&host.spec.node_name));
+        nodes.retain(|host| !host.spec.unschedulable && !agents.is_down(&host.spec.node_name));
         let demand = Demand {
             node: None,
             pools: &query.pools,

@@ -19,7 +19,7 @@ use crate::csi::status::kind_of_reason;
 use crate::model::capability::Capability;
 use crate::model::capacity::{self, Range};
 use crate::model::error::{Error, ErrorKind};
-use crate::model::parameters::{Changes, block_bytes};
+use crate::model::parameters::{Changes, ReplicaChanges, block_bytes};
 use crate::model::volume::{Condition, State, Volume, VolumeSpec, VolumeType};
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
@@ -229,15 +229,24 @@ impl<S: Store> Controller<S> {
     }
 
     /// Changes the volume's properties, and returns once they are set in ZFS.
+    ///
+    /// The replica is changed last, when ZFS has accepted the rest. No revert could bring back a replica that the agent has destroyed.
     pub(super) async fn modify(
         &self,
         handle: &str,
-        changes: Changes,
+        mut changes: Changes,
         deadline: Instant,
     ) -> Result<(), Error> {
         let mut timeline = self.timeline("ControllerModifyVolume", handle);
+        let replica =
+            Some(std::mem::take(&mut changes.replica)).filter(|r| *r != ReplicaChanges::default());
         let change = VolumeChange::Tuning(changes);
         let outcome = async {
+            if let Some(replica) = &replica {
+                // A replica that is not possible must be refused before anything is changed.
+                let volume = self.find_volume(handle, deadline).await?;
+                self.spec_with_replica(&volume, replica, deadline).await?;
+            }
             let volume = self
                 .run_change(&mut timeline, handle, &change, deadline)
                 .await?;
@@ -247,6 +256,13 @@ impl<S: Store> Controller<S> {
             if spec.tuning_before.take().is_some() {
                 let write = self.write_spec(volume, spec, deadline);
                 timeline.wait("volume.conclude", write).await?;
+            }
+            if let Some(replica) = &replica {
+                let write = Box::pin(self.write_replica(handle, replica, deadline));
+                timeline.wait("volume.replica", write).await?;
+                // The spec has the change already, so this only waits for the agent.
+                self.run_change(&mut timeline, handle, &change, deadline)
+                    .await?;
             }
             Ok(())
         }
@@ -375,7 +391,7 @@ impl<S: Store> Controller<S> {
     }
 
     /// Writes the spec; `None` on a conflict with another write.
-    async fn write_spec(
+    pub(super) async fn write_spec(
         &self,
         volume: Volume,
         spec: VolumeSpec,

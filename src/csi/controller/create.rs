@@ -5,12 +5,16 @@ use std::time::Instant;
 use zvolt_proto::csi;
 
 use super::place::Reservation;
+use super::replica::ReplicaChoice;
 use super::wait::{
     being_deleted, create_or_get, creation_failed, delete_failed, wait_until, within,
 };
 use super::wanted::{Layout, WantedVolume};
 use super::{Controller, finish};
 use crate::model::error::{Error, ErrorKind};
+use crate::model::placement::{Origin, drained};
+use crate::model::storage_node::StorageNode;
+use crate::model::volume::copies::Place;
 use crate::model::volume::{State, Volume, reason};
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
@@ -56,6 +60,7 @@ impl<S: Store> Controller<S> {
         let mut written = match existing {
             Some(existing) => existing,
             None => {
+                let _groups = self.lock_groups(&wanted.tuning, deadline).await?;
                 let (layout, reservation) = timeline
                     .wait("volume.place", self.place(wanted, deadline))
                     .await?;
@@ -114,19 +119,68 @@ impl<S: Store> Controller<S> {
         Err(refusal.with_cleanup(deleted))
     }
 
-    /// Looks up the source, determines the size, and reserves space in a pool.
+    /// Looks up the source, determines the size, reserves space in a pool, and chooses the replica.
     pub(super) async fn place(
         &self,
         wanted: &WantedVolume,
         deadline: Instant,
     ) -> Result<(Layout, Reservation), Error> {
         let source_info = match &wanted.source {
-            Some(source) => Some(self.look_up_source(source, deadline).await?),
+            Some(source) => Some(self.look_up_source(source, &wanted.pools, deadline).await?),
             None => None,
         };
         let layout = wanted.layout(source_info.as_ref())?;
-        let demand = wanted.demand(&layout, source_info.as_ref());
-        let reservation = self.reserve(&wanted.handle, &demand, deadline).await?;
+        let (handle, claim) = (&wanted.handle, wanted.claim.as_ref());
+        let read = ReplicaChoice::read(
+            &*self.store,
+            &self.config.peers,
+            handle,
+            &wanted.tuning,
+            claim,
+        );
+        let choice = within(deadline, read).await?;
+        let (group, instead) = match wanted.source {
+            Some(_) => (None, wanted.pools.as_slice()),
+            None => (choice.place_of_group(&wanted.pools), &[][..]),
+        };
+        let mut demand = wanted.demand(&layout, source_info.as_ref());
+        if let Some(group) = &group {
+            demand.node = Some(&group.node);
+            demand.pools = std::slice::from_ref(&group.base);
+        }
+        let replica_from = |node: &str, base: &str, network_domain: Option<String>| {
+            let place = Place {
+                node: node.to_owned(),
+                base: base.to_owned(),
+            };
+            choice.for_new(
+                &Origin {
+                    place,
+                    network_domain,
+                },
+                instead,
+            )
+        };
+        let check = |host: &StorageNode, pool: &str| {
+            let node = &host.spec.node_name;
+            if host.spec.unschedulable && wanted.source.is_none() {
+                return Err(Error::new(ErrorKind::ResourceExhausted, drained(node)));
+            }
+            replica_from(node, pool, host.status.network_domain.clone()).map(drop)
+        };
+        let reserved = self.reserve(handle, &demand, check, deadline).await;
+        let mut reservation = reserved.map_err(|refusal| {
+            let rule = match group {
+                Some(_) => "a replica group stays in one pool",
+                None => "a copy stays in its source's pool",
+            };
+            match demand.node.is_some() && refusal.kind == ErrorKind::ResourceExhausted {
+                true => Error::new(refusal.kind, format!("{rule}: {refusal}")),
+                false => refusal,
+            }
+        })?;
+        let own = &reservation.place;
+        reservation.replica = replica_from(&own.node, &own.base, own.network_domain.clone())?;
         Ok((layout, reservation))
     }
 }

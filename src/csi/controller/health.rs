@@ -6,6 +6,8 @@
 //! | the pool is missing, replaced, or suspended; any other permanent error | INACCESSIBLE |
 //! | the pool is degraded, or is full and the volume thin; the agent's last attempt failed; a change was not applied | DEGRADED |
 //! | a write cache was lost while nodes were using the volume, or ZFS ignores the volume's flushes | DEGRADED |
+//! | a failover is not complete | INACCESSIBLE |
+//! | the replica has no place, or is not updated | DEGRADED |
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,7 +21,9 @@ use super::page::Page;
 use super::place::pool_in;
 use super::wait::within;
 use crate::model::error::Error;
+use crate::model::event::reason::REPLICA_FAILING;
 use crate::model::storage_node::StorageNode;
+use crate::model::volume::copies::{ArrivalKind, CopyState};
 use crate::model::volume::{Condition, Provisioning, State, Volume, reason};
 use crate::model::write_cache;
 use crate::store::{Objects, Store};
@@ -66,6 +70,7 @@ fn volume_health(volume: &Volume, nodes: &[StorageNode]) -> csi::VolumeHealth {
     // Report no problems for a volume that was never ready, or is being deleted.
     if volume.status.was_ready && !volume.is_deleting() {
         add_conditions(volume, &mut problems);
+        add_copy_problems(volume, &mut problems);
         add_pool_problems(volume, nodes, &mut problems);
     }
     let entry = |((status, reason), message)| VolumeHealthEntry {
@@ -98,6 +103,28 @@ fn add_conditions(volume: &Volume, problems: &mut Problems) {
     {
         add(problems, Health::Degraded, condition);
     }
+}
+
+fn add_copy_problems(volume: &Volume, problems: &mut Problems) {
+    if volume
+        .pending_arrival()
+        .is_some_and(|a| a.kind == ArrivalKind::Failover)
+    {
+        let message = format!("its copy in {} is not served yet", volume.place());
+        problems.insert((Health::Inaccessible.into(), "FailingOver".into()), message);
+    }
+    let why = match volume.replica() {
+        Some(copy) if matches!(copy.state, CopyState::Diverged | CopyState::FailedOver) => {
+            "it is kept as it is until `zvolt volume resync`"
+        }
+        Some(copy) if !copy.message.is_empty() => copy.message.as_str(),
+        None if volume.spec.replica.is_none() && !volume.spec.tuning.replica_pool.is_empty() => {
+            "no storage host that fits replicaPool and replicaHost can take it"
+        }
+        _ => return,
+    };
+    let message = format!("the replica is not updated: {why}");
+    problems.insert((Health::Degraded.into(), REPLICA_FAILING.into()), message);
 }
 
 fn severity(volume: &Volume, condition: &Condition) -> Health {

@@ -11,7 +11,7 @@ use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::Capability;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{self, node_of};
-use crate::model::publish::{Content, SharedTarget, Target};
+use crate::model::publish::{Content, SharedTarget, Target, with_arrival};
 use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
 use crate::store::time;
 
@@ -146,6 +146,9 @@ pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Resu
 
 /// Refuses a volume that is not ready, and says why it is not.
 pub(super) fn check_ready(volume: &Volume) -> Result<(), Error> {
+    if volume.is_changing_pools() && !volume.is_deleting() {
+        return Err(changing_pools(volume));
+    }
     let is_ready = matches!(volume.status.state, State::Ready | State::ReadyToPublish);
     match is_ready && !volume.is_deleting() {
         true => Ok(()),
@@ -184,6 +187,15 @@ pub(super) fn not_ready(volume: &Volume) -> Error {
         kind,
         format!("volume {handle} on {owner} is not ready: {why}"),
     )
+}
+
+/// The error for a call that has to wait until a move or a failover is complete.
+pub(super) fn changing_pools(volume: &Volume) -> Error {
+    let why = volume.why_not_ready().unwrap_or("try again in a moment");
+    Error::unavailable(format!(
+        "volume {} is changing pools: {why}",
+        volume.metadata.name
+    ))
 }
 
 pub(super) fn volume_not_found(handle: &str) -> Error {
@@ -237,10 +249,15 @@ pub(super) fn publish_context(
     volume: &Volume,
     consumer: &Consumer,
 ) -> Result<HashMap<String, String>, Error> {
-    match volume.spec.volume_type {
-        VolumeType::Block => Ok(publish_target(volume, consumer)?.to_context()),
-        VolumeType::Filesystem => Ok(publish_share(volume, consumer)?.to_context()),
+    // The spec names the new host, but the status still describes the old one.
+    if volume.pending_arrival().is_some() {
+        return Err(changing_pools(volume));
     }
+    let context = match volume.spec.volume_type {
+        VolumeType::Block => publish_target(volume, consumer)?.to_context(),
+        VolumeType::Filesystem => publish_share(volume, consumer)?.to_context(),
+    };
+    Ok(with_arrival(context, volume))
 }
 
 /// What the node needs to mount, taken from the volume's status.
@@ -288,6 +305,7 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
             owner_node: owner_for(volume, consumer),
             dataset: status.dataset_path.clone()?,
             authentication: admission.authentication,
+            guest: admission.guest,
         })
     };
     target().ok_or_else(|| incomplete_status(volume, consumer))

@@ -14,10 +14,13 @@ mod group;
 mod health;
 mod holders;
 mod list;
+mod moves;
 mod owners;
 mod page;
 mod place;
 mod publish;
+mod replica;
+mod replica_metrics;
 mod service;
 mod snapshot;
 mod source;
@@ -35,6 +38,7 @@ use std::time::Instant;
 pub use self::agent_metrics::AgentMetrics;
 pub use self::channel::serve_channel;
 pub use self::direct::{DirectOptions, Failover};
+pub use self::moves::{follow_moves, follow_moves_with_peers};
 pub use self::owners::follow_owners;
 pub(super) use self::service::ControllerService;
 use self::wait::within;
@@ -54,6 +58,8 @@ pub(super) struct Controller<S> {
     store: Arc<S>,
     config: ControllerConfig,
     reservations: place::Reservations,
+    /// Held while a volume joins a replica group.
+    grouping: tokio::sync::Mutex<()>,
     unanswered: stranded::UnansweredVolumes,
     /// The volume limit of the node that this process serves.
     attach_limit: Option<Arc<AttachLimit>>,
@@ -70,6 +76,8 @@ pub(super) struct ControllerConfig {
     pub(super) topology: Topology,
     /// Whether direct attach is running. If so, only direct attach ends the admissions that it has created or adopted.
     pub(super) has_direct_attach: bool,
+    /// The names of the other standalone hosts, which can hold replicas.
+    pub(super) peers: Vec<String>,
 }
 
 impl ControllerConfig {
@@ -100,6 +108,7 @@ impl<S: Store> Controller<S> {
             store,
             config,
             reservations: place::Reservations::default(),
+            grouping: tokio::sync::Mutex::default(),
             unanswered: stranded::UnansweredVolumes::default(),
             attach_limit,
             journal,

@@ -9,11 +9,12 @@ use tokio::time::timeout_at;
 
 use super::Controller;
 use super::wait::within;
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::Error;
 use crate::model::names::pool_of;
 use crate::model::placement::{self, Allocated, Claim, Demand, Placement, PlacementError};
 use crate::model::storage_node::{FOREIGN, PoolStatus, StorageNode};
 use crate::model::volume::Volume;
+use crate::model::volume::copies::Place;
 use crate::ops::Locked as _;
 use crate::store::agents::Agents;
 use crate::store::{Objects, Store};
@@ -35,6 +36,8 @@ pub(super) struct Reservation {
     pub(super) place: Placement,
     /// The GUID of the pool, if its host has reported it.
     pub(super) pool_guid: Option<String>,
+    /// Where the replica goes. No space is reserved for it.
+    pub(super) replica: Option<Place>,
     claims: ReservedClaims,
     volume: String,
 }
@@ -46,11 +49,12 @@ impl Drop for Reservation {
 }
 
 impl<S: Store> Controller<S> {
-    /// Chooses a pool and reserves space there.
+    /// Chooses a pool and reserves space there. `check` can refuse a pool of a host.
     pub(super) async fn reserve(
         &self,
         volume: &str,
         demand: &Demand<'_>,
+        check: impl Fn(&StorageNode, &str) -> Result<(), Error>,
         deadline: Instant,
     ) -> Result<Reservation, Error> {
         let Ok(_placing) = timeout_at(deadline.into(), self.reservations.placing.lock()).await
@@ -64,18 +68,20 @@ impl<S: Store> Controller<S> {
             return Err(no_agent());
         }
         let agents = self.agents();
+        let (allowed, objection) = without_refused(&nodes, demand, check);
         let place = match self.unreported_pool(&nodes, demand) {
             Some(place) => place,
-            None => choose_pool(&nodes, &agents, &claims, demand).map_err(|error| {
+            None => choose_pool(&allowed, &agents, &claims, demand).map_err(|error| {
                 let is_unknown = matches!(error, PlacementError::UnknownPool { .. });
                 let mut refusal = Error::from(error);
+                match objection {
+                    Some(objection) if is_unknown => return objection,
+                    Some(objection) => refusal.message += &format!("; besides, {objection}"),
+                    None => {}
+                }
                 refusal.message += &adoption_advice(&nodes, demand, &self.store.cli_option());
                 match demand.node {
-                    Some(_) if refusal.kind == ErrorKind::ResourceExhausted => Error::new(
-                        refusal.kind,
-                        format!("a copy stays in its source's pool: {refusal}"),
-                    ),
-                    // The source exists, so a missing pool is not the caller's mistake.
+                    // The source or the group exists, so a missing pool is not the caller's mistake.
                     Some(_) if is_unknown => Error::unavailable(refusal.message),
                     _ => refusal,
                 }
@@ -103,6 +109,7 @@ impl<S: Store> Controller<S> {
         let pool = reported_pool(&nodes, &place.node, pool_of(&place.base));
         Ok(Reservation {
             pool_guid: pool.map(|pool| pool.guid.clone()),
+            replica: None,
             place,
             claims,
             volume: volume.to_owned(),
@@ -166,6 +173,34 @@ impl<S: Store> Controller<S> {
             Err(_) => refusal,
         }
     }
+}
+
+/// The hosts without the requested pools that `check` refuses, and its first objection.
+fn without_refused(
+    nodes: &[StorageNode],
+    demand: &Demand<'_>,
+    check: impl Fn(&StorageNode, &str) -> Result<(), Error>,
+) -> (Vec<StorageNode>, Option<Error>) {
+    let (mut allowed, mut first) = (nodes.to_vec(), None);
+    for (index, host) in nodes.iter().enumerate() {
+        let is_asked = demand.node.is_none_or(|only| only == host.spec.node_name);
+        let pools = host.status.pools.iter();
+        for pool in pools.filter(|pool| is_asked && is_asked_for(pool, demand)) {
+            let Err(objection) = check(host, &pool.name) else {
+                continue;
+            };
+            first = first.or(Some(objection));
+            allowed[index].status.pools.retain(|p| p.name != pool.name);
+            // A former host of the pool may still report it.
+            for other in &mut allowed {
+                other
+                    .status
+                    .pools
+                    .retain(|p| p.guid != pool.guid || p.tenure >= pool.tenure);
+            }
+        }
+    }
+    (allowed, first)
 }
 
 /// Chooses a pool, preferably on a host whose agent is running. If only a host that is down can take the volume, that host is chosen, and
@@ -240,7 +275,7 @@ pub(super) fn pool_in<'a>(nodes: &'a [StorageNode], volume: &Volume) -> Option<&
         .pools
         .iter()
         .find(|pool| match &volume.status.pool_guid {
-            Some(guid) => pool.guid == *guid,
-            None => pool.name == volume.spec.pool,
+            Some(guid) if volume.pending_arrival().is_none() => pool.guid == *guid,
+            _ => pool.name == volume.spec.pool,
         })
 }

@@ -48,6 +48,16 @@ impl<S: Store> Controller<S> {
                 quote(node)
             )));
         }
+        if volume.is_changing_pools() {
+            let what = "has not arrived in its new pool";
+            let arrived = wait_until(watch, Some(volume), deadline, what, |volume| {
+                let Some(volume) = volume else {
+                    return Some(Err(volume_not_found(handle)));
+                };
+                (!volume.is_changing_pools()).then(|| Ok(volume.clone()))
+            });
+            volume = timeline.wait("volume.await-arrived", arrived).await?;
+        }
         self.check_publish(&volume, consumer)?;
         if !volume.is_mapped(host) && volume.is_published(host) {
             // An earlier unpublish of this node has timed out: its fence must be complete before the node is admitted
@@ -79,6 +89,7 @@ impl<S: Store> Controller<S> {
             match volume.status.state {
                 State::Error => Some(Err(not_ready(volume))),
                 _ if volume.is_deleting() => Some(Err(not_ready(volume))),
+                _ if volume.is_changing_pools() => None,
                 _ => volume.is_published(host).then(|| Ok(volume.clone())),
             }
         });

@@ -6,7 +6,8 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 
 use super::Controller;
-use super::holders::{check_not_imported, check_ready};
+use super::holders::{changing_pools, check_not_imported, check_ready};
+use super::replica::may_be_elsewhere;
 use super::wait::within;
 use super::wanted::WantedVolume;
 use crate::csi::check;
@@ -15,7 +16,7 @@ use crate::model::names::{self, is_handle};
 use crate::model::object::Object;
 use crate::model::parameters::{DEFAULT_BLOCK, block_bytes, vol_block_size};
 use crate::model::quote;
-use crate::model::snapshot::{self, SnapshotState};
+use crate::model::snapshot::{self, SnapshotKind, SnapshotState};
 use crate::model::volume::{FsType, NfsRootUser, VolumeMode, VolumeSpec, VolumeType};
 use crate::store::{Objects, Store};
 
@@ -89,6 +90,8 @@ pub(super) struct SourceInfo {
     pub(super) owner_node: String,
     /// The source's pool, or the dataset that it is below.
     pub(super) base: String,
+    /// Whether the source may have left the pools of its class. A copy with that class then follows it.
+    may_have_moved: bool,
     /// The block size from the source's spec; empty if none is recorded.
     vol_block_size: String,
     volume_type: VolumeType,
@@ -105,7 +108,7 @@ impl SourceInfo {
     pub(super) fn check_copy(&self, wanted: &WantedVolume, source: &Source) -> Result<u64, Error> {
         let source = source.describe();
         let refuse = |why: String| Err(Error::invalid(format!("volume_content_source: {why}")));
-        if !wanted.pools.contains(&self.base) {
+        if !self.may_have_moved && !wanted.pools.contains(&self.base) {
             return refuse(format!(
                 "{source} is in pool {}, and a copy stays there: parameter pool is {}",
                 self.base,
@@ -159,16 +162,24 @@ impl SourceInfo {
 }
 
 impl<S: Store> Controller<S> {
-    /// Looks up the source, which must exist and be ready.
+    /// Looks up the source, which must exist and be ready. `pools` are those of the copy's class.
     pub(super) async fn look_up_source(
         &self,
         source: &Source,
+        pools: &[String],
         deadline: Instant,
     ) -> Result<SourceInfo, Error> {
-        match source {
+        let mut info = match source {
             Source::Snapshot(id) => self.look_up_snapshot(source, id, deadline).await,
             Source::Volume(id) => self.look_up_volume(source, id, deadline).await,
+        }?;
+        if info.may_have_moved && !pools.contains(&info.base) {
+            // Nothing moves to a host that does not copy volumes.
+            let mut hosts = self.storage_nodes(deadline).await?.into_iter();
+            info.may_have_moved =
+                hosts.any(|h| h.spec.node_name == info.owner_node && h.status.copies.is_some());
         }
+        Ok(info)
     }
 
     async fn look_up_snapshot(
@@ -202,7 +213,18 @@ impl<S: Store> Controller<S> {
                 ));
             }
         };
+        let volume = within(deadline, self.store.volumes().get(volume)).await?;
+        let volume = volume.filter(|volume| volume.metadata.uid == member.volume_uid);
+        if let Some(volume) = &volume
+            && snapshot.spec.kind == SnapshotKind::Single
+        {
+            let arrival = volume.spec.arrival.as_ref();
+            if volume.is_changing_pools() || arrival.is_some_and(|a| !a.has_snapshots) {
+                return Err(changing_pools(volume));
+            }
+        }
         Ok(SourceInfo {
+            may_have_moved: volume.is_none_or(|volume| may_be_elsewhere(&volume.spec)),
             owner_node: snapshot.spec.owner_node.clone(),
             base: names::base_of(&member.dataset_path).to_owned(),
             vol_block_size: member.vol_block_size.clone(),
@@ -237,6 +259,7 @@ impl<S: Store> Controller<S> {
         Ok(SourceInfo {
             owner_node: spec.owner_node.clone(),
             base: spec.base().to_owned(),
+            may_have_moved: may_be_elsewhere(spec),
             vol_block_size: spec.vol_block_size.clone(),
             volume_type: spec.volume_type,
             volume_mode: spec.volume_mode,

@@ -4,6 +4,7 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::validate_volume_capabilities_response::Confirmed;
 
 use super::holders::check_capability;
+use super::replica::may_be_elsewhere;
 use super::wanted::agree_on_fs_type;
 use crate::csi::check;
 use crate::model::capability::Capabilities;
@@ -68,7 +69,7 @@ fn check_parameters(
     volume: &Volume,
 ) -> Result<(), Error> {
     let spec = &volume.spec;
-    if !parameters.pools.iter().any(|base| base == spec.base()) {
+    if !may_be_elsewhere(spec) && !parameters.pools.iter().any(|base| base == spec.base()) {
         return Err(Error::invalid(format!("its pool is {}", spec.base())));
     }
     if parameters.volume_type != spec.volume_type {

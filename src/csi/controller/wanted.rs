@@ -4,6 +4,7 @@ use zvolt_proto::csi;
 
 use super::list::size_of;
 use super::place::Reservation;
+use super::replica::may_be_elsewhere;
 use super::source::{Source, SourceInfo};
 use crate::csi::{check, topology};
 use crate::model::capability::Capabilities;
@@ -42,10 +43,10 @@ pub(in crate::csi) struct WantedVolume {
     mkfs_options: Vec<String>,
     attach: AttachMode,
     authentication: Option<authentication::Method>,
-    tuning: Tuning,
+    pub(super) tuning: Tuning,
     deletion_policy: DeletionPolicy,
     pub(super) encryption: Option<Encryption>,
-    claim: Option<Claim>,
+    pub(super) claim: Option<Claim>,
     pub(super) source: Option<Source>,
     range: Range,
 }
@@ -66,6 +67,7 @@ impl WantedVolume {
     pub(in crate::csi) fn parse(request: &csi::CreateVolumeRequest) -> Result<Self, Error> {
         check::string("name", &request.name)?;
         let (capabilities, parameters, changes) = parse_classes(request)?;
+        changes.replica.check(&parameters.tuning)?;
         let reach = topology::parse_requirement(request.accessibility_requirements.as_ref())?;
         let volume_mode = capabilities.volume_mode();
         // One StorageClass may serve all kinds of volumes, so ignore its fsType and mkfs options unless we format a zvol.
@@ -226,6 +228,10 @@ impl WantedVolume {
             nfs_export_access_mode: self.access_mode().into(),
             nfs_root_user: layout.nfs_root_user,
             claim: self.claim.clone(),
+            replica: reservation.replica.clone(),
+            move_to: None,
+            arrival: None,
+            resyncs: 0,
         };
         spec.set_base(&place.base);
         let metadata = Metadata {
@@ -300,7 +306,7 @@ impl WantedVolume {
             Some(format!(
                 "its uid, gid and mode are {uid}, {gid} and {mode:o}"
             ))
-        } else if !self.pools.iter().any(|base| base == spec.base()) {
+        } else if !may_be_elsewhere(spec) && !self.pools.iter().any(|base| base == spec.base()) {
             Some(format!(
                 "its pool is {}, not {}",
                 spec.base(),

@@ -259,3 +259,35 @@ fn the_event_for_a_denied_node_names_it() {
     assert_eq!(event.node.as_deref(), Some("node1"));
     assert_eq!(event.note, "node node1 is refused: node0 has it");
 }
+
+#[test]
+fn replica_events_report_transitions_and_no_rounds() {
+    use crate::model::volume::copies::{ArrivalKind, CopyState, CopyStatus, Place};
+    let mut volume = claimed();
+    let place = Place {
+        node: "storage1".into(),
+        base: "tank".into(),
+    };
+    volume.relocate(&place, ArrivalKind::Failover);
+    let place = claimed().place();
+    volume.spec.replica = Some(place.clone());
+    volume.status.copies = vec![CopyStatus {
+        place,
+        ..CopyStatus::default()
+    }];
+    let mut step = |reasons: &[&str], change: fn(&mut volume::VolumeStatus)| {
+        let before = volume.clone();
+        change(&mut volume.status);
+        let events = of_volume(&before, &volume).into_iter();
+        assert_eq!(Vec::from_iter(events.map(|e| e.reason)), reasons.repeat(2));
+    };
+    step(&["VolumeFailedOver"], |s| s.arrival.number = 1);
+    step(&[], |s| s.copies[0].sent_bytes = 9);
+    step(&["ReplicaFailing"], |s| s.copies[0].message = "full".into());
+    step(&[], |s| s.copies[0].message = "away".into());
+    step(&["Recovered"], |s| s.copies[0].message.clear());
+    step(&["CopyDiverged"], |s| {
+        s.copies[0].state = CopyState::Diverged
+    });
+    step(&[], |s| s.copies[0].message = "away".into());
+}

@@ -46,6 +46,10 @@ pub(super) const REFRESERVATION: &str = "refreservation";
 pub(super) const ENCRYPTION: &str = "encryption";
 pub(super) const KEY_ROTATION: &str = "keyRotation";
 pub(super) const KEY_RETENTION: &str = "keyRetention";
+pub(super) const REPLICA_POOL: &str = "replicaPool";
+pub(super) const REPLICA_HOST: &str = "replicaHost";
+pub(super) const REPLICA_INTERVAL: &str = "replicaInterval";
+pub(super) const REPLICA_GROUP: &str = "replicaGroup";
 pub(super) const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 pub(super) const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 pub(super) const PV_NAME: &str = "csi.storage.k8s.io/pv/name";
@@ -57,7 +61,7 @@ pub(super) const GID: &str = "gid";
 pub(super) const MODE: &str = "mode";
 
 /// All parameters.
-pub const TABLE: [Known; 29] = [
+pub const TABLE: [Known; 33] = [
     Known {
         key: POOL,
         values: "pools or datasets, such as tank or tank/k8s, with commas; required",
@@ -207,6 +211,34 @@ pub const TABLE: [Known; 29] = [
         meaning: "how long a replaced key is kept, so that older replicas can be opened",
         given: Given::AnyTime,
         note: "See [encryption](encryption.md#change-keys).",
+    },
+    Known {
+        key: REPLICA_POOL,
+        values: "one pool or dataset, such as tank or tank/k8s, or none (the default)",
+        meaning: "keeps a replica of the volume in this pool of another storage host",
+        given: Given::AnyTime,
+        note: "See [replicas](replicas.md). A change to `none` destroys the replica.",
+    },
+    Known {
+        key: REPLICA_HOST,
+        values: "the node ID of one storage host, or any (the default)",
+        meaning: "the storage host of the replica; it may be the volume's own",
+        given: Given::AnyTime,
+        note: "",
+    },
+    Known {
+        key: REPLICA_INTERVAL,
+        values: "a time from 30s to 90d, such as 90s or 1h30m; 5m is the default",
+        meaning: "how often the replica is updated",
+        given: Given::AnyTime,
+        note: "",
+    },
+    Known {
+        key: REPLICA_GROUP,
+        values: "1 to 63 letters, digits, '.', '-' and '_', or none (the default)",
+        meaning: "volumes of a namespace with the same group are copied as of one moment",
+        given: Given::AnyTime,
+        note: "A new volume of a group goes to the pool that has the others, whatever the parameter `pool` says.",
     },
     Known {
         key: NETWORKS,

@@ -296,3 +296,39 @@ fn mkfs_options_are_split_into_words_and_checked_for_the_filesystem() {
     assert_eq!(refused.key, MKFS_OPTIONS);
     assert!(parse(&[]).unwrap().mkfs_options.is_empty());
 }
+
+#[test]
+fn replica_parameters_have_one_stored_form_and_need_a_pool() {
+    let with = |key: &str, value: &str| parse(&[(REPLICA_POOL, "backup/k8s"), (key, value)]);
+    for (texts, stored) in [
+        ("30s,0.5m", "30s"),
+        ("90s,1m30s", "90s"),
+        ("5min,300 Seconds,5m0s", "5m"),
+        ("1h30m,1.5h,1 hour 30 min", "90m"),
+        ("1w,168h", "7d"),
+    ] {
+        for text in texts.split(',') {
+            let tuning = with(REPLICA_INTERVAL, text).unwrap().tuning;
+            assert_eq!(tuning.replica_interval, stored, "{text}");
+        }
+    }
+    for (key, values) in [
+        (REPLICA_INTERVAL, ";300;29s;91d;-5m;500ms;m;1h30;1.2.3h;5é"),
+        (REPLICA_INTERVAL, "18446744073709551615d"),
+        (REPLICA_POOL, ";a,b;tank/csi"),
+        (REPLICA_HOST, ";a,b"),
+        (REPLICA_GROUP, ";a b"),
+    ] {
+        for value in values.split(';') {
+            assert_eq!(with(key, value).unwrap_err().key, key, "{value}");
+        }
+    }
+    assert_eq!(
+        with(REPLICA_POOL, "None").unwrap().tuning,
+        Tuning::default()
+    );
+    assert_eq!(
+        parse(&[(REPLICA_GROUP, "db")]).unwrap_err().key,
+        REPLICA_POOL
+    );
+}

@@ -12,6 +12,7 @@
 //! A dataset that is named instead of a pool is treated like a pool of the size that its quota allows.
 
 mod candidate;
+mod copies;
 mod reach;
 
 use std::cmp::Reverse;
@@ -22,6 +23,7 @@ use super::names;
 use super::parameters::{DEFAULT_BLOCK, block_bytes};
 use super::storage_node::StorageNode;
 use super::volume::{Provisioning, State, Volume};
+pub use copies::{Origin, destinations, drained};
 pub use reach::{ANYWHERE, Reach};
 
 /// What a new volume needs.

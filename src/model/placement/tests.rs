@@ -26,9 +26,11 @@ fn node(name: &str, pools: Vec<PoolStatus>) -> StorageNode {
         metadata: Metadata::default(),
         spec: StorageNodeSpec {
             node_name: name.into(),
+            unschedulable: false,
         },
         status: StorageNodeStatus {
             access: None,
+            copies: None,
             pools,
             network_domain: None,
             controller_range: None,
@@ -385,4 +387,38 @@ fn only_space_that_zfs_has_not_allocated_yet_counts_as_promised() {
     assert_eq!(becomes_thick.promised(LATE), 2 * GIB);
     let thin = volume(|v| v.spec.tuning.provisioning = Provisioning::Thin);
     assert_eq!((thin.bytes, thin.promised(LATE)), (2 * GIB, 0));
+}
+
+#[test]
+fn volume_move_destinations_are_sorted_by_space_and_each_refusal_has_its_reason() {
+    let volume = crate::store::conformance::volume("v");
+    let hosts = [("storage0", 9), ("a", 1), ("b", 2)].map(|(name, gib)| {
+        let mut host = node(name, vec![pool("tank", gib * GIB, 0)]);
+        host.status.copies = Some(Default::default());
+        host
+    });
+    let found = destinations(&volume, &hosts, "tank", None).unwrap();
+    assert_eq!(
+        Vec::from_iter(found.into_iter().map(|p| p.node)),
+        ["b", "a"]
+    );
+    let refused = |words: &str, index: usize, change: fn(&mut StorageNode)| {
+        let mut hosts = hosts.clone();
+        change(&mut hosts[index]);
+        let why = destinations(&volume, &hosts, "tank/k8s", Some("a")).unwrap_err();
+        assert!(why.contains(words), "{why}");
+    };
+    refused("storage0 does not copy", 0, |h| h.status.copies = None);
+    refused("a does not copy", 1, |h| h.status.copies = None);
+    refused("uncordon a", 1, |h| h.spec.unschedulable = true);
+    refused("domain x", 1, |h| {
+        h.status.network_domain = Some("x".into())
+    });
+    refused("FAULTED", 1, |h| {
+        h.status.pools[0].health = "FAULTED".into()
+    });
+    refused("create it", 1, |h| {
+        h.status.pools[0].datasets = Some(vec![])
+    });
+    refused("not imported on a", 2, |h| h.status.pools[0].tenure = 2);
 }

@@ -223,6 +223,14 @@ async fn give_to<S: Store>(
     if object.status.tenure < ownership.tenure {
         let mut earlier = reports.hosts.clone();
         earlier.insert(object.status.node.clone());
+        earlier.insert(object.spec.owner_node.clone());
+        // A host that has another pool of the same name keeps what names that one.
+        for host in store.storage_nodes().list().await?.objects {
+            let mut pools = host.status.pools.iter();
+            if pools.any(|p| p.name == ownership.name && p.guid != object.spec.pool_guid) {
+                earlier.remove(&host.spec.node_name);
+            }
+        }
         reassign(store, &object.spec.pool_guid, now, &earlier).await?;
         if object.spec.owner_node != ownership.node {
             object.spec.owner_node.clone_from(&ownership.node);
@@ -236,7 +244,7 @@ async fn give_to<S: Store>(
     write_status(store, object, status).await
 }
 
-/// Sets `ownerNode` of a pool's volumes and snapshots to the pool's new owner. `earlier` lists the possible previous owners.
+/// Points a pool's volumes, replicas and snapshots at the pool's new owner. `earlier` lists the possible previous owners.
 async fn reassign<S: Store>(
     store: &S,
     guid: &str,
@@ -245,19 +253,30 @@ async fn reassign<S: Store>(
 ) -> Result<(), store::Error> {
     let PoolOwnership { name, node, .. } = &now.ownership;
     let mut volumes = store.volumes().list().await?.objects;
-    volumes.retain(|volume| {
-        let spec = &volume.spec;
+    volumes.retain_mut(|volume| {
+        let has_arrived = volume.pending_arrival().is_none();
+        let spec = &mut volume.spec;
         let is_here = match &volume.status.pool_guid {
-            Some(own) => own == guid,
-            // The volume is not created yet and has no pool GUID, so match it by pool name and previous owner.
-            None => spec.pool == *name && earlier.contains(&spec.owner_node),
+            Some(own) if has_arrived => own == guid,
+            // The volume has no pool GUID yet, or still that of its former pool, so match it by pool name and previous owner.
+            _ => spec.pool == *name && earlier.contains(&spec.owner_node),
         };
-        is_here && spec.owner_node != *node
+        if is_here && spec.owner_node != *node {
+            spec.owner_node.clone_from(node);
+            spec.network_domain.clone_from(&now.network_domain);
+            return true;
+        }
+        if !is_here
+            && let Some(replica) = &mut spec.replica
+            && replica.pool() == name
+            && replica.node != *node
+            && earlier.contains(&replica.node)
+        {
+            replica.node.clone_from(node);
+            return true;
+        }
+        false
     });
-    for volume in &mut volumes {
-        volume.spec.owner_node.clone_from(node);
-        volume.spec.network_domain.clone_from(&now.network_domain);
-    }
     let mut snapshots = store.snapshots().list().await?.objects;
     snapshots.retain(|s| s.spec.pool_guid == guid && s.spec.owner_node != *node);
     for snapshot in &mut snapshots {
@@ -267,7 +286,8 @@ async fn reassign<S: Store>(
     write_all(store.snapshots(), snapshots).await
 }
 
-async fn write_all<T: Object>(
+/// Writes the specs of these objects, except of those that are gone.
+pub(super) async fn write_all<T: Object>(
     objects: &impl Objects<T>,
     changed: Vec<T>,
 ) -> Result<(), store::Error> {

@@ -168,3 +168,22 @@ async fn a_rejected_claim_is_accepted_once_the_old_owners_lease_expires() {
     wait_until(|status| status.node == "other").await;
     assert_eq!(scene.owner("here").await, "other");
 }
+
+#[tokio::test]
+async fn replica_follows_its_pool_and_a_volume_that_has_left_does_not() {
+    use crate::model::volume::copies::{ArrivalKind, Place};
+    let scene = Scene::new().await;
+    let volumes = scene.store.volumes();
+    let mut volume = volumes.get("here").await.unwrap().unwrap();
+    let to = Place {
+        node: "third".into(),
+        base: "tank".into(),
+    };
+    volume.spec.replica = Some(to.clone());
+    volume.relocate(&to, ArrivalKind::Failover);
+    volumes.update_spec(volume).await.unwrap();
+    scene.settle(&[host("other", 2)], &first_is_up(false)).await;
+    let volume = volumes.get("here").await.unwrap().unwrap();
+    assert_eq!(volume.place(), to);
+    assert_eq!(volume.spec.replica.unwrap().node, "other");
+}

@@ -3,6 +3,7 @@
 mod bases;
 mod capabilities;
 mod change;
+mod copies;
 mod create;
 mod health;
 mod hosts_down;
@@ -75,6 +76,7 @@ impl Cluster {
                 consumers: consumers.iter().map(|node| (*node).to_owned()).collect(),
                 topology: Topology::Flat,
                 has_direct_attach: false,
+                peers: Vec::new(),
             },
         )
     }
@@ -85,6 +87,7 @@ impl Cluster {
             consumers: Default::default(),
             topology: Topology::Flat,
             has_direct_attach: true,
+            peers: Vec::new(),
         };
         Self::with_config(Agent::Succeeds, config)
     }
@@ -102,6 +105,7 @@ impl Cluster {
                 consumers: Default::default(),
                 topology,
                 has_direct_attach: false,
+                peers: Vec::new(),
             },
         )
     }
@@ -134,6 +138,7 @@ impl Cluster {
     ) {
         let status = StorageNodeStatus {
             access: None,
+            copies: None,
             pools,
             network_domain: domain.map(str::to_owned),
             controller_range: None,
@@ -149,6 +154,7 @@ impl Cluster {
             },
             spec: StorageNodeSpec {
                 node_name: node.into(),
+                unschedulable: false,
             },
             status: Default::default(),
         };

@@ -237,15 +237,18 @@ async fn a_reservation_holds_its_space_until_it_is_dropped() {
     };
     let reservation = cluster
         .controller
-        .reserve("a", &demand, deadline())
+        .reserve("a", &demand, |_, _| Ok(()), deadline())
         .await
         .unwrap();
-    let other = cluster.controller.reserve("b", &demand, deadline()).await;
+    let other = cluster
+        .controller
+        .reserve("b", &demand, |_, _| Ok(()), deadline())
+        .await;
     assert_refused(other, ErrorKind::ResourceExhausted, "tank");
     drop(reservation);
     cluster
         .controller
-        .reserve("b", &demand, deadline())
+        .reserve("b", &demand, |_, _| Ok(()), deadline())
         .await
         .expect("dropping the reservation frees the space");
 }

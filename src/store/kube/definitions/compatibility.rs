@@ -1,5 +1,5 @@
 //! Tests that the definitions accept and reject the same objects as at commit 911c8b5, because existing clusters hold objects that were
-//! written with those definitions. Optional fields, enum values and alternatives of a pattern may be added;
+//! written with those definitions. Optional fields, enum values and alternatives of a pattern or a rule may be added;
 //! nothing else may change.
 
 use std::collections::BTreeMap;
@@ -51,6 +51,15 @@ fn changed(earlier: &Checks, current: &Checks) -> Vec<String> {
                 let field = rule["fieldPath"].as_str().unwrap_or_default();
                 earlier.contains_key(&format!("{path}{field}"))
             });
+            for (now, before) in rules
+                .iter_mut()
+                .zip(old[RULES].as_array().into_iter().flatten())
+            {
+                let widened = format!("{} || ", before["rule"].as_str().unwrap());
+                if now["rule"].as_str().unwrap().starts_with(&widened) {
+                    now.clone_from(before);
+                }
+            }
         }
         new == *old
     };

@@ -46,18 +46,26 @@ fn volume() -> Value {
                  has(oldSelf.status.actualCapacity) && self.spec.capacity >= oldSelf.status.actualCapacity)",
         "message": "spec.capacity never shrinks",
         "fieldPath": ".spec.capacity",
+    }, {
+        "rule": format!(
+            "!has(oldSelf.status) || !has(oldSelf.status.move) || !(oldSelf.status.move.phase in ['Switching', 'Released']) || ({}) || ({})",
+            same_optional("spec.moveTo"),
+            has_risen("spec.arrival"),
+        ),
+        "message": "spec.moveTo cannot change once the move is Switching or Released",
+        "fieldPath": ".spec.moveTo",
     }]);
     let spec = &mut schema["properties"]["spec"];
     spec[RULES] = json!([
-        immutable("provenance"),
+        movable("provenance", "self.provenance == oldSelf.provenance"),
         immutable_optional("backendPath"),
         rule(
             "backendPath",
             "is required when provenance is Imported, and empty otherwise",
             "(self.provenance == 'Imported') == (has(self.backendPath) && self.backendPath != '')",
         ),
-        immutable("pool"),
-        immutable_optional("baseDataset"),
+        movable("pool", "self.pool == oldSelf.pool"),
+        movable("baseDataset", &same_optional("baseDataset")),
         rule(
             "baseDataset",
             "is required when provenance is Nested, and absent when it is Dynamic",
@@ -93,6 +101,9 @@ fn volume() -> Value {
         ["Capacity", "integer", ".spec.capacity"],
         STATE,
         AGE,
+        ["Host", "string", ".spec.ownerNode"],
+        ["Replica", "date", ".status.replicatedAt"],
+        ["Move", "string", ".status.move.phase"],
     ];
     // zfs-localpv also has the short name `zv`, and kubectl may pick either.
     definition::<Volume>(&["zvoltvol", "zv"], &columns, schema)
@@ -100,11 +111,26 @@ fn volume() -> Value {
 
 fn snapshot() -> Value {
     let mut schema = schema::of::<Snapshot>();
-    // A pool can move to another host, and can get another GUID.
+    let required = [
+        "volumeID",
+        "volumeUID",
+        "volumeMode",
+        "fsType",
+        "volBlockSize",
+    ];
+    let required = required.map(|f| format!("self.members[0].{f} == oldSelf.members[0].{f}"));
+    let optional = ["filesystemUUID", "encryptionKeyRef", "nfsRootUser"];
+    let optional = optional.map(|f| same_optional(&format!("members[0].{f}")));
+    // A pool can move to another host, and can get another GUID. A single snapshot also follows its volume to another pool.
     schema["properties"]["spec"][RULES] = json!([{
-        "rule": "self.snapName == oldSelf.snapName && self.kind == oldSelf.kind && self.pool == oldSelf.pool && \
-                 self.members == oldSelf.members",
-        "message": "spec is immutable, but for ownerNode and poolGUID",
+        "rule": format!(
+            "self.snapName == oldSelf.snapName && self.kind == oldSelf.kind && self.pool == oldSelf.pool && \
+             self.members == oldSelf.members || (self.poolGUID != oldSelf.poolGUID && self.snapName == oldSelf.snapName && \
+             self.kind == 'Single' && oldSelf.kind == 'Single' && size(self.members) == 1 && {} && {})",
+            required.join(" && "),
+            optional.join(" && "),
+        ),
+        "message": "spec is immutable, but for ownerNode and poolGUID, and for the pool and datasetPath of a single snapshot that gets another poolGUID",
     }]);
     let columns = [
         ["Pool", "string", ".spec.pool"],
@@ -179,9 +205,31 @@ fn immutable(field: &str) -> Value {
 
 /// The immutability rule for a field that may be absent. The field can be neither added nor removed.
 fn immutable_optional(field: &str) -> Value {
+    rule(field, "is immutable", &same_optional(field))
+}
+
+/// The rule for a field that says where a volume is. `same` is the expression for an unchanged field.
+fn movable(field: &str, same: &str) -> Value {
+    let is_ours = "self.provenance != 'Imported' && oldSelf.provenance != 'Imported'";
+    let allowed = format!("{same} || ({is_ours} && {})", has_risen("arrival"));
+    rule(
+        field,
+        "is immutable, except in a move or a failover",
+        &allowed,
+    )
+}
+
+/// The expression for a write that raises the number of the arrival at this path.
+fn has_risen(path: &str) -> String {
+    format!(
+        "has(self.{path}) && self.{path}.number > (has(oldSelf.{path}) ? oldSelf.{path}.number : 0)"
+    )
+}
+
+/// The expression for an unchanged field that may be absent.
+fn same_optional(field: &str) -> String {
     let (new, old) = (format!("self.{field}"), format!("oldSelf.{field}"));
-    let same = format!("has({new}) == has({old}) && (!has({new}) || {new} == {old})");
-    rule(field, "is immutable", &same)
+    format!("has({new}) == has({old}) && (!has({new}) || {new} == {old})")
 }
 
 fn definition<T: Resource>(short_names: &[&str], columns: &[Column], schema: Value) -> Value {

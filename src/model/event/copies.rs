@@ -1,0 +1,47 @@
+//! The Events of replicas, moves and failovers. A round of copying that succeeds has none.
+
+use super::{Event, Kind, Subject, reason, with_claim_event};
+use crate::model::volume::Volume;
+use crate::model::volume::copies::{ArrivalKind, CopyState};
+
+pub(super) fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
+    let subject = || Subject::of(Kind::Volume, after);
+    let warning = |reason: &str, note: String| Event::warning("Copy", reason, note, subject());
+    let normal = |reason: &str, note: String| Event::normal("Copy", reason, note, subject());
+    let mut events = Vec::new();
+    if let Some(arrival) = before.pending_arrival()
+        && after.pending_arrival().is_none()
+    {
+        let place = after.place();
+        events.push(match arrival.kind {
+            ArrivalKind::Move => normal(reason::MOVED, format!("the volume has moved to {place}")),
+            ArrivalKind::Failover => {
+                let note = format!("the volume has failed over to its copy in {place}");
+                warning(reason::VOLUME_FAILED_OVER, note)
+            }
+        });
+    }
+    for copy in &after.status.copies {
+        let (place, name) = (&copy.place, &after.metadata.name);
+        let was = before.copy_at(place).filter(|was| was.state == copy.state);
+        let was_failing = was.is_some_and(|was| !was.message.is_empty());
+        let is_replica =
+            copy.state == CopyState::Following && after.spec.replica.as_ref() == Some(place);
+        if copy.state == CopyState::Diverged && was.is_none() {
+            let note = format!(
+                "the copy in {place} may have data that the volume lacks: save what you need, then run zvolt volume resync {name}"
+            );
+            events.push(warning(reason::COPY_DIVERGED, note));
+        } else if is_replica && !was_failing && !copy.message.is_empty() {
+            let note = format!("the replica in {place} is not updated: {}", copy.message);
+            events.push(warning(reason::REPLICA_FAILING, note));
+        } else if is_replica && was_failing && copy.message.is_empty() {
+            let note = format!("the replica in {place} is updated again");
+            events.push(normal(reason::RECOVERED, note));
+        }
+    }
+    events
+        .into_iter()
+        .flat_map(|event| with_claim_event(after, event))
+        .collect()
+}
