@@ -87,6 +87,9 @@ pub struct Namespace {
     pub device: String,
     /// Whether it is enabled, so that nodes see it.
     pub enabled: bool,
+    /// Whether it holds back all I/O, because its volume is moving to or from this host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }
 
 /// Lists the volumes of this host. A pooled namespace carries only a digest of its volume's handle. To find the volume, we compare that
@@ -151,6 +154,7 @@ impl From<&ObservedNamespace> for Namespace {
             nsid: found.nsid,
             device: device.to_string_lossy().into_owned(),
             enabled: found.enabled,
+            paused: found.is_paused,
         }
     }
 }

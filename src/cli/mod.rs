@@ -11,6 +11,7 @@ mod doctor;
 mod driver;
 mod explain;
 mod holders;
+mod host;
 mod import;
 mod key_options;
 mod kubectl;
@@ -28,6 +29,7 @@ mod serve;
 mod store_options;
 mod subject;
 mod trace;
+mod volume;
 mod volumes;
 mod waterfall;
 mod write_cache;
@@ -159,6 +161,10 @@ Exit status: 1 also when a zvol cannot be adopted.")]
     Import(import::Options),
     /// List pools and their storage hosts, or move a pool to another host while pods use it
     Pool(pool::Options),
+    /// List the replicas of volumes, fail over to them, or move a volume to another pool
+    Volume(volume::Options),
+    /// Drain a storage host, or print the key by which its peers know it
+    Host(host::Options),
     /// Give or take a node's ticket for a closed standalone host, or show how closed that host is
     #[command(after_help = access::HELP)]
     Access(access::Options),
@@ -318,6 +324,8 @@ pub fn run() -> ExitCode {
         Command::Adopt(options) => adopt::run(&options),
         Command::Import(options) => import::run(&options),
         Command::Pool(options) => pool::run(&options),
+        Command::Volume(options) => volume::run(&options),
+        Command::Host(options) => host::run(&options),
         Command::Access(options) => access::run(&options),
         Command::OpenbaoPolicy(options) => openbao_policy::run(&options).map(|()| Exit::Success),
         Command::Trace(options) => trace::run(&options).map(|()| Exit::Success),
@@ -476,6 +484,10 @@ mod tests {
             "zvolt node --node-id n --topology",
             "zvolt controller --namespace n --kubelet-registration /r",
             "zvolt trace ../x",
+            "zvolt volume move a",
+            "zvolt volume move a --to tank --cancel",
+            "zvolt volume failover --yes",
+            "zvolt volume failover a --all-of s",
             "zvolt adopt --store /s --namespace n",
             "zvolt adopt --store /s --kubeconfig /k",
             "zvolt adopt tank/csi",

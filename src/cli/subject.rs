@@ -73,7 +73,7 @@ fn find_claim_in_pools(namespace: &str, name: &str) -> Result<Option<String>> {
     }
     let zvols = adopt::find_volume_datasets("", None, &[])?.into_iter();
     let mut volumes = zvols
-        .filter(|zvol| !zvol.is_deleted())
+        .filter(|zvol| !zvol.is_deleted() && zvol.copy.is_none())
         .filter_map(|zvol| zvol.volume.ok());
     let found = volumes.find(|volume| {
         let claim = volume.spec.claim.as_ref();

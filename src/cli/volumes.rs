@@ -133,7 +133,16 @@ fn export_row(checked: &Checked<'_, inventory::Volume>) -> [String; 6] {
     nodes.sort_unstable();
     nodes.dedup();
     let is_idle = nodes.is_empty() && volume.shared.is_none();
-    let state = if is_idle { "idle" } else { "exported" };
+    let is_paused = volume
+        .exports
+        .iter()
+        .flat_map(|export| &export.namespace)
+        .any(|namespace| namespace.paused);
+    let state = match (is_paused, is_idle) {
+        (true, _) => "paused",
+        (false, true) => "idle",
+        (false, false) => "exported",
+    };
     let dataset = zvol.map(|zvol| &zvol.dataset);
     let dataset = dataset.or(volume.shared.as_ref().map(|shared| &shared.dataset));
     [

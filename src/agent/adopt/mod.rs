@@ -1,6 +1,7 @@
 //! Rebuilds lost Volume and Snapshot objects from the datasets of a pool. The agent records everything that a Volume needs in the user
 //! properties of its dataset. Only [`make_received_properties_local`] and [`claim_pools`] write to ZFS.
 
+mod copies;
 mod recorded;
 mod snapshots;
 #[cfg(test)]
@@ -14,6 +15,7 @@ use zvolt_kernel::zfs::{self, PoolState, Properties, Zfs};
 
 use crate::agent::host::claim;
 use crate::agent::host::config::Roots;
+use crate::agent::host::copy_record::COPY;
 use crate::agent::host::dataset::{Dataset, Format, is_deleted, volume_parents};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::reference_in;
@@ -22,6 +24,7 @@ use crate::agent::host::real::nfs;
 use crate::agent::host::real::zfs::bases::Bases;
 use crate::agent::host::real::zfs::write_user_properties;
 use crate::agent::host::site::Site;
+use crate::agent::host::snapshots::{Owner, owner};
 use crate::agent::volumes::existing;
 use crate::agent::volumes::plan::{preconditions, sharing};
 use crate::model::authentication;
@@ -31,7 +34,9 @@ use crate::model::volume::{
     Admission, AttachMode, Claim, FsType, Volume, VolumeMode, VolumeSpec, VolumeStatus,
 };
 
+pub use self::copies::{FoundCopy, find_copies};
 pub use self::snapshots::{FoundSnapshot, snapshots};
+pub use crate::agent::host::copy_record::{CopyRecord, Role};
 
 /// A dataset in a container of zvolt's, and the Volume that it was made for.
 #[derive(Debug)]
@@ -42,7 +47,7 @@ pub struct BackingDataset {
     pub guid: u64,
     /// The transaction group in which it was created.
     pub createtxg: u64,
-    /// Its snapshots, oldest first.
+    /// Its snapshots, oldest first, without those that were only taken to be sent.
     pub snapshots: Vec<zfs::Snapshot>,
     /// The Volume's uid that was written at the dataset's creation.
     pub uid: Option<String>,
@@ -53,6 +58,8 @@ pub struct BackingDataset {
     pub volume: Result<Volume, String>,
     /// Notes for the user: which settings of the Volume were not recorded on the dataset, and what was assumed instead.
     pub notes: Vec<String>,
+    /// Its record, if it is a copy that is not served. Only a failover may make it the volume.
+    pub copy: Option<CopyRecord>,
 }
 
 impl BackingDataset {
@@ -67,6 +74,7 @@ impl BackingDataset {
             received: Properties::new(),
             volume: Err(why),
             notes: Vec::new(),
+            copy: None,
         }
     }
 
@@ -97,7 +105,13 @@ pub fn find_volume_datasets(
         let pool = preconditions::usable(&name, None, state.as_ref(), &site)?;
         let mut bases = Bases::find(&zfs, &name);
         bases.in_use.sort();
-        for parent in bases.in_use.iter().flat_map(|base| volume_parents(base)) {
+        let replicas = bases.in_use.iter().map(|base| names::replica_parent(base));
+        for parent in bases
+            .in_use
+            .iter()
+            .flat_map(|base| volume_parents(base))
+            .chain(replicas)
+        {
             let mut datasets = zfs.children(&parent).map_err(Failure::kernel)?;
             datasets.sort();
             for dataset in datasets {
@@ -123,19 +137,27 @@ pub fn find_volume_datasets(
 }
 
 /// Finds the dataset of the volume with this handle; `None` if it is in no pool of this host. An unreadable pool is an error only if the
-/// dataset is not found in another pool. Blocks.
+/// dataset is not found in another pool. If the host has only a copy, that is returned without a Volume. Blocks.
 pub fn find(node: &str, handle: &str) -> Result<Option<BackingDataset>, Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;
     let site = site(node, None);
-    let mut failed = None;
+    let (mut failed, mut copy) = (None, None);
     for name in imported_pools(&zfs)? {
         match find_in_pool(&zfs, &site, &name, handle) {
             Ok(None) => {}
-            Ok(found) => return Ok(found),
+            Ok(Some(found)) => match found.why_not_served() {
+                Some(why) => {
+                    copy = Some(BackingDataset {
+                        volume: Err(why),
+                        ..found
+                    })
+                }
+                None => return Ok(Some(found)),
+            },
             Err(failure) => failed = Some(failure),
         }
     }
-    failed.map_or(Ok(None), Err)
+    failed.map_or(Ok(copy), Err)
 }
 
 fn find_in_pool(
@@ -146,14 +168,24 @@ fn find_in_pool(
 ) -> Result<Option<BackingDataset>, Failure> {
     let state = zfs.pool_state(name).map_err(Failure::kernel)?;
     let pool = preconditions::usable(name, None, state.as_ref(), site)?;
+    let mut copy = None;
     for base in Bases::find(zfs, name).in_use {
-        for dataset in [names::zvol(&base, handle), names::filesystem(&base, handle)] {
+        let replica = format!("{}/{handle}", names::replica_parent(&base));
+        for dataset in [
+            names::zvol(&base, handle),
+            names::filesystem(&base, handle),
+            replica,
+        ] {
             if zfs.exists(&dataset).map_err(Failure::kernel)? {
-                return inspect(zfs, pool, site, dataset).map(Some);
+                let found = inspect(zfs, pool, site, dataset)?;
+                if found.copy.is_none() {
+                    return Ok(Some(found));
+                }
+                copy = Some(found);
             }
         }
     }
-    Ok(None)
+    Ok(copy)
 }
 
 /// Turns the received properties of a replica and of its snapshots into local properties, so that the agent accepts them. Blocks.
@@ -257,6 +289,10 @@ fn inspect(
     if !found.properties.contains_key(&property_name("handle")) {
         received = zfs.received_properties(&name).map_err(Failure::kernel)?;
         received.retain(|key, _| key.starts_with(PROPERTY_PREFIX));
+        // A backup that was sent from one of zvolt's replicas could never be served if it kept that role.
+        received.retain(|key, text| {
+            *key != property_name(COPY) || CopyRecord::parse(text).role == Role::Served
+        });
         found.properties.extend(received.clone());
     }
     let snapshots = zfs.snapshots(&name).map_err(Failure::kernel)?;
@@ -272,6 +308,8 @@ fn inspect(
         let full = zfs.reservation_for(&pool.name, size, block);
         full.map_err(Failure::kernel)
     })?;
+    snapshots.retain(|snapshot| owner(snapshot) != Owner::Copy);
+    let copy = copies::record_unless_served(&name, &dataset);
     let former = former_name(&name, &dataset);
     let (volume, notes) = match rebuild_volume(pool, site, &former, &dataset, &found.properties) {
         Ok((mut volume, mut notes)) => {
@@ -279,6 +317,9 @@ fn inspect(
                 notes.extend(recorded::retain_replica(&mut volume.spec));
             }
             (Ok(volume), notes)
+        }
+        Err(_) if copy.is_some() && dataset.handle.is_none() => {
+            (Err("its first copy is not complete".to_owned()), Vec::new())
         }
         Err(why) => (Err(why), Vec::new()),
     };
@@ -292,13 +333,14 @@ fn inspect(
         received,
         volume,
         notes,
+        copy,
     })
 }
 
-/// The dataset's name while its volume existed. Deleting a volume renames the dataset if it has to be kept for its snapshots.
+/// The name that the dataset has as a volume. It has another one as a replica, and when it is only kept for its snapshots.
 fn former_name(name: &str, dataset: &Dataset) -> String {
     match &dataset.handle {
-        Some(handle) if is_deleted(name) => {
+        Some(handle) if is_deleted(name) || copies::is_among_replicas(name) => {
             dataset.volume_type().dataset(names::base_of(name), handle)
         }
         _ => name.to_owned(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use zvolt_kernel::zfs;
 
-use super::BackingDataset;
+use super::{BackingDataset, Role};
 use crate::agent::host::snapshots::{Owner, owner, restore_size, user_property};
 use crate::agent::snapshots::record::Record;
 use crate::model::names;
@@ -23,6 +23,8 @@ pub struct FoundSnapshot {
     pub snapshot: Snapshot,
     /// How many members the object originally had, according to their records.
     pub group_size: usize,
+    /// Whether it was found on a copy that is not served. The volume may have the same snapshot in its own pool.
+    pub is_on_copy: bool,
 }
 
 /// Rebuilds the Snapshot objects for all snapshots of these datasets, sorted by name. A snapshot is skipped if it has no record and a
@@ -51,12 +53,21 @@ pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
                 Some("group") => SnapshotKind::Group,
                 _ => SnapshotKind::Single,
             };
+            // The volume itself has all single snapshots of a replica, and of a copy that it has moved away from.
+            let is_duplicate = backing
+                .copy
+                .as_ref()
+                .is_some_and(|copy| copy.role != Role::Diverged);
+            if kind == SnapshotKind::Single && is_duplicate && !backing.is_deleted() {
+                continue;
+            }
             let name = written("name").unwrap_or(handle);
             let entry = found
                 .entry((handle, uid, &volume.spec.pool))
                 .or_insert_with(|| FoundSnapshot {
                     snapshot: snapshot_object((handle, uid), name, kind, volume),
                     group_size: 0,
+                    is_on_copy: backing.copy.is_some(),
                 });
             entry.group_size = entry.group_size.max(record.group_size);
             entry.snapshot.status.members.push(MemberStatus {
@@ -83,7 +94,7 @@ fn record_of(taken: &zfs::Snapshot, backing: &BackingDataset, volume: &Volume) -
             size: None,
         });
     };
-    // Rebuild the path, because the pool may have been renamed.
+    // Rebuild the path, because the pool may have been renamed, or the snapshot may have moved here with its volume.
     let (base, handle) = (volume.spec.base(), &record.member.volume_id);
     record.member.dataset_path = volume.spec.volume_type.dataset(base, handle);
     Some(record)
@@ -152,6 +163,7 @@ mod tests {
             received: Default::default(),
             volume: Ok(volume),
             notes: Vec::new(),
+            copy: None,
         }
     }
 
@@ -208,6 +220,29 @@ mod tests {
                 .member("b")
                 .is_some_and(|(_, taken)| taken.is_some())
         );
+    }
+
+    #[test]
+    fn a_replica_gives_only_the_snapshots_that_stayed_on_it() {
+        let single = taken("tank/csi/block/a@s", 200, &[("handle", "s"), ("uid", "1")]);
+        let group = taken(
+            "tank/csi/block/a@g",
+            201,
+            &[("handle", "g"), ("uid", "2"), ("kind", "group")],
+        );
+        for (role, expected) in [
+            (Role::Replica, "g"),
+            (Role::Released, "g"),
+            (Role::Diverged, "gs"),
+        ] {
+            let mut copy = backing("a", vec![single.clone(), group.clone()]);
+            copy.copy.get_or_insert_default().role = role;
+            let found: String = snapshots(&[copy])
+                .into_iter()
+                .map(|found| found.snapshot.metadata.name)
+                .collect();
+            assert_eq!(found, expected);
+        }
     }
 
     #[test]

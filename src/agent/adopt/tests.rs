@@ -133,6 +133,7 @@ fn recorded(volume_type: VolumeType) -> (Volume, Properties) {
     spec.volume_type = volume_type;
     spec.tuning_before = None;
     spec.vol_name = "pvc-1".into();
+    (spec.replica, spec.move_to, spec.arrival, spec.resyncs) = (None, None, None, 0);
     spec.owner_node = site().node;
     spec.network_domain = site().network_domain;
     let size = spec.capacity.to_string();

@@ -88,6 +88,8 @@ enum State {
     Refused,
     /// The volume was deleted, and gets no object. Its dataset is kept for its snapshots.
     Deleted,
+    /// The dataset is a copy of a volume that is served elsewhere, and gets no object.
+    Copy,
 }
 
 /// The result for one dataset.
@@ -157,7 +159,8 @@ async fn adopt_all<S: Store>(
     if let Some(identity) = identity.filter(|_| adopter.may_write) {
         claim_pools(&datasets, &identity, node)?;
     }
-    let found_snapshots = snapshots(&datasets);
+    let mut found_snapshots = snapshots(&datasets);
+    found_snapshots.sort_by_key(|found| found.is_on_copy);
     let mut reports = Vec::new();
     for backing in datasets {
         let name = backing.dataset.clone();
@@ -193,6 +196,10 @@ async fn adopt_dataset<S: Store>(
         volume: None,
     };
     if backing.is_deleted() {
+        return Ok(report);
+    }
+    if let Some(why) = backing.why_not_served() {
+        (report.state, report.reason) = (State::Copy, Some(why));
         return Ok(report);
     }
     let Ok(volume) = &backing.volume else {
@@ -240,6 +247,15 @@ async fn adopt_snapshot<S: Store>(
     };
     let reports: Vec<_> = reports.iter_mut().filter(has_member).collect();
     if reports.iter().any(|report| report.state == State::Refused) {
+        return Ok(());
+    }
+    // A snapshot that has followed its volume must not be pointed back at the former copy.
+    if found.is_on_copy
+        && let Some(stored) = store.snapshots().get(&snapshot.metadata.name).await?
+        && stored.spec.pool_guid != snapshot.spec.pool_guid
+        && (stored.spec.owner_node != snapshot.spec.owner_node
+            || stored.spec.pool != snapshot.spec.pool)
+    {
         return Ok(());
     }
     let outcome = adopter.adopt_snapshot(store.snapshots(), snapshot).await?;

@@ -128,6 +128,13 @@ impl Adopter {
         volume: &Volume,
         stored: &Volume,
     ) -> Action<Volume> {
+        // After a failover, the old dataset says that it is served until its host has been told.
+        if stored.pending_arrival().is_some() || stored.copy_at(&volume.place()).is_some() {
+            return Action::Refuse(format!(
+                "the volume has moved or failed over to {}: see zvolt volume copies",
+                stored.place()
+            ));
+        }
         let (old, new) = (&stored.status, &volume.status);
         if !old.was_ready {
             return if backing.uid.as_ref() == Some(&stored.metadata.uid) {
@@ -312,6 +319,7 @@ mod tests {
             received: Default::default(),
             volume: Ok(volume),
             notes: Vec::new(),
+            copy: None,
         }
     }
 
@@ -375,6 +383,7 @@ mod tests {
             device_guid: volume.status.device_guid.clone(),
             portal: Some("10.0.0.1:4420".into()),
             authentication: None,
+            guest: None,
         })];
         store.volumes().update_status(volume).await.unwrap()
     }

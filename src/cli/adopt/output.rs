@@ -28,6 +28,7 @@ pub(super) fn table(datasets: &[DatasetReport], has_written: bool) -> String {
             State::Adopted => "adopted",
             State::Refused => "refused",
             State::Deleted => "deleted",
+            State::Copy => "copy",
         };
         let (name, size, fs, claim) = match &report.volume {
             None => (

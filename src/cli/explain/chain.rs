@@ -210,6 +210,13 @@ fn export_links(export: &Export, zvol: Option<&Zvol>, restart_agent: &str) -> Ve
             format!("{subsystem} has no namespace: restart the agent, which creates it"),
             restart_agent,
         ),
+        Some(namespace) if namespace.paused => Link::idle(
+            "namespace",
+            format!(
+                "{} of {subsystem} is paused for a move, so this copy is not served",
+                namespace.nsid
+            ),
+        ),
         Some(namespace) if !namespace.enabled => Link::broken(
             "namespace",
             "NamespaceDisabled",

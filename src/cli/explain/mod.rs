@@ -27,7 +27,7 @@ use super::output::{Output, print, print_json, wrap};
 use super::subject::{Subject, SubjectArgs};
 use super::waterfall::describe_wait;
 use super::write_cache::WriteCache;
-use crate::agent::{Bases, seen_pools};
+use crate::agent::{Bases, adopt, seen_pools};
 use crate::model::names;
 use crate::node::survey::Connection;
 use crate::ops::Operation;
@@ -211,11 +211,22 @@ fn find_hidden_dataset(handle: &str) -> Option<Link> {
     if !Path::new("/dev/zfs").exists() {
         return None;
     }
+    let found = adopt::find("", handle).ok().flatten();
+    if let Some(found) = &found
+        && let Some(why) = found.why_not_served()
+    {
+        return Some(Link::idle("dataset", format!("{}: {why}", found.dataset)));
+    }
     let zfs = Zfs::load().ok()?;
     let pools = zfs.pools().ok()?;
     let mut bases = pools
         .iter()
-        .flat_map(|pool| Bases::find(&zfs, &pool.name).in_use);
+        .flat_map(|pool| Bases::find(&zfs, &pool.name).in_use)
+        .filter(|base| {
+            found
+                .as_ref()
+                .is_none_or(|found| names::base_of(&found.dataset) == base)
+        });
     bases.find_map(|base| {
         let shared = names::filesystem(&base, handle);
         if zfs.properties(&shared).is_ok() {

@@ -209,6 +209,7 @@ fn export() -> Export {
             nsid: 1,
             device: "zd16".into(),
             enabled: true,
+            paused: false,
         }),
         portals: vec!["10.0.0.1:4420".parse().unwrap()],
         nodes: vec!["node0".into()],

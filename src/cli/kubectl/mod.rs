@@ -34,6 +34,7 @@ use client::Kubectl;
 #[cfg(debug_assertions)]
 pub use fuzz::kubectl as fuzz_kubectl;
 use lists::{Scope, Session};
+pub(super) use views::{format_age, round_size};
 
 /// The file name under which kubectl looks for the plugin.
 const PROGRAM: &str = "kubectl-zvolt";

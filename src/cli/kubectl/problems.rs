@@ -13,6 +13,7 @@ use crate::cli::output::wrap;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::SnapshotState;
 use crate::model::storage_node::PoolStatus;
+use crate::model::volume::copies::{CopyState, MovePhase};
 use crate::model::volume::{State, Volume, reason};
 use crate::model::volume_import::ImportState;
 use crate::model::{DRIVER_NAME, truncate, write_cache};
@@ -271,6 +272,7 @@ fn volumes(cluster: &Cluster) -> Vec<Problem> {
         if own.is_empty() {
             own.extend(stalled(cluster, volume));
         }
+        own.extend(copies(volume));
         for mut problem in own {
             if let Some(claim) = cluster.claim_of(handle) {
                 problem.message.push_str(&format!(" (claim {claim})"));
@@ -290,6 +292,40 @@ fn volumes(cluster: &Cluster) -> Vec<Problem> {
             let next = format!("kubectl describe pv {}", volume.name);
             problems.push(fault("volume", &volume.handle, "VolumeMissing", message).next(next));
         }
+    }
+    problems
+}
+
+/// What keeps the replica of a volume from following it, or its move from finishing.
+fn copies(volume: &Volume) -> Vec<Problem> {
+    let (handle, mut problems) = (&volume.metadata.name, Vec::new());
+    for copy in &volume.status.copies {
+        let moving = volume
+            .status
+            .moving
+            .as_ref()
+            .filter(|m| m.to == copy.place && !m.message.is_empty());
+        let (reason, message) = match (copy.state, moving) {
+            (CopyState::FailedOver | CopyState::Diverged, _) => (
+                "CopyDiverged",
+                "it receives nothing until zvolt volume resync",
+            ),
+            (_, Some(m)) if m.phase == MovePhase::AwaitingDetach => {
+                ("MoveAwaitsDetach", m.message.as_str())
+            }
+            (_, Some(m)) => ("MoveDelayed", m.message.as_str()),
+            _ if copy.message.is_empty() => continue,
+            _ => ("CopyFailed", copy.message.as_str()),
+        };
+        problems.push(
+            fault(
+                "volume",
+                handle,
+                reason,
+                format!("its copy in {}: {message}", copy.place),
+            )
+            .warning(),
+        );
     }
     problems
 }

@@ -12,6 +12,7 @@ use crate::model::host_access::{AccessLevel, Gap};
 use crate::model::names;
 use crate::model::object::Object;
 use crate::model::storage_node::{PoolStatus, StorageNode};
+use crate::model::volume::copies::{Place, parse_moment};
 use crate::model::volume::{MappedInitiator, State, Volume};
 
 /// A row of a view.
@@ -29,14 +30,14 @@ pub(super) trait Row: Serialize + Sized {
 }
 
 /// A time in its largest unit of which it has at least two, as `kubectl get` shows ages.
-pub(super) fn format_age(seconds: u64) -> String {
+pub(in crate::cli) fn format_age(seconds: u64) -> String {
     let mut units = [("d", 24 * 60 * 60), ("h", 60 * 60), ("m", 60)].into_iter();
     let (unit, length) = units.find(|(_, n)| seconds >= 2 * n).unwrap_or(("s", 1));
     format!("{}{unit}", seconds / length)
 }
 
 /// A size with one decimal, unless it is a round one. The space in a pool hardly ever is.
-pub(super) fn round_size(bytes: u64) -> String {
+pub(in crate::cli) fn round_size(bytes: u64) -> String {
     let mut units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)].into_iter();
     match units.find(|(_, shift)| bytes >= 1 << shift) {
         Some((unit, shift)) if !bytes.is_multiple_of(1 << shift) => {
@@ -236,6 +237,9 @@ pub(super) struct VolumeRow {
     /// `Ready`, `Pending`, `Released`, `Deleting`, or the reason of its first problem.
     state: String,
     nodes: Vec<String>,
+    /// The age of its replica, in seconds.
+    replica_age: Option<u64>,
+    moves_to: Option<Place>,
 }
 
 impl VolumeRow {
@@ -267,6 +271,13 @@ impl VolumeRow {
             dataset: volume.dataset(),
             state,
             nodes: nodes.map(|node| node.node_name.clone()).collect(),
+            replica_age: volume
+                .status
+                .replicated_at
+                .as_deref()
+                .and_then(parse_moment)
+                .map(|millis| cluster.since(Some(millis / 1000))),
+            moves_to: volume.spec.move_to.clone(),
         }
     }
 }
@@ -300,7 +311,11 @@ impl Row for VolumeRow {
                 round_size(row.size),
                 row.kind.to_owned(),
                 row.host.clone(),
-                row.pool.clone(),
+                match (&row.moves_to, row.replica_age) {
+                    (Some(to), _) => format!("{} (moves to {to})", row.pool),
+                    (None, Some(age)) => format!("{} (replica {} old)", row.pool, format_age(age)),
+                    (None, None) => row.pool.clone(),
+                },
                 row.volume.clone(),
             ]
         };

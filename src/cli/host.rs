@@ -1,0 +1,104 @@
+//! `zvolt host`: drains a storage host, and prints the key by which its peers know it.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+
+use super::access::key_in;
+use super::options::{parse_directory, parse_node_id};
+use super::output::print;
+use super::store_options::{OpenStore, StoreOptions, with_store};
+use super::volume::drain;
+use super::{Exit, current_thread_runtime};
+use crate::model::names;
+use crate::store::dir::{DirStore, MemberFolder};
+use crate::store::{self, Objects, Store};
+
+/// Options of `zvolt host`.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Move all volumes and replicas away from a storage host, and give it no new ones
+    #[command(after_help = "\
+Example:
+    zvolt host drain storage0 --namespace zvolt-system
+
+Without --to, each volume goes to a pool of the same name on another host. If you interrupt the
+command, run it again. The host is empty only when the command says that it is drained.
+
+Exit status: 1 if something cannot leave. A volume that waits for its next detach does not count.")]
+    Drain(drain::Options),
+    /// Let a drained storage host get new volumes and replicas again. Moves that have begun go on
+    Uncordon {
+        /// CSI node ID of the storage host
+        #[arg(value_parser = parse_node_id)]
+        host: String,
+        #[command(flatten)]
+        store: StoreOptions,
+    },
+    /// Print the public key of this standalone host, for the option --peer of another one
+    Identity {
+        /// Directory of the embedded store
+        #[arg(long, value_name = "DIR", default_value = "/var/lib/zvolt", env = "ZVOLT_STORE", value_parser = parse_directory)]
+        store: PathBuf,
+    },
+}
+
+/// Whether a host gets new volumes and replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scheduling {
+    Open,
+    Cordoned,
+}
+
+pub(super) fn run(options: &Options) -> Result<Exit> {
+    current_thread_runtime()?.block_on(async {
+        match &options.command {
+            Command::Drain(options) => return drain::run(options).await,
+            Command::Uncordon { host, store } => {
+                set_scheduling(&store.open().await?, host, Scheduling::Open).await?
+            }
+            Command::Identity { store } => {
+                // Peers exchange their keys before their first start, so the store may have to be created.
+                DirStore::open(store).context("open the store")?;
+                print(&format!(
+                    "{}\n",
+                    key_in(&MemberFolder::open(store)?)?.public()
+                ))?;
+            }
+        }
+        Ok(Exit::Success)
+    })
+}
+
+pub(super) async fn set_scheduling(
+    store: &OpenStore,
+    node: &str,
+    scheduling: Scheduling,
+) -> Result<()> {
+    loop {
+        let host = with_store!(
+            store,
+            store.storage_nodes().get(&names::handle_of(node)).await?
+        );
+        let mut host = host.with_context(|| format!("there is no storage host {node}: give its --node-id, and pass --namespace for a cluster"))?;
+        host.spec.unschedulable = scheduling == Scheduling::Cordoned;
+        match with_store!(store, store.storage_nodes().update_spec(host).await) {
+            Ok(_) => break,
+            Err(store::Error::Conflict(..)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    print(&match scheduling {
+        Scheduling::Open => format!("{node} gets new volumes and replicas again.\n"),
+        Scheduling::Cordoned => format!(
+            "{node} gets no new volumes and replicas until you run zvolt host uncordon {node}.\n"
+        ),
+    })
+}

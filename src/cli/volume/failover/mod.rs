@@ -1,0 +1,237 @@
+//! `zvolt volume failover`.
+
+mod plan;
+mod pods;
+#[cfg(test)]
+mod tests;
+
+use std::slice;
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use jiff::Timestamp;
+use serde_json::json;
+
+use self::plan::{Failover, Plan, Request};
+use self::pods::Turn;
+use super::objects::{Observed, is_stored, local_copies, write};
+use super::say;
+use super::wait::{Stage, arriving, follow};
+use crate::agent::adopt::{FoundCopy, claim_pools, foreign_pools};
+use crate::cli::Exit;
+use crate::cli::output::{Output, print_json};
+use crate::cli::store_options::{OpenStore, StoreOptions, with_store};
+use crate::model::names;
+use crate::model::volume::Volume;
+use crate::store::Store;
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    request: Request,
+    /// Fail over. Without this, only print what would be lost
+    #[arg(long, short = 'y')]
+    yes: bool,
+    /// Seconds to wait. The agents go on after that
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    timeout: u32,
+    #[command(flatten)]
+    store: StoreOptions,
+    /// Output format
+    #[arg(long, short, value_enum, default_value = "table")]
+    output: Output,
+}
+
+pub(super) async fn run(options: &Options) -> Result<Exit> {
+    let (store, output, mut request) = (
+        options.store.open().await?,
+        options.output,
+        options.request.clone(),
+    );
+    if let Some(name) = &mut request.volume {
+        *name = options.store.resolve(name).await;
+    }
+    let copies = local_copies();
+    let mut seen = Observed::read(&store).await?.with_copies(&copies);
+    // It takes some seconds to be sure that an agent is down, so ask only about those that the failover needs.
+    let draft = plan::plan(&seen, &request)?;
+    let is_needed = |node: &str| {
+        draft.confirming_hosts().any(|host| host == node)
+            || draft
+                .failovers
+                .iter()
+                .any(|f| f.volume.spec.owner_node == node)
+    };
+    seen.down = store.down_agents(is_needed).await;
+    let mut plan = plan::plan(&seen, &request)?;
+    for line in plan.describe(&seen, Timestamp::now().as_millisecond()) {
+        say(output, &line)?;
+    }
+    if let Some(host) = plan
+        .confirming_hosts()
+        .find(|host| seen.down.contains(*host))
+    {
+        let why = format!(
+            "the agent of {host} is down, so it cannot confirm that it has stopped, and its kernel may still serve the nodes. Start that \
+             agent, or make sure that the host is powered off and pass --host-is-off {host}"
+        );
+        ensure!(!options.yes, "nothing was changed: {why}");
+        say(output, &format!("! {why}"))?;
+    }
+    take_foreign_pools(&store, &plan, &copies, options).await?;
+    if plan.failovers.is_empty() || !options.yes {
+        let next = if plan.failovers.is_empty() {
+            "There is no volume that can fail over"
+        } else {
+            "Run the same command with --yes to fail over"
+        };
+        say(output, &format!("Nothing was changed. {next}."))?;
+        print_result(&plan, output)?;
+        return Ok(Exit::success_if(!options.yes || plan.refused.is_empty()));
+    }
+
+    let restarts = match store.cluster() {
+        Some(cluster) => pods::find(cluster, &plan, &request.host_is_off).await,
+        None => Ok(Vec::new()),
+    };
+    let mut is_fine = restarts.is_ok();
+    let restarts = restarts.inspect_err(|error| {
+        eprintln!("zvolt: delete the pods of these volumes yourself: {error:#}")
+    });
+    while !write(
+        &store,
+        plan.failovers
+            .iter()
+            .filter(|f| f.needs_write)
+            .map(|f| &f.volume),
+    )
+    .await?
+    {
+        seen = Observed {
+            down: seen.down.clone(),
+            ..Observed::read(&store).await?
+        }
+        .with_copies(&copies);
+        plan = plan::plan(&seen, &request)?;
+    }
+    print_result(&plan, output)?;
+    let handles: Vec<String> = plan
+        .failovers
+        .iter()
+        .map(|f| f.volume.metadata.name.clone())
+        .collect();
+    let restarts = restarts.unwrap_or_default().into_iter().filter(|restart| {
+        restart
+            .volumes
+            .iter()
+            .any(|handle| handles.contains(handle))
+    });
+    let (mut later, first): (Vec<_>, Vec<_>) =
+        restarts.partition(|restart| restart.turn == Turn::Afterwards);
+    is_fine &= pods::delete(store.cluster(), &first, output).await?;
+    let stages = follow(
+        &store,
+        handles,
+        Some(options.timeout),
+        output,
+        |handle, now| judge(&plan, handle, now),
+    )
+    .await?;
+    later.retain(|restart| {
+        restart
+            .volumes
+            .iter()
+            .all(|handle| stages.get(handle) == Some(&Stage::Done))
+    });
+    is_fine &= pods::delete(store.cluster(), &later, output).await?;
+    if stages.values().any(|stage| *stage == Stage::Done) {
+        if seen.is_standalone {
+            say(
+                output,
+                "Stop what has used these volumes, and attach them again through this host.",
+            )?;
+        }
+        say(
+            output,
+            "The old copies keep what only they have. They become replicas only when you run zvolt volume resync.",
+        )?;
+    }
+    plan.refused
+        .iter()
+        .try_for_each(|why| say(Output::Json, &format!("zvolt: {why}")))?;
+    Ok(Exit::success_if(
+        is_fine && plan.refused.is_empty() && stages.into_values().all(Stage::is_success),
+    ))
+}
+
+/// After the loss of a store, the pools of the replicas still belong to it, and the agent would not touch them.
+async fn take_foreign_pools(
+    store: &OpenStore,
+    plan: &Plan,
+    copies: &[FoundCopy],
+    options: &Options,
+) -> Result<()> {
+    for volume in plan
+        .failovers
+        .iter()
+        .map(|f| &f.volume)
+        .filter(|volume| !is_stored(volume))
+    {
+        let Some(found) = copies
+            .iter()
+            .find(|found| names::pool_of(&found.backing.dataset) == volume.spec.pool)
+        else {
+            continue;
+        };
+        let (datasets, identity) = (
+            slice::from_ref(&found.backing),
+            with_store!(store, store.identity().await?),
+        );
+        for (pool, owner) in foreign_pools(datasets, &identity)? {
+            say(
+                options.output,
+                &format!(
+                    "! Pool {pool} belongs to another cluster ({owner}), which must be gone: the failover takes it."
+                ),
+            )?;
+            if options.yes {
+                claim_pools(datasets, &identity, &volume.spec.owner_node)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn print_result(plan: &Plan, output: Output) -> Result<()> {
+    let entry = |f: &Failover| json!({"volume": f.volume.metadata.name, "from": f.from, "to": f.volume.place(), "asOf": f.as_of});
+    match output {
+        Output::Json => print_json(&Vec::from_iter(plan.failovers.iter().map(entry))),
+        Output::Table => Ok(()),
+    }
+}
+
+fn judge(plan: &Plan, handle: &str, volume: Option<&Volume>) -> (Stage, String) {
+    let planned = plan
+        .failovers
+        .iter()
+        .find(|f| f.volume.metadata.name == handle);
+    let Some((volume, planned)) = volume.zip(planned) else {
+        return (Stage::Failed, "it was deleted".into());
+    };
+    if volume.place() != planned.volume.place() {
+        return (
+            Stage::Failed,
+            format!("another command has sent it to {}", volume.place()),
+        );
+    }
+    if volume.pending_arrival().is_some() || volume.why_not_ready().is_some() {
+        return (Stage::Running, arriving(volume));
+    }
+    let data = planned.as_of.as_ref().map_or(String::new(), |as_of| {
+        format!(", with its data up to {as_of}")
+    });
+    (
+        Stage::Done,
+        format!("{} serves it now{data}", volume.place()),
+    )
+}

@@ -1,0 +1,167 @@
+//! Restarts the pods of volumes that fail over. Their mounts and caches belong to data that is gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::sync::mpsc;
+
+use super::plan::{Failover, Plan};
+use crate::cli::output::Output;
+use crate::cli::volume::say;
+use crate::model::volume::reason;
+use crate::model::workload::{ClusterUpdate, Deletion, OUT_OF_SERVICE, Pod, Update};
+use crate::model::write_cache::LOST_CONDITION;
+use crate::store::kube::KubeStore;
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// When and how a pod is deleted. If its volumes differ in that, the first of these counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Turn {
+    /// At once and without a grace period, because its node is off.
+    Forced,
+    /// At once. It has the zvol open, so the old host cannot confirm before the pod is gone.
+    First,
+    /// When its volumes are served again.
+    Afterwards,
+}
+
+#[derive(Debug)]
+pub(super) struct Restart {
+    pod: Pod,
+    pub(super) turn: Turn,
+    /// The handles of its volumes that fail over.
+    pub(super) volumes: Vec<String>,
+}
+
+/// `None` for a pod that has only ever seen the new copy. `off` are the hosts that this run declares to be off.
+pub(super) fn turn_of(
+    pod: &Pod,
+    Failover {
+        volume, arrival, ..
+    }: &Failover,
+    off: &[String],
+) -> Option<Turn> {
+    let is_off = arrival.hosts_off.contains(&pod.node) && pod.node != volume.spec.owner_node;
+    let is_pending = volume.pending_arrival().is_some();
+    if is_off && (is_pending || off.contains(&pod.node)) {
+        return Some(Turn::Forced);
+    }
+    if !is_pending {
+        let lost = volume
+            .condition(LOST_CONDITION)
+            .filter(|lost| lost.reason == reason::OLDER_DATA)?;
+        return (pod.created < lost.last_transition_time).then_some(Turn::Afterwards);
+    }
+    let is_local = volume.is_zvol() && arrival.from.iter().any(|from| from.node == pod.node);
+    Some(if is_local {
+        Turn::First
+    } else {
+        Turn::Afterwards
+    })
+}
+
+/// Finds the pods to restart. Call it before the specs are written, so that no replacement is among them.
+pub(super) async fn find(cluster: &KubeStore, plan: &Plan, off: &[String]) -> Result<Vec<Restart>> {
+    let (sender, mut updates) = mpsc::unbounded_channel();
+    let lists = async {
+        let (mut pods, mut claims, mut bound) = (None, None, None);
+        while pods.is_none() || claims.is_none() || bound.is_none() {
+            match updates.recv().await? {
+                ClusterUpdate::Pods(Update::All(all)) => pods = Some(all),
+                ClusterUpdate::Claims(Update::All(all)) => claims = Some(BTreeMap::from_iter(all)),
+                ClusterUpdate::PersistentVolumes(Update::All(all)) => {
+                    bound = Some(BTreeMap::from_iter(all))
+                }
+                _ => {}
+            }
+        }
+        Some((pods?, claims?, bound?))
+    };
+    let listed = tokio::select! {
+        () = cluster.follow_workloads(move |update| drop(sender.send(update))) => None,
+        listed = tokio::time::timeout(LIST_TIMEOUT, lists) => listed.ok().flatten(),
+    };
+    let (pods, claims, bound) = listed.context("pods, claims and PersistentVolumes were not listed in time; you may lack the right to list them")?;
+    let restart = |(_, pod): (String, Pod)| {
+        let handles: Vec<&String> = pod
+            .claims
+            .iter()
+            .filter_map(|claim| Some(&bound.get(&claims.get(&claim.key)?.volume)?.handle))
+            .collect();
+        let own: Vec<&Failover> = plan
+            .failovers
+            .iter()
+            .filter(|f| handles.contains(&&f.volume.metadata.name))
+            .collect();
+        let turn = own
+            .iter()
+            .filter_map(|failover| turn_of(&pod, failover, off))
+            .min()?;
+        Some(Restart {
+            pod,
+            turn,
+            volumes: own.iter().map(|f| f.volume.metadata.name.clone()).collect(),
+        })
+    };
+    Ok(pods.into_iter().filter_map(restart).collect())
+}
+
+/// Deletes the pods that a controller replaces, and names the others. Returns false if a deletion has failed.
+pub(super) async fn delete(
+    cluster: Option<&KubeStore>,
+    restarts: &[Restart],
+    output: Output,
+) -> Result<bool> {
+    let Some(cluster) = cluster else {
+        return Ok(true);
+    };
+    let (mut is_fine, mut advice) = (true, BTreeSet::<String>::new());
+    for Restart { pod, turn, .. } in restarts {
+        let (id, node) = (&pod.id, &pod.node);
+        advice.extend(match turn {
+            Turn::Forced => Some(format!(
+                "Kubernetes keeps the volumes attached to {node} until you run: kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute \
+                 (remove the taint when the host is back)"
+            )),
+            Turn::First => Some(format!(
+                "The failover waits until no pod on {node} has the volume. If new pods keep it open there, run kubectl cordon {node}, and \
+                 then this command again."
+            )),
+            Turn::Afterwards => None,
+        });
+        if !pod.has_controller {
+            say(
+                output,
+                &format!(
+                    "! Pod {id} on {node} has no controller that would replace it: delete it and create it again yourself."
+                ),
+            )?;
+            continue;
+        }
+        match cluster
+            .delete_pod(
+                id,
+                if *turn == Turn::Forced {
+                    Deletion::Forced
+                } else {
+                    Deletion::Graceful
+                },
+            )
+            .await
+        {
+            Ok(true) => say(
+                output,
+                &format!("Pod {id} on {node} is deleted, so that it starts again."),
+            )?,
+            Ok(false) => {}
+            Err(error) => {
+                is_fine = false;
+                eprintln!("zvolt: pod {id} must still be deleted: {error}");
+            }
+        }
+    }
+    advice.iter().try_for_each(|line| say(output, line))?;
+    Ok(is_fine)
+}
