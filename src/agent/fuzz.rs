@@ -54,6 +54,9 @@ pub fn dataset(data: &[u8]) {
         claim::fuzz(claim);
     }
     drop(Record::read(&properties));
+    properties
+        .get(&property_name("copy"))
+        .inspect(|text| super::copies::protocol::fuzz(text));
     if let Some(text) = properties.get(&property_name(KEY)) {
         notes::fuzz(text);
     }

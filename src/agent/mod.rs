@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `event_loop` | starts the agent, queues reconciles, and schedules reports |
 //! | `adopt`, `inventory` | what commands read from a host without a running agent |
+//! | `copies` | copies volumes to other pools, for replicas, moves and failovers |
 //! | `access` | hands keys to nodes, and takes them away |
 //! | `pools`, `imports`, `snapshots`, `volumes` | one folder for each kind of object: what it observes, and its plans |
 //! | `reconcile` | runs the plan of any kind of object |
@@ -20,6 +21,7 @@
 
 mod access;
 pub mod adopt;
+mod copies;
 mod event_loop;
 mod export;
 #[cfg(debug_assertions)]
@@ -36,6 +38,7 @@ mod tests;
 mod volumes;
 
 pub use self::access::KeyServer;
+pub use self::copies::CopySettings;
 pub use self::event_loop::agent::Agent;
 pub use self::event_loop::metrics::Pools;
 pub use self::host::config::{AccessSettings, AgentConfig, KeySettings, Login, OpenBao, Roots};

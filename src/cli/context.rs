@@ -185,6 +185,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         owner_node: spec.owner_node.clone(),
         dataset,
         authentication: None,
+        guest: None,
     })
 }
 

@@ -26,4 +26,7 @@ pub mod topology;
 pub mod trace;
 
 pub use admissions::NodeChannel;
-pub use controller::{AgentMetrics, DirectOptions, Failover, follow_owners, serve_channel};
+pub use controller::{
+    AgentMetrics, DirectOptions, Failover, follow_moves, follow_moves_with_peers, follow_owners,
+    serve_channel,
+};

@@ -52,6 +52,8 @@ pub struct ControllerBackend<S> {
     pub owner: Option<String>,
     /// The CSI node IDs that may use volumes, besides the owner; empty allows every node.
     pub consumers: Vec<String>,
+    /// The standalone hosts that can have replicas.
+    pub peers: Vec<String>,
     pub topology: Topology,
     /// Whether this process also serves direct attach.
     pub has_direct_attach: bool,
@@ -112,6 +114,7 @@ pub async fn serve<S: Store>(
         .map(|side| {
             let config = ControllerConfig {
                 owner: side.owner,
+                peers: side.peers,
                 consumers: side.consumers.into_iter().collect(),
                 topology: side.topology,
                 has_direct_attach: side.has_direct_attach,

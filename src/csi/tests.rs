@@ -75,6 +75,7 @@ fn controller(dir: &Path, owner: Option<&str>) -> ControllerBackend<DirStore> {
         store: Arc::new(DirStore::open(&dir.join("store")).unwrap()),
         owner: owner.map(str::to_owned),
         consumers: Vec::new(),
+        peers: Vec::new(),
         topology: Topology::Flat,
         has_direct_attach: false,
     }

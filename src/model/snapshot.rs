@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::names::is_handle;
+use super::names::{base_of, is_handle, split_snapshot};
 use super::object::{Condition, Metadata, Object, object_parts};
 use super::parameters::{BadParameter, check_length};
 use super::volume::{FsType, NfsRootUser, VolumeMode, is_default};
@@ -42,7 +42,7 @@ pub enum SnapshotKind {
     Group,
 }
 
-/// Desired state. Immutable, except for the owner and the GUID of the pool.
+/// Desired state. Immutable, except for where the snapshot is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -155,6 +155,17 @@ pub struct MemberStatus {
     pub created: i64,
     /// The size of the volume at that moment, in bytes. A volume that is restored from the snapshot is at least as large.
     pub size: u64,
+}
+
+impl MemberStatus {
+    /// Where to look for the snapshot first. If it has followed its volume to another pool, the status may still name the old one.
+    pub fn likely_path(&self, spec: &MemberSpec) -> String {
+        let (dataset, name) = split_snapshot(&self.snapshot_path);
+        match base_of(dataset) == base_of(&spec.dataset_path) {
+            true => self.snapshot_path.clone(),
+            false => format!("{}@{name}", spec.dataset_path),
+        }
+    }
 }
 
 impl Snapshot {

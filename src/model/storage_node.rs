@@ -35,7 +35,7 @@ impl StorageNode {
             },
             spec: StorageNodeSpec {
                 node_name: node_name.to_owned(),
-unschedulable: false,
+                unschedulable: false,
             },
             status: StorageNodeStatus::default(),
         }

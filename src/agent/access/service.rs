@@ -1,13 +1,10 @@
 //! The agent's end of the channel. It checks the tickets of nodes, and gives each node its own keys.
 
 use std::collections::HashMap;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::net::sockopt::{set_ip_freebind, set_ipv6_freebind};
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
@@ -65,7 +62,7 @@ impl KeyServer {
         });
         let (_, key) = watch::channel(Some(self.key));
         for address in self.addresses {
-            let listener = listen(address).map_err(|error| {
+            let listener = channel::listen(address).map_err(|error| {
                 Failure::kernel(format!(
                     "listen on {address}: {error}: choose another port with --access-port"
                 ))
@@ -95,21 +92,6 @@ impl KeyServer {
         });
         Ok(())
     }
-}
-
-/// Listens even if this host does not have the address yet, as with that of a pool on another host.
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    match address {
-        SocketAddr::V4(_) => set_ip_freebind(&socket, true)?,
-        SocketAddr::V6(_) => set_ipv6_freebind(&socket, true)?,
-    }
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(1024)
 }
 
 struct Service {

@@ -17,6 +17,7 @@ use super::queue::Queue;
 use super::report_schedule::ReportSchedule;
 use super::{AgentLoop, controller_range};
 use crate::agent::access::{self, KeyServer};
+use crate::agent::copies::{self, CopySettings};
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
 use crate::agent::host::config::AgentConfig;
@@ -47,7 +48,12 @@ pub struct Agent<S, H = KernelHost> {
     access: Option<Arc<Access>>,
     access_status: watch::Sender<Option<AccessStatus>>,
     key_server: Option<KeyServer>,
+    copy_settings: Option<CopySettings>,
+    /// `None` on a simulated host, which has no copies.
+    prepare_copies: Option<PrepareCopies<S, H>>,
 }
+
+type PrepareCopies<S, H> = fn(Arc<Reconciler<S, H>>, Option<CopySettings>) -> copies::Preparation;
 
 impl<S: Store> Agent<S> {
     /// Loads ZFS and subscribes to the kernel's events. Blocks for some milliseconds.
@@ -56,6 +62,7 @@ impl<S: Store> Agent<S> {
         let access = Some(host.access.clone());
         Ok(Self {
             access,
+            prepare_copies: Some(copies::prepare),
             ..Self::with_host(host, config, store, journal)?
         })
     }
@@ -113,6 +120,8 @@ impl<S: Store, H: Host> Agent<S, H> {
             access: None,
             access_status: watch::Sender::default(),
             key_server: None,
+            copy_settings: None,
+            prepare_copies: None,
         })
     }
 
@@ -131,6 +140,14 @@ impl<S: Store, H: Host> Agent<S, H> {
                 gaps: Vec::new(),
             }));
         Self { key_server, ..self }
+    }
+
+    /// Lets the running agent copy volumes to and from other agents.
+    pub fn with_copies(self, copy_settings: Option<CopySettings>) -> Self {
+        Self {
+            copy_settings,
+            ..self
+        }
     }
 
     /// This host's pools as they were last reported, for `/metrics`.
@@ -173,12 +190,17 @@ impl<S: Store, H: Host> Agent<S, H> {
         let reconciler = Arc::new(Reconciler {
             access: self.access,
             access_status: self.access_status,
+            copy_endpoint: self.copy_settings.as_ref().map(CopySettings::endpoint),
             ..reconciler
         });
         let parallel = self.config.parallel.max(1);
         let storage_node = reconciler.storage_node_name();
         identify_store(&reconciler).await;
         let _access_tasks = access::start(&reconciler, self.key_server, self.pools.subscribe())?;
+        let start_copies = match self.prepare_copies {
+            Some(prepare) => Some(prepare(reconciler.clone(), self.copy_settings).await?),
+            None => None,
+        };
         let names = self.config.pool_addresses.keys().cloned();
         let movable = MovablePools::new(names, self.config.take_over);
         let watched = movable.is_empty().then_some(storage_node.as_str());
@@ -207,6 +229,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             started = agent.start() => started?,
             () = stop_requested(&mut stop) => return agent.finish().await,
         }
+        let _copy_tasks = start_copies.map(|start| start());
         // Ignore the error: the caller may have dropped the receiver because it does not wait for readiness.
         let _ = ready.send(());
         agent.sampler = self.reporter.map(Sampler::start);

@@ -134,7 +134,11 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
 
 /// The portals that nodes use for the block volumes that they have attached.
 fn portals_in_use(volumes: &[Arc<Volume>]) -> Vec<SocketAddr> {
-    let admissions = volumes.iter().flat_map(|volume| volume.namespaces());
+    // The status of a volume that is arriving still has the portals of its former host.
+    let here = volumes
+        .iter()
+        .filter(|volume| volume.pending_arrival().is_none());
+    let admissions = here.flat_map(|volume| volume.namespaces());
     let portals: BTreeSet<SocketAddr> = admissions.filter_map(|a| a.portal?.parse().ok()).collect();
     portals.into_iter().collect()
 }

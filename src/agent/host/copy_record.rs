@@ -78,7 +78,10 @@ pub(crate) fn snapshot_name(moment: i64, label: &str) -> String {
 
 /// The moment and the label in the full name of such a snapshot; `None` for any other snapshot.
 pub(crate) fn parse_snapshot(path: &str) -> Option<(i64, &str)> {
-    let (moment, label) = names::split_snapshot(path).1.strip_prefix("copy.")?.split_once('.')?;
+    let (moment, label) = names::split_snapshot(path)
+        .1
+        .strip_prefix("copy.")?
+        .split_once('.')?;
     let is_label = label.len() == 16 && label.bytes().all(|b| b.is_ascii_hexdigit());
     moment.parse().ok().zip(is_label.then_some(label))
 }

@@ -200,6 +200,14 @@ impl Dataset {
         self.property(KEY).map(reference_in)
     }
 
+    /// The dataset that this one, which is called `name`, was cloned from, if it gets its key through that origin; `None` if the encryption
+    /// root is the dataset itself or a parent.
+    pub fn origin_with_key(&self, name: &str) -> Option<String> {
+        let has_own_key = names::is_within(name, self.encryption_root.as_deref()?);
+        let origin = self.origin.as_ref().filter(|_| !has_own_key)?;
+        Some(names::split_snapshot(origin).0.to_owned())
+    }
+
     /// The UUID of its filesystem, according to the format record.
     pub fn filesystem(&self) -> Option<Uuid> {
         match &self.format {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use zvolt_kernel::zfs::{self, Destroy, SnapshotAndClones};
 
+use super::copy_record::parse_snapshot;
 use super::dataset::{Dataset, volume_parents};
 use super::failure::Failure;
 use super::properties::property_name;
@@ -41,6 +42,8 @@ pub enum Owner {
     Object,
     /// A volume that is a clone of it, or is about to be.
     Clone,
+    /// A copy of the volume, to which it is being sent.
+    Copy,
     /// Somebody else: zvolt did not take this snapshot.
     Foreign,
 }
@@ -84,6 +87,8 @@ pub fn owner(snapshot: &zfs::Snapshot) -> Owner {
         Owner::Clone
     } else if has("uid") {
         Owner::Object
+    } else if parse_snapshot(&snapshot.name).is_some() {
+        Owner::Copy
     } else {
         Owner::Foreign
     }

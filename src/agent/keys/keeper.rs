@@ -25,6 +25,9 @@ use crate::store::{Objects, Store};
 /// The reason that we report for keeping a key, or its old versions, while the pool has a checkpoint.
 const CHECKPOINT: &str = "its pool has a checkpoint, whose datasets may need it";
 
+/// The reason that we report for keeping a key, or its old versions, that a standalone peer has got.
+const SHARED: &str = "another standalone host may have a copy that needs it";
+
 /// Whether a pool's notes still ask for any work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notes {
@@ -66,6 +69,38 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             },
             KeyAct::Shred(key, fate) => self.shred(key, fate, deadline),
         }
+    }
+
+    /// Notes that a host with another store may need a key. We cannot search that host, so the key and its versions are kept for good.
+    pub(crate) fn note_shared(&self, pool: &str, reference: &str) -> Result<(), Failure> {
+        match is_own(reference) {
+            true => self
+                .host
+                .write_key_note(pool, &notes::shared_name(reference), Some(reference)),
+            false => Ok(()),
+        }
+    }
+
+    fn is_shared(&self, pool: &str, reference: &str) -> Result<bool, Failure> {
+        Ok(self
+            .host
+            .key_notes(pool)?
+            .contains_key(&notes::shared_name(reference)))
+    }
+
+    /// Destroys the versions of a key that nothing needs any more.
+    pub(crate) fn retire_unused(
+        &self,
+        pool: &str,
+        reference: &str,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if !is_own(reference) {
+            return Ok(());
+        }
+        let _lock = lock_key(self.host, reference, deadline)?;
+        let old = self.old_versions(pool, reference)?;
+        self.retire(pool, old, &self.referrers(reference)?, deadline)
     }
 
     /// Writes the note for a key. A failure is only logged, because a volume must be deletable even on a full pool. At worst the key is
@@ -124,6 +159,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                 .referrers(&key.reference)?
                 .verdict((self.node, &key.pool)),
         };
+        if verdict == Verdict::Delete && self.is_shared(&key.pool, &key.reference)? {
+            return Ok(Verdict::Keep(SHARED.to_owned()));
+        }
         if verdict == Verdict::Delete && self.host.has_checkpoint(&key.pool)? {
             return Ok(Verdict::Later(CHECKPOINT.to_owned()));
         }
@@ -195,10 +233,16 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         if let Some(why) = referrers
             .reason_to_keep_old_versions((self.node, pool))
             .or(checkpoint)
+            .or(self.is_shared(pool, reference)?.then(|| SHARED.to_owned()))
         {
             self.report_kept(reference, &format!("keeps its old versions: {why}"));
         } else if let Some((newest, mut kept)) = verdict::versions_in_use(&found, reference) {
             kept.extend(old.until.keys());
+            if let Some((oldest, newest)) =
+                referrers.oldest_version_of_copies().zip(newest.version())
+            {
+                kept.extend(oldest..newest);
+            }
             self.host.retire_key(&newest.to_string(), kept, deadline)?;
         }
         self.write_old_versions(pool, &old)?;
@@ -295,10 +339,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         if until.values().all(|until| *until > now()) {
             return Ok(Notes::Left);
         }
-        let deadline = Instant::now() + KEY_WORK_LIMIT;
-        let _lock = lock_key(self.host, &reference, deadline)?;
-        let old = self.old_versions(pool, &reference)?;
-        self.retire(pool, old, &self.referrers(&reference)?, deadline)?;
+        self.retire_unused(pool, &reference, Instant::now() + KEY_WORK_LIMIT)?;
         Ok(Notes::Done)
     }
 

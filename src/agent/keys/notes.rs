@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::agent::host::properties::property_name;
 
 const UNUSED: &str = "unused-key.";
+const SHARED: &str = "shared-key.";
 const OLD: &str = "old-versions.";
 
 /// The name of the note that says the agent is destroying this owner's dataset. Its value is the dataset's `encryptionKeyRef`.
@@ -18,6 +19,11 @@ pub(crate) fn unused_name(owner: &str) -> String {
 /// The name of the note with the [`OldVersions`] of a key.
 pub(crate) fn old_name(reference: &str) -> String {
     name(OLD, reference)
+}
+
+/// The name of the note that says that a host with another store may need a key. Its value is the `encryptionKeyRef`.
+pub(crate) fn shared_name(reference: &str) -> String {
+    name(SHARED, reference)
 }
 
 /// Uses a digest of `subject`, which may contain characters that are not allowed in property names.

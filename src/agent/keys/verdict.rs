@@ -77,7 +77,28 @@ impl KeyReferrers {
     pub(crate) fn reason_to_keep_old_versions(&self, location: PoolLocation<'_>) -> Option<String> {
         let other = self.first_in_another_pool(location);
         let other = other.map(|other| format!("{other} of another pool names it"));
-        other.or_else(|| self.unreadable_object_reason())
+        let has_unknown_copy = |v: &&Volume| {
+            v.is_changing_pools()
+                || v.status
+                    .copies
+                    .iter()
+                    .any(|copy| copy.key_version.is_none())
+        };
+        let copied = self
+            .volumes
+            .iter()
+            .find(has_unknown_copy)
+            .map(|v| format!("a copy of {} may need them", describe(v)));
+        other.or(copied).or_else(|| self.unreadable_object_reason())
+    }
+
+    /// The oldest version that a copy in another pool is known to need.
+    pub(crate) fn oldest_version_of_copies(&self) -> Option<u64> {
+        self.volumes
+            .iter()
+            .flat_map(|v| &v.status.copies)
+            .filter_map(|copy| copy.key_version)
+            .min()
     }
 
     /// How long a version is kept after it was replaced, in seconds. This is the longest retention that any of the volumes asks for.

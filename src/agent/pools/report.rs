@@ -62,6 +62,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         });
         let status = StorageNodeStatus {
             access: self.access_status.borrow().clone(),
+            copies: self.copy_endpoint.clone(),
             pools,
             network_domain: self.site.network_domain.clone(),
             controller_range: Some(self.site.controller_range),
@@ -163,6 +164,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             || node.status.controller_range != status.controller_range
             || node.status.portals != status.portals
             || node.status.access != status.access
+            || node.status.copies != status.copies
             || node.status.standby != status.standby;
         let have_pools_changed = has_changed(&node.status.pools, &status.pools, REPORTED_FRACTION);
         if is_first || has_new_settings || have_pools_changed {

@@ -30,15 +30,17 @@ use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
 use crate::agent::host::claim::Claims;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::locks::PoolLocks;
+use crate::agent::host::locks::{PoolLock, PoolLocks};
 use crate::agent::host::real::access::Access;
 use crate::agent::host::site::Site;
+use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::keys::keeper::KeyKeeper;
 use crate::model::host_access::AccessStatus;
 use crate::model::names;
-use crate::model::storage_node::StorageNode;
-use crate::ops::{Journal, Step as _};
+use crate::model::storage_node::{CopyEndpoint, StorageNode};
+use crate::model::volume::reason;
+use crate::ops::{Journal, Locked, Step as _};
 use crate::store::Store;
 
 /// The time limit of one reconcile. Unfinished work is left to the next one.
@@ -91,6 +93,12 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) journal: Journal,
     pub(crate) runtime: Handle,
     pub(crate) pool_locks: PoolLocks,
+    /// A volume is locked while it is reconciled, and while it is handed over to another pool.
+    pub(crate) volume_locks: PoolLocks,
+    /// The snapshots that are to be destroyed. A transfer that keeps one of them busy makes way.
+    pub(crate) doomed_snapshots: Mutex<HashSet<String>>,
+    /// How other agents reach this one.
+    pub(crate) copy_endpoint: Option<CopyEndpoint>,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
@@ -124,6 +132,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             journal,
             runtime: Handle::current(),
             pool_locks: PoolLocks::default(),
+            volume_locks: PoolLocks::default(),
+            doomed_snapshots: Mutex::default(),
+            copy_endpoint: None,
             pool_gates: PoolGates::default(),
             claims: Claims::default(),
             store_identity: OnceLock::new(),
@@ -175,6 +186,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             VolumeAct::Nvme(act) => self.host.act_on_target(act, deadline)?,
             VolumeAct::Nfs(act) => self.host.act_on_shares(act)?,
             VolumeAct::Dataset(act) => self.host.act_on_dataset(act, deadline)?,
+            VolumeAct::Snapshot(act @ SnapshotAct::Destroy { snapshot, .. }) => {
+                self.doomed_snapshots.locked().insert(snapshot.clone());
+                self.host.act_on_snapshots(act)?;
+                self.doomed_snapshots.locked().remove(snapshot);
+            }
             VolumeAct::Snapshot(act) => self.host.act_on_snapshots(act)?,
             VolumeAct::Key(act) => self.keys().act(act, deadline)?,
         }
@@ -187,6 +203,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             effects.moved_from.push(from.clone());
         }
         Ok(())
+    }
+
+    pub(crate) fn lock_volume(&self, handle: &str, deadline: Instant) -> Result<PoolLock, Failure> {
+        let lock = self.volume_locks.lock(handle, deadline);
+        lock.map_err(|_| {
+            Failure::transient(reason::BUSY, "other work on the volume has not ended yet")
+        })
     }
 
     pub(crate) fn keys(&self) -> KeyKeeper<'_, S, H> {

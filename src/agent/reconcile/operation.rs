@@ -28,3 +28,13 @@ pub(crate) const DELETE_SNAPSHOT: &str = "agent.delete-snapshot";
 pub(crate) const FOLLOW_SNAPSHOT: &str = "agent.follow-snapshot";
 /// The zvols of deleted volumes are destroyed once no snapshot needs them.
 pub(crate) const COLLECT: &str = "agent.collect";
+/// Increments are sent to a replica.
+pub(crate) const COPY: &str = "agent.copy";
+/// A volume is copied to the destination of its move.
+pub(crate) const MOVE: &str = "agent.move";
+/// The last increment of a move is sent. The I/O of pods is paused meanwhile.
+pub(crate) const MOVE_PAUSE: &str = "agent.move-pause";
+/// A copy on this host becomes the volume.
+pub(crate) const VOLUME_ARRIVE: &str = "agent.arrive";
+/// A copy on this host is changed at the request of the volume's owner.
+pub(crate) const SERVE_COPY: &str = "agent.serve-copy";

@@ -31,6 +31,8 @@ pub(crate) struct Pass<'a, S, H> {
     pub(crate) deadline: Instant,
     /// The lock of the object's pool. It is taken when it is first needed, and kept to the end.
     pool_lock: Option<PoolLock>,
+    /// The lock of the object, if it is a volume.
+    pub(crate) volume_lock: Option<PoolLock>,
     /// Zvols of deleted volumes that may no longer be needed after this pass.
     pub(crate) to_collect: Vec<String>,
     /// Keeps the zvol of a volume open while it is formatted or a node is admitted to it: a first open and a last close are slow.
@@ -47,6 +49,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             operation: RunningOperation::start(object),
             deadline: Instant::now() + DEADLINE,
             pool_lock: None,
+            volume_lock: None,
             to_collect: Vec::new(),
             held_zvol: None,
             effects: Effects::default(),

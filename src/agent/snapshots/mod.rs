@@ -130,7 +130,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         let is_wanted = |found: &_| plan::is_member(snapshot, volume, found);
         if let Some((_, Some(taken))) = snapshot.member(volume) {
             return Ok(Member {
-                found: self.find_snapshot(pool, &taken.snapshot_path, is_wanted)?,
+                found: self.find_snapshot(pool, &taken.likely_path(source), is_wanted)?,
                 source: None,
             });
         }

@@ -3,6 +3,7 @@
 use zvolt_kernel::zfs::{self, Destroy, PoolState};
 
 use super::record;
+use crate::agent::host::copy_record::is_served;
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::properties::property_name;
@@ -158,6 +159,13 @@ fn check_source(
             && found.uid.as_ref() == Some(&source.volume_uid)
     };
     match found {
+        Some(found) if !is_served(found) => Err(Failure::permanent(
+            reason::SOURCE_MISSING,
+            format!(
+                "volume {volume} has just left {path} on {}: try again",
+                site.node
+            ),
+        )),
         Some(found) if is_source(&found) => Ok(()),
         found => Err(Failure::permanent(
             reason::SOURCE_MISSING,

@@ -46,6 +46,10 @@ pub fn volume(handle: &str, pool: &PoolState, dataset: &Dataset, site: &Site) ->
             nfs_export_access_mode: "rw".into(),
             nfs_root_user: Default::default(),
             claim: None,
+            replica: None,
+            move_to: None,
+            arrival: None,
+            resyncs: 0,
         },
         status: VolumeStatus::default(),
     }

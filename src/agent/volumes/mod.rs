@@ -90,6 +90,13 @@ impl Reconciled for Volume {
         pass: &mut Pass<'_, S, H>,
     ) -> Result<Planned<Self>, ReconcileError> {
         let reconciler = pass.reconciler;
+        // `agent::copies` has the volume meanwhile.
+        if self.is_changing_pools() {
+            return Ok(None);
+        }
+        if pass.volume_lock.is_none() {
+            pass.volume_lock = Some(reconciler.lock_volume(&self.metadata.name, pass.deadline)?);
+        }
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for _ in 0..MAX_OBSERVATIONS {
             match plan::plan(self, &seen, &reconciler.site)? {

@@ -22,7 +22,7 @@ use crate::ops::Timeline;
 use crate::store::{Objects, Store, time};
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    pub(super) fn observe_export(
+    pub(crate) fn observe_export(
         &self,
         volume: &Volume,
         timeline: &mut Timeline,
@@ -93,7 +93,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Observes the storage. If a pending admission would reuse a namespace ID from the dataset's past, it is given a new one.
-    pub(super) fn observe_for_admission(
+    pub(crate) fn observe_for_admission(
         &self,
         volume: &Volume,
         mut seen: ObservedVolume,
@@ -165,15 +165,16 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         if let Some((handle, name)) = snapshot::parse_id(id) {
             let get = self.reconciler.store.snapshots().get(name);
             object = self.reconciler.runtime.block_on(get)?;
-            member_status = object.as_ref().and_then(|o| o.member(handle)?.1.cloned());
+            member_status = object.as_ref().and_then(|o| {
+                let (source, taken) = o.member(handle)?;
+                Some((taken?.likely_path(source), taken?.guid.clone()))
+            });
         }
         let is_in_same_pool = |o: &Snapshot| o.spec.pool == volume.spec.pool;
         let found = match member_status.filter(|_| object.as_ref().is_some_and(is_in_same_pool)) {
-            Some(member_status) => {
-                self.find_snapshot(&volume.spec.pool, &member_status.snapshot_path, |found| {
-                    found.guid.to_string() == member_status.guid
-                })?
-            }
+            Some((path, guid)) => self.find_snapshot(&volume.spec.pool, &path, |found| {
+                found.guid.to_string() == guid
+            })?,
             None => None,
         };
         Ok(Source::Snapshot {

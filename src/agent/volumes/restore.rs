@@ -141,6 +141,9 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         pools: &StartupPools,
     ) -> Result<Option<Vec<NvmeAct>>, ReconcileError> {
         let reconciler = self.reconciler;
+        if volume.pending_arrival().is_some() {
+            return Ok(None);
+        }
         let mut seen = reconciler.observe_export(volume, &mut self.operation.timeline)?;
         let mut opened = None;
         let prepared = loop {

@@ -30,7 +30,7 @@ pub(super) enum VolumeChange {
     /// Expand to a size in this range.
     Capacity(Range),
     /// Change these properties.
-    Tuning(Changes),
+    Tuning(Box<Changes>),
 }
 
 /// The names of a change's steps in the timeline, and the wording of its timeout message.
@@ -240,7 +240,7 @@ impl<S: Store> Controller<S> {
         let mut timeline = self.timeline("ControllerModifyVolume", handle);
         let replica =
             Some(std::mem::take(&mut changes.replica)).filter(|r| *r != ReplicaChanges::default());
-        let change = VolumeChange::Tuning(changes);
+        let change = VolumeChange::Tuning(Box::new(changes));
         let outcome = async {
             if let Some(replica) = &replica {
                 // A replica that is not possible must be refused before anything is changed.

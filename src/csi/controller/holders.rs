@@ -254,8 +254,10 @@ pub(super) fn publish_context(
         return Err(changing_pools(volume));
     }
     let context = match volume.spec.volume_type {
-        VolumeType::Block => publish_target(volume, consumer)?.to_context(),
-        VolumeType::Filesystem => publish_share(volume, consumer)?.to_context(),
+        VolumeType::Block => with_arrival(publish_target(volume, consumer)?.to_context(), volume),
+        VolumeType::Filesystem => {
+            with_arrival(publish_share(volume, consumer)?.to_context(), volume)
+        }
     };
     Ok(with_arrival(context, volume))
 }
@@ -314,12 +316,12 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
 /// The name of the storage host for a publish context. A node that finds its own name there opens the zvol directly.
 ///
 /// If the pool moves to a node that is already using the volume over the network, that node has to keep using the network. With direct
-/// attach it gets a new context after the move, so that context names a placeholder instead.
+/// attach it gets a new context after the move, so that context names a placeholder instead. So does that of a volume that has moved.
 fn owner_for(volume: &Volume, consumer: &Consumer) -> String {
     let is_direct = |m: &MappedInitiator| m.initiator_id == consumer.host && m.direct.is_some();
     let keeps_network = consumer.host == volume.local_host()
         && volume.local_consumer().is_none()
-        && volume.status.mapped_initiators.iter().any(is_direct);
+        && (volume.spec.arrival.is_some() || volume.status.mapped_initiators.iter().any(is_direct));
     match keeps_network {
         true => "this host".into(),
         false => volume.spec.owner_node.clone(),

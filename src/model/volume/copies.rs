@@ -210,20 +210,27 @@ pub fn parse_moment(text: &str) -> Option<i64> {
 
 /// The inverse of [`parse_moment`].
 pub fn format_moment(millis: i64) -> String {
-    format!("{:.3}", jiff::Timestamp::from_millisecond(millis).unwrap_or_default())
+    format!(
+        "{:.3}",
+        jiff::Timestamp::from_millisecond(millis).unwrap_or_default()
+    )
 }
 
 impl Tuning {
     /// How often the replica is updated.
     pub fn interval(&self) -> Duration {
-        parse_interval(&self.replica_interval).map_or(DEFAULT_INTERVAL, |i| i.max(SHORTEST_INTERVAL))
+        parse_interval(&self.replica_interval)
+            .map_or(DEFAULT_INTERVAL, |i| i.max(SHORTEST_INTERVAL))
     }
 }
 
 impl Volume {
     /// Where the volume is served.
     pub fn place(&self) -> Place {
-        Place { node: self.spec.owner_node.clone(), base: self.spec.base().to_owned() }
+        Place {
+            node: self.spec.owner_node.clone(),
+            base: self.spec.base().to_owned(),
+        }
     }
 
     /// What the status says about the copy in this place.
@@ -250,12 +257,22 @@ impl Volume {
 
     /// The move or failover that the new host has not completed yet. Until it has, the status still describes the old pool.
     pub fn pending_arrival(&self) -> Option<&Arrival> {
-        self.spec.arrival.as_ref().filter(|arrival| arrival.number != self.status.arrival.number)
+        self.spec
+            .arrival
+            .as_ref()
+            .filter(|arrival| arrival.number != self.status.arrival.number)
     }
 
     /// Whether the volume is between two pools, so that no node can be admitted or fenced at the moment.
     pub fn is_changing_pools(&self) -> bool {
         self.pending_arrival().is_some() || self.move_phase() >= Some(MovePhase::Switching)
+    }
+
+    /// Whether new admissions wait, because the volume was detached and its move can now be finished.
+    pub fn is_held_for_move(&self) -> bool {
+        self.move_phase() == Some(MovePhase::AwaitingDetach)
+            && self.spec.move_to.is_some()
+            && self.status.published_initiators.is_empty()
     }
 
     /// Changes the spec so that `to` serves the volume. If the replica was there, the old place gets the replica. Returns the new arrival,
@@ -265,13 +282,22 @@ impl Volume {
         let (mut from, hosts_off) = pending.map(|p| (p.from, p.hosts_off)).unwrap_or_default();
         from.push(old.clone());
         // The destination of a move begins to serve before the store learns of it.
-        let switching = self.status.moving.iter().filter(|m| m.phase >= MovePhase::Switching);
+        let switching = self
+            .status
+            .moving
+            .iter()
+            .filter(|m| m.phase >= MovePhase::Switching);
         from.extend(switching.map(|moving| moving.to.clone()));
         from.retain(|place| place != to);
         from.sort();
         from.dedup();
         let (former_admissions, spec) = (self.admissions(), &mut self.spec);
-        if old != *to && spec.replica.as_ref().is_some_and(|replica| replica.shares_pool_with(to)) {
+        if old != *to
+            && spec
+                .replica
+                .as_ref()
+                .is_some_and(|replica| replica.shares_pool_with(to))
+        {
             spec.replica = Some(old);
         }
         spec.owner_node.clone_from(&to.node);

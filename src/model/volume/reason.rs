@@ -55,6 +55,18 @@ reasons! {
     /// The volume has a write-back cache, but this ZFS release ignores flushes. A power cut loses writes that fsync has confirmed.
     FLUSH_IGNORED = "FlushIgnored", on "Volume, claim",
         remedy "upgrade ZFS to the release named in the message, or change `sync` to `always`";
+    /// The volume's dataset records that another copy has taken its place, but the store still names it.
+    NOT_SERVED = "NotServed", on "Volume, claim",
+        remedy "point the volume at that copy with [`zvolt volume failover --to`](replicas.md#failover)";
+    /// The volume has [failed over](replicas.md#failover) while it was attached. Its pods get I/O errors.
+    OLDER_DATA = "OlderData", on "Volume, claim",
+        remedy "delete the pods, so that they start again";
+    /// The agent of another storage host does not answer, or refuses a request. The agent tries again.
+    PEER = "PeerFailed", on "Volume, claim",
+        remedy "read the message";
+    /// A copy of the volume cannot receive its changes.
+    DIVERGED = "CannotFollow", on "Volume",
+        remedy "run [`zvolt volume resync`](replicas.md#resync)";
     /// The zvol or dataset is in use. The agent tries again.
     BUSY = "Busy", on "Volume, claim",
         remedy "if no `Recovered` Event follows, read the message";

@@ -80,6 +80,17 @@ impl KubeStore {
         );
     }
 
+    /// Mirrors what `extract` takes from each Volume, for as long as the future runs.
+    pub async fn mirror_volumes<T: PartialEq + Send + Sync>(
+        &self,
+        extract: fn(&Value) -> T,
+        copy: &Sender<Mirrored<T>>,
+    ) {
+        let namespace = &self.namespace;
+        let target = format!("/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/volumes?");
+        self.mirror(&target, Detail::Whole, extract, copy).await;
+    }
+
     async fn mirror<T: PartialEq + Send + Sync>(
         &self,
         target: &str,

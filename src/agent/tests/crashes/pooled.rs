@@ -38,6 +38,7 @@ fn add_neighbour(sim: &mut Simulation) {
                 nguid: identity.nguid,
                 enabled: true,
                 is_inaccessible: false,
+                is_paused: false,
             }],
             ports: vec![1, 2],
         },

@@ -52,6 +52,7 @@ pub(crate) fn tuning(dataset: &Dataset) -> Tuning {
         },
         key_rotation: own(&property_name(KEY_ROTATION)),
         key_retention: own(&property_name(KEY_RETENTION)),
+        ..Tuning::default()
     }
 }
 

@@ -7,7 +7,7 @@
 use zvolt_kernel::zfs::{self, Destroy, PoolState, SnapshotAndClones};
 
 use super::observed::ObservedVolume;
-use super::{Plan, changes, kind, preconditions, source};
+use super::{Plan, kind, preconditions, source};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
@@ -80,14 +80,43 @@ pub(crate) fn next<'a>(dataset: &str, dependents: &'a Dependents) -> Next<'a> {
     }
 }
 
+/// Like [`next`], for a dataset that still has to be renamed if it is kept.
+pub(crate) fn next_for_volume<'a>(
+    dataset: &str,
+    found: &Dataset,
+    dependents: &'a Dependents,
+) -> Next<'a> {
+    match (next(dataset, dependents), found.origin_with_key(dataset)) {
+        // The rename needs a promotion, and we never promote over a foreign dataset. That would take away its snapshots.
+        (Next::Keep(_), Some(origin)) if !is_ours(&origin, None) => Next::Wait(format!(
+            "it has the key of {origin}, which zvolt has not made, and so stays until its own snapshots are deleted"
+        )),
+        (next, _) => next,
+    }
+}
+
 /// Moves a zvol under `deleted/`. It is first unreserved and rolled back, so that it uses only the space that its snapshots need.
-fn keep_for_snapshots(volume: &Volume, found: &Dataset, newest: &zfs::Snapshot) -> Vec<VolumeAct> {
-    let (base, handle) = (volume.spec.base(), &volume.metadata.name);
-    let dataset = volume.dataset();
+/// `id` tells it from other volumes of the same name.
+pub(crate) fn keep_for_snapshots(
+    dataset: &str,
+    id: &str,
+    found: &Dataset,
+    newest: &zfs::Snapshot,
+) -> Vec<VolumeAct> {
+    let (base, handle) = (
+        names::base_of(dataset),
+        dataset.rsplit('/').next().unwrap_or_default(),
+    );
+    let dataset = dataset.to_owned();
     // The snapshot of a full filesystem has more data than the quota allows, and ZFS refuses to roll back to such a snapshot.
     let too_small = (found.space.refquota).filter(|quota| *quota < newest.referenced);
     let needed = newest.referenced.max(found.space.referenced).to_string();
-    let raise = too_small.map(|_| changes::set(volume, found, "refquota", &needed));
+    let raise = too_small.map(|_| DatasetAct::Set {
+        dataset: dataset.clone(),
+        guid: found.guid,
+        property: "refquota".into(),
+        value: needed,
+    });
     let acts = [
         DatasetAct::Unreserve {
             dataset: dataset.clone(),
@@ -97,7 +126,7 @@ fn keep_for_snapshots(volume: &Volume, found: &Dataset, newest: &zfs::Snapshot) 
         },
         DatasetAct::KeepDeleted {
             from: dataset,
-            to: names::deleted_zvol(base, handle, &volume.metadata.uid),
+            to: names::deleted_zvol(base, handle, id),
         },
     ];
     raise.into_iter().chain(acts).map(VolumeAct::from).collect()
@@ -158,24 +187,15 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         let message = format!("{dataset} on {node} is not destroyed yet: {why}");
         Failure::transient(reason::BUSY, message)
     };
-    Ok(match next(&dataset, dependents) {
+    Ok(match next_for_volume(&dataset, found, dependents) {
         Next::Act(act) => run_and_replan(act),
         Next::Wait(why) => return Err(not_yet(&why)),
-        // ZFS cannot rename a clone that uses another volume's key. So promote the clone first, which makes it the encryption root.
-        Next::Keep(_) if let Some(origin) = origin_with_key(&dataset, found) => {
-            // Never promote over a foreign dataset. That would take away its snapshots, and make it depend on our zvol.
-            if !is_ours(&origin, None) {
-                return Err(not_yet(&format!(
-                    "it has the key of {origin}, which zvolt has not made, and so stays until its own snapshots are deleted"
-                )));
-            }
-            let promotion = DatasetAct::Promote {
-                from: origin,
-                clone: dataset,
-            };
-            run_and_replan(promotion.into())
-        }
-        Next::Keep(newest) => Plan::Finish(keep_for_snapshots(volume, found, newest)),
+        Next::Keep(newest) => Plan::Finish(keep_for_snapshots(
+            &dataset,
+            &volume.metadata.uid,
+            found,
+            newest,
+        )),
         Next::Destroy if is_key_unused(volume) => {
             let shredding = key.map(|key| KeyAct::Shred(key, DatasetFate::NeverUsed).into());
             let acts = destroy(&dataset, found, None).into_iter();
@@ -183,15 +203,6 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         }
         Next::Destroy => Plan::Finish(destroy(&dataset, found, key)),
     })
-}
-
-/// The dataset that this one was cloned from, if it gets its key through that origin; `None` if the encryption root is the dataset itself
-/// or a parent.
-fn origin_with_key(dataset: &str, found: &Dataset) -> Option<String> {
-    let root = found.encryption_root.as_deref()?;
-    let has_own_key = dataset == root || dataset.starts_with(&format!("{root}/"));
-    let origin = found.origin.as_ref().filter(|_| !has_own_key)?;
-    Some(names::split_snapshot(origin).0.to_owned())
 }
 
 /// Destroys a dataset, and then its own key. The key is first noted on the pool, so that it can still be found if we crash after destroying

@@ -110,6 +110,10 @@ fn plan_with(
         steps.extend(repair_filesystem(volume));
         return Ok(Plan::Run(operation::FENCE, steps));
     }
+    // `agent::copies` changes the status when it is done.
+    if volume.is_held_for_move() || (volume.is_deleting() && !volume.status.copies.is_empty()) {
+        return Ok(Plan::Nothing);
+    }
     if volume.is_deleting() {
         if let Some(plan) = record::before_deletion(volume, seen, site) {
             return Ok(plan);

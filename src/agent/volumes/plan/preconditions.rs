@@ -5,11 +5,13 @@ use zvolt_kernel::zfs::PoolState;
 
 use super::bad_property;
 use super::source::has_source;
+use crate::agent::host::copy_record::{CopyRecord, Role, is_served};
 use crate::agent::host::dataset::{Dataset, Format, Storage};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::NO_NODE_SECRETS;
 use crate::agent::host::site::Site;
 use crate::model::names;
+use crate::model::volume::copies::Place;
 use crate::model::volume::{DeletionPolicy, Provenance, Volume, VolumeMode, VolumeType, reason};
 
 /// Rejects a spec that this version cannot serve correctly, such as a ZFS filesystem with volumeMode Block.
@@ -99,9 +101,41 @@ pub(super) fn check_same_base(volume: &Volume, origin: &str) -> Result<(), Failu
     }
 }
 
+/// Like [`check_identity`], and the dataset must be the copy that is served.
+pub(super) fn check_storage<'a>(
+    volume: &Volume,
+    storage: &'a Storage,
+    site: &Site,
+) -> Result<(&'a PoolState, Option<&'a Dataset>), Failure> {
+    let (pool, dataset) = check_identity(volume, storage, site)?;
+    dataset.map_or(Ok(()), |dataset| check_served(volume, dataset, site))?;
+    Ok((pool, dataset))
+}
+
+/// Fails if the dataset records that another copy has taken its place (rule 16).
+pub(crate) fn check_served(volume: &Volume, dataset: &Dataset, site: &Site) -> Result<(), Failure> {
+    match CopyRecord::of(dataset)
+        .filter(|record| record.role != Role::Served && !volume.is_imported())
+    {
+        Some(record) => Err(not_served(volume, record.source.as_ref(), site)),
+        None => Ok(()),
+    }
+}
+
+/// The failure of a volume whose copy in the place `now` is served instead of its dataset.
+pub(crate) fn not_served(volume: &Volume, now: Option<&Place>, site: &Site) -> Failure {
+    let now = now.map_or("another pool".to_owned(), Place::to_string);
+    let message = format!(
+        "{} on {} is not served, because the volume has gone to {now}",
+        volume.dataset(),
+        site.node
+    );
+    Failure::permanent(reason::NOT_SERVED, message)
+}
+
 /// Checks that the pool and the dataset belong to this volume, which is not being deleted. Returns `None` for the dataset if it has to be
 /// created.
-pub(super) fn check_storage<'a>(
+pub(crate) fn check_identity<'a>(
     volume: &Volume,
     storage: &'a Storage,
     site: &Site,
@@ -145,7 +179,7 @@ pub(super) fn check_storage<'a>(
 }
 
 /// Refuses to create a volume that no node could reach.
-pub(super) fn check_node_secrets(volume: &Volume, site: &Site) -> Result<(), Failure> {
+pub(crate) fn check_node_secrets(volume: &Volume, site: &Site) -> Result<(), Failure> {
     if !volume.needs_node_secret() {
         return Ok(());
     }
@@ -376,5 +410,6 @@ pub(super) fn dataset_to_destroy<'a>(
     // Require the right pool. If it is not imported, the dataset only seems to be gone, and we would leak it.
     let pool = check_pool(volume, storage, site)?;
     let dataset = storage.dataset.as_ref();
-    Ok(dataset.filter(|dataset| is_ours(volume, pool, dataset)))
+    // If another copy is served, that one still needs the key.
+    Ok(dataset.filter(|dataset| is_ours(volume, pool, dataset) && is_served(dataset)))
 }

@@ -65,6 +65,11 @@ impl Record {
             capacity: _,
             // This is only needed for the duration of a call.
             tuning_before: _,
+            // The controller chooses the replica's place again, and the property `copy` says how a move has ended.
+            replica: _,
+            move_to: _,
+            arrival: _,
+            resyncs: _,
             // These are in the properties `format` and `key`, which are written when the filesystem and the key are created.
             volume_mode: _,
             encryption_key_ref: _,

@@ -65,6 +65,12 @@ pub fn plan_restoration(
             NvmeAct::Namespace(n) => !withheld.contains(&(n.nqn.clone(), n.nsid)),
             _ => true,
         });
+        // A move that was interrupted in its pause decides by itself when I/O resumes.
+        for act in &mut build {
+            if let NvmeAct::Namespace(namespace) = act {
+                namespace.is_paused = volume.is_changing_pools();
+            }
+        }
         if lost.is_empty() {
             record = write_cache::update_record(volume, dataset, site);
         }

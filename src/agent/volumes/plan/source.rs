@@ -8,6 +8,7 @@
 use zvolt_kernel::zfs::{self, CloneSpec, Destroy, PoolState};
 
 use super::{bad_property, create, kind, preconditions};
+use crate::agent::host::copy_record::is_served;
 use crate::agent::host::dataset::{Dataset, Format};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{KEY, property_name};
@@ -206,7 +207,9 @@ fn from_volume(
             format!("volume {id} is not ready yet"),
         ));
     }
-    let Some(dataset) = dataset.filter(|found| preconditions::is_ours(object, pool, found)) else {
+    let Some(dataset) =
+        dataset.filter(|found| preconditions::is_ours(object, pool, found) && is_served(found))
+    else {
         return Err(missing(&format!(
             "has no dataset in pool {} on {}",
             pool.name, site.node

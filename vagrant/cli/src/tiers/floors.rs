@@ -25,7 +25,7 @@ const FLOORS: [(&[&str], &[&[&str]]); 2] = [
         &["agent"],
         &[
             &["event_loop", "fuzz"],
-            &["access", "adopt", "inventory"],
+            &["access", "adopt", "copies", "inventory"],
             &["pools", "imports", "snapshots"],
             &["volumes"],
             &["reconcile"],

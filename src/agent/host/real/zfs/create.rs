@@ -77,6 +77,14 @@ impl KernelHost {
         self.ensure_parent(&parent, &[("snapdir", "hidden")])
     }
 
+    /// Creates the dataset into which copies are received, if it is missing.
+    pub(crate) fn ensure_replica_parent(&self, base: &str) -> Result<(), Failure> {
+        self.ensure_parent(
+            &names::replica_parent(base),
+            &[("volmode", "none"), ("snapdev", "hidden")],
+        )
+    }
+
     /// Creates a parent dataset of volumes if it is missing, and sets the `inherited` properties on it. Also sets `readonly=off` and
     /// disables automatic snapshots, unless an administrator has set those properties on the parent itself.
     fn ensure_parent(&self, parent: &str, inherited: &[(&str, &str)]) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use crate::agent::host::dataset::{pool_of, volume_parents};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
-use crate::agent::host::snapshots::{SnapshotAct, Snapshots};
+use crate::agent::host::snapshots::{SnapshotAct, Snapshots, is_ours};
 use crate::agent::host::zfs::Datasets as _;
 use crate::model::names;
 use crate::model::volume::reason;
@@ -148,6 +148,25 @@ impl KernelHost {
                 .set_property(from, "volmode", "none")
                 .map_err(zfs_failure)?;
         }
-        self.zfs.rename(from, to).map_err(zfs_failure)
+        // ZFS cannot rename a clone that uses another dataset's key. So the clone becomes the encryption root for a moment, and then gives
+        // the snapshots and bookmarks back. After a crash, the deletion or the garbage collection gives them back.
+        let mut origins = Vec::new();
+        let mut rename = || {
+            while let Some(origin) = self
+                .dataset(from)?
+                .and_then(|found| found.origin_with_key(from))
+                .filter(|origin| is_ours(origin, None))
+            {
+                self.promote(&origin, from)?;
+                origins.push(origin);
+            }
+            self.zfs.rename(from, to).map_err(zfs_failure)
+        };
+        let renamed = rename();
+        origins
+            .iter()
+            .rev()
+            .try_for_each(|origin| self.promote(to, origin))
+            .and(renamed)
     }
 }

@@ -170,7 +170,9 @@ impl Kind for Zvol<'_> {
             if let Admission::Namespace(admission) = admission
                 && let Some(nsid) = new_ids.get(&namespace_key(admission))
             {
-                admission.nsid = **nsid;
+                admission.nsid = admission
+                    .guest
+                    .map_or(**nsid, |guest| guest.namespace_id(**nsid));
             }
         }
         let steps = if is_cache_lost {

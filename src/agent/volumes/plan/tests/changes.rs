@@ -79,6 +79,7 @@ fn every_property_that_differs_is_set_and_those_that_need_space_come_last() {
             provisioning: Provisioning::Thick,
             key_rotation: String::new(),
             key_retention: String::new(),
+            ..Tuning::default()
         };
     });
     let found = dataset_with(&[

@@ -47,6 +47,7 @@ fn own_subsystem(hosts: &[&str]) -> ObservedExport {
             nguid: identity().nguid,
             enabled: true,
             is_inaccessible: false,
+            is_paused: false,
         }],
         ports: vec![1, 2],
     }])

@@ -133,6 +133,7 @@ fn subsystem(admission: &NamespaceAdmission) -> ObservedSubsystem {
             nguid: admission.nguid().unwrap(),
             enabled: true,
             is_inaccessible: false,
+            is_paused: false,
         }],
         ports: vec![1, 2],
     }

@@ -1,0 +1,112 @@
+//! Watches the store, and runs the jobs of the [`Schedule`] on threads of their own.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep_until;
+
+use super::schedule::{Ending, Schedule};
+use super::{Copies, owner, plan};
+use crate::agent::reconcile::listing::list_when_reachable;
+use crate::model::volume::Volume;
+use crate::ops::Locked;
+use crate::store::{self, Change, Objects, Store};
+
+/// How often we check the space that unsent snapshots take, and retry to destroy the copies of deleted volumes.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
+
+pub(super) async fn run<S: Store>(copies: Arc<Copies<S>>) {
+    tokio::select! {
+        Err(error) = follow(&copies) => tracing::error!(%error, "no volume is copied any more: restart the agent"),
+        () = repeat(&copies, |c| !c.unsent.locked().is_empty(), owner::free_space) => {}
+        () = repeat(&copies, |c| c.has_notes.swap(false, Ordering::Relaxed), owner::discard_noted) => {}
+    }
+}
+
+async fn repeat<S: Store>(
+    copies: &Arc<Copies<S>>,
+    is_needed: fn(&Copies<S>) -> bool,
+    work: fn(&Copies<S>),
+) {
+    loop {
+        sleep_until((Instant::now() + UPKEEP_INTERVAL).into()).await;
+        if is_needed(copies) {
+            let copies = copies.clone();
+            // This fails only if the thread panics, which is logged.
+            let _ = spawn_blocking(move || work(&copies)).await;
+        }
+    }
+}
+
+async fn follow<S: Store>(copies: &Arc<Copies<S>>) -> Result<(), store::Error> {
+    let store = copies.store();
+    let (mut volumes, mut hosts) = (
+        store.volumes().watch(None),
+        store.storage_nodes().watch(None),
+    );
+    let (mut schedule, mut jobs) = (Schedule::new(copies.node(), Instant::now()), JoinSet::new());
+    for host in list_when_reachable(store.storage_nodes()).await?.objects {
+        copies.peers.note(&Change::Stored(Arc::new(host)));
+    }
+    for volume in list_when_reachable(store.volumes()).await?.objects {
+        note(copies, &mut schedule, Change::Stored(Arc::new(volume)));
+    }
+    loop {
+        let now = Instant::now();
+        for order in schedule.start(now) {
+            let copies = copies.clone();
+            jobs.spawn_blocking(move || {
+                let ending = catch_unwind(AssertUnwindSafe(|| owner::run(&copies, &order)));
+                (order, ending.unwrap_or(Ending::Failed))
+            });
+        }
+        let next = schedule.next_due(now);
+        // Most changes concern no copy, and must not cost a look at all volumes.
+        loop {
+            tokio::select! {
+                change = volumes.next() => match change {
+                    Some(change) => if !note(copies, &mut schedule, change) { continue },
+                    None => return Ok(()),
+                },
+                Some(change) = hosts.next() => if copies.peers.note(&change) { schedule.retry_now(Instant::now()) },
+                Some(Ok((order, ending))) = jobs.join_next() => schedule.finish(&order, ending, Instant::now()),
+                () = sleep_until(next.unwrap_or(now).into()), if next.is_some() => {}
+            }
+            break;
+        }
+    }
+}
+
+/// Returns whether the schedule may have new work.
+fn note<S: Store>(copies: &Copies<S>, schedule: &mut Schedule, change: Change<Volume>) -> bool {
+    let handle = match change {
+        Change::Stored(volume) if concerns(&volume, copies.node()) => {
+            copies
+                .volumes
+                .locked()
+                .insert(volume.metadata.name.clone(), volume.clone());
+            schedule.note(volume, Instant::now());
+            return true;
+        }
+        Change::Stored(volume) => volume.metadata.name.clone(),
+        Change::Removed(handle) => handle,
+    };
+    schedule.forget(&handle);
+    copies.volumes.locked().remove(&handle).is_some()
+}
+
+fn concerns(volume: &Volume, node: &str) -> bool {
+    let mut places =
+        plan::destinations(volume).chain(volume.status.copies.iter().map(|copy| &copy.place));
+    match volume.spec.owner_node == node {
+        true => {
+            places.next().is_some()
+                || volume.spec.arrival.is_some()
+                || volume.status.moving.is_some()
+        }
+        false => places.any(|place| place.node == node),
+    }
+}

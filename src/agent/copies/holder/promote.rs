@@ -1,0 +1,233 @@
+//! Turns a copy into the volume.
+
+use zvolt_kernel::zfs::Properties;
+
+use super::{Held, PathState, Visit, foreign};
+use crate::agent::copies::protocol::Purpose;
+use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::host::copy_record::{CopyRecord, Role};
+use crate::agent::host::failure::Failure;
+use crate::agent::host::properties::{WRITE_CACHE, property_name};
+use crate::agent::host::real::zfs_errors::zfs_failure;
+use crate::agent::host::snapshots::Snapshots;
+use crate::agent::host::zfs::DatasetAct;
+use crate::agent::volumes::plan::preconditions;
+use crate::model::names;
+use crate::model::volume::copies::ArrivalKind;
+use crate::model::volume::{
+    FINALIZER, Metadata, NamespaceAdmission, Provisioning, Volume, VolumeSpec, VolumeStatus, reason,
+};
+use crate::store::{Objects, Store};
+
+impl<S: Store> Visit<'_, S> {
+    /// The volume with this spec, as it would be after its move to this host.
+    fn moved(&self, spec: VolumeSpec) -> Result<Volume, Failure> {
+        let metadata = Metadata {
+            name: self.subject.handle.clone(),
+            finalizers: vec![FINALIZER.to_owned()],
+            ..Metadata::default()
+        };
+        let mut volume = Volume {
+            metadata,
+            spec,
+            status: VolumeStatus::default(),
+        };
+        if volume.place() != self.subject.source
+            || volume.spec.volume_type != self.subject.volume_type
+            || volume.is_imported()
+        {
+            return Err(foreign(
+                "the spec in the request is that of another volume".into(),
+            ));
+        }
+        volume.spec.arrival = None;
+        volume
+            .relocate(&self.subject.place, ArrivalKind::Move)
+            .has_snapshots = true;
+        Ok(volume)
+    }
+
+    pub(super) fn check(&self, copy: &Held, spec: VolumeSpec) -> Result<(), Failure> {
+        let (space, is_thick) = (
+            &copy.dataset.space,
+            spec.tuning.provisioning == Provisioning::Thick,
+        );
+        if is_thick && spec.capacity > space.available.saturating_add(space.referenced) {
+            return Err(Failure::transient(
+                reason::NO_SPACE,
+                format!(
+                    "{} has no space to reserve for this thick volume",
+                    self.subject.place
+                ),
+            ));
+        }
+        self.copies.check_usable(&self.moved(spec)?, copy)
+    }
+
+    pub(super) fn open(
+        &mut self,
+        mut copy: Held,
+        spec: VolumeSpec,
+        admissions: &[NamespaceAdmission],
+    ) -> Result<(), Failure> {
+        let (volume, mut record) = (self.moved(spec)?, self.record_as(Role::Served, Some(&copy)));
+        record.epoch = record.epoch.saturating_add(1);
+        match (
+            copy.role(),
+            copy.record
+                .as_ref()
+                .is_some_and(|own| own.epoch >= record.epoch),
+        ) {
+            (Role::Served, true) => {}
+            (Role::Replica, false) => {
+                self.step("copy.rename", |copies| {
+                    copies.expose(&mut copy, &volume.dataset())
+                })?;
+                self.step("copy.promote", |copies| copies.promote(&copy, &record))?;
+            }
+            _ => {
+                return Err(busy(format!(
+                    "{} is not the destination of that move any more",
+                    copy.name
+                )));
+            }
+        }
+        self.step("move.resume", |copies| {
+            copies.set_paths(&copy.name, admissions, PathState::Open)
+        })?;
+        if self.volume.is_none() {
+            self.copies
+                .stored(self.copies.store().volumes().create(volume))?;
+        }
+        Ok(())
+    }
+}
+
+impl<S: Store> Copies<S> {
+    /// Fails unless this host could serve the volume from this copy. Loads its key.
+    pub(in crate::agent::copies) fn check_usable(
+        &self,
+        volume: &Volume,
+        copy: &Held,
+    ) -> Result<(), Failure> {
+        let site = &self.reconciler.site;
+        preconditions::check_node_secrets(volume, site)?;
+        match copy.dataset.locked_by.is_some() && volume.is_encrypted() {
+            true => self.act(DatasetAct::LoadKey {
+                dataset: copy.name.clone(),
+            }),
+            false => preconditions::check_unlocked(Some(&copy.dataset), site),
+        }
+    }
+
+    /// Removes what only a replica needs. With `as_of`, also rolls it back to that moment.
+    pub(in crate::agent::copies) fn stop_following(
+        &self,
+        copy: &mut Held,
+        as_of: Option<i64>,
+    ) -> Result<(), Failure> {
+        self.zfs().abort_receive(&copy.name).map_err(zfs_failure)?;
+        let snapshots = self.host().snapshots(&copy.name)?;
+        snapshots
+            .iter()
+            .try_for_each(|snapshot| self.release(snapshot))?;
+        // A copy that was served has newer data than any moment of its group, and keeps it.
+        let Some(moment) = as_of.filter(|_| copy.role() == Role::Replica) else {
+            return Ok(());
+        };
+        let found = Vec::from_iter(snapshots.iter().map(|s| plan::describe(s)));
+        let Some(at) = plan::position_as_of(&found, moment) else {
+            // That happens if the old host has gone on copying after the first members of the group had failed over.
+            tracing::warn!(
+                dataset = copy.name,
+                "it has no snapshot as of its group's moment, and so is newer than the others"
+            );
+            return Ok(());
+        };
+        for newer in snapshots[at + 1..]
+            .iter()
+            .filter(|s| plan::describe(s).purpose != Purpose::Other)
+        {
+            self.destroy_snapshot(newer)?;
+        }
+        if self
+            .zfs()
+            .written_since(&copy.name, &snapshots[at].name)
+            .map_err(zfs_failure)?
+            > 0
+        {
+            self.hide(copy)?;
+            self.act(DatasetAct::Rollback {
+                snapshot: snapshots[at].name.clone(),
+            })?;
+        }
+        *copy = self.read(&copy.name)?;
+        Ok(())
+    }
+
+    /// Gives a copy the name and the device of a volume. A zvol is write-through until its first reconcile, so that no write cache exists
+    /// without its record (rule 14).
+    pub(in crate::agent::copies) fn expose(
+        &self,
+        copy: &mut Held,
+        name: &str,
+    ) -> Result<(), Failure> {
+        let is_zvol = !names::is_filesystem(name);
+        if copy.name != name {
+            match is_zvol {
+                true => self.host().ensure_parent_datasets(names::base_of(name))?,
+                false => self.host().ensure_filesystem_parent(names::base_of(name))?,
+            }
+            self.zfs().rename(&copy.name, name).map_err(zfs_failure)?;
+            name.clone_into(&mut copy.name);
+        }
+        let mut wanted = Properties::from(
+            [("sync", "always"), ("volmode", "dev")]
+                .map(|(name, value)| (name.to_owned(), value.to_owned())),
+        );
+        wanted.retain(|property, value| is_zvol && copy.dataset.own.get(property) != Some(value));
+        self.set_properties(name, &wanted)?;
+        match copy.dataset.property(WRITE_CACHE) {
+            Some(_) => self
+                .zfs()
+                .inherit_property(name, &property_name(WRITE_CACHE))
+                .map_err(zfs_failure),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the device of a copy. A node finds a zvol of its own machine by the name alone.
+    pub(super) fn hide(&self, copy: &Held) -> Result<(), Failure> {
+        match copy.dataset.volsize.is_some()
+            && copy
+                .dataset
+                .own
+                .get("volmode")
+                .is_none_or(|mode| mode != "none")
+        {
+            true => self
+                .zfs()
+                .set_property(&copy.name, "volmode", "none")
+                .map_err(zfs_failure),
+            false => Ok(()),
+        }
+    }
+
+    /// Records that the copy is served, with the lineage and the epoch of `record`.
+    pub(in crate::agent::copies) fn promote(
+        &self,
+        copy: &Held,
+        record: &CopyRecord,
+    ) -> Result<(), Failure> {
+        let served = CopyRecord {
+            role: Role::Served,
+            lineage: record.lineage.clone(),
+            epoch: record.epoch,
+            ..CopyRecord::default()
+        };
+        match copy.record.as_ref() == Some(&served) {
+            true => Ok(()),
+            false => self.write_record(&copy.name, &served),
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Keeps a replica up to date.
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd, OwnedFd};
+
+use zvolt_kernel::zfs::{self, Destroy, Properties, Snapshot};
+
+use super::{HOLD, Held, Visit, first_name};
+use crate::agent::copies::protocol::{Found, Increment, Purpose, Records};
+use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
+use crate::agent::host::failure::Failure;
+use crate::agent::host::key_record::{KeyRecord, reference_in};
+use crate::agent::host::properties::{KEY, property_name};
+use crate::agent::host::real::zfs_errors::zfs_failure;
+use crate::agent::host::snapshots::{SnapshotAct, Snapshots};
+use crate::agent::host::zfs::Datasets;
+use crate::model::volume::reason;
+use crate::store::Store;
+
+impl<S: Store> Visit<'_, S> {
+    pub(super) fn observe(&self, copy: Option<Held>) -> Result<Found, Failure> {
+        let (host, base) = (self.copies.host(), &self.subject.place.base);
+        let Some(Held {
+            name,
+            dataset,
+            record,
+        }) = copy
+        else {
+            let missing = || {
+                Failure::permanent(
+                    reason::BASE_MISSING,
+                    format!("the dataset {base} does not exist: zfs create -p {base}"),
+                )
+            };
+            return Ok(Found {
+                available: host.dataset(base)?.ok_or_else(missing)?.space.available,
+                ..Found::default()
+            });
+        };
+        Ok(Found {
+            record,
+            snapshots: host
+                .snapshots(&name)?
+                .iter()
+                .map(|s| plan::describe(s))
+                .collect(),
+            partial: host
+                .zfs
+                .resume_point(&name)
+                .map_err(zfs_failure)?
+                .map(Into::into),
+            properties: plan::shared_properties(&dataset.own),
+            key: dataset.property(KEY).map(str::to_owned),
+            available: dataset.space.available,
+        })
+    }
+
+    pub(super) fn abort(&mut self, copy: &Held) -> Result<(), Failure> {
+        self.step("copy.abort", |copies| {
+            copies.zfs().abort_receive(&copy.name).map_err(zfs_failure)
+        })
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        copy: Option<Held>,
+        increment: Increment,
+        stream: Option<OwnedFd>,
+    ) -> Result<(), Failure> {
+        let (copies, place) = (self.copies, &self.subject.place);
+        let stream = stream.ok_or_else(|| busy("the request has no stream"))?;
+        let name = copy.as_ref().map_or_else(
+            || first_name(&self.subject.handle, place),
+            |copy| copy.name.clone(),
+        );
+        if copy.is_none() {
+            copies.host().ensure_replica_parent(&place.base)?;
+        }
+        let mut record = self.record_as(Role::Replica, copy.as_ref());
+        let known = copy.filter(|copy| copy.record.is_some());
+        let new_key = increment.key.filter(|key| {
+            known
+                .as_ref()
+                .is_none_or(|copy| copy.dataset.property(KEY) != Some(key))
+        });
+        if let Some(key) = new_key.as_ref().filter(|_| self.is_from_foreign_peer()) {
+            copies
+                .reconciler
+                .keys()
+                .note_shared(place.pool(), reference_in(key))?;
+        }
+        if let Some(key) = new_key.clone().filter(|_| known.is_some()) {
+            // The stream replaces the key on disk, but not one that is loaded.
+            copies.zfs().unload_key(&name).map_err(zfs_failure)?;
+            record.next_key = Some((increment.guid, key));
+            copies.write_record(&name, &record)?;
+        }
+        let snapshot = format!("{name}@{}", increment.name);
+        self.step("copy.receive", |copies| {
+            copies
+                .zfs()
+                .receive(&snapshot, stream.as_fd())
+                .map_err(|error| match error {
+                    zfs::Error::Diverged { .. } => plan::diverged(&error.to_string()),
+                    error => zfs_failure(error),
+                })
+        })?;
+        if known.is_none() || new_key.is_some() {
+            copies.write_key(&name, record, new_key.as_deref())?;
+        }
+        copies.set_properties(&snapshot, &plan::shared_properties(&increment.properties))
+    }
+
+    pub(super) fn record(&mut self, copy: &Held, records: Records) -> Result<(), Failure> {
+        let mut record = self.record_as(Role::Replica, Some(copy));
+        if let Some((moment, group)) = records.moment {
+            (record.as_of, record.group) = (Some(moment), group);
+        }
+        let (own, mut wanted) = (
+            &copy.dataset.own,
+            plan::shared_properties(&records.properties),
+        );
+        self.step("copy.record", |copies| {
+            let snapshots = copies.host().snapshots(&copy.name)?;
+            for snapshot in &snapshots {
+                if let Some(properties) = records.snapshots.get(&snapshot.guid) {
+                    copies.set_properties(&snapshot.name, &plan::shared_properties(properties))?;
+                }
+            }
+            if let Some(newest) = snapshots
+                .iter()
+                .rfind(|s| matches!(plan::describe(s).purpose, Purpose::Round(_)))
+                .filter(|s| s.holds == 0)
+            {
+                copies.zfs().hold(&newest.name, HOLD).map_err(zfs_failure)?;
+            }
+            for name in plan::shared_properties(own)
+                .keys()
+                .filter(|name| !wanted.contains_key(*name))
+            {
+                copies
+                    .zfs()
+                    .inherit_property(&copy.name, name)
+                    .map_err(zfs_failure)?;
+            }
+            wanted.insert(property_name(COPY), record.to_text());
+            wanted.retain(|name, value| own.get(name) != Some(value));
+            copies.set_properties(&copy.name, &wanted)
+        })
+    }
+
+    pub(super) fn prune(
+        &mut self,
+        copy: &Held,
+        keep: &BTreeSet<u64>,
+        as_of: Option<i64>,
+    ) -> Result<(), Failure> {
+        self.step("copy.prune", |copies| {
+            let snapshots = copies.host().snapshots(&copy.name)?;
+            let unneeded = plan::unneeded(
+                &Vec::from_iter(snapshots.iter().map(|s| plan::describe(s))),
+                keep,
+                as_of,
+            );
+            snapshots
+                .iter()
+                .filter(|s| unneeded.contains(&s.guid))
+                .try_for_each(|s| copies.destroy_snapshot(s))
+        })
+    }
+}
+
+impl<S: Store> Copies<S> {
+    pub(super) fn set_properties(
+        &self,
+        name: &str,
+        properties: &Properties,
+    ) -> Result<(), Failure> {
+        match properties.is_empty() {
+            true => Ok(()),
+            false => self
+                .zfs()
+                .set_properties(name, properties)
+                .map_err(zfs_failure),
+        }
+    }
+
+    /// Writes a copy's record, together with that of the key that now opens it.
+    fn write_key(&self, name: &str, record: CopyRecord, key: Option<&str>) -> Result<(), Failure> {
+        let record = CopyRecord {
+            next_key: None,
+            ..record
+        };
+        let mut properties = Properties::from([(property_name(COPY), record.to_text())]);
+        if let Some(key) = key.and_then(KeyRecord::parse) {
+            properties.extend([
+                (property_name(KEY), key.to_string()),
+                ("keylocation".to_owned(), key.location()),
+            ]);
+        }
+        self.set_properties(name, &properties)
+    }
+
+    /// Records the new key of a copy if an agent was killed right after the stream that brought it.
+    pub(super) fn settle_key(&self, copy: &mut Held) -> Result<(), Failure> {
+        if let Some(record) = copy.record.clone()
+            && let Some((guid, key)) = record.next_key.clone()
+            && self
+                .host()
+                .snapshots(&copy.name)?
+                .iter()
+                .any(|snapshot| snapshot.guid == guid)
+        {
+            self.write_key(&copy.name, record, Some(&key))?;
+            *copy = self.read(&copy.name)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        match snapshot.holds {
+            0 => Ok(()),
+            _ => self
+                .zfs()
+                .release(&snapshot.name, HOLD)
+                .map_err(zfs_failure),
+        }
+    }
+
+    pub(super) fn destroy_snapshot(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        self.release(snapshot)?;
+        self.act(SnapshotAct::Destroy {
+            snapshot: snapshot.name.clone(),
+            when: Destroy::Deferred,
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! Ends the life of a copy as the volume, or ends it altogether (rules 15 and 16).
+
+use zvolt_kernel::zfs::{Properties, Snapshot};
+
+use super::{Held, Visit, foreign};
+use crate::agent::copies::protocol::Purpose;
+use crate::agent::copies::{Copies, busy, deadline, plan};
+use crate::agent::host::copy_record::Role;
+use crate::agent::host::failure::Failure;
+use crate::agent::host::nfs::NfsAct;
+use crate::agent::host::real::zfs_errors::zfs_failure;
+use crate::agent::host::snapshots::{Dependents, Snapshots};
+use crate::agent::host::zfs::DatasetAct;
+use crate::agent::volumes::plan::delete::{self, Next};
+use crate::model::names;
+use crate::store::Store;
+
+impl<S: Store> Visit<'_, S> {
+    fn check_superseded(&self, copy: Option<&Held>) -> Result<(), Failure> {
+        let Some((copy, record)) = copy.and_then(|copy| Some((copy, copy.record.as_ref()?))) else {
+            return Ok(());
+        };
+        let has_followed = record.role != Role::Served
+            && record
+                .source
+                .as_ref()
+                .is_some_and(|source| source.node == self.subject.source.node);
+        match plan::is_superseded(record, self.subject)
+            && (self.volume.is_some() || self.is_from_foreign_peer() || has_followed)
+        {
+            true => Ok(()),
+            false => Err(foreign(format!(
+                "nothing shows that {} is older than the volume, so it stays",
+                copy.name
+            ))),
+        }
+    }
+
+    /// Cuts off the copy's nodes, and records that it is not served.
+    fn demote(&mut self, copy: Option<&Held>, role: Role) -> Result<(), Failure> {
+        let copies = self.copies;
+        let _volume = copies
+            .reconciler
+            .lock_volume(&self.subject.handle, deadline())?;
+        let record = self.record_as(role, copy);
+        // The record comes first. It keeps a reconcile that has not heard the news from exporting the dataset again.
+        if let Some(copy) =
+            copy.filter(|copy| copy.record.as_ref().is_some_and(|old| *old != record))
+        {
+            self.step("copy.demote", |copies| {
+                copies.write_record(&copy.name, &record)
+            })?;
+        }
+        self.cut_off()?;
+        if let Some((copy, volume)) = copy
+            .zip(self.volume.or(self.stand_in.as_ref()))
+            .filter(|(copy, _)| copy.dataset.volsize.is_some() && copy.record.is_some())
+        {
+            copies.act(DatasetAct::CheckUnused {
+                dataset: copy.name.clone(),
+                mode: volume.spec.volume_mode,
+            })?;
+            copies.hide(copy)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the Volume from our store, if it now belongs to the store of a foreign peer.
+    fn forget_volume(&self) -> Result<(), Failure> {
+        match self.volume.is_some() && self.is_from_foreign_peer() {
+            true => self.copies.remove_volume_object(&self.subject.handle),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn step_down(&mut self, copy: Option<Held>) -> Result<(), Failure> {
+        // In a cluster the store has already said so, and nothing is destroyed here.
+        if self.is_from_foreign_peer() {
+            self.check_superseded(copy.as_ref())?;
+        }
+        self.demote(copy.as_ref(), Role::Diverged)?;
+        self.forget_volume()
+    }
+
+    /// Cuts off the nodes of a pool that has failed, which is the very reason for many a failover.
+    pub(super) fn step_down_without_pool(&mut self) -> Result<(), Failure> {
+        let (copies, place) = (self.copies, &self.subject.place);
+        let Some(volume) = self.exported_volume() else {
+            return Ok(());
+        };
+        if self.is_from_foreign_peer() && volume.copy_at(&self.subject.source).is_none() {
+            return Err(foreign(format!(
+                "its volume has no copy in {}",
+                self.subject.source
+            )));
+        }
+        let _volume = copies
+            .reconciler
+            .lock_volume(&self.subject.handle, deadline())?;
+        let [fences, _] = copies.plan_cut_off(volume, place)?;
+        self.step("copy.cut-off", |copies| {
+            fences.into_iter().try_for_each(|act| copies.act(act))
+        })?;
+        self.forget_volume()
+    }
+
+    pub(super) fn follow(&mut self, copy: Option<Held>) -> Result<(), Failure> {
+        let copies = self.copies;
+        let Some(copy) = self.leave(copy)? else {
+            return Ok(());
+        };
+        if copy.role() == Role::Diverged {
+            return Ok(()); // The next round finds that out.
+        }
+        // A raw increment replaces the key, also for other datasets that share it. And what stays in this pool must not be pruned.
+        let mut is_alone = copy.dataset.origin.is_none()
+            && copy
+                .dataset
+                .encryption_root
+                .as_ref()
+                .is_none_or(|root| *root == copy.name);
+        for snapshot in copies.host().snapshots(&copy.name)? {
+            is_alone &= snapshot.clones.is_empty() && !copies.stays(&snapshot)?;
+        }
+        if !is_alone {
+            return self.step("copy.destroy", |copies| copies.destroy(&copy));
+        }
+        let mut limits = Properties::from([("refreservation".to_owned(), "none".to_owned())]);
+        if copy.dataset.volsize.is_none() {
+            limits.insert("refquota".to_owned(), "none".to_owned());
+            copies.act(NfsAct::Release)?;
+        }
+        copies.set_properties(&copy.name, &limits)?;
+        copies.destroy_bookmarks(&copy.name)?;
+        copies.write_record(&copy.name, &self.record_as(Role::Replica, Some(&copy)))
+    }
+
+    pub(super) fn discard(&mut self, copy: Option<Held>) -> Result<(), Failure> {
+        match self.leave(copy)? {
+            Some(copy) => self.step("copy.destroy", |copies| copies.destroy(&copy)),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes a copy out of use. Returns it as it is then, or `None` if nothing is left of it.
+    fn leave(&mut self, copy: Option<Held>) -> Result<Option<Held>, Failure> {
+        self.check_superseded(copy.as_ref())?;
+        let role = copy
+            .as_ref()
+            .map(Held::role)
+            .filter(|role| *role != Role::Served);
+        self.demote(copy.as_ref(), role.unwrap_or(Role::Diverged))?;
+        self.forget_volume()?;
+        let Some(copy) = copy else { return Ok(None) };
+        if self.is_from_foreign_peer() {
+            let snapshots = self.copies.host().snapshots(&copy.name)?;
+            let mut moved = snapshots
+                .iter()
+                .filter(|snapshot| self.subject.snapshots.contains(&snapshot.guid));
+            moved.try_for_each(|snapshot| self.copies.remove_snapshot_object(snapshot))?;
+        }
+        self.copies
+            .zfs()
+            .abort_receive(&copy.name)
+            .map_err(zfs_failure)?;
+        self.find()
+    }
+}
+
+impl<S: Store> Copies<S> {
+    /// Whether a snapshot is needed in this pool, although its volume has left.
+    fn stays(&self, snapshot: &Snapshot) -> Result<bool, Failure> {
+        Ok(match plan::describe(snapshot).purpose {
+            Purpose::Round(_) => false,
+            Purpose::Object => self.snapshot_object(snapshot)?.is_some(),
+            Purpose::Other => true,
+        })
+    }
+
+    fn destroy_bookmarks(&self, dataset: &str) -> Result<(), Failure> {
+        let all = self
+            .zfs()
+            .bookmarks(dataset)
+            .map_err(zfs_failure)?
+            .into_iter();
+        let own: Vec<String> = all
+            .filter(|bookmark| plan::bookmark_label(bookmark).is_some())
+            .map(|bookmark| bookmark.name)
+            .collect();
+        self.zfs().destroy_bookmarks(&own).map_err(zfs_failure)
+    }
+
+    /// Destroys a copy like a deleted volume, but keeps its key.
+    fn destroy(&self, copy: &Held) -> Result<(), Failure> {
+        let (host, name) = (self.host(), &copy.name);
+        let _pool = self
+            .reconciler
+            .pool_locks
+            .lock(names::pool_of(name), deadline())?;
+        self.destroy_bookmarks(name)?;
+        for snapshot in host.snapshots(name)? {
+            if !self.stays(&snapshot)? {
+                self.destroy_snapshot(&snapshot)?;
+            }
+        }
+        loop {
+            let (found, dependents) = (self.read(name)?.dataset, Dependents::observe(host, name)?);
+            let acts = match delete::next_for_volume(name, &found, &dependents) {
+                Next::Act(act) => {
+                    self.act(act)?;
+                    continue;
+                }
+                Next::Wait(why) => return Err(busy(format!("{name} is not destroyed yet: {why}"))),
+                Next::Keep(newest) => delete::keep_for_snapshots(
+                    name,
+                    &format!("{:016x}", found.guid),
+                    &found,
+                    newest,
+                ),
+                Next::Destroy => delete::destroy(name, &found, None),
+            };
+            return acts.into_iter().try_for_each(|act| self.act(act));
+        }
+    }
+}

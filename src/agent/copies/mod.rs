@@ -1,0 +1,189 @@
+//! Copies volumes to other pools, for replicas, moves and failovers (rule 16).
+//!
+//! The agent that owns a volume drives all work on its copies, and the agents that hold them only answer its requests. A transfer can take
+//! hours, so none of this runs in a reconcile.
+//!
+//! | modules | job |
+//! | --- | --- |
+//! | `dispatch`, `schedule` | start the owner's jobs when they are due |
+//! | `owner` | the jobs: rounds of increments, moves, arrivals, and the removal of copies |
+//! | `holder` | what an agent does with a copy in one of its pools |
+//! | `peers`, `protocol` | how agents find each other, and what they say |
+//! | `plan` | what to send, and what to keep; pure |
+
+mod dispatch;
+mod holder;
+mod owner;
+mod peers;
+mod plan;
+pub(super) mod protocol;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use tokio::task::{JoinSet, spawn_blocking};
+use zvolt_kernel::zfs::Zfs;
+
+use self::peers::Peers;
+use super::host::copy_record::{COPY, CopyRecord};
+use super::host::failure::Failure;
+use super::host::locks::{PoolLock, PoolLocks};
+use super::host::properties::property_name;
+use super::host::real::KernelHost;
+use super::host::real::zfs_errors::zfs_failure;
+use super::reconcile::error::Error;
+use super::reconcile::steps::VolumeAct;
+use super::reconcile::{DEADLINE, Effects, Reconciler};
+use crate::channel::messages::texts_of;
+use crate::channel::peers::{LinkSettings, Peer};
+use crate::model::storage_node::CopyEndpoint;
+use crate::model::volume::copies::Place;
+use crate::model::volume::{Volume, reason};
+use crate::store::{self, Objects, Store};
+
+/// How an agent talks to other agents.
+#[derive(Debug, Clone)]
+pub struct CopySettings {
+    /// Its own name, key and addresses.
+    pub links: LinkSettings,
+    /// The standalone hosts that it trusts. Each has a store of its own.
+    pub peers: Vec<Peer>,
+}
+
+impl CopySettings {
+    pub(super) fn endpoint(&self) -> CopyEndpoint {
+        CopyEndpoint {
+            key: self.links.key.public().to_string(),
+            addresses: texts_of(&self.links.addresses),
+        }
+    }
+}
+
+/// What the jobs and the answers to other agents share.
+struct Copies<S> {
+    reconciler: Arc<Reconciler<S, KernelHost>>,
+    peers: Peers,
+    /// Whether the agent has restored its exports. Until then, other agents may only look at copies.
+    is_started: AtomicBool,
+    /// The volumes that have or need copies and concern this host, as the watch has last shown them.
+    volumes: Mutex<HashMap<String, Arc<Volume>>>,
+    /// A copy is locked while it or its record changes. Take this lock before that of the volume.
+    locks: PoolLocks,
+    /// The snapshots that are kept only until they are sent.
+    unsent: Mutex<BTreeSet<String>>,
+    /// The datasets whose intent logs this agent has had replayed.
+    replayed: Mutex<BTreeSet<String>>,
+    /// When the last sync of each pool began, and that moment by the wall clock.
+    syncs: Mutex<HashMap<String, (Instant, i64)>>,
+    /// Whether a pool may have notes about the copies of deleted volumes.
+    has_notes: AtomicBool,
+}
+
+/// Starts the jobs, which end when the result is dropped.
+pub(super) type Start = Box<dyn FnOnce() -> JoinSet<()> + Send>;
+
+/// The result of [`prepare`].
+pub(super) type Preparation = Pin<Box<dyn Future<Output = Result<Start, Error>> + Send>>;
+
+/// Does what must come before any export is restored. Without settings no copy can be made, but volumes that have some can be deleted.
+pub(super) fn prepare<S: Store>(
+    reconciler: Arc<Reconciler<S, KernelHost>>,
+    settings: Option<CopySettings>,
+) -> Preparation {
+    Box::pin(async move {
+        let copies = Arc::new(Copies {
+            reconciler,
+            peers: Peers::new(settings)?,
+            is_started: AtomicBool::new(false),
+            volumes: Mutex::default(),
+            locks: PoolLocks::default(),
+            unsent: Mutex::default(),
+            replayed: Mutex::default(),
+            syncs: Mutex::default(),
+            has_notes: AtomicBool::new(true),
+        });
+        copies.peers.serve(copies.clone())?;
+        if copies.peers.has_foreign() {
+            let (this, listed) = (
+                copies.clone(),
+                copies.reconciler.store.volumes().list().await?,
+            );
+            spawn_blocking(move || owner::ask_for_failovers(&this, &listed.objects)).await?;
+        }
+        let start: Start = Box::new(move || {
+            copies.is_started.store(true, Ordering::Release);
+            JoinSet::from_iter([dispatch::run(copies)])
+        });
+        Ok(start)
+    })
+}
+
+impl<S: Store> Copies<S> {
+    fn host(&self) -> &KernelHost {
+        &self.reconciler.host
+    }
+
+    fn zfs(&self) -> &Zfs {
+        &self.host().zfs
+    }
+
+    fn node(&self) -> &str {
+        &self.reconciler.site.node
+    }
+
+    fn store(&self) -> &S {
+        &self.reconciler.store
+    }
+
+    /// Waits for a request to the store.
+    fn stored<T>(
+        &self,
+        request: impl Future<Output = Result<T, store::Error>>,
+    ) -> Result<T, Failure> {
+        self.reconciler
+            .runtime
+            .block_on(request)
+            .map_err(store_failure)
+    }
+
+    fn act(&self, act: impl Into<VolumeAct>) -> Result<(), Failure> {
+        self.reconciler
+            .act(&act.into(), deadline(), &mut Effects::default())
+    }
+
+    fn lock_copy(&self, handle: &str, place: &Place) -> Result<PoolLock, Failure> {
+        let lock = self
+            .locks
+            .lock(&format!("{} {handle}", place.base), deadline());
+        lock.map_err(|_| {
+            busy(format!(
+                "earlier work on the copy in {place} has not ended yet"
+            ))
+        })
+    }
+
+    fn write_record(&self, dataset: &str, record: &CopyRecord) -> Result<(), Failure> {
+        self.zfs()
+            .set_property(dataset, &property_name(COPY), &record.to_text())
+            .map_err(zfs_failure)
+    }
+}
+
+/// The deadline of a step that begins now.
+fn deadline() -> Instant {
+    Instant::now() + DEADLINE
+}
+
+fn busy(message: impl Into<String>) -> Failure {
+    Failure::transient(reason::BUSY, message)
+}
+
+fn store_failure(error: store::Error) -> Failure {
+    Failure::kernel(format!("the store: {error}"))
+}

@@ -1,0 +1,180 @@
+//! Makes a copy on this host the volume, after a move or for a failover (rule 16).
+
+use super::Job;
+use crate::agent::copies::holder::{Held, PathState};
+use crate::agent::copies::protocol::{Action, Purpose, Subject};
+use crate::agent::copies::{deadline, plan};
+use crate::agent::host::copy_record::{CopyRecord, Role};
+use crate::agent::host::failure::{Class, Failure};
+use crate::agent::reconcile::operation;
+use crate::agent::volumes::status::{self, Changes, Exported};
+use crate::model::volume::copies::{
+    Arrival, ArrivalKind, ArrivalStatus, CopyState, CopyStatus, parse_moment,
+};
+use crate::model::volume::{Admission, Volume, reason};
+use crate::model::write_cache::LOST_CONDITION;
+use crate::store::{Store, time};
+
+impl<S: Store> Job<'_, S> {
+    pub(super) fn arrive(&self, volume: &mut Volume, arrival: &Arrival) -> Result<(), Failure> {
+        self.begin_operation(operation::VOLUME_ARRIVE);
+        let Err(failure) = self.take_over(volume, arrival) else {
+            return Ok(());
+        };
+        // The controller deletes a volume that has failed for good before it was ever Ready, and one from a standalone host looks like that.
+        let failure = Failure {
+            class: Class::Transient,
+            ..failure
+        };
+        self.update(volume, |v| {
+            v.status = status::failed(v, &failure, &time::now())
+        })?;
+        Err(failure)
+    }
+
+    fn take_over(&self, volume: &mut Volume, arrival: &Arrival) -> Result<(), Failure> {
+        let (copies, handle, place) = (self.copies, volume.metadata.name.clone(), volume.place());
+        let _lock = copies.lock_copy(&handle, &place)?;
+        let pool = copies.usable_pool(&place)?;
+        let found = copies.find(&handle, volume.spec.volume_type, &place)?;
+        let Some((mut copy, mut record)) =
+            found.and_then(|copy| complete_record(volume, &copy).map(|record| (copy, record)))
+        else {
+            let message = format!(
+                "{place} has no complete copy of the volume: name a place that has one with zvolt volume failover --to"
+            );
+            return Err(Failure::permanent(reason::DATASET_MISSING, message));
+        };
+        // Check before anybody is asked to stop, so that a failover to a useless copy leaves the volume as it is.
+        if !volume.is_deleting() {
+            copies.check_usable(volume, &copy)?;
+        }
+        if record.role != Role::Served || arrival.kind == ArrivalKind::Failover {
+            record.epoch = arrival.number.max(record.epoch.saturating_add(1));
+        }
+        let mut admissions = volume
+            .status
+            .moving
+            .clone()
+            .map(|moving| moving.admissions)
+            .unwrap_or_default();
+        if arrival.kind == ArrivalKind::Failover {
+            admissions.clear();
+            self.confirm_stops(volume, arrival, &record)?;
+        }
+        if admissions.is_empty() {
+            let _volume = copies.reconciler.lock_volume(&handle, deadline())?;
+            copies.cut_off(volume, &place)?;
+        }
+        copies.stop_following(&mut copy, arrival.as_of.as_deref().and_then(parse_moment))?;
+        self.step("copy.rename", || {
+            copies.expose(&mut copy, &volume.dataset())
+        })?;
+        self.step("copy.promote", || copies.promote(&copy, &record))?;
+        copies.set_paths(&copy.name, &admissions, PathState::Open)?;
+
+        let mut snapshots = self.list_snapshots(&copy.name)?;
+        snapshots.retain(|snapshot| plan::describe(snapshot).purpose == Purpose::Object);
+        // If no Snapshots are to follow, the volume is new to this store, and so are they.
+        if arrival.has_snapshots {
+            snapshots
+                .drain(..)
+                .for_each(|snapshot| copies.create_snapshot_object(volume, &pool, &snapshot));
+        }
+        copies.reconciler.namespaces.drop_pending(volume);
+        let write = |v: &mut Volume| {
+            let exported = Exported {
+                pool: &pool,
+                dataset: &copy.dataset,
+                filesystem: copy.dataset.filesystem(),
+                published: admissions.iter().map(|a| a.initiator_id.clone()).collect(),
+                admissions: admissions
+                    .iter()
+                    .cloned()
+                    .map(Admission::Namespace)
+                    .collect(),
+                changes: Changes::Pending,
+            };
+            v.status = status::ready(v, exported, &copies.reconciler.site, &time::now());
+            v.status.arrival = ArrivalStatus {
+                number: arrival.number,
+                snapshots: snapshots.iter().map(|s| s.guid.to_string()).collect(),
+            };
+            note_former_places(v, arrival);
+        };
+        self.step("arrival.status", || self.update(volume, write))
+    }
+
+    /// Has the former hosts confirm that they have cut off their nodes, except those that are said to be off.
+    fn confirm_stops(
+        &self,
+        volume: &Volume,
+        arrival: &Arrival,
+        record: &CopyRecord,
+    ) -> Result<(), Failure> {
+        for place in arrival
+            .from
+            .iter()
+            .filter(|place| !arrival.hosts_off.contains(&place.node))
+        {
+            let confirmed = self.step("arrival.confirm", || {
+                self.ask::<bool>(&Subject::new(volume, record, place), Action::StepDown)
+            });
+            confirmed.map_err(|failure| {
+                let node = &place.node;
+                let message = format!("{node} has not confirmed that it has stopped serving the volume ({failure}); if that host is off, repeat the failover with --host-is-off {node}");
+                Failure::transient(reason::PEER, message)
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// The record of a copy that is this volume's, and has all its properties.
+fn complete_record(volume: &Volume, copy: &Held) -> Option<CopyRecord> {
+    let is_known = volume
+        .copy_at(&volume.place())
+        .is_some_and(|copy| copy.as_of.is_some());
+    let is_ours = copy.dataset.uid.as_ref() == Some(&volume.metadata.uid)
+        || is_known
+        || !volume.status.was_ready;
+    copy.record
+        .clone()
+        .filter(|_| is_ours && copy.dataset.handle.as_ref() == Some(&volume.metadata.name))
+}
+
+fn note_former_places(volume: &mut Volume, arrival: &Arrival) {
+    let (place, status) = (volume.place(), &mut volume.status);
+    let state = match arrival.kind {
+        ArrivalKind::Move => CopyState::MovedAway,
+        ArrivalKind::Failover => CopyState::FailedOver,
+    };
+    status
+        .copies
+        .retain(|copy| copy.place != place && !arrival.from.contains(&copy.place));
+    status.copies.iter_mut().for_each(|copy| copy.group.clear());
+    status
+        .copies
+        .extend(arrival.from.iter().map(|place| CopyStatus {
+            place: place.clone(),
+            state,
+            ..CopyStatus::default()
+        }));
+    // A resync that was requested earlier was not meant for these copies.
+    (status.moving, status.resyncs) = (None, volume.spec.resyncs);
+    if arrival.kind == ArrivalKind::Failover
+        && !arrival.former_admissions.is_empty()
+        && !status.mapped_initiators.is_empty()
+    {
+        let message = format!(
+            "the volume has failed over to {place}: pods that had it before get I/O errors; delete them, so that they start again"
+        );
+        status::set(
+            &mut status.conditions,
+            LOST_CONDITION,
+            ("True", reason::OLDER_DATA, &message),
+            volume.metadata.generation,
+            &time::now(),
+        );
+    }
+}

@@ -1,0 +1,109 @@
+//! Destroys the copies of deleted volumes. A deletion does not wait for another host: it leaves a note in the volume's pool, which is the
+//! evidence that this very copy is to be destroyed (rule 15).
+
+use std::sync::atomic::Ordering;
+
+use super::Job;
+use crate::agent::copies::Copies;
+use crate::agent::copies::protocol::{Action, Subject};
+use crate::agent::host::copy_record::{Role, label};
+use crate::agent::host::failure::Failure;
+use crate::agent::host::keys::KeyHost;
+use crate::agent::host::properties::property_name;
+use crate::agent::host::real::zfs_errors::zfs_failure;
+use crate::model::volume::{DeletionPolicy, Volume, reason};
+use crate::store::Store;
+
+/// The beginning of the names of the notes. The text of each is a [`Subject`].
+const NOTE: &str = "unused-copy.";
+
+impl<S: Store> Job<'_, S> {
+    /// Empties the list of copies, for which the deletion of the volume waits.
+    pub(super) fn leave_copies(&self, volume: &mut Volume) -> Result<(), Failure> {
+        let is_retained = volume.spec.deletion_policy == DeletionPolicy::Retain;
+        match self.observe_source(volume) {
+            Ok(mut source) => {
+                self.tidy(&volume.metadata.name, &mut source, &[])?;
+                for copy in volume
+                    .status
+                    .copies
+                    .iter()
+                    .filter(|_| !is_retained && source.record.role == Role::Served)
+                {
+                    self.note_unused(&source.subject(volume, &copy.place));
+                }
+            }
+            // Without its dataset, the copies may be all that is left of the volume, so they stay.
+            Err(failure)
+                if is_retained
+                    || [reason::DATASET_MISSING, reason::DATASET_FOREIGN]
+                        .contains(&failure.reason) => {}
+            Err(failure) => return Err(failure),
+        }
+        self.update(volume, |v| {
+            (v.status.copies, v.status.moving) = (Vec::new(), None)
+        })
+    }
+
+    /// A failure is only logged, because a volume must be deletable even in a full pool.
+    fn note_unused(&self, subject: &Subject) {
+        let name = property_name(&format!(
+            "{NOTE}{}",
+            label(&subject.lineage, &subject.place)
+        ));
+        let text = serde_json::to_string(subject).unwrap_or_default();
+        let noted = self
+            .copies
+            .host()
+            .write_key_note(subject.source.pool(), &name, Some(&text));
+        if let Err(error) = noted.or_else(|_| self.tell(subject, Action::Discard)) {
+            tracing::warn!(%error, volume = subject.handle, "its copy in {} stays: destroy it by hand", subject.place);
+        }
+        self.copies.has_notes.store(true, Ordering::Relaxed);
+    }
+
+    fn discard_noted_in(&self, pool: &str) -> Result<(), Failure> {
+        let (host, mut outcome) = (self.copies.host(), Ok(()));
+        let Some(_entered) = self.copies.reconciler.pool_gates.enter(pool) else {
+            return Ok(());
+        };
+        for (name, text) in host
+            .key_notes(pool)?
+            .iter()
+            .filter(|(name, _)| name.starts_with(&property_name(NOTE)))
+        {
+            let Ok(subject) = serde_json::from_str::<Subject>(text) else {
+                continue;
+            };
+            match self.tell(&subject, Action::Discard) {
+                Err(failure)
+                    if failure.reason != reason::DATASET_FOREIGN
+                        && !self.is_removed(&subject.place.node)? =>
+                {
+                    outcome = Err(failure)
+                }
+                answer => {
+                    if let Err(error) = answer {
+                        tracing::warn!(%error, volume = subject.handle, "its copy in {} stays: destroy it by hand", subject.place);
+                    }
+                    host.write_key_note(pool, name, None)?;
+                }
+            }
+        }
+        outcome
+    }
+}
+
+/// Does what the notes of all pools ask for. Blocks.
+pub(in crate::agent::copies) fn discard_noted<S: Store>(copies: &Copies<S>) {
+    let job = Job::new(copies, "");
+    let outcomes = copies
+        .zfs()
+        .pools()
+        .map_err(zfs_failure)
+        .map(|pools| Vec::from_iter(pools.iter().map(|pool| job.discard_noted_in(&pool.name))));
+    if let Err(error) = outcomes.and_then(Result::<(), _>::from_iter) {
+        tracing::debug!(%error, "some copies of deleted volumes are left for later");
+        copies.has_notes.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,205 @@
+//! Copies a volume to the destination of its move, until so little is left that [`super::switch`] can finish.
+
+use std::slice;
+use std::time::{Duration, Instant};
+
+use zvolt_kernel::nvmet;
+
+use super::route::Route;
+use super::{Job, message_of};
+use crate::agent::copies::plan;
+use crate::agent::copies::protocol::{Action, Purpose};
+use crate::agent::host::failure::{Class, Failure};
+use crate::agent::reconcile::operation;
+use crate::model::volume::Volume;
+use crate::model::volume::copies::{MovePhase, Place};
+use crate::store::Store;
+
+/// An increment is small if it has at most this many bytes, or if its round takes at most [`SHORT`].
+const SMALL: u64 = 16 << 20;
+const SHORT: Duration = Duration::from_secs(2);
+/// After this many increments that were not clearly smaller than all before, the volume is written too fast to move in use.
+const MAX_SETBACKS: usize = 3;
+/// How long a pod that wants a detached volume waits for its move.
+pub(super) const HOLD_LIMIT: Duration = Duration::from_secs(60);
+/// The shortest time for which a move may copy before the volume's replica has its turn.
+const SHORTEST_TURN: Duration = Duration::from_secs(60);
+
+/// How an attempt to move has ended, unless it has failed.
+enum Attempt {
+    Switched,
+    /// The volume cannot move in use, for this reason.
+    AwaitsDetach(String),
+}
+
+impl<S: Store> Job<'_, S> {
+    pub(super) fn advance_move(&self, volume: &mut Volume) -> Result<(), Failure> {
+        let Some(to) = volume.spec.move_to.clone() else {
+            return Ok(());
+        };
+        self.begin_operation(operation::MOVE);
+        if volume.is_held_for_move() {
+            self.deadline.set(Some(Instant::now() + HOLD_LIMIT));
+        }
+        let attempt = self.try_move(volume, &to);
+        let (phase, message) = match &attempt {
+            Ok(Attempt::Switched) => return Ok(()),
+            Ok(Attempt::AwaitsDetach(why)) => (
+                MovePhase::AwaitingDetach,
+                format!("the volume moves at its next detach, because {why}"),
+            ),
+            Err(_) if self.is_stopped() => return attempt.map(drop),
+            Err(failure) => (MovePhase::Copying, message_of(failure)),
+        };
+        self.refresh(volume)?;
+        self.update(volume, |v| {
+            if let Some(moving) = &mut v.status.moving {
+                moving.message.clone_from(&message);
+                // Only the dataset's record can tell how a switch has ended.
+                if moving.phase < MovePhase::Switching {
+                    moving.phase = phase;
+                }
+            }
+        })?;
+        attempt.map(drop)
+    }
+
+    fn try_move(&self, volume: &mut Volume, to: &Place) -> Result<Attempt, Failure> {
+        self.remove_paths(volume, to)?;
+        let route = &mut self
+            .open_route(volume, to)
+            .inspect_err(|failure| self.report_failure(volume, to, 0, failure))?;
+        // The first increments run without a break, or we could not tell whether they shrink.
+        let has_all = route
+            .found
+            .snapshots
+            .iter()
+            .any(|s| matches!(s.purpose, Purpose::Round(_)));
+        if volume.spec.replica.is_some()
+            && (!has_all || volume.move_phase() == Some(MovePhase::AwaitingDetach))
+        {
+            self.turn_ends.set(Some(
+                Instant::now() + volume.spec.tuning.interval().max(SHORTEST_TURN),
+            ));
+        }
+        let too_fast =
+            || Attempt::AwaitsDetach("it is written faster than it can be copied".into());
+        let is_close = self.close_in(route)?;
+        self.step("move.check", || {
+            self.tell(
+                &route.subject,
+                Action::Check(Box::new(route.volume.spec.clone())),
+            )
+        })?;
+        self.refresh(&mut route.volume)?;
+        let is_in_use = !route.volume.status.published_initiators.is_empty();
+        match self.why_not_in_use(&route.volume, to) {
+            Some(why) if is_in_use => return Ok(Attempt::AwaitsDetach(why.into())),
+            None if is_in_use && !is_close => return Ok(too_fast()),
+            _ => {}
+        }
+        self.share_base_with_replica(route)?;
+        let (mut admissions, size) = (Vec::new(), route.source.dataset.size());
+        if is_in_use {
+            self.update_copy(&mut route.volume, to, |copy| copy.has_paths = true)?;
+            admissions = match self.step("move.prepare", || {
+                self.ask(&route.subject, Action::AddPaths)
+            }) {
+                Err(failure) if failure.class == Class::Permanent => {
+                    return Ok(Attempt::AwaitsDetach(failure.message));
+                }
+                added => added?,
+            };
+            // A node that misses the pause would later send requests to a namespace that is gone.
+            self.confirm_paths(&route.volume, &route.volume.namespaces())?;
+            if !self.close_in(route)? {
+                return Ok(too_fast());
+            }
+        }
+        self.switch(route, &admissions, size)
+            .map(|()| Attempt::Switched)
+    }
+
+    fn why_not_in_use(&self, volume: &Volume, to: &Place) -> Option<&'static str> {
+        let copies = self.copies;
+        let obstacles = [
+            (
+                copies.peers.is_foreign(&to.node),
+                "the hosts are standalone",
+            ),
+            (
+                copies.host().access.settings.mode.is_none(),
+                "its agent runs without --access",
+            ),
+            (
+                !nvmet::can_pause("/proc".as_ref()),
+                "the kernel of its host is too old to pause a namespace",
+            ),
+        ];
+        let own = obstacles
+            .into_iter()
+            .find_map(|(applies, why)| applies.then_some(why));
+        plan::why_not_in_use(volume, to, &copies.reconciler.site).or(own)
+    }
+
+    /// Sends increments until one is small. Returns false if they do not shrink.
+    fn close_in(&self, route: &mut Route) -> Result<bool, Failure> {
+        // The replica of a group's member must keep the moment of its group.
+        let is_in_group = route
+            .volume
+            .copy_at(&route.subject.place)
+            .is_some_and(|copy| !copy.group.is_empty());
+        let (mut smallest, mut setbacks) = (u64::MAX, 0);
+        while setbacks < MAX_SETBACKS {
+            let (began, before) = (Instant::now(), route.sent);
+            self.due.set(began);
+            let reached = self.send_round(slice::from_mut(route))?;
+            let (took, bytes) = (began.elapsed(), route.sent - before);
+            if !is_in_group {
+                self.commit(slice::from_mut(route), reached, "")?;
+            }
+            if bytes <= SMALL || took <= SHORT {
+                return Ok(true);
+            }
+            setbacks += usize::from(bytes > smallest - smallest / 8);
+            smallest = smallest.min(bytes);
+        }
+        Ok(false)
+    }
+
+    /// Sends one snapshot to both the destination and a replica in a third pool, so that the replica can follow the moved volume. A replica
+    /// that is away does not hold up the move, but needs a resync afterwards.
+    fn share_base_with_replica(&self, route: &mut Route) -> Result<(), Failure> {
+        let Some(place) = route
+            .volume
+            .spec
+            .replica
+            .clone()
+            .filter(|place| *place != route.subject.place)
+        else {
+            return Ok(());
+        };
+        let mut share = || {
+            let mut replica = self.open_route(&route.volume, &place)?;
+            if replica
+                .found
+                .snapshots
+                .last()
+                .is_none_or(|newest| route.found.snapshots.contains(newest))
+            {
+                return Ok(());
+            }
+            self.take_snapshots(slice::from_mut(route))?;
+            replica.source.snapshots.clone_from(&route.source.snapshots);
+            route
+                .newest()
+                .map_or(Ok(()), |last| self.deliver(&mut replica, &last))
+        };
+        if let Err(error) = share() {
+            self.check_time()?;
+            tracing::warn!(%error, volume = route.subject.handle, "the replica is not up to date, so it will need a resync after the move");
+        }
+        route.source.bookmarks = self.observe_source(&route.volume)?.bookmarks;
+        self.catch_up(route)
+    }
+}

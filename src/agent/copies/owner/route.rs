@@ -1,0 +1,319 @@
+//! A volume and one of its copies, as both were observed, and the increments that bring the copy up to date.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use zvolt_kernel::zfs::{Bookmark, Snapshot};
+
+use super::Job;
+use super::source::Source;
+use crate::agent::copies::protocol::{Action, Found, Purpose, Records, Subject};
+use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::host::copy_record::{CopyRecord, Role, label};
+use crate::agent::host::failure::Failure;
+use crate::agent::reconcile::operation;
+use crate::agent::volumes::plan::preconditions;
+use crate::agent::volumes::status;
+use crate::model::volume::Volume;
+use crate::model::volume::copies::{CopyState, Place};
+use crate::ops::Locked;
+use crate::store::{Store, time};
+
+/// How long the start of a standalone host waits for one answer of a peer.
+const START_LIMIT: Duration = Duration::from_secs(5);
+
+pub(super) struct Route {
+    pub volume: Volume,
+    pub source: Source,
+    pub subject: Subject,
+    /// The label of the snapshots and bookmarks for this copy.
+    pub label: String,
+    pub found: Found,
+    /// The bytes that were sent and are not in the status yet.
+    pub sent: u64,
+}
+
+impl Route {
+    pub(super) fn base(&self) -> Result<Option<Bookmark>, Failure> {
+        plan::base(
+            &self.found.snapshots,
+            &self.source.snapshots,
+            &self.source.bookmarks,
+        )
+    }
+
+    /// The newest snapshot that was taken for this copy.
+    pub(super) fn newest(&self) -> Option<Snapshot> {
+        self.source
+            .snapshots
+            .iter()
+            .rfind(|s| plan::has_label(s, &self.label))
+            .cloned()
+    }
+}
+
+impl<S: Store> Job<'_, S> {
+    /// Observes both ends, and checks that the copy may receive from the volume.
+    pub(super) fn open_route(&self, volume: &Volume, place: &Place) -> Result<Route, Failure> {
+        let (copies, handle) = (self.copies, &volume.metadata.name);
+        match volume.copy_at(place).map(|copy| copy.state) {
+            Some(CopyState::Following) => {}
+            Some(CopyState::Diverged | CopyState::FailedOver) => {
+                return Err(busy(plan::diverged("it has data of its own").message));
+            }
+            _ => {
+                return Err(busy(format!(
+                    "an earlier copy in {place} is still being removed"
+                )));
+            }
+        }
+        let lock = copies.lock_copy(handle, &volume.place())?;
+        let source = self.observe_source(volume)?;
+        preconditions::check_served(volume, &source.dataset, &copies.reconciler.site)?;
+        if CopyRecord::of(&source.dataset).is_none() {
+            copies.write_record(&source.name, &source.record)?;
+        }
+        drop(lock);
+        let subject = source.subject(volume, place);
+        let found: Found = self.ask(&subject, Action::Observe)?;
+        match &found.record {
+            Some(theirs) if theirs.epoch > subject.epoch => {
+                return Err(self.give_way(volume, theirs, place)?);
+            }
+            Some(theirs) if theirs.role != Role::Replica => {
+                return Err(plan::diverged(
+                    "it was served, and may have data of its own",
+                ));
+            }
+            _ => {}
+        }
+        if let Some(key) = volume
+            .spec
+            .encryption_key_ref
+            .as_ref()
+            .filter(|_| copies.peers.is_foreign(&place.node))
+        {
+            copies
+                .reconciler
+                .keys()
+                .note_shared(&volume.spec.pool, key)?;
+        }
+        Ok(Route {
+            volume: volume.clone(),
+            source,
+            label: label(handle, place),
+            subject,
+            found,
+            sent: 0,
+        })
+    }
+
+    /// Stops serving a volume that has failed over without our store knowing, and returns why. That happens between standalone hosts, and
+    /// after the store was restored from a backup.
+    fn give_way(
+        &self,
+        volume: &Volume,
+        theirs: &CopyRecord,
+        place: &Place,
+    ) -> Result<Failure, Failure> {
+        let source = theirs.source.clone().unwrap_or_else(|| place.clone());
+        let failure =
+            preconditions::not_served(volume, Some(&source), &self.copies.reconciler.site);
+        tracing::warn!(volume = volume.metadata.name, "{failure}");
+        self.update(&mut volume.clone(), |v| {
+            v.status = status::failed(v, &failure, &time::now())
+        })?;
+        let subject = Subject {
+            source,
+            ..Subject::new(volume, theirs, &volume.place())
+        };
+        self.copies
+            .carry_out(&subject, Some(volume), Action::StepDown, None)?;
+        Ok(failure)
+    }
+
+    /// Whether the volume has anything that the copy lacks, apart from writes that the pool has not synced yet.
+    pub(super) fn has_changes(&self, route: &Route) -> Result<bool, Failure> {
+        let Some(base) = route.base()? else {
+            return Ok(true);
+        };
+        let ends_with_round = route
+            .found
+            .snapshots
+            .iter()
+            .any(|s| s.guid == base.guid && matches!(s.purpose, Purpose::Round(_)));
+        let is_new = |s: &Snapshot| {
+            s.createtxg > base.createtxg && plan::describe(s).purpose == Purpose::Object
+        };
+        // A pool without the feature `bookmark_written` cannot tell what was written.
+        Ok(!ends_with_round
+            || route.source.snapshots.iter().any(is_new)
+            || !matches!(
+                self.copies
+                    .zfs()
+                    .written_since(&route.source.name, &base.name),
+                Ok(0)
+            )
+            || self.key_of(&route.source)? != route.found.key)
+    }
+
+    /// The snapshots that the copy lacks, up to `last`.
+    pub(super) fn missing(&self, route: &Route, last: &Snapshot) -> Result<Vec<Snapshot>, Failure> {
+        let mut missing = plan::to_send(
+            &route.source.snapshots,
+            route.base()?.as_ref(),
+            last,
+            &route.label,
+        );
+        missing.retain(|s| {
+            s.guid == last.guid
+                || !self
+                    .copies
+                    .reconciler
+                    .doomed_snapshots
+                    .locked()
+                    .contains(&s.name)
+        });
+        Ok(missing)
+    }
+
+    /// Sends all that the copy lacks up to `last`, and then keeps only a bookmark for it.
+    pub(super) fn deliver(&self, route: &mut Route, last: &Snapshot) -> Result<(), Failure> {
+        self.operation.borrow_mut().name_if_unnamed(operation::COPY);
+        for snapshot in self.missing(route, last)? {
+            // The bookmark comes first, because the snapshot may be destroyed before we learn that it has arrived.
+            self.bookmark(&mut route.source, &snapshot, &route.label)?;
+            self.step("copy.send", || self.send(route, &snapshot))?;
+        }
+        self.bookmark(&mut route.source, last, &route.label)?;
+        self.drop_snapshots(route)?;
+        let (volume, base) = (&route.volume, route.base()?.map(|base| base.guid));
+        // Any bookmark may be the base of a replica that has none of its own yet.
+        let is_replica = volume
+            .spec
+            .replica
+            .as_ref()
+            .is_none_or(|replica| *replica == route.subject.place);
+        let others: Vec<String> = plan::destinations(volume)
+            .map(|place| label(&volume.metadata.name, place))
+            .collect();
+        let is_ours = |label: &str| {
+            label == route.label || (is_replica && others.iter().all(|other| other != label))
+        };
+        self.destroy_bookmarks(&mut route.source, |label, guid| {
+            is_ours(label) && Some(guid) != base
+        })
+    }
+
+    /// Sends the snapshots that were taken for the copy.
+    pub(super) fn catch_up(&self, route: &mut Route) -> Result<(), Failure> {
+        let doomed = self.copies.reconciler.doomed_snapshots.locked().clone();
+        if route
+            .newest()
+            .is_some_and(|last| doomed.contains(&last.name))
+        {
+            self.drop_snapshots(route)?;
+        }
+        route
+            .newest()
+            .map_or(Ok(()), |last| self.deliver(route, &last))
+    }
+
+    /// Destroys the snapshots that were taken for the copy.
+    pub(super) fn drop_snapshots(&self, route: &mut Route) -> Result<(), Failure> {
+        let mut own = route
+            .source
+            .snapshots
+            .extract_if(.., |s| plan::has_label(s, &route.label));
+        own.try_for_each(|snapshot| self.copies.destroy_sent(&snapshot.name))
+    }
+
+    /// Gives the copy the properties that it lacks, and the new moment and group for its record.
+    pub(super) fn send_records(
+        &self,
+        route: &mut Route,
+        moment: Option<(i64, String)>,
+    ) -> Result<(), Failure> {
+        let is_bare = |guid| {
+            route
+                .found
+                .snapshots
+                .iter()
+                .any(|s| s.guid == guid && s.purpose == Purpose::Other)
+        };
+        let bare = route
+            .source
+            .snapshots
+            .iter()
+            .filter(|s| plan::describe(s).purpose == Purpose::Object && is_bare(s.guid));
+        let records = Records {
+            properties: route.source.properties(),
+            snapshots: bare.map(|s| (s.guid, s.user_properties.clone())).collect(),
+            moment,
+        };
+        if records.moment.is_some()
+            || !records.snapshots.is_empty()
+            || records.properties != route.found.properties
+        {
+            route.found.properties.clone_from(&records.properties);
+            self.tell(&route.subject, Action::Record(records))?;
+        }
+        Ok(())
+    }
+
+    /// Has the copy destroy the snapshots that were deleted, and those of rounds before `as_of`.
+    pub(super) fn prune(&self, route: &mut Route, as_of: Option<i64>) -> Result<(), Failure> {
+        let Source {
+            snapshots,
+            bookmarks,
+            ..
+        } = &route.source;
+        let mut keep: BTreeSet<u64> = snapshots
+            .iter()
+            .filter(|s| !s.is_deferred)
+            .map(|s| s.guid)
+            .collect();
+        keep.extend(
+            bookmarks
+                .iter()
+                .filter(|b| plan::bookmark_label(b).is_some())
+                .map(|b| b.guid),
+        );
+        let unneeded = plan::unneeded(&route.found.snapshots, &keep, as_of);
+        if !unneeded.is_empty() {
+            self.tell(&route.subject, Action::Prune { keep, as_of })?;
+            route
+                .found
+                .snapshots
+                .retain(|s| !unneeded.contains(&s.guid));
+        }
+        Ok(())
+    }
+}
+
+/// Asks foreign peers whether they have taken over any of these volumes while this host was off. A peer that does not answer holds up
+/// nothing: it is asked again in the next round. Blocks.
+pub(in crate::agent::copies) fn ask_for_failovers<S: Store>(
+    copies: &Copies<S>,
+    volumes: &[Volume],
+) {
+    // The kernel may still have the exports of an earlier agent.
+    copies
+        .reconciler
+        .namespaces
+        .begin(volumes.iter().filter(|volume| volume.is_zvol()), &[]);
+    let mut slow = BTreeSet::new();
+    for volume in volumes.iter().filter(|volume| !volume.is_changing_pools()) {
+        for place in plan::destinations(volume).filter(|place| copies.peers.is_foreign(&place.node))
+        {
+            let job = Job::new(copies, &volume.metadata.name);
+            job.deadline.set(Some(Instant::now() + START_LIMIT));
+            if !slow.contains(&place.node)
+                && job.open_route(volume, place).is_err()
+                && job.check_time().is_err()
+            {
+                slow.insert(&place.node);
+            }
+        }
+    }
+}

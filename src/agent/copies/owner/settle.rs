@@ -1,0 +1,184 @@
+//! Makes the list of a volume's copies match its spec, and deals with the copies that are no longer updated.
+
+use super::Job;
+use super::source::Source;
+use crate::agent::copies::protocol::{Action, Subject};
+use crate::agent::copies::{busy, plan};
+use crate::agent::export::nvme::namespaces::namespace_key;
+use crate::agent::host::failure::Failure;
+use crate::agent::volumes::plan::preconditions;
+use crate::model::names;
+use crate::model::volume::copies::{CopyState, CopyStatus, MovePhase, MoveStatus, Place};
+use crate::model::volume::{Admission, Volume, reason};
+use crate::store::{Objects, Store};
+
+/// Lists each destination in the status, which must happen before anything is sent to it, so that no copy is ever forgotten.
+fn note_spec(volume: &mut Volume) {
+    let destinations: Vec<Place> = plan::destinations(volume).cloned().collect();
+    let (spec, status) = (&volume.spec, &mut volume.status);
+    let to = spec.move_to.clone().filter(|to| destinations.contains(to));
+    if status.moving.as_ref().map(|moving| &moving.to) != to.as_ref() {
+        status.moving = to.map(|to| MoveStatus {
+            to,
+            ..MoveStatus::default()
+        });
+    }
+    for place in destinations {
+        if status.copies.iter().all(|copy| copy.place != place) {
+            status.copies.push(CopyStatus {
+                place,
+                ..CopyStatus::default()
+            });
+        }
+    }
+    if std::mem::replace(&mut status.resyncs, spec.resyncs) < spec.resyncs {
+        for copy in status
+            .copies
+            .iter_mut()
+            .filter(|copy| matches!(copy.state, CopyState::Diverged | CopyState::FailedOver))
+        {
+            (copy.state, copy.as_of) = (CopyState::Discarded, None);
+        }
+    }
+    if spec
+        .arrival
+        .as_ref()
+        .is_some_and(|arrival| arrival.has_snapshots)
+    {
+        status.arrival.snapshots.clear();
+    }
+}
+
+impl<S: Store> Job<'_, S> {
+    pub(super) fn settle(&self, volume: &mut Volume) -> Result<(), Failure> {
+        if let Some(arrival) = volume.pending_arrival().cloned() {
+            return self.arrive(volume, &arrival);
+        }
+        if volume.move_phase() >= Some(MovePhase::Switching) {
+            self.recover_switch(volume)?;
+        }
+        if volume.is_changing_pools() || !volume.status.was_ready {
+            return Ok(());
+        }
+        if volume.is_deleting() {
+            return self.leave_copies(volume);
+        }
+        self.update(volume, note_spec)?;
+        let mut source = self.observe_source(volume)?;
+        // A copy that is not served has no say over the others.
+        preconditions::check_served(volume, &source.dataset, &self.copies.reconciler.site)?;
+        let places: Vec<&Place> = plan::destinations(volume).collect();
+        let mut outcome = self.tidy(&volume.metadata.name, &mut source, &places);
+        for copy in volume.status.copies.clone() {
+            let settled = self.settle_copy(volume, &source, &copy);
+            outcome = outcome.and(
+                settled.inspect_err(|failure| self.report_failure(volume, &copy.place, 0, failure)),
+            );
+        }
+        outcome
+    }
+
+    fn settle_copy(
+        &self,
+        volume: &mut Volume,
+        source: &Source,
+        copy: &CopyStatus,
+    ) -> Result<(), Failure> {
+        let (place, mut subject) = (&copy.place, source.subject(volume, &copy.place));
+        if self.copies.peers.is_foreign(&place.node) {
+            subject.snapshots = source
+                .snapshots
+                .iter()
+                .map(|snapshot| snapshot.guid)
+                .collect();
+        }
+        let is_unwanted = plan::is_unwanted(volume, copy);
+        let arrival = volume
+            .spec
+            .arrival
+            .clone()
+            .filter(|arrival| arrival.from.contains(place));
+        if copy.has_paths && !is_unwanted {
+            self.remove_paths(volume, place)?;
+        } else if copy.has_paths || copy.state == CopyState::MovedAway {
+            let mut admissions = volume.namespaces();
+            if let Some(arrival) = arrival.as_ref().filter(|_| !copy.has_paths) {
+                let was = |old: &Admission, new: &_| matches!(old, Admission::Namespace(old) if namespace_key(old) == namespace_key(new));
+                admissions.retain(|new| arrival.former_admissions.iter().any(|old| was(old, new)));
+            }
+            self.confirm_paths(volume, &admissions)?;
+        }
+        let state = match copy.state {
+            CopyState::FailedOver if self.ask(&subject, Action::StepDown)? => {
+                Some(CopyState::Diverged)
+            }
+            CopyState::FailedOver => {
+                return Err(busy(format!(
+                    "{place} is not served, but that pool cannot record it: see zpool status there"
+                )));
+            }
+            _ if arrival.is_some_and(|arrival| !arrival.has_snapshots) => return Ok(()),
+            _ if is_unwanted => self.discard(volume, &subject).map(|()| None)?,
+            CopyState::MovedAway => self
+                .tell(&subject, Action::Follow)
+                .map(|()| Some(CopyState::Following))?,
+            _ => return Ok(()),
+        };
+        self.update(volume, |v| {
+            v.status.copies.retain(|copy| copy.place != *place);
+            v.status.copies.extend(state.map(|state| CopyStatus {
+                place: place.clone(),
+                state,
+                ..CopyStatus::default()
+            }));
+            note_spec(v);
+        })
+    }
+
+    /// Destroys a copy, or gives it up if nobody will ever be able to.
+    fn discard(&self, volume: &Volume, subject: &Subject) -> Result<(), Failure> {
+        let Err(failure) = self.tell(subject, Action::Discard) else {
+            return Ok(());
+        };
+        let Place { node, base } = &subject.place;
+        let has_pool_moved = failure.reason == reason::POOL_NOT_FOUND
+            && volume
+                .spec
+                .replica
+                .as_ref()
+                .is_some_and(|r| r.base == *base && r.node != *node);
+        if failure.reason == reason::DATASET_FOREIGN || has_pool_moved || self.is_removed(node)? {
+            tracing::warn!(%failure, volume = subject.handle, "its copy in {} is left as it is", subject.place);
+            return Ok(());
+        }
+        Err(failure)
+    }
+
+    /// Whether the administrator has removed a storage host.
+    pub(super) fn is_removed(&self, node: &str) -> Result<bool, Failure> {
+        let copies = self.copies;
+        Ok(copies.peers.find(node).is_none()
+            && copies
+                .stored(copies.store().storage_nodes().get(&names::handle_of(node)))?
+                .is_none())
+    }
+
+    /// Cuts off the nodes of a volume that has failed over from this host, without waiting until its new host asks for that.
+    pub(super) fn step_down_if_failed_over(&self, volume: &Volume) -> Result<(), Failure> {
+        let (copies, former) = (self.copies, volume.status.copies.iter());
+        for copy in former
+            .filter(|copy| copy.state == CopyState::FailedOver && copy.place.node == copies.node())
+        {
+            let found = copies.find(&volume.metadata.name, volume.spec.volume_type, &copy.place)?;
+            if let Some(record) = found.and_then(|found| found.record) {
+                copies.carry_out(
+                    &Subject::new(volume, &record, &copy.place),
+                    Some(volume),
+                    Action::StepDown,
+                    None,
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
