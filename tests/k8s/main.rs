@@ -13,6 +13,8 @@ mod chart;
 mod claim_lookup;
 mod claims;
 mod cluster;
+#[path = "../copies/mod.rs"]
+mod copies;
 mod definitions;
 mod density;
 mod outage;

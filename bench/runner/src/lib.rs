@@ -14,6 +14,7 @@
 mod ahead;
 mod authenticated;
 mod closed;
+pub mod copies;
 mod figures;
 mod measure;
 mod plot;

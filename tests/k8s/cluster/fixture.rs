@@ -183,7 +183,7 @@ pub(super) fn install_kubeconfig(vm: &Vm, release: &Release) {
 }
 
 /// The path of the driver's own objects of a kind.
-fn driver_objects(kind: &str) -> String {
+pub(super) fn driver_objects(kind: &str) -> String {
     format!("{GROUP}/namespaces/{NAMESPACE}/{kind}")
 }
 

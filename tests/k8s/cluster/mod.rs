@@ -2,7 +2,9 @@
 //! All have exactly the rights that the chart grants. The tests call their real sockets.
 
 mod adopt;
+mod bench;
 pub(crate) mod closed;
+mod copy_faults;
 mod durability;
 mod events;
 mod external_host;
@@ -10,10 +12,13 @@ pub(crate) mod fixture;
 mod hosts;
 mod imports;
 mod life;
+mod moves;
 mod outages;
 mod pair;
 mod pools;
 mod readiness;
+mod replicas;
 mod reservations;
 mod scale;
 mod silent_api;
+pub(crate) mod two_pools;

@@ -18,6 +18,7 @@ mod numbers;
 mod outages;
 mod pod;
 pub(crate) mod proxy;
+mod replicas;
 mod servers;
 mod shared;
 mod suite;

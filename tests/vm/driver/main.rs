@@ -12,6 +12,8 @@ mod bases;
 mod busy_node;
 mod by_hand;
 mod closed;
+#[path = "../../copies/mod.rs"]
+mod copies;
 mod crash;
 mod doctor;
 mod durability;
@@ -33,6 +35,7 @@ mod outages;
 mod parameters;
 mod paths;
 mod pooled;
+mod replicas;
 mod rules;
 mod scale;
 mod shares;

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 use zvolt_bench_runner::pods::{self, Part};
-use zvolt_bench_runner::{self as bench, Effort};
+use zvolt_bench_runner::{self as bench, Effort, copies};
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
 use zvolt_lab::{Lab, Started, chart, demo, forecast, keeper, machines, remove_stale, vagrant};
@@ -41,7 +41,7 @@ use zvolt_support::{cache, cleanup, progress};
                   ZVOLT_LAB_SYSTEM  the machines' system: debian-13 (the default), debian-12 or debian-13-backports\n  \
                   ZVOLT_LAB_ATTACH  per-volume: the driver's tests create such volumes, unless a test needs another kind\n  \
                   ZVOLT_K8S_ATTACH  attacher: the tests with real kubelets use that mode instead of direct attach\n  \
-                  ZVOLT_K8S_PROGRAM the driver for tier k8s and `bench pods`, instead of one that is built\n\n\
+                  ZVOLT_K8S_PROGRAM the driver for tier k8s, `bench pods` and `bench copies`, instead of one that is built\n\n\
                   Exit status: 0 done; 1 failed, or a test failed or did not run; 2 wrong usage;\n\
                   128+N ended by signal N after cleaning up. `ssh` ends with its command's own status."
 )]
@@ -212,6 +212,22 @@ enum BenchSubject {
                       Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
     )]
     Pods(PodsBench),
+    /// Measure what replicas and moves cost, compared with zfs send and zfs receive by hand
+    #[command(
+        after_help = "Prints one line for each figure: ok or short, name, value, bar. Writes copies.json.\n\n\
+                      Examples:\n  cargo lab bench copies\n  cargo lab bench copies --only speed,pause\n\n\
+                      Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
+    )]
+    Copies {
+        /// Measure only these parts
+        #[arg(long, value_name = "PARTS", value_delimiter = ',')]
+        only: Vec<copies::Part>,
+        /// Folder for the report
+        #[arg(long, value_name = "DIR", default_value = "target/bench")]
+        folder: PathBuf,
+        #[command(flatten)]
+        output: Output,
+    },
 }
 
 #[derive(Args)]
@@ -296,6 +312,20 @@ fn run(verb: Verb) -> Result<ExitCode> {
             subject: Some(BenchSubject::Pods(options)),
             ..
         } => return Ok(exit_code(run_pods_bench(&options)?)),
+        Verb::Bench {
+            subject:
+                Some(BenchSubject::Copies {
+                    only,
+                    folder,
+                    output,
+                }),
+            ..
+        } => {
+            let report = copies::run(&only)?;
+            report.write(&folder)?;
+            print(&report, output.output, || report.lines())?;
+            return Ok(exit_code(report.is_ok()));
+        }
         Verb::Bench {
             write_cache: true,
             output,

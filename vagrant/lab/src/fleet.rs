@@ -81,7 +81,12 @@ impl<'a> Member<'a> {
 
     /// The driver on the storage host: controller, agent and node in one process. It is closed.
     pub fn storage(lab: &'a Lab) -> Self {
-        let vm = lab.vm(STORAGE);
+        Self::standalone(lab, STORAGE)
+    }
+
+    /// Like [`Self::storage`], on any machine.
+    pub fn standalone(lab: &'a Lab, name: &str) -> Self {
+        let vm = lab.vm(name);
         let arguments = format!(
             "standalone --kubelet-dir {KUBELET} --node-id {} --store {STORE} --portal {}:4420 --portal [{}]:4420",
             vm.name(),
@@ -121,6 +126,13 @@ impl<'a> Member<'a> {
     #[must_use]
     pub fn with_access(mut self, mode: Option<&str>) -> Self {
         self.access = mode.map(|mode| format!("ZVOLT_ACCESS={mode}"));
+        self
+    }
+
+    /// The same, with more options on its command line.
+    #[must_use]
+    pub fn with_options(mut self, options: &str) -> Self {
+        self.arguments.push_str(&format!(" {options}"));
         self
     }
 
@@ -446,7 +458,7 @@ pub fn leftovers(vm: &Vm) -> Result<Vec<String>> {
     let script = format!(
         "shopt -s nullglob globstar; \
          if [[ -e /dev/zfs ]]; then \
-           while read -r d; do [[ $d =~ ^tank/(csi|.+/csi-[0-9a-f]+)/(block|fs|deleted)/ ]] && echo \"dataset $d\"; done \
+           while read -r d; do [[ $d =~ ^tank/(csi|.+/csi-[0-9a-f]+)/(block|fs|deleted|replicas)/ ]] && echo \"dataset $d\"; done \
              < <(zfs list -H -o name -r -t all tank 2>/dev/null); \
          fi; \
          cd /sys/kernel/config/nvmet 2>/dev/null && {{ \
@@ -523,7 +535,8 @@ pub fn scrub(vm: &Vm) -> Result<()> {
          grep -F ' {KUBELET}/' /proc/self/mountinfo | cut -d' ' -f5 | sort -r | xargs -r -n1 umount -l; \
          for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done; \
          {REMOVE_EXPORTS}; {STOP_NFS}; \
-         zfs list -H -o name -r tank 2>/dev/null | grep -E '^tank/(csi|.+/csi-[0-9a-f]+)/(block|fs|deleted)/' | xargs -r -n1 zfs destroy -R 2>/dev/null; \
+         zfs list -H -o name -t snapshot -r tank 2>/dev/null | grep -F @copy. | xargs -r -n1 zfs release zvolt-copy 2>/dev/null; \
+         zfs list -H -o name -r tank 2>/dev/null | grep -E '^tank/(csi|.+/csi-[0-9a-f]+)/(block|fs|deleted|replicas)/' | xargs -r -n1 zfs destroy -R 2>/dev/null; \
          for f in {STORE}/*; do [ $f = {STORE}/access ] || set -- \"$@\" $f; done; \
          rm -rf \"$@\" {KUBELET}/pods {KUBELET}/plugins; mkdir -p {KUBELET}/plugins {KUBELET}/pods; true"
     ))?;

@@ -3,7 +3,7 @@
 //! Moves and takeovers need two storage hosts, and are in `tests/k8s/cluster/durability.rs`.
 
 mod from_release;
-mod postgres;
+pub(crate) mod postgres;
 
 use std::collections::HashMap;
 

@@ -9,10 +9,10 @@ use zvolt_lab::{Vm, container, quote};
 use super::{Outage, volume_of};
 use crate::fleet::{Fleet, retry_while_busy};
 
-const ROOT: &str = "/var/tmp/postgres";
+pub(crate) const ROOT: &str = "/var/tmp/postgres";
 
 /// PostgreSQL, and those of its libraries that the machines lack.
-const PACKAGES: [&str; 9] = [
+pub(crate) const PACKAGES: [&str; 9] = [
     "postgresql-17",
     "postgresql-client-17",
     "libpq5",
@@ -29,10 +29,10 @@ const SETTINGS: &str =
     "-c shared_buffers=2MB -c checkpoint_timeout=30 -c jit=off -c listen_addresses= -k /tmp";
 
 /// A server with its data on a volume.
-struct Database {
-    vm: &'static Vm,
-    data: String,
-    port: u16,
+pub(crate) struct Database {
+    pub(crate) vm: &'static Vm,
+    pub(crate) data: String,
+    pub(crate) port: u16,
 }
 
 impl Database {
@@ -55,14 +55,17 @@ impl Database {
         log.unwrap().stdout
     }
 
-    fn create(&self) {
+    /// Runs initdb with these further options, starts the server, and fills the tables of pgbench.
+    pub(crate) fn create(&self, options: &str) {
         let data = &self.data;
         let prepare = format!(
             "rm -f /tmp/postgres-{}.log; install -d -o nobody -m 700 {data}",
             self.port
         );
         self.vm.ok(&prepare).unwrap();
-        self.ok("initdb --data-checksums --no-instructions");
+        self.ok(&format!(
+            "initdb --data-checksums --no-instructions {options}"
+        ));
         self.start();
         self.ok("pgbench --initialize --quiet");
     }
@@ -75,7 +78,7 @@ impl Database {
     }
 
     /// Kills all its processes, as the end of a container does.
-    fn kill(&self) {
+    pub(crate) fn kill(&self) {
         let (data, port) = (&self.data, self.port);
         let kill = format!(
             "for p in $(pgrep -x postgres); do grep -qsxz PGPORT={port} /proc/$p/environ || [ /proc/$p/cwd -ef {data} ] && \
@@ -91,12 +94,12 @@ impl Database {
             .unwrap()
     }
 
-    fn commits(&self) -> u64 {
+    pub(crate) fn commits(&self) -> u64 {
         self.number("select count(*) from pgbench_history")
     }
 
     /// Starts pgbench in the background: it may run for longer than a command of the lab may.
-    fn start_load(&self) {
+    pub(crate) fn start_load(&self) {
         let load = self.command("pgbench --no-vacuum --client=2 --rate=4 --time=3600");
         let file = format!("/tmp/pgbench-{}", self.port);
         let start = format!(
@@ -116,7 +119,7 @@ impl Database {
         (status.trim() == "0", report)
     }
 
-    fn wait_for_commits(&self) {
+    pub(crate) fn wait_for_commits(&self) {
         let (wanted, end) = (
             self.commits() + 20,
             Instant::now() + Duration::from_secs(300),
@@ -129,7 +132,7 @@ impl Database {
     }
 
     /// Recovers from a crash, and checks all data. `seen` is the number of commits that clients have seen.
-    fn recover_and_check(&self, seen: u64) {
+    pub(crate) fn recover_and_check(&self, seen: u64) {
         self.vm
             .ok(&format!("rm -f {}/postmaster.pid", self.data))
             .unwrap();
@@ -169,7 +172,7 @@ fn slow_postgres_survives_power_cuts_and_reboots_of_its_storage_host() {
             data: format!("{}/data", volume.target()),
             port: [5432, 5433][number],
         };
-        database.create();
+        database.create("");
         database
     });
     default.start_load();

@@ -27,6 +27,7 @@ pub(super) const VM: &[&str] = &[
     "outages::outage_storage_power_cut_under_io",
     "outages::rule_02_",
     "pooled::rule_04_",
+    "replicas::rule_16_",
     "rules::",
     "shares::host::an_agent_takes_over",
     "shares::rule_04_",

@@ -23,7 +23,7 @@ pub(super) const PROGRAMS: [&str; 3] = ["lab", "kernel", "vm"];
 
 /// Tests that take minutes. They start early, because a lab would wait for one that started last. The second compares times, so
 /// it runs beside the first, which mostly waits.
-const LONG: [&str; 8] = [
+const LONG: [&str; 9] = [
     "outage_network_cut",
     "fault_a_pool_that_hangs",
     "model_two_thousand_random_calls",
@@ -32,6 +32,7 @@ const LONG: [&str; 8] = [
     "crash_at_every_step_of_snapshots",
     "rule_06_each_order",
     "outage_storage_power_cut_under_io",
+    "rule_16_replica",
 ];
 
 /// What runs on one lab at a time, with the names of its tests.

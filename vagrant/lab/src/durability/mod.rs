@@ -129,7 +129,7 @@ impl<'a> Writer<'a> {
         ))?;
         let process = vm.spawn(&format!("perl {PROGRAM} write {target} {notes}"))?;
         let mut writer = Self { vm, notes, process };
-        if !writer.wait_for("confirmed", 1)? {
+        if !writer.wait_for("confirmed", 1, PATIENCE)? {
             bail!("the writer of {name} has failed: {:?}", writer.stop()?);
         }
         Ok(writer)
@@ -141,7 +141,7 @@ impl<'a> Writer<'a> {
             .ok(&format!("cd {} && rm -f sync rest", self.notes))?;
         // An fsync may still be on its way.
         let written = self.count("written")?;
-        let goes_on = self.wait_for("written", written + 10)?;
+        let goes_on = self.wait_for("written", written + 10, PATIENCE)?;
         ensure!(goes_on, "the writer in {} has ended", self.notes);
         Ok(())
     }
@@ -150,7 +150,20 @@ impl<'a> Writer<'a> {
     pub fn sync(&mut self) -> Result<()> {
         let written = self.count("written")?;
         self.vm.ok(&format!("touch {}/sync", self.notes))?;
-        self.wait_for("confirmed", written + 1).map(drop)
+        self.wait_for("confirmed", written + 1, PATIENCE).map(drop)
+    }
+
+    /// Lets it write and call fsync from now on, and waits until a new record is confirmed. Returns `false` if the writer ends first.
+    pub fn advance(&mut self, patience: Duration) -> Result<bool> {
+        self.vm
+            .ok(&format!("cd {} && : > sync && rm -f rest", self.notes))?;
+        let written = self.count("written")?;
+        self.wait_for("confirmed", written + 1, patience)
+    }
+
+    /// How many records an fsync has confirmed so far.
+    pub fn confirmed(&self) -> Result<u64> {
+        self.count("confirmed")
     }
 
     /// Ends it.
@@ -170,8 +183,8 @@ impl<'a> Writer<'a> {
     }
 
     /// Waits until a count has reached this number. Gives `false` if the writer ends first.
-    fn wait_for(&mut self, name: &str, number: u64) -> Result<bool> {
-        let end = Instant::now() + PATIENCE;
+    fn wait_for(&mut self, name: &str, number: u64, patience: Duration) -> Result<bool> {
+        let end = Instant::now() + patience;
         while self.count(name)? < number {
             if self.process.is_done()? {
                 return Ok(false);

@@ -39,7 +39,7 @@ pub const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
 
 /// Marks the tests that take as long as the machines can bear it.
 const DENSITY: &str = "density::";
-/// Marks the tests that measure for `cargo lab bench pods`.
+/// Marks the tests that measure for `cargo lab bench pods` and `cargo lab bench copies`.
 pub const BENCH: &str = "bench::";
 
 /// For the control plane's servers.
@@ -86,9 +86,17 @@ impl Needs {
         let controllers = tutorial || pods || has("claims::");
         Self {
             machines: controllers || has("cluster::"),
-            two_hosts: ["pools", "durability", "reservations"]
-                .iter()
-                .any(|module| has(&format!("cluster::{module}::"))),
+            two_hosts: [
+                "pools",
+                "durability",
+                "reservations",
+                "moves",
+                "replicas",
+                "copy_faults",
+                "bench",
+            ]
+            .iter()
+            .any(|module| has(&format!("cluster::{module}::"))),
             controllers,
             kubelets: tutorial || pods,
             driver: pods || has("claims::") || has("cluster::"),
@@ -172,7 +180,7 @@ fn run_group(
     }
     let specs = match (needs.release, needs.driver) {
         (true, true) if needs.kubelets => machines_for_kubelets(1, 2),
-        (true, true) => large_machines(1, 2),
+        (true, true) if !needs.two_hosts => large_machines(1, 2),
         // The tutorial has two machines.
         (true, false) => machines_for_kubelets(1, 1),
         _ => machines(1 + u8::from(needs.two_hosts), 2),

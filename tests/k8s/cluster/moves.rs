@@ -1,0 +1,157 @@
+//! Volumes move to another host while programs write to them.
+
+use zvolt::model::volume::copies::MovePhase;
+use zvolt_bench::job::RAW;
+use zvolt_lab::orchestrator::SHARED;
+
+use super::two_pools::start;
+use crate::copies::volume::replicated_at;
+use crate::copies::{FIRST, SECOND, small};
+
+#[test]
+fn volume_move_there_and_back_costs_a_writer_nothing() {
+    let hosts = start();
+    let stays = hosts.create(&small("pvc-stays", RAW).parameter("attach", "pooled"));
+    stays.attach_and_mount();
+    let mut beside = stays.start_writer();
+    for wanted in [
+        small("pvc-own", RAW)
+            .per_volume()
+            .parameter("sync", "standard"),
+        small("pvc-pooled", "ext4").parameter("attach", "pooled"),
+        small("pvc-secret", RAW).parameter("encryption", "transit"),
+    ] {
+        let volume = hosts.create(&wanted);
+        volume.attach_and_mount();
+        let mut writer = volume.start_writer();
+        for host in [SECOND, FIRST] {
+            hosts.scene(&format!("{} moves to storage{host}", volume.id));
+            volume.move_to(host);
+            assert!(volume.is_open_on(host));
+            volume.assert_gone_from(1 - host);
+            writer = volume.assert_writes(writer);
+            beside = stays.assert_writes(beside);
+        }
+        volume.finish_writer(writer);
+        volume.unmount_and_detach();
+        volume.delete();
+    }
+    stays.finish_writer(beside);
+    stays.unmount_and_detach();
+    stays.delete();
+    hosts.assert_clean();
+}
+
+#[test]
+fn volume_move_by_a_drain_outlasts_restarts_of_the_driver_and_the_new_host() {
+    let hosts = start();
+    let wanted = [
+        small("pvc-own", RAW).per_volume(),
+        small("pvc-pooled", "ext4").parameter("attach", "pooled"),
+        small("pvc-secret", RAW).parameter("encryption", "transit"),
+    ];
+    let volumes = wanted.each_ref().map(|wanted| hosts.create(wanted));
+    let used = volumes.each_ref().map(|volume| {
+        volume.attach_and_mount();
+        (volume, volume.start_writer())
+    });
+
+    hosts.scene("storage0 is drained, and takes no new volume until it is uncordoned");
+    hosts.zvolt(FIRST, "host drain storage0 --to spare");
+    for volume in &volumes {
+        assert!(
+            volume.has_arrived(SECOND),
+            "the drain waits for {}",
+            volume.id
+        );
+        volume.assert_gone_from(FIRST);
+    }
+    let new = small("pvc-new", RAW);
+    hosts.controller(FIRST).create(&new).unwrap_err();
+    hosts.zvolt(FIRST, "host uncordon storage0");
+
+    hosts.scene("the node's driver restarts");
+    hosts.node.stop().unwrap();
+    hosts.node.start().unwrap();
+    let used = used.map(|(volume, writer)| (volume, volume.assert_writes(writer)));
+    hosts.create(&new).delete();
+
+    hosts.scene("the new host loses power, and boots");
+    hosts.vm(SECOND).kill().unwrap();
+    hosts.power_on(SECOND);
+    let used = used.map(|(volume, writer)| (volume, volume.assert_writes(writer)));
+
+    for (volume, writer) in used {
+        hosts.scene(&format!(
+            "{} is staged with its old publish context, and then attached anew",
+            volume.id
+        ));
+        volume.finish_writer(writer);
+        let sum = volume.write(1);
+        volume.unmount_and_detach();
+        volume.assert_has(&sum);
+        volume.delete();
+    }
+    hosts.assert_clean();
+}
+
+#[test]
+fn volume_move_is_cancelled_swaps_with_the_replica_or_waits_for_the_detach() {
+    let hosts = start();
+    hosts.scene("a move is cancelled in the middle of its first transfer");
+    hosts.restart_with(FIRST, "--copy-bandwidth 1M");
+    let volume = hosts.create(&small("pvc-block", "ext4"));
+    volume.attach_and_mount();
+    let in_snapshot = volume.write(8);
+    let snapshot = volume.snapshot();
+    let writer = volume.start_writer();
+    volume.request_move(SECOND, "--no-wait");
+    volume.wait("a part is sent", |v| {
+        v.status.copies.iter().any(|copy| copy.progress.is_some())
+    });
+    assert_eq!(volume.roles(SECOND), ["Replica"]);
+    hosts.zvolt(FIRST, "volume move pvc-block --cancel");
+    volume.wait("the move is forgotten", |v| {
+        v.status.moving.is_none() && v.status.copies.is_empty()
+    });
+    volume.assert_gone_from(SECOND);
+    assert_eq!([volume.kept('@'), volume.kept('#')], ["", ""]);
+    hosts.restart(FIRST);
+
+    hosts.scene("the volume swaps places with its replica, and its snapshot follows");
+    volume.modify(&hosts.replica_parameters());
+    volume.wait("the replica is complete", |v| replicated_at(v).is_some());
+    volume.write(1);
+    volume.move_to(SECOND);
+    let sent = volume.round();
+    assert!(
+        sent < 16 << 20,
+        "the old copy needs only increments, but got {sent} bytes"
+    );
+    assert_eq!(volume.roles(FIRST), ["Replica"]);
+    volume.finish_writer(writer);
+    volume.assert_restores(&snapshot, &in_snapshot);
+    volume.unmount_and_detach();
+    volume.delete_snapshot(&snapshot);
+    volume.delete();
+
+    hosts.scene("a filesystem volume is copied ahead, and moves at its detach");
+    let volume = hosts.create(&small("pvc-files", SHARED));
+    volume.attach_and_mount();
+    volume.write(2);
+    volume.request_move(SECOND, "");
+    assert_eq!(
+        volume.object().unwrap().move_phase(),
+        Some(MovePhase::AwaitingDetach)
+    );
+    let last = volume.write(1);
+    volume.unmount_and_detach();
+    // The next pod comes at once, and has to wait for the switch.
+    volume.attach_and_mount();
+    volume.wait_for_arrival(SECOND);
+    volume.assert_reads(&last);
+    volume.assert_gone_from(FIRST);
+    volume.unmount_and_detach();
+    volume.delete();
+    hosts.assert_clean();
+}

@@ -1,0 +1,225 @@
+//! Replicas, failovers and moves between two standalone hosts: storage0, and node1 with a pool in a file.
+//!
+//! Moves in use need a cluster, and are in `tests/k8s/cluster/moves.rs`.
+
+mod outages;
+mod postgres;
+
+use zvolt::model::volume::Volume;
+use zvolt::model::volume::copies::MovePhase;
+use zvolt_bench::job::RAW;
+use zvolt_lab::fleet::{Member, STORE};
+use zvolt_lab::orchestrator::{Csi, SHARED};
+use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::{Output, Vm};
+
+use crate::copies::{Control, FIRST, Hosts, PATIENCE, SECOND, machines, small, wait_until};
+use crate::fleet::lab;
+
+const NAMES: [&str; 2] = ["storage0", "node1"];
+const FAIL_OVER_ALL: &str =
+    "volume failover --all-of storage0 --host-is-off storage0 --yes -o json";
+
+struct Standalone;
+
+impl Control for Standalone {
+    fn controller(&self, host: &Member<'_>) -> Csi {
+        host.csi().unwrap()
+    }
+
+    fn volume(&self, host: &Vm, id: &str) -> Option<Volume> {
+        let text = host
+            .ok(&format!("echo \"$(< {STORE}/volumes/{id}.json)\""))
+            .ok()?;
+        serde_json::from_str(&text).ok()
+    }
+
+    fn run(&self, host: &Vm, arguments: &str) -> Output {
+        host.run(&format!("timeout {} zvolt {arguments}", PATIENCE.as_secs()))
+            .unwrap()
+    }
+
+    fn port(&self) -> Option<u16> {
+        None
+    }
+}
+
+/// A host that expects the other one to have the key of the store in this folder.
+fn trusting(host: usize, store: &str) -> Member<'static> {
+    let peer = lab().vm(NAMES[1 - host]);
+    let key = peer
+        .ok(&format!("zvolt host identity --store {store}"))
+        .unwrap();
+    Member::standalone(lab(), NAMES[host]).with_options(&format!(
+        "--peer {}={}@{}",
+        peer.name(),
+        key.trim(),
+        peer.ipv4()
+    ))
+}
+
+fn start() -> Hosts {
+    machines::reset(lab(), NAMES[SECOND]).unwrap();
+    let agents = [FIRST, SECOND].map(|host| trusting(host, STORE));
+    let hosts = Hosts::start(lab(), agents, Member::node(lab(), "node0"), Standalone);
+    hosts.node.start().unwrap();
+    hosts
+}
+
+#[test]
+fn rule_16_replica_takes_over_and_the_old_host_serves_nothing() {
+    let hosts = start();
+    for (id, fs_type, parent) in [("pvc-zvol", "ext4", "block"), ("pvc-files", SHARED, "fs")] {
+        hosts.scene(&format!(
+            "{id}: the first copy, an increment, and an idle round"
+        ));
+        let volume = hosts.create(
+            &hosts
+                .replicated(id, fs_type)
+                .parameter("compression", "lz4"),
+        );
+        volume.attach_and_mount();
+        let in_snapshot = volume.write(3);
+        let snapshot = volume.snapshot();
+        let full = volume.round();
+        let in_replica = volume.write(1);
+        volume.unmount_and_detach();
+        let sent = volume.round();
+        assert!(
+            full > 3 << 20 && (1 << 20..3 << 20).contains(&(sent - full)),
+            "{full} bytes, then {sent}"
+        );
+        assert_eq!(volume.round(), sent, "an idle volume costs no transfer");
+        assert_eq!(volume.kept('@'), "");
+        assert_eq!(volume.kept('#').lines().count(), 1);
+
+        hosts.scene("a failover, which the old host confirms");
+        volume.attach_and_mount();
+        hosts.zvolt(SECOND, &format!("volume failover {id}"));
+        assert_eq!(
+            volume.roles(SECOND),
+            ["Replica"],
+            "nothing changes without --yes"
+        );
+        assert_eq!(volume.is_open_on(FIRST), fs_type != SHARED);
+        let late = format!("{}/late", volume.target());
+        volume.on_node(&format!(
+            "echo only-on-the-old-host > {late} && sync {late}"
+        ));
+        volume.fail_over();
+        volume.assert_takes_no_write();
+        assert_eq!(volume.roles(FIRST), ["Diverged"]);
+        let old = format!("tank/csi/{parent}/{id}@look");
+        hosts.ok(FIRST, &format!("zfs snapshot {old} && zfs send {old} | grep -ac only-on-the-old-host && zfs destroy {old}"));
+        volume.unmount();
+        volume.attach_and_mount();
+        volume.assert_reads(&in_replica);
+
+        hosts.scene("a resync, a restore, and a move back");
+        volume.resync();
+        volume.assert_restores(&snapshot, &in_snapshot);
+        let last = volume.write(1);
+        volume.unmount_and_detach();
+        volume.move_to(FIRST);
+        volume.assert_has(&last);
+        volume.round();
+        volume.delete_snapshot(&snapshot);
+        volume.delete();
+    }
+    hosts.assert_clean();
+}
+
+#[test]
+fn replica_of_an_encrypted_volume_opens_after_a_rotation_and_a_reboot() {
+    let hosts = start();
+    let encrypted = |name: &str| {
+        hosts
+            .replicated(name, RAW)
+            .parameter("encryption", "transit")
+    };
+    let [early, late] = ["pvc-early", "pvc-late"].map(|name| hosts.create(&encrypted(name)));
+    let [early_sum, late_sum] = [&early, &late].map(|volume| {
+        volume.attach_and_mount();
+        let sum = volume.write(1);
+        volume.unmount_and_detach();
+        volume.round();
+        sum
+    });
+    let clone = hosts.create_from(
+        FIRST,
+        &encrypted("pvc-clone"),
+        ContentSource::Volume(&early.id),
+    );
+    clone.round();
+
+    hosts.scene("one rotation before the last round, and one after it");
+    early.modify(&[("keyRotation", "1")]);
+    early.round();
+    clone.round();
+    let keys = hosts.ok(SECOND, "zfs list -Ho keystatus -t volume");
+    assert_eq!(
+        Vec::from_iter(keys.lines()),
+        ["unavailable"; 3],
+        "a replica is encrypted, and needs no key"
+    );
+    hosts.vm(SECOND).kill().unwrap();
+    late.modify(&[("keyRotation", "1")]);
+    hosts.agents[FIRST].stop().unwrap();
+
+    hosts.scene("the replica's host boots, and takes over");
+    hosts.power_on(SECOND);
+    hosts.zvolt(SECOND, FAIL_OVER_ALL);
+    for (volume, sum) in [
+        (&early, &early_sum),
+        (&late, &late_sum),
+        (&clone, &early_sum),
+    ] {
+        volume.wait_for_arrival(SECOND);
+        volume.assert_has(sum);
+    }
+
+    hosts.scene("the deletion also destroys the old copies");
+    hosts.restart(FIRST);
+    for volume in [clone, early, late] {
+        volume.wait_for_divergence();
+        volume.delete();
+    }
+    hosts.assert_clean();
+}
+
+#[test]
+fn volume_move_between_two_pools_of_a_host_finishes_at_the_detach() {
+    let hosts = start();
+    hosts.ok(FIRST, "truncate -s 1G /var/tmp/extra.img && zpool create -o cachefile=none -O mountpoint=none extra /var/tmp/extra.img");
+    hosts.restart(FIRST);
+    let volume = hosts.create(&hosts.replicated("pvc-moved", "ext4"));
+    volume.attach_and_mount();
+    let in_snapshot = volume.write(2);
+    let snapshot = volume.snapshot();
+    volume.round();
+
+    hosts.scene("the volume is copied ahead");
+    hosts.zvolt(FIRST, "volume move pvc-moved --to extra");
+    assert_eq!(
+        volume.object().unwrap().move_phase(),
+        Some(MovePhase::AwaitingDetach)
+    );
+    let last = volume.write(1);
+    volume.unmount_and_detach();
+    volume.wait_for_arrival(FIRST);
+    wait_until("only the new pool has it", || {
+        hosts.ok(FIRST, "zfs list -Ho name -t volume -r tank/csi extra")
+            == "extra/csi/block/pvc-moved"
+    });
+    volume.assert_has(&last);
+
+    hosts.scene("its replica in a third pool and its snapshot follow it");
+    volume.round();
+    let wanted = small("pvc-restored", "ext4").parameter("pool", "extra");
+    let restored = hosts.create_from(FIRST, &wanted, ContentSource::Snapshot(&snapshot));
+    restored.assert_has(&in_snapshot);
+    restored.delete();
+    volume.delete_snapshot(&snapshot);
+    volume.delete();
+    hosts.assert_clean();
+}
