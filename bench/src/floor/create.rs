@@ -66,6 +66,7 @@ pub fn create(zfs: &Zfs, target: &Target, wanted: &VolumeSpec) -> Result<Sample>
             device,
             uuid: identity,
             nguid: identity.into_bytes(),
+            is_paused: false,
         },
     )?;
     target.link_port(&wanted.nqn, wanted.port)?;

@@ -61,6 +61,7 @@ fn namespace(nsid: u32, device: &Path) -> NamespaceSpec {
         device: device.to_owned(),
         uuid: identity,
         nguid: identity.into_bytes(),
+        is_paused: false,
     }
 }
 

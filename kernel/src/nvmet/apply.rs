@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::observe::{is_link, observe_namespace};
+use super::pause::converge_pause;
 use super::{
     CONTROLLER_IDS, Error, NamespaceSpec, ObservedNamespace, Outcome, PortSpec, SubsystemSpec,
     names,
@@ -106,8 +107,8 @@ impl Target {
         write_controller_ids(&dir, ids)
     }
 
-    /// Creates and enables a namespace. One that is enabled with the wanted attributes is left
-    /// alone; one that differs is disabled, changed and enabled again.
+    /// Creates and enables a namespace. One that is enabled with the wanted attributes is only
+    /// paused or resumed; one that differs is disabled, changed and enabled again. One that was made inaccessible stays so.
     pub fn converge_namespace(
         &self,
         nqn: &str,
@@ -124,7 +125,7 @@ impl Target {
             && found.uuid == namespace.uuid
             && found.nguid == namespace.nguid;
         if found.enabled && is_same {
-            return Ok(Outcome::Unchanged);
+            return converge_pause(&dir, &found, namespace.is_paused);
         }
         if found.enabled {
             write_and_read_back(&dir.join("enable"), "0")?;
@@ -144,6 +145,7 @@ impl Target {
             let nguid = Uuid::from_bytes(namespace.nguid).to_string();
             write_and_read_back(&dir.join("device_nguid"), &nguid)?;
         }
+        converge_pause(&dir, &found, namespace.is_paused)?;
         write_and_read_back(&dir.join("enable"), "1")?;
         Ok(Outcome::Changed)
     }
@@ -382,7 +384,7 @@ fn converge_attribute(path: &Path, value: &str) -> Result<Outcome, Error> {
 
 /// Writes an attribute and verifies it by reading: a successful write does not prove that the
 /// target has taken the value.
-fn write_and_read_back(path: &Path, value: &str) -> Result<(), Error> {
+pub(super) fn write_and_read_back(path: &Path, value: &str) -> Result<(), Error> {
     attr::write(path, value)?;
     let found = attr::read(path)?;
     if found == value {

@@ -13,11 +13,13 @@
 mod apply;
 mod names;
 mod observe;
+mod pause;
 #[cfg(test)]
 mod tests;
 mod types;
 
 pub use apply::Target;
+pub use pause::can_pause;
 pub use types::{
     CONTROLLER_IDS, Error, NamespaceSpec, ObservedNamespace, ObservedSubsystem, Outcome, PortSpec,
     SubsystemSpec,

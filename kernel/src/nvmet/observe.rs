@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::apply::{INACCESSIBLE_ANA_GROUP, Target};
+use super::pause::PAUSED_ANA_GROUP;
 use super::{Error, ObservedNamespace, ObservedSubsystem, names};
 use crate::attr::{self, list_if_present};
 use crate::error::SysError;
@@ -163,6 +164,7 @@ pub(super) fn observe_namespace(dir: &Path, nsid: u32) -> Result<Option<Observed
         nguid: parse("device_nguid", &nguid)?.into_bytes(),
         enabled: enable == "1",
         is_inaccessible: ana_group == INACCESSIBLE_ANA_GROUP,
+        is_paused: ana_group == PAUSED_ANA_GROUP,
     }))
 }
 

@@ -97,6 +97,7 @@ fn namespace() -> NamespaceSpec {
         device: "/dev/zd0".into(),
         uuid: Uuid::from_u128(1),
         nguid: [2; 16],
+        is_paused: false,
     }
 }
 

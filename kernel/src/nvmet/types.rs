@@ -79,6 +79,8 @@ pub struct NamespaceSpec {
     pub uuid: Uuid,
     /// NGUID.
     pub nguid: [u8; 16],
+    /// Whether hosts see it, but must keep their requests ([`super::Target::pause_namespace`]).
+    pub is_paused: bool,
 }
 
 /// All controller IDs that a target can assign (`NVME_CNTLID_MIN`, `NVME_CNTLID_MAX`).
@@ -129,6 +131,8 @@ pub struct ObservedNamespace {
     /// Whether it is inaccessible, so that requests of all hosts are refused
     /// ([`super::Target::make_inaccessible`]).
     pub is_inaccessible: bool,
+    /// Whether it is paused ([`super::Target::pause_namespace`]). It is never both paused and inaccessible.
+    pub is_paused: bool,
 }
 
 impl ObservedNamespace {
@@ -141,6 +145,7 @@ impl ObservedNamespace {
             nguid: [0; 16],
             enabled: false,
             is_inaccessible: false,
+            is_paused: false,
         }
     }
 }

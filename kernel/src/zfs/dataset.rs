@@ -343,48 +343,6 @@ impl Zfs {
         Ok(Some((before, found)))
     }
 
-    /// Sets a native or user property by its text value (`zfs_prop_set`). `volsize` can only grow.
-    pub fn set_property(&self, dataset: &str, property: &str, value: &str) -> Result<(), Error> {
-        let name = name::dataset(dataset)?;
-        self.set_checked(name, name::property(dataset, property, value)?)
-    }
-
-    /// Sets a property whose name and value have been checked, on a dataset or snapshot. Refuses to shrink a zvol.
-    pub(super) fn set_checked(
-        &self,
-        name: CString,
-        (key, text): (CString, CString),
-    ) -> Result<(), Error> {
-        let call = "zfs_prop_set";
-        self.with_dataset(call, name, move |open| {
-            let (name, property, value) =
-                (open.name(), key.to_string_lossy(), text.to_string_lossy());
-            if property == "volsize" {
-                let current = open
-                    .properties()
-                    .and_then(|all| props::number_of(all, "volsize"));
-                never_shrinks(&name, current, &value)?;
-            }
-            open.set(&key, &text).map_err(|failure| {
-                error::set_property_failed(call, &name, &property, &value, failure)
-            })
-        })
-    }
-
-    /// Resets a native or user property to the inherited value (`zfs_prop_inherit`). A user
-    /// property that was only set on this dataset is then gone. Does nothing when it was not set.
-    /// [`Error::BadProperty`] for properties that are never inherited (`volsize`, `refreservation`,
-    /// …).
-    pub fn inherit_property(&self, dataset: &str, property: &str) -> Result<(), Error> {
-        let (call, name) = ("zfs_prop_inherit", name::dataset(dataset)?);
-        let (key, _) = name::property(dataset, property, "")?;
-        self.with_dataset(call, name, move |open| {
-            open.inherit(&key).map_err(|failure| {
-                error::set_property_failed(call, &open.name(), &key.to_string_lossy(), "", failure)
-            })
-        })
-    }
-
     /// The full names of the datasets directly below `parent`; empty when the parent does not
     /// exist. When the pool is not imported, the error is [`Error::NotFound`] with its name.
     pub fn children(&self, parent: &str) -> Result<Vec<String>, Error> {

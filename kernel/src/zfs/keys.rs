@@ -84,6 +84,20 @@ impl Zfs {
         }
     }
 
+    /// Unloads the wrapping key of an encryption root (`lzc_unload_key`), after which ZFS removes the devices of its zvols. Does nothing if
+    /// no key is loaded. [`Error::Busy`] while a dataset with this key is open or mounted.
+    pub fn unload_key(&self, root: &str) -> Result<(), Error> {
+        let (call, name) = ("lzc_unload_key", name::dataset(root)?);
+        match self.with_core(call, root, move |zfs| zfs.unload_key(&name))? {
+            Ok(()) | Err(libc::EACCES) => Ok(()),
+            Err(libc::EBUSY) => Err(Error::busy(
+                root,
+                "a dataset with its key is open or mounted (fuser -v)",
+            )),
+            Err(code) => Err(self.core_failed(call, root, code)),
+        }
+    }
+
     /// Whether `key` is the correct wrapping key of an encryption root. Works whether or not a key is loaded.
     pub fn is_correct_key(&self, root: &str, key: WrappingKey) -> Result<bool, Error> {
         self.offer_key(root, key, KeyUse::Try)

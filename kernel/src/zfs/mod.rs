@@ -22,6 +22,7 @@
 //! (`zfs_ioc_clone`), which then may still have the size of its origin. A snapshot is created together with its properties; promote,
 //! rename, rollback and destroy each are a single transaction group.
 
+mod bookmark;
 mod clone;
 mod counter;
 mod dataset;
@@ -35,7 +36,9 @@ mod lists;
 mod name;
 mod pool;
 mod props;
+mod settings;
 mod snapshot;
+mod stream;
 mod worker;
 
 use std::path::Path;
@@ -49,6 +52,7 @@ use ffi::Libraries;
 use ffi::handle::Handle;
 use worker::{Lane, ThreadHandle, Workers};
 
+pub use bookmark::Bookmark;
 pub use clone::CloneSpec;
 pub use counter::Counter;
 pub use dataset::{
@@ -60,6 +64,7 @@ pub use import::{Label, LastHost, host_id};
 pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
+pub use stream::ResumePoint;
 
 /// Why a call to ZFS failed.
 #[derive(Debug, thiserror::Error)]
@@ -140,6 +145,14 @@ pub enum Error {
         /// Dataset or snapshot.
         name: String,
         /// What is full.
+        detail: String,
+    },
+    /// A dataset cannot receive a stream, because its content is not that on which the stream is based.
+    #[error("{name} has diverged from its source: {detail}")]
+    Diverged {
+        /// Dataset.
+        name: String,
+        /// How it differs.
         detail: String,
     },
     /// The key is not the one with which the dataset is encrypted.
@@ -271,6 +284,14 @@ impl Zfs {
         let worker = self.workers.of(pool, Lane::Datasets);
         let pending = worker.submit(format!("{call} {subject}"), job)?;
         pending.wait(self.deadline())
+    }
+
+    /// The error of a libzfs_core call for which `ENOENT` means that `subject` or its pool is missing.
+    fn core_failed(&self, call: &'static str, subject: &str, code: i32) -> Error {
+        match Errno::from_raw(code) {
+            Errno::ENOENT => self.not_found(subject),
+            _ => error::lzc_failed(call, subject, code),
+        }
     }
 
     /// The versions of the libraries and of the module.

@@ -34,6 +34,27 @@ pub(super) fn snapshot(name: &str) -> Result<CString, Error> {
     }
 }
 
+/// Checks the name of a bookmark, `dataset#component`.
+pub(super) fn bookmark(name: &str) -> Result<CString, Error> {
+    let call = "bookmark name";
+    match name.split_once('#') {
+        Some((dataset, component)) if is_component(component) => check(call, name, dataset),
+        _ => Err(bad(
+            call,
+            name,
+            "a bookmark is named dataset#bookmark, with letters, digits, blanks and -_.: only",
+        )),
+    }
+}
+
+/// Checks the name of a snapshot or a bookmark.
+pub(super) fn snapshot_or_bookmark(name: &str) -> Result<CString, Error> {
+    match name.contains('#') {
+        true => bookmark(name),
+        false => snapshot(name),
+    }
+}
+
 /// Checks the name of a dataset or a snapshot.
 pub(super) fn dataset_or_snapshot(name: &str) -> Result<CString, Error> {
     match name.contains('@') {
@@ -116,7 +137,7 @@ pub(super) fn parent(dataset: &str) -> Option<&str> {
 
 /// The pool of a dataset or snapshot: `tank` for `tank/csi/block/x` and for `tank@s`.
 pub(super) fn pool(name: &str) -> &str {
-    name.split(['/', '@']).next().unwrap_or(name)
+    name.split(['/', '@', '#']).next().unwrap_or(name)
 }
 
 /// Checks that both names are in the same pool; `EXDEV` otherwise.
@@ -129,10 +150,10 @@ pub(super) fn same_pool(call: &'static str, one: &str, other: &str) -> Result<()
         .into())
 }
 
-/// The dataset of a snapshot: `tank/x` for `tank/x@s`.
+/// The dataset of a snapshot or bookmark: `tank/x` for `tank/x@s`.
 pub(super) fn dataset_of(snapshot: &str) -> &str {
     snapshot
-        .split_once('@')
+        .split_once(['@', '#'])
         .map_or(snapshot, |(dataset, _)| dataset)
 }
 

@@ -90,6 +90,7 @@ impl Fabric {
                 device: disk.device.clone(),
                 uuid: Uuid::from_u128(0xaaaa_0000 + u128::from(number)),
                 nguid: *Uuid::from_u128(0xbbbb_0000 + u128::from(number)).as_bytes(),
+                is_paused: false,
             },
             host: host_identity(number),
             events: UeventSocket::open().unwrap(),

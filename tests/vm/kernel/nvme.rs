@@ -329,6 +329,7 @@ fn add_namespace(fabric: &Fabric, disk: &LoopDevice, nsid: u32) -> nvme::Namespa
         device: disk.device.clone(),
         uuid: Uuid::from_u128(0xdddd),
         nguid: [0xdd; 16],
+        is_paused: false,
     };
     fabric
         .target

@@ -1,7 +1,10 @@
 //! Module `nvmet` against the configfs tree of the kernel.
 
-use std::fs;
+use std::io::Write;
 use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{fs, thread};
 
 use uuid::Uuid;
 use zvolt_kernel::block;
@@ -62,6 +65,7 @@ fn every_call_converges_and_its_repetition_changes_nothing() {
                 nguid: fabric.namespace.nguid,
                 enabled: true,
                 is_inaccessible: false,
+                is_paused: false,
             }],
             ports: vec![fabric.port.id],
         }
@@ -106,6 +110,7 @@ fn a_namespace_that_differs_is_rewritten() {
         uuid: Uuid::from_u128(1),
         nguid: [2; 16],
         nsid: NSID,
+        is_paused: false,
     };
     for expected in [Outcome::Changed, Outcome::Unchanged] {
         assert_eq!(
@@ -327,4 +332,48 @@ fn the_loop_port_serves_its_own_machine() {
         )
     );
     assert_eq!(namespace.nguid, Some(fabric.namespace.nguid));
+}
+
+#[test]
+fn volume_move_a_paused_namespace_keeps_writes_waiting_and_a_fenced_one_stays_fenced() {
+    let mut fabric = Fabric::new(IPV4);
+    fabric.namespace.is_paused = true;
+    fabric.target.converge_port(&fabric.port).unwrap();
+    fabric.export();
+    let (target, nqn) = (&fabric.target, fabric.nqn());
+    let converge = |is_paused| {
+        let wanted = NamespaceSpec {
+            is_paused,
+            ..fabric.namespace.clone()
+        };
+        target.converge_namespace(nqn, &wanted).unwrap()
+    };
+    let state = || {
+        let seen = fabric.observe_namespace();
+        (seen.enabled, seen.is_paused, seen.is_inaccessible)
+    };
+    assert_eq!(state(), (true, true, false));
+    for expected in [Outcome::Changed, Outcome::Unchanged] {
+        assert_eq!(target.disable_namespace(nqn, NSID).unwrap(), expected);
+    }
+    assert_eq!(state(), (false, true, false));
+    converge(false);
+    let device = Path::new(DEV).join(fabric.attach().1.block);
+    let mut disk = fs::File::options().write(true).open(device).unwrap();
+    for expected in [Outcome::Changed, Outcome::Unchanged] {
+        assert_eq!(target.pause_namespace(nqn, NSID).unwrap(), expected);
+    }
+    let (done, written) = mpsc::channel();
+    thread::spawn(move || done.send(disk.write_all(&[7; 4096]).and_then(|()| disk.sync_all())));
+    written.recv_timeout(Duration::from_secs(1)).unwrap_err();
+    assert_eq!(converge(false), Outcome::Changed);
+    written
+        .recv_timeout(Duration::from_secs(30))
+        .unwrap()
+        .unwrap();
+
+    target.make_inaccessible(nqn, NSID).unwrap();
+    target.pause_namespace(nqn, NSID).unwrap();
+    assert_eq!([true, false].map(converge), [Outcome::Unchanged; 2]);
+    assert_eq!(state(), (true, false, true));
 }

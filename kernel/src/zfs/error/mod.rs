@@ -1,6 +1,7 @@
 //! Conversion of the error codes of libzfs_core and libzfs to [`Error`].
 
 mod snapshots;
+mod streams;
 
 use std::ffi::c_int;
 
@@ -14,6 +15,7 @@ use crate::error::SysError;
 pub(super) use snapshots::{
     promote_failed, rollback_failed, snapshot_failed, why_snapshot_is_busy,
 };
+pub(super) use streams::{receive_failed, send_failed, truncated};
 
 /// The values of `zfs_errno_t` (`sys/fs/zfs.h`) that the calls here can return.
 mod zfs_errno {
@@ -22,7 +24,12 @@ mod zfs_errno {
     pub(super) const IOC_CMD_UNAVAIL: c_int = 1029;
     pub(super) const IOC_ARG_BADTYPE: c_int = 1032;
     pub(super) const WRONG_PARENT: c_int = 1033;
+    pub(super) const FROM_IVSET_GUID_MISSING: c_int = 1034;
+    pub(super) const FROM_IVSET_GUID_MISMATCH: c_int = 1035;
+    pub(super) const UNKNOWN_SEND_STREAM_FEATURE: c_int = 1037;
     pub(super) const EXPORT_IN_PROGRESS: c_int = 1038;
+    pub(super) const STREAM_TRUNCATED: c_int = 1040;
+    pub(super) const STREAM_LARGE_BLOCK_MISMATCH: c_int = 1041;
     pub(super) const BADPROP: c_int = 1044;
 }
 
@@ -54,6 +61,11 @@ impl Error {
     pub(super) fn busy(name: &str, detail: impl Into<String>) -> Self {
         let (name, detail) = (name.into(), detail.into());
         Self::Busy { name, detail }
+    }
+
+    pub(super) fn diverged(name: &str, detail: &str) -> Self {
+        let (name, detail) = (name.into(), detail.into());
+        Self::Diverged { name, detail }
     }
 
     pub(super) fn no_space(name: &str, detail: impl Into<String>) -> Self {
@@ -254,7 +266,7 @@ pub(super) fn libzfs_failed(call: &'static str, subject: &str, failure: Failure)
         .into()
 }
 
-/// The error of a failed `zfs_prop_set` or `zfs_prop_inherit`.
+/// The error of a failed `zfs_prop_set` or `zfs_prop_inherit`. `property` may be several names, with commas between them.
 pub(super) fn set_property_failed(
     call: &'static str,
     dataset: &str,
@@ -264,7 +276,11 @@ pub(super) fn set_property_failed(
 ) -> Error {
     match failure.code {
         // The reservation does not fit. Raising `volsize` can cause this too, because the reservation grows with the size.
-        ezfs::PROPSPACE if matches!(property, "reservation" | "refreservation" | "volsize") => {
+        ezfs::PROPSPACE
+            if property
+                .split(", ")
+                .any(|name| matches!(name, "reservation" | "refreservation" | "volsize")) =>
+        {
             Error::no_space(dataset, failure.description)
         }
         ezfs::BADPROP

@@ -5,7 +5,7 @@ use std::ptr::NonNull;
 
 use nix::errno::Errno;
 
-use super::nvlist::NvRef;
+use super::nvlist::{NvList, NvRef};
 use super::{Kind, Libraries, functions, text};
 
 functions!(Functions {
@@ -21,6 +21,9 @@ functions!(Functions {
     fn zfs_get_type(*const c_void) -> c_int;
     fn zfs_get_all_props(*mut c_void) -> *mut c_void;
     fn zfs_prop_set(*mut c_void, *const c_char, *const c_char) -> c_int;
+    fn zfs_prop_set_list(*mut c_void, *mut c_void) -> c_int;
+    fn zfs_prop_get_written_int(*mut c_void, *const c_char, *mut u64) -> c_int;
+    fn zfs_send_resume_token_to_nvlist(*mut c_void, *const c_char) -> *mut c_void;
     fn zfs_prop_inherit(*mut c_void, *const c_char, c_int) -> c_int;
     fn zfs_iter_filesystems(*mut c_void, Visit, *mut c_void) -> c_int;
     fn zfs_iter_snapshots(*mut c_void, c_int, Visit, *mut c_void, u64, u64) -> c_int;
@@ -91,6 +94,15 @@ impl Handle {
         }
     }
 
+    /// The fields of a `receive_resume_token` that this machine's kernel has returned; `None` when it is damaged.
+    pub(in crate::zfs) fn decode_token(&self, token: &CStr) -> Option<NvList> {
+        let decode = self.libraries.zfs.zfs_send_resume_token_to_nvlist;
+        // SAFETY: the handle is live, the token ends with NUL.
+        let fields = unsafe { decode(self.raw.as_ptr(), token.as_ptr()) };
+        // SAFETY: the call transferred ownership of the list to us.
+        unsafe { NvList::from_raw(self.libraries, fields) }
+    }
+
     /// Opens a filesystem, volume or snapshot.
     pub(in crate::zfs) fn open(&self, dataset: &CStr) -> Result<Dataset<'_>, Failure> {
         let types = Kind::Filesystem.zfs_type() | Kind::Volume.zfs_type() | SNAPSHOT;
@@ -153,6 +165,25 @@ impl<'h> Dataset<'h> {
         let code =
             unsafe { (zfs.zfs_prop_set)(self.raw.as_ptr(), property.as_ptr(), value.as_ptr()) };
         self.handle.outcome(code)
+    }
+
+    /// Sets all properties in a list of names and text values.
+    pub(in crate::zfs) fn set_all(&mut self, properties: &mut NvList) -> Result<(), Failure> {
+        let zfs = &self.handle.libraries.zfs;
+        // SAFETY: the handle and the list are live.
+        let code = unsafe { (zfs.zfs_prop_set_list)(self.raw.as_ptr(), properties.as_mut_ptr()) };
+        self.handle.outcome(code)
+    }
+
+    /// The bytes that were written since a snapshot or bookmark, given by its full name. The error is an errno.
+    pub(in crate::zfs) fn written_since(&self, base: &CStr) -> Result<u64, c_int> {
+        let read = self.handle.libraries.zfs.zfs_prop_get_written_int;
+        let (property, mut bytes) = ([b"written@", base.to_bytes_with_nul()].concat(), 0);
+        // SAFETY: the handle is live; the name has the prefix that the function skips, and ends with NUL.
+        match unsafe { read(self.raw.as_ptr(), property.as_ptr().cast(), &raw mut bytes) } {
+            0 => Ok(bytes),
+            _ => Err(Errno::last_raw()),
+        }
     }
 
     /// Resets a property to the value of the parent, not to a received one.

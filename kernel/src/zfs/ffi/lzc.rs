@@ -14,12 +14,19 @@ functions!(Functions {
     fn libzfs_core_init() -> c_int;
     fn lzc_create(*const c_char, c_int, *mut c_void, *mut u8, c_uint) -> c_int;
     fn lzc_load_key(*const c_char, c_int, *mut u8, c_uint) -> c_int;
+    fn lzc_unload_key(*const c_char) -> c_int;
     fn lzc_change_key(*const c_char, u64, *mut c_void, *mut u8, c_uint) -> c_int;
     fn lzc_destroy(*const c_char) -> c_int;
     fn lzc_exists(*const c_char) -> c_int;
     fn lzc_rename(*const c_char, *const c_char) -> c_int;
     fn lzc_snapshot(*mut c_void, *mut c_void, *mut *mut c_void) -> c_int;
     fn lzc_destroy_snaps(*mut c_void, c_int, *mut *mut c_void) -> c_int;
+    fn lzc_bookmark(*mut c_void, *mut *mut c_void) -> c_int;
+    fn lzc_get_bookmarks(*const c_char, *mut c_void, *mut *mut c_void) -> c_int;
+    fn lzc_destroy_bookmarks(*mut c_void, *mut *mut c_void) -> c_int;
+    fn lzc_hold(*mut c_void, c_int, *mut *mut c_void) -> c_int;
+    fn lzc_release(*mut c_void, *mut *mut c_void) -> c_int;
+    fn lzc_sync(*const c_char, *mut c_void, *mut *mut c_void) -> c_int;
     fn lzc_clone(*const c_char, *const c_char, *mut c_void) -> c_int;
     fn lzc_promote(*const c_char, *mut c_char, c_int) -> c_int;
     fn lzc_channel_program(
@@ -78,7 +85,7 @@ type RunProgram = unsafe extern "C" fn(
 ) -> c_int;
 
 /// The result of an lzc call: an errno, or one of `zfs_errno_t` from 1024 on.
-fn outcome(code: c_int) -> Result<(), c_int> {
+pub(super) fn outcome(code: c_int) -> Result<(), c_int> {
     if code == 0 { Ok(()) } else { Err(code) }
 }
 
@@ -124,6 +131,12 @@ impl Libraries {
         let noop = c_int::from(mode == KeyUse::Try);
         // SAFETY: the name is valid for the call, and so are `LENGTH` bytes of the key.
         outcome(unsafe { load(root.as_ptr(), noop, key.as_mut_ptr(), WrappingKey::LENGTH) })
+    }
+
+    /// `lzc_unload_key`.
+    pub(in crate::zfs) fn unload_key(&self, root: &CStr) -> Result<(), c_int> {
+        // SAFETY: the name is valid for the call.
+        outcome(unsafe { (self.core.lzc_unload_key)(root.as_ptr()) })
     }
 
     /// `lzc_change_key`. The properties say how the new key is used.
@@ -193,6 +206,62 @@ impl Libraries {
             )
         };
         self.per_name(code, errors)
+    }
+
+    /// `lzc_bookmark`. The list maps bookmarks to snapshots.
+    pub(in crate::zfs) fn bookmark(&'static self, list: &mut NvList) -> Result<(), c_int> {
+        let mut errors = std::ptr::null_mut();
+        // SAFETY: the list is valid for the call. It sets `errors` to null, or to a list that we then own.
+        let code = unsafe { (self.core.lzc_bookmark)(list.as_mut_ptr(), &raw mut errors) };
+        self.per_name(code, errors).map_err(|refusal| refusal.code)
+    }
+
+    /// `lzc_destroy_bookmarks`. The list has their names.
+    pub(in crate::zfs) fn destroy_bookmarks(&'static self, list: &mut NvList) -> Result<(), c_int> {
+        let mut errors = std::ptr::null_mut();
+        // SAFETY: the list is valid for the call. It sets `errors` to null, or to a list that we then own.
+        let code = unsafe { (self.core.lzc_destroy_bookmarks)(list.as_mut_ptr(), &raw mut errors) };
+        self.per_name(code, errors).map_err(|refusal| refusal.code)
+    }
+
+    /// `lzc_hold`. The list maps snapshots to tags. The holds outlast this process.
+    pub(in crate::zfs) fn hold(&'static self, list: &mut NvList) -> Result<(), c_int> {
+        let mut errors = std::ptr::null_mut();
+        // SAFETY: the list is valid for the call. It sets `errors` to null, or to a list that we then own.
+        let code = unsafe { (self.core.lzc_hold)(list.as_mut_ptr(), -1, &raw mut errors) };
+        self.per_name(code, errors).map_err(|refusal| refusal.code)
+    }
+
+    /// `lzc_release`. The list maps snapshots to lists of tags.
+    pub(in crate::zfs) fn release(&'static self, list: &mut NvList) -> Result<(), c_int> {
+        let mut errors = std::ptr::null_mut();
+        // SAFETY: the list is valid for the call. It sets `errors` to null, or to a list that we then own.
+        let code = unsafe { (self.core.lzc_release)(list.as_mut_ptr(), &raw mut errors) };
+        self.per_name(code, errors).map_err(|refusal| refusal.code)
+    }
+
+    /// `lzc_get_bookmarks`: maps the part of each name after the `#` to the `wanted` properties.
+    pub(in crate::zfs) fn bookmarks(
+        &'static self,
+        dataset: &CStr,
+        wanted: &mut NvList,
+    ) -> Result<Option<NvList>, c_int> {
+        let mut found = std::ptr::null_mut();
+        // SAFETY: the name and the list are valid for the call. It sets `found` to null, or to a list that we then own.
+        let code = unsafe {
+            (self.core.lzc_get_bookmarks)(dataset.as_ptr(), wanted.as_mut_ptr(), &raw mut found)
+        };
+        // SAFETY: the call transferred ownership of the list to us.
+        let found = unsafe { NvList::from_raw(self, found) };
+        outcome(code).map(|()| found)
+    }
+
+    /// `lzc_sync`.
+    pub(in crate::zfs) fn sync(&self, pool: &CStr, options: &mut NvList) -> Result<(), c_int> {
+        // SAFETY: the name and the list are valid for the call, which ignores its last argument.
+        outcome(unsafe {
+            (self.core.lzc_sync)(pool.as_ptr(), options.as_mut_ptr(), std::ptr::null_mut())
+        })
     }
 
     /// Converts the return code of a call, and the list of per-name errors that it returned.

@@ -2,8 +2,8 @@
 //! so that one binary works with all of these versions.
 //!
 //! The prototypes are those of `sys/nvpair.h`, `libzfs_core.h`, `libzfs.h` and `zfs_prop.h`. They differ between these versions only in
-//! `const` qualifiers. The exception is the search for importable pools (`import`), which is also the only binding that depends on the
-//! layout of a C struct.
+//! `const` qualifiers. The exception is the search for importable pools (`import`). Only that and the first record of a stream
+//! (`stream`) depend on the layout of a C struct.
 
 mod event;
 pub(super) mod handle;
@@ -11,6 +11,7 @@ mod import;
 mod lzc;
 pub(super) mod nvlist;
 pub(super) mod pool;
+mod stream;
 
 use std::ffi::{CStr, c_char, c_int};
 use std::path::Path;
@@ -21,6 +22,7 @@ use libloading::Library;
 use super::Error;
 use crate::ffi::functions;
 pub(super) use lzc::{KeyUse, Refusal};
+pub(super) use stream::BeginRecord;
 
 /// Newest first. Version 5 was never released.
 const LIBZFS: [&str; 3] = ["libzfs.so.7", "libzfs.so.6", "libzfs.so.4"];
@@ -84,6 +86,7 @@ pub(super) struct Prop(c_int);
 pub(super) struct Libraries {
     nv: nvlist::Functions,
     core: lzc::Functions,
+    stream: stream::Functions,
     tables: Tables,
     zfs: handle::Functions,
     pool: pool::Functions,
@@ -148,6 +151,7 @@ fn load_one(soname: &'static str, module_version: Option<&str>) -> Result<Librar
         tables,
         nv: nvlist::Functions::resolve(&nv).map_err(lacks(LIBNVPAIR))?,
         core: lzc::Functions::resolve(&core).map_err(lacks(LIBZFS_CORE))?,
+        stream: stream::Functions::resolve(&core).map_err(lacks(LIBZFS_CORE))?,
         zfs: handle::Functions::resolve(&zfs).map_err(lacks(soname))?,
         pool: pool::Functions::resolve(&zfs).map_err(lacks(soname))?,
         event: event::Functions::resolve(&zfs).map_err(lacks(soname))?,

@@ -13,6 +13,8 @@ functions!(Functions {
     fn nvlist_alloc(*mut *mut c_void, c_uint, c_int) -> c_int;
     fn nvlist_free(*mut c_void);
     fn nvlist_add_boolean(*mut c_void, *const c_char) -> c_int;
+    fn nvlist_add_boolean_value(*mut c_void, *const c_char, c_int) -> c_int;
+    fn nvlist_add_nvlist(*mut c_void, *const c_char, *mut c_void) -> c_int;
     fn nvlist_add_uint64(*mut c_void, *const c_char, u64) -> c_int;
     fn nvlist_add_string(*mut c_void, *const c_char, *const c_char) -> c_int;
     fn nvlist_next_nvpair(*mut c_void, *const c_void) -> *mut c_void;
@@ -96,6 +98,25 @@ impl NvList {
         // SAFETY: the list is live; the name is copied.
         let code = unsafe { add(self.raw.as_ptr(), name.as_ptr()) };
         check("nvlist_add_boolean", subject, code)
+    }
+
+    pub(in crate::zfs) fn add_false(&mut self, subject: &str, name: &CStr) -> Result<(), SysError> {
+        let add = self.libraries.nv.nvlist_add_boolean_value;
+        // SAFETY: the list is live; the name is copied.
+        let code = unsafe { add(self.raw.as_ptr(), name.as_ptr(), 0) };
+        check("nvlist_add_boolean_value", subject, code)
+    }
+
+    pub(in crate::zfs) fn add_list(
+        &mut self,
+        subject: &str,
+        name: &CStr,
+        value: &Self,
+    ) -> Result<(), SysError> {
+        let add = self.libraries.nv.nvlist_add_nvlist;
+        // SAFETY: both lists are live; name and value are copied.
+        let code = unsafe { add(self.raw.as_ptr(), name.as_ptr(), value.raw.as_ptr()) };
+        check("nvlist_add_nvlist", subject, code)
     }
 
     pub(in crate::zfs) fn add_u64(

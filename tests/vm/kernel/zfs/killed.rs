@@ -1,11 +1,13 @@
 //! A process that is killed in a call of ZFS.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, thread};
 
+use super::streams::send;
 use super::{TestPool, retry, zfs};
 
 /// The test starts itself as the process to be killed, with a dataset in this variable.
@@ -49,5 +51,35 @@ fn rename_forever(dataset: &str) -> ! {
     println!("{READY}");
     loop {
         rename();
+    }
+}
+
+#[test]
+fn replica_receiver_that_is_killed_ends_although_it_has_both_ends_of_the_pipe() {
+    const READY: &str = "receiving";
+    let zfs = zfs();
+    if let Ok(dataset) = env::var(DATASET) {
+        let stream = send(&zfs, &format!("{dataset}@1"), None, None);
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(&stream[..1024]).unwrap();
+        let copy = format!("{dataset}/{}@1", std::process::id());
+        println!("{READY}");
+        panic!("{:?}", zfs.receive(&copy, reader.as_fd()));
+    }
+    let pool = TestPool::new();
+    zfs.snapshot(&[format!("{}@1", pool.name)], &[]).unwrap();
+    for round in 0..9 {
+        let mut child = Command::new(env::current_exe().unwrap())
+            .args(["replica_receiver_that_is_killed", "--nocapture"])
+            .env(DATASET, &pool.name)
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().ends_with(READY)));
+        thread::sleep(Duration::from_millis(1 << round));
+        child.kill().unwrap();
+        let status = retry(|| child.try_wait().unwrap());
+        assert_eq!(status.signal(), Some(nix::libc::SIGKILL));
     }
 }

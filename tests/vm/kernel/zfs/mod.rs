@@ -15,6 +15,7 @@ mod lists;
 mod pools;
 mod renames;
 mod snapshots;
+mod streams;
 mod stuck;
 
 use std::collections::BTreeMap;

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Write;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -139,7 +140,11 @@ fn fault_a_suspended_pool_holds_up_no_other_and_goes_on_when_it_is_cleared() {
     assert_eq!(zfs.pool(faulty.name()).unwrap().guid, guid);
     assert_works(&zfs, &healthy, "meanwhile");
     within(CALLER_TIMEOUT, "refusal", || {
+        let (reader, writer) = std::io::pipe().unwrap();
+        let snapshot = format!("{}@s", spec.dataset);
         for error in [
+            zfs.send(&snapshot, None, None, writer.as_fd()),
+            zfs.receive(&snapshot, reader.as_fd()),
             zfs.exists(&spec.dataset).map(drop),
             zfs.properties(faulty.name()).map(drop),
             zfs.create_zvol(&spec),
