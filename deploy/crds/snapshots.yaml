@@ -141,10 +141,25 @@ spec:
             - members
             type: object
             x-kubernetes-validations:
-            - message: spec is immutable, but for ownerNode and poolGUID
+            - message: >-
+                spec is immutable, but for ownerNode and poolGUID, and for the pool and
+                datasetPath of a single snapshot that gets another poolGUID
               rule: >-
                 self.snapName == oldSelf.snapName && self.kind == oldSelf.kind && self.pool ==
-                oldSelf.pool && self.members == oldSelf.members
+                oldSelf.pool && self.members == oldSelf.members || (self.poolGUID !=
+                oldSelf.poolGUID && self.snapName == oldSelf.snapName && self.kind == 'Single' &&
+                oldSelf.kind == 'Single' && size(self.members) == 1 && self.members[0].volumeID ==
+                oldSelf.members[0].volumeID && self.members[0].volumeUID == oldSelf.members[0].volumeUID
+                && self.members[0].volumeMode == oldSelf.members[0].volumeMode &&
+                self.members[0].fsType == oldSelf.members[0].fsType && self.members[0].volBlockSize ==
+                oldSelf.members[0].volBlockSize && has(self.members[0].filesystemUUID) ==
+                has(oldSelf.members[0].filesystemUUID) && (!has(self.members[0].filesystemUUID) ||
+                self.members[0].filesystemUUID == oldSelf.members[0].filesystemUUID) &&
+                has(self.members[0].encryptionKeyRef) == has(oldSelf.members[0].encryptionKeyRef) &&
+                (!has(self.members[0].encryptionKeyRef) || self.members[0].encryptionKeyRef ==
+                oldSelf.members[0].encryptionKeyRef) && has(self.members[0].nfsRootUser) ==
+                has(oldSelf.members[0].nfsRootUser) && (!has(self.members[0].nfsRootUser) || self.members[0].nfsRootUser ==
+                oldSelf.members[0].nfsRootUser))
           status:
             description: The observed state. The agent writes it.
             properties:

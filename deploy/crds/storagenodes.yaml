@@ -52,6 +52,9 @@ spec:
                 maxLength: 256
                 minLength: 1
                 type: string
+              unschedulable:
+                description: Whether the host gets no new volumes and replicas. `zvolt host drain` sets it.
+                type: boolean
             required:
             - nodeName
             type: object
@@ -112,6 +115,26 @@ spec:
                 maximum: 15
                 minimum: 0
                 type: integer
+              copies:
+                description: >-
+                  How other agents reach this one to copy volumes. Absent if it runs without
+                  `--copy-port`.
+                properties:
+                  addresses:
+                    description: The addresses and ports on which it listens.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 64
+                    type: array
+                  key:
+                    description: Its public key.
+                    maxLength: 128
+                    type: string
+                required:
+                - key
+                - addresses
+                type: object
               networkDomain:
                 description: The network domain that reaches the host. If absent, every node does.
                 maxLength: 63

@@ -31,6 +31,15 @@ spec:
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
+    - jsonPath: .spec.ownerNode
+      name: Host
+      type: string
+    - jsonPath: .status.replicatedAt
+      name: Replica
+      type: date
+    - jsonPath: .status.move.phase
+      name: Move
+      type: string
     name: v1alpha1
     schema:
       openAPIV3Schema:
@@ -47,6 +56,126 @@ spec:
           spec:
             description: The desired state. The controller writes it.
             properties:
+              arrival:
+                description: >-
+                  The last move or failover. Absent if the volume is still in the pool in which
+                  it was created.
+                properties:
+                  asOf:
+                    description: >-
+                      The moment to which the replica is rolled back, so that it matches the others
+                      of its group. If absent, it keeps all that it has.
+                    format: date-time
+                    type: string
+                  formerAdmissions:
+                    description: >-
+                      The admissions that the volume had when it left. Their nodes have to be told of
+                      the change.
+                    items:
+                      description: The access of one host to a volume over the network, until the host is fenced.
+                      properties:
+                        authentication:
+                          description: "How the node authenticates: the method, and the name and fingerprint of the secret. If absent, it does not."
+                          maxLength: 96
+                          type: string
+                        deviceGUID:
+                          description: The namespace's NGUID, 32 lower-case hex digits.
+                          maxLength: 32
+                          type: string
+                        deviceUUID:
+                          description: The namespace's UUID.
+                          maxLength: 36
+                          type: string
+                        guest:
+                          description: >-
+                            The GUID of the pool to which the volume has moved in use, while it kept its
+                            subsystem. The keys come from that pool.
+                          maxLength: 20
+                          type: string
+                        initiatorID:
+                          description: The host NQN of the node.
+                          maxLength: 223
+                          type: string
+                        nsid:
+                          description: The number of the namespace in the subsystem. For a filesystem volume it is 1.
+                          format: int64
+                          maximum: 4294967295
+                          minimum: 1
+                          type: integer
+                        portal:
+                          description: >-
+                            The address and port that the node was given. The storage host listens there
+                            for as long as the node has the volume.
+                          maxLength: 255
+                          type: string
+                        targetNQN:
+                          description: >-
+                            The NQN of the subsystem. For a filesystem volume, the path that this node
+                            mounts.
+                          maxLength: 223
+                          type: string
+                      required:
+                      - initiatorID
+                      - targetNQN
+                      - nsid
+                      type: object
+                    maxItems: 8192
+                    type: array
+                  from:
+                    description: >-
+                      The places that may have served the volume before. Each must have stopped
+                      before the new host begins.
+                    items:
+                      description: A pool of a storage host, or a dataset in it.
+                      properties:
+                        node:
+                          description: The CSI node ID of the storage host.
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        pool:
+                          description: The pool or the dataset, as in the parameter `pool`.
+                          maxLength: 80
+                          minLength: 1
+                          type: string
+                      required:
+                      - node
+                      - pool
+                      type: object
+                    maxItems: 16
+                    type: array
+                  hasSnapshots:
+                    description: >-
+                      Whether the Snapshots that came along name the new pool. The former copy is
+                      kept until then.
+                    type: boolean
+                  hostsOff:
+                    description: >-
+                      The hosts that the administrator has declared to be off. They are not asked for
+                      their confirmation.
+                    items:
+                      maxLength: 256
+                      type: string
+                    maxItems: 16
+                    type: array
+                  kind:
+                    description: Whether it was a move or a failover.
+                    enum:
+                    - Move
+                    - Failover
+                    type: string
+                  number:
+                    description: >-
+                      Counts the moves and failovers of the volume. The new host serves the volume
+                      once `status.arrival` has this number.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                required:
+                - number
+                - kind
+                - from
+                type: object
               attach:
                 default: per-volume
                 description: >-
@@ -147,6 +276,23 @@ spec:
                   type: string
                 maxItems: 32
                 type: array
+              moveTo:
+                description: Where the volume is to move. `zvolt volume move` sets it.
+                properties:
+                  node:
+                    description: The CSI node ID of the storage host.
+                    maxLength: 256
+                    minLength: 1
+                    type: string
+                  pool:
+                    description: The pool or the dataset, as in the parameter `pool`.
+                    maxLength: 80
+                    minLength: 1
+                    type: string
+                required:
+                - node
+                - pool
+                type: object
               networkDomain:
                 description: The network domain that reaches the volume. If absent, every node does.
                 maxLength: 63
@@ -211,6 +357,53 @@ spec:
                 - thin
                 - thick
                 type: string
+              replica:
+                description: Where the volume's replica is to be. If absent, it has none.
+                properties:
+                  node:
+                    description: The CSI node ID of the storage host.
+                    maxLength: 256
+                    minLength: 1
+                    type: string
+                  pool:
+                    description: The pool or the dataset, as in the parameter `pool`.
+                    maxLength: 80
+                    minLength: 1
+                    type: string
+                required:
+                - node
+                - pool
+                type: object
+              replicaGroup:
+                description: >-
+                  The volumes of one namespace that have the same group are copied as of one
+                  moment.
+                maxLength: 63
+                type: string
+              replicaHost:
+                description: >-
+                  The storage host on which the class wants the replica. If absent, any other
+                  host that has the pool will do.
+                maxLength: 256
+                type: string
+              replicaInterval:
+                description: >-
+                  How often the replica is updated, such as `30s`, `5m`, `2h` or `1d`. If absent,
+                  `5m`.
+                maxLength: 8
+                pattern: ^[0-9]{1,7}[smhd]$
+                type: string
+              replicaPool:
+                description: >-
+                  The pool or dataset in which the class wants a replica. `replica` says where it
+                  is now.
+                maxLength: 80
+                type: string
+              resyncs:
+                description: "`zvolt volume resync` raises this number. The agent then destroys the copies that have diverged."
+                format: int64
+                minimum: 0
+                type: integer
               rootDirectory:
                 description: >-
                   The owner and mode that the root directory of a filesystem volume gets when it
@@ -300,6 +493,31 @@ spec:
                     - thin
                     - thick
                     type: string
+                  replicaGroup:
+                    description: >-
+                      The volumes of one namespace that have the same group are copied as of one
+                      moment.
+                    maxLength: 63
+                    type: string
+                  replicaHost:
+                    description: >-
+                      The storage host on which the class wants the replica. If absent, any other
+                      host that has the pool will do.
+                    maxLength: 256
+                    type: string
+                  replicaInterval:
+                    description: >-
+                      How often the replica is updated, such as `30s`, `5m`, `2h` or `1d`. If absent,
+                      `5m`.
+                    maxLength: 8
+                    pattern: ^[0-9]{1,7}[smhd]$
+                    type: string
+                  replicaPool:
+                    description: >-
+                      The pool or dataset in which the class wants a replica. `replica` says where it
+                      is now.
+                    maxLength: 80
+                    type: string
                   sync:
                     description: "The ZFS property `sync`. It is never inherited: if absent, a block volume has `always`, and a filesystem volume `standard`."
                     enum:
@@ -351,8 +569,8 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .provenance
-              message: spec.provenance is immutable
-              rule: self.provenance == oldSelf.provenance
+              message: spec.provenance is immutable, except in a move or a failover
+              rule: "self.provenance == oldSelf.provenance || (self.provenance != 'Imported' && oldSelf.provenance != 'Imported' && has(self.arrival) && self.arrival.number > (has(oldSelf.arrival) ? oldSelf.arrival.number : 0))"
             - fieldPath: .backendPath
               message: spec.backendPath is immutable
               rule: >-
@@ -364,13 +582,11 @@ spec:
                 (self.provenance == 'Imported') == (has(self.backendPath) && self.backendPath
                 != '')
             - fieldPath: .pool
-              message: spec.pool is immutable
-              rule: self.pool == oldSelf.pool
+              message: spec.pool is immutable, except in a move or a failover
+              rule: "self.pool == oldSelf.pool || (self.provenance != 'Imported' && oldSelf.provenance != 'Imported' && has(self.arrival) && self.arrival.number > (has(oldSelf.arrival) ? oldSelf.arrival.number : 0))"
             - fieldPath: .baseDataset
-              message: spec.baseDataset is immutable
-              rule: >-
-                has(self.baseDataset) == has(oldSelf.baseDataset) && (!has(self.baseDataset) ||
-                self.baseDataset == oldSelf.baseDataset)
+              message: spec.baseDataset is immutable, except in a move or a failover
+              rule: "has(self.baseDataset) == has(oldSelf.baseDataset) && (!has(self.baseDataset) || self.baseDataset == oldSelf.baseDataset) || (self.provenance != 'Imported' && oldSelf.provenance != 'Imported' && has(self.arrival) && self.arrival.number > (has(oldSelf.arrival) ? oldSelf.arrival.number : 0))"
             - fieldPath: .baseDataset
               message: >-
                 spec.baseDataset is required when provenance is Nested, and absent when it is
@@ -429,6 +645,24 @@ spec:
                 format: int64
                 minimum: 0
                 type: integer
+              arrival:
+                description: The last move or failover that the agent has completed.
+                properties:
+                  number:
+                    description: Its number in `spec.arrival`.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  snapshots:
+                    description: >-
+                      The GUIDs of the ZFS snapshots that came along. The list is emptied once their
+                      Snapshots name the new pool.
+                    items:
+                      maxLength: 20
+                      type: string
+                    maxItems: 16384
+                    type: array
+                type: object
               conditions:
                 description: >-
                   The conditions `Ready`, `Applied` (ZFS has all changes since the creation),
@@ -480,6 +714,85 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              copies:
+                description: The copies of the volume in other pools.
+                items:
+                  description: A copy of the volume in another pool. It is never served.
+                  properties:
+                    asOf:
+                      description: >-
+                        It has everything that was written before this time, by the clock of the
+                        volume's host. Absent until the first copy is complete.
+                      format: date-time
+                      type: string
+                    group:
+                      description: The group whose volumes were all copied as of that time.
+                      maxLength: 63
+                      type: string
+                    hasPaths:
+                      description: >-
+                        Whether nodes may have an inaccessible NVMe path to it, because of a move in
+                        use.
+                      type: boolean
+                    keyVersion:
+                      description: >-
+                        The oldest version of the encryption key that it may need. If absent, all
+                        versions are kept for it.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    message:
+                      description: Why the last attempt to update or to destroy it has failed.
+                      maxLength: 2048
+                      type: string
+                    node:
+                      description: The CSI node ID of the storage host.
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                    pool:
+                      description: The pool or the dataset, as in the parameter `pool`.
+                      maxLength: 80
+                      minLength: 1
+                      type: string
+                    progress:
+                      description: How far the transfer that is under way has come.
+                      properties:
+                        doneBytes:
+                          description: The bytes that are sent.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        totalBytes:
+                          description: ZFS's estimate of the whole transfer, in bytes.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                      required:
+                      - doneBytes
+                      - totalBytes
+                      type: object
+                    sentBytes:
+                      description: The bytes that were sent to it in all.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    state:
+                      description: What it is for.
+                      enum:
+                      - Following
+                      - MovedAway
+                      - FailedOver
+                      - Diverged
+                      - Discarded
+                      type: string
+                  required:
+                  - node
+                  - pool
+                  - state
+                  type: object
+                maxItems: 64
+                type: array
               datasetPath:
                 description: The full ZFS name of the dataset.
                 maxLength: 255
@@ -594,6 +907,96 @@ spec:
                   type: object
                 maxItems: 8192
                 type: array
+              move:
+                description: How far the move to another pool has come.
+                properties:
+                  admissions:
+                    description: How the attached nodes reach the volume at the destination.
+                    items:
+                      description: >-
+                        The namespace through which one host reaches a volume, from
+                        ControllerPublishVolume until the host is fenced.
+                      properties:
+                        authentication:
+                          description: "How the node authenticates: the method, and the name and fingerprint of the secret. If absent, it does not."
+                          maxLength: 96
+                          type: string
+                        deviceGUID:
+                          description: The namespace's NGUID, 32 lower-case hex digits.
+                          maxLength: 32
+                          type: string
+                        deviceUUID:
+                          description: The namespace's UUID.
+                          maxLength: 36
+                          type: string
+                        guest:
+                          description: >-
+                            The GUID of the pool to which the volume has moved in use, while it kept its
+                            subsystem. The keys come from that pool.
+                          maxLength: 20
+                          type: string
+                        initiatorID:
+                          description: The host NQN of the node.
+                          maxLength: 223
+                          type: string
+                        nsid:
+                          description: The number of the namespace in the subsystem. For a filesystem volume it is 1.
+                          format: int64
+                          maximum: 4294967295
+                          minimum: 1
+                          type: integer
+                        portal:
+                          description: >-
+                            The address and port that the node was given. The storage host listens there
+                            for as long as the node has the volume.
+                          maxLength: 255
+                          type: string
+                        targetNQN:
+                          description: >-
+                            The NQN of the subsystem. For a filesystem volume, the path that this node
+                            mounts.
+                          maxLength: 223
+                          type: string
+                      required:
+                      - initiatorID
+                      - targetNQN
+                      - nsid
+                      type: object
+                    maxItems: 8192
+                    type: array
+                  message:
+                    description: What the move is waiting for, or why its last attempt has failed.
+                    maxLength: 2048
+                    type: string
+                  phase:
+                    description: The stage of the move.
+                    enum:
+                    - Copying
+                    - AwaitingDetach
+                    - Switching
+                    - Released
+                    type: string
+                  to:
+                    description: The destination.
+                    properties:
+                      node:
+                        description: The CSI node ID of the storage host.
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                      pool:
+                        description: The pool or the dataset, as in the parameter `pool`.
+                        maxLength: 80
+                        minLength: 1
+                        type: string
+                    required:
+                    - node
+                    - pool
+                    type: object
+                required:
+                - to
+                - phase
+                type: object
               observedGeneration:
                 description: The generation of the spec that was last reconciled.
                 format: int64
@@ -622,6 +1025,12 @@ spec:
                     deviceUUID:
                       description: The namespace's UUID.
                       maxLength: 36
+                      type: string
+                    guest:
+                      description: >-
+                        The GUID of the pool to which the volume has moved in use, while it kept its
+                        subsystem. The keys come from that pool.
+                      maxLength: 20
                       type: string
                     initiatorID:
                       description: The host NQN of the node.
@@ -669,6 +1078,17 @@ spec:
                   type: string
                 maxItems: 8192
                 type: array
+              replicatedAt:
+                description: >-
+                  The replica has everything that was written before this time. Absent if there
+                  is no replica to fail over to.
+                format: date-time
+                type: string
+              resyncs:
+                description: The value of `spec.resyncs` that the agent has last acted on.
+                format: int64
+                minimum: 0
+                type: integer
               state:
                 description: "The stage in the life of the volume. `Pending`: Requested, but not created yet. `Ready`: Created, formatted and ready to be attached. `ReadyToPublish`: As `Ready`, for an export that has not had a consumer yet. `Deleting`: Being destroyed. `Destroyed`: Destroyed. `Error`: An operator must intervene; the `Ready` condition says why."
                 enum:
@@ -709,6 +1129,9 @@ spec:
           rule: >-
             self.spec.capacity >= oldSelf.spec.capacity || (has(oldSelf.status) &&
             has(oldSelf.status.actualCapacity) && self.spec.capacity >= oldSelf.status.actualCapacity)
+        - fieldPath: .spec.moveTo
+          message: spec.moveTo cannot change once the move is Switching or Released
+          rule: "!has(oldSelf.status) || !has(oldSelf.status.move) || !(oldSelf.status.move.phase in ['Switching', 'Released']) || (has(self.spec.moveTo) == has(oldSelf.spec.moveTo) && (!has(self.spec.moveTo) || self.spec.moveTo == oldSelf.spec.moveTo)) || (has(self.spec.arrival) && self.spec.arrival.number > (has(oldSelf.spec.arrival) ? oldSelf.spec.arrival.number : 0))"
     served: true
     storage: true
     subresources:

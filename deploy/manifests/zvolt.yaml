@@ -425,9 +425,24 @@ spec:
             - members
             type: object
             x-kubernetes-validations:
-            - message: spec is immutable, but for ownerNode and poolGUID
+            - message: spec is immutable, but for ownerNode and poolGUID, and for
+                the pool and datasetPath of a single snapshot that gets another poolGUID
               rule: self.snapName == oldSelf.snapName && self.kind == oldSelf.kind
-                && self.pool == oldSelf.pool && self.members == oldSelf.members
+                && self.pool == oldSelf.pool && self.members == oldSelf.members ||
+                (self.poolGUID != oldSelf.poolGUID && self.snapName == oldSelf.snapName
+                && self.kind == 'Single' && oldSelf.kind == 'Single' && size(self.members)
+                == 1 && self.members[0].volumeID == oldSelf.members[0].volumeID &&
+                self.members[0].volumeUID == oldSelf.members[0].volumeUID && self.members[0].volumeMode
+                == oldSelf.members[0].volumeMode && self.members[0].fsType == oldSelf.members[0].fsType
+                && self.members[0].volBlockSize == oldSelf.members[0].volBlockSize
+                && has(self.members[0].filesystemUUID) == has(oldSelf.members[0].filesystemUUID)
+                && (!has(self.members[0].filesystemUUID) || self.members[0].filesystemUUID
+                == oldSelf.members[0].filesystemUUID) && has(self.members[0].encryptionKeyRef)
+                == has(oldSelf.members[0].encryptionKeyRef) && (!has(self.members[0].encryptionKeyRef)
+                || self.members[0].encryptionKeyRef == oldSelf.members[0].encryptionKeyRef)
+                && has(self.members[0].nfsRootUser) == has(oldSelf.members[0].nfsRootUser)
+                && (!has(self.members[0].nfsRootUser) || self.members[0].nfsRootUser
+                == oldSelf.members[0].nfsRootUser))
           status:
             description: The observed state. The agent writes it.
             properties:
@@ -607,6 +622,10 @@ spec:
                 maxLength: 256
                 minLength: 1
                 type: string
+              unschedulable:
+                description: Whether the host gets no new volumes and replicas. `zvolt
+                  host drain` sets it.
+                type: boolean
             required:
             - nodeName
             type: object
@@ -668,6 +687,25 @@ spec:
                 maximum: 15
                 minimum: 0
                 type: integer
+              copies:
+                description: How other agents reach this one to copy volumes. Absent
+                  if it runs without `--copy-port`.
+                properties:
+                  addresses:
+                    description: The addresses and ports on which it listens.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 64
+                    type: array
+                  key:
+                    description: Its public key.
+                    maxLength: 128
+                    type: string
+                required:
+                - key
+                - addresses
+                type: object
               networkDomain:
                 description: The network domain that reaches the host. If absent,
                   every node does.
@@ -1077,6 +1115,15 @@ spec:
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
+    - jsonPath: .spec.ownerNode
+      name: Host
+      type: string
+    - jsonPath: .status.replicatedAt
+      name: Replica
+      type: date
+    - jsonPath: .status.move.phase
+      name: Move
+      type: string
     name: v1alpha1
     schema:
       openAPIV3Schema:
@@ -1092,6 +1139,124 @@ spec:
           spec:
             description: The desired state. The controller writes it.
             properties:
+              arrival:
+                description: The last move or failover. Absent if the volume is still
+                  in the pool in which it was created.
+                properties:
+                  asOf:
+                    description: The moment to which the replica is rolled back, so
+                      that it matches the others of its group. If absent, it keeps
+                      all that it has.
+                    format: date-time
+                    type: string
+                  formerAdmissions:
+                    description: The admissions that the volume had when it left.
+                      Their nodes have to be told of the change.
+                    items:
+                      description: The access of one host to a volume over the network,
+                        until the host is fenced.
+                      properties:
+                        authentication:
+                          description: 'How the node authenticates: the method, and
+                            the name and fingerprint of the secret. If absent, it
+                            does not.'
+                          maxLength: 96
+                          type: string
+                        deviceGUID:
+                          description: The namespace's NGUID, 32 lower-case hex digits.
+                          maxLength: 32
+                          type: string
+                        deviceUUID:
+                          description: The namespace's UUID.
+                          maxLength: 36
+                          type: string
+                        guest:
+                          description: The GUID of the pool to which the volume has
+                            moved in use, while it kept its subsystem. The keys come
+                            from that pool.
+                          maxLength: 20
+                          type: string
+                        initiatorID:
+                          description: The host NQN of the node.
+                          maxLength: 223
+                          type: string
+                        nsid:
+                          description: The number of the namespace in the subsystem.
+                            For a filesystem volume it is 1.
+                          format: int64
+                          maximum: 4294967295
+                          minimum: 1
+                          type: integer
+                        portal:
+                          description: The address and port that the node was given.
+                            The storage host listens there for as long as the node
+                            has the volume.
+                          maxLength: 255
+                          type: string
+                        targetNQN:
+                          description: The NQN of the subsystem. For a filesystem
+                            volume, the path that this node mounts.
+                          maxLength: 223
+                          type: string
+                      required:
+                      - initiatorID
+                      - targetNQN
+                      - nsid
+                      type: object
+                    maxItems: 8192
+                    type: array
+                  from:
+                    description: The places that may have served the volume before.
+                      Each must have stopped before the new host begins.
+                    items:
+                      description: A pool of a storage host, or a dataset in it.
+                      properties:
+                        node:
+                          description: The CSI node ID of the storage host.
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        pool:
+                          description: The pool or the dataset, as in the parameter
+                            `pool`.
+                          maxLength: 80
+                          minLength: 1
+                          type: string
+                      required:
+                      - node
+                      - pool
+                      type: object
+                    maxItems: 16
+                    type: array
+                  hasSnapshots:
+                    description: Whether the Snapshots that came along name the new
+                      pool. The former copy is kept until then.
+                    type: boolean
+                  hostsOff:
+                    description: The hosts that the administrator has declared to
+                      be off. They are not asked for their confirmation.
+                    items:
+                      maxLength: 256
+                      type: string
+                    maxItems: 16
+                    type: array
+                  kind:
+                    description: Whether it was a move or a failover.
+                    enum:
+                    - Move
+                    - Failover
+                    type: string
+                  number:
+                    description: Counts the moves and failovers of the volume. The
+                      new host serves the volume once `status.arrival` has this number.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                required:
+                - number
+                - kind
+                - from
+                type: object
               attach:
                 default: per-volume
                 description: Whether the volume has its own NVMe subsystem, or shares
@@ -1194,6 +1359,24 @@ spec:
                   type: string
                 maxItems: 32
                 type: array
+              moveTo:
+                description: Where the volume is to move. `zvolt volume move` sets
+                  it.
+                properties:
+                  node:
+                    description: The CSI node ID of the storage host.
+                    maxLength: 256
+                    minLength: 1
+                    type: string
+                  pool:
+                    description: The pool or the dataset, as in the parameter `pool`.
+                    maxLength: 80
+                    minLength: 1
+                    type: string
+                required:
+                - node
+                - pool
+                type: object
               networkDomain:
                 description: The network domain that reaches the volume. If absent,
                   every node does.
@@ -1259,6 +1442,51 @@ spec:
                 - thin
                 - thick
                 type: string
+              replica:
+                description: Where the volume's replica is to be. If absent, it has
+                  none.
+                properties:
+                  node:
+                    description: The CSI node ID of the storage host.
+                    maxLength: 256
+                    minLength: 1
+                    type: string
+                  pool:
+                    description: The pool or the dataset, as in the parameter `pool`.
+                    maxLength: 80
+                    minLength: 1
+                    type: string
+                required:
+                - node
+                - pool
+                type: object
+              replicaGroup:
+                description: The volumes of one namespace that have the same group
+                  are copied as of one moment.
+                maxLength: 63
+                type: string
+              replicaHost:
+                description: The storage host on which the class wants the replica.
+                  If absent, any other host that has the pool will do.
+                maxLength: 256
+                type: string
+              replicaInterval:
+                description: How often the replica is updated, such as `30s`, `5m`,
+                  `2h` or `1d`. If absent, `5m`.
+                maxLength: 8
+                pattern: ^[0-9]{1,7}[smhd]$
+                type: string
+              replicaPool:
+                description: The pool or dataset in which the class wants a replica.
+                  `replica` says where it is now.
+                maxLength: 80
+                type: string
+              resyncs:
+                description: '`zvolt volume resync` raises this number. The agent
+                  then destroys the copies that have diverged.'
+                format: int64
+                minimum: 0
+                type: integer
               rootDirectory:
                 description: The owner and mode that the root directory of a filesystem
                   volume gets when it is created.
@@ -1348,6 +1576,27 @@ spec:
                     - thin
                     - thick
                     type: string
+                  replicaGroup:
+                    description: The volumes of one namespace that have the same group
+                      are copied as of one moment.
+                    maxLength: 63
+                    type: string
+                  replicaHost:
+                    description: The storage host on which the class wants the replica.
+                      If absent, any other host that has the pool will do.
+                    maxLength: 256
+                    type: string
+                  replicaInterval:
+                    description: How often the replica is updated, such as `30s`,
+                      `5m`, `2h` or `1d`. If absent, `5m`.
+                    maxLength: 8
+                    pattern: ^[0-9]{1,7}[smhd]$
+                    type: string
+                  replicaPool:
+                    description: The pool or dataset in which the class wants a replica.
+                      `replica` says where it is now.
+                    maxLength: 80
+                    type: string
                   sync:
                     description: 'The ZFS property `sync`. It is never inherited:
                       if absent, a block volume has `always`, and a filesystem volume
@@ -1400,8 +1649,11 @@ spec:
             type: object
             x-kubernetes-validations:
             - fieldPath: .provenance
-              message: spec.provenance is immutable
-              rule: self.provenance == oldSelf.provenance
+              message: spec.provenance is immutable, except in a move or a failover
+              rule: 'self.provenance == oldSelf.provenance || (self.provenance !=
+                ''Imported'' && oldSelf.provenance != ''Imported'' && has(self.arrival)
+                && self.arrival.number > (has(oldSelf.arrival) ? oldSelf.arrival.number
+                : 0))'
             - fieldPath: .backendPath
               message: spec.backendPath is immutable
               rule: has(self.backendPath) == has(oldSelf.backendPath) && (!has(self.backendPath)
@@ -1412,12 +1664,17 @@ spec:
               rule: (self.provenance == 'Imported') == (has(self.backendPath) && self.backendPath
                 != '')
             - fieldPath: .pool
-              message: spec.pool is immutable
-              rule: self.pool == oldSelf.pool
+              message: spec.pool is immutable, except in a move or a failover
+              rule: 'self.pool == oldSelf.pool || (self.provenance != ''Imported''
+                && oldSelf.provenance != ''Imported'' && has(self.arrival) && self.arrival.number
+                > (has(oldSelf.arrival) ? oldSelf.arrival.number : 0))'
             - fieldPath: .baseDataset
-              message: spec.baseDataset is immutable
-              rule: has(self.baseDataset) == has(oldSelf.baseDataset) && (!has(self.baseDataset)
-                || self.baseDataset == oldSelf.baseDataset)
+              message: spec.baseDataset is immutable, except in a move or a failover
+              rule: 'has(self.baseDataset) == has(oldSelf.baseDataset) && (!has(self.baseDataset)
+                || self.baseDataset == oldSelf.baseDataset) || (self.provenance !=
+                ''Imported'' && oldSelf.provenance != ''Imported'' && has(self.arrival)
+                && self.arrival.number > (has(oldSelf.arrival) ? oldSelf.arrival.number
+                : 0))'
             - fieldPath: .baseDataset
               message: spec.baseDataset is required when provenance is Nested, and
                 absent when it is Dynamic
@@ -1470,6 +1727,23 @@ spec:
                 format: int64
                 minimum: 0
                 type: integer
+              arrival:
+                description: The last move or failover that the agent has completed.
+                properties:
+                  number:
+                    description: Its number in `spec.arrival`.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  snapshots:
+                    description: The GUIDs of the ZFS snapshots that came along. The
+                      list is emptied once their Snapshots name the new pool.
+                    items:
+                      maxLength: 20
+                      type: string
+                    maxItems: 16384
+                    type: array
+                type: object
               conditions:
                 description: The conditions `Ready`, `Applied` (ZFS has all changes
                   since the creation), `Encrypted`, `Durable` and `WritesLost`.
@@ -1519,6 +1793,85 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              copies:
+                description: The copies of the volume in other pools.
+                items:
+                  description: A copy of the volume in another pool. It is never served.
+                  properties:
+                    asOf:
+                      description: It has everything that was written before this
+                        time, by the clock of the volume's host. Absent until the
+                        first copy is complete.
+                      format: date-time
+                      type: string
+                    group:
+                      description: The group whose volumes were all copied as of that
+                        time.
+                      maxLength: 63
+                      type: string
+                    hasPaths:
+                      description: Whether nodes may have an inaccessible NVMe path
+                        to it, because of a move in use.
+                      type: boolean
+                    keyVersion:
+                      description: The oldest version of the encryption key that it
+                        may need. If absent, all versions are kept for it.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    message:
+                      description: Why the last attempt to update or to destroy it
+                        has failed.
+                      maxLength: 2048
+                      type: string
+                    node:
+                      description: The CSI node ID of the storage host.
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                    pool:
+                      description: The pool or the dataset, as in the parameter `pool`.
+                      maxLength: 80
+                      minLength: 1
+                      type: string
+                    progress:
+                      description: How far the transfer that is under way has come.
+                      properties:
+                        doneBytes:
+                          description: The bytes that are sent.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        totalBytes:
+                          description: ZFS's estimate of the whole transfer, in bytes.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                      required:
+                      - doneBytes
+                      - totalBytes
+                      type: object
+                    sentBytes:
+                      description: The bytes that were sent to it in all.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    state:
+                      description: What it is for.
+                      enum:
+                      - Following
+                      - MovedAway
+                      - FailedOver
+                      - Diverged
+                      - Discarded
+                      type: string
+                  required:
+                  - node
+                  - pool
+                  - state
+                  type: object
+                maxItems: 64
+                type: array
               datasetPath:
                 description: The full ZFS name of the dataset.
                 maxLength: 255
@@ -1635,6 +1988,99 @@ spec:
                   type: object
                 maxItems: 8192
                 type: array
+              move:
+                description: How far the move to another pool has come.
+                properties:
+                  admissions:
+                    description: How the attached nodes reach the volume at the destination.
+                    items:
+                      description: The namespace through which one host reaches a
+                        volume, from ControllerPublishVolume until the host is fenced.
+                      properties:
+                        authentication:
+                          description: 'How the node authenticates: the method, and
+                            the name and fingerprint of the secret. If absent, it
+                            does not.'
+                          maxLength: 96
+                          type: string
+                        deviceGUID:
+                          description: The namespace's NGUID, 32 lower-case hex digits.
+                          maxLength: 32
+                          type: string
+                        deviceUUID:
+                          description: The namespace's UUID.
+                          maxLength: 36
+                          type: string
+                        guest:
+                          description: The GUID of the pool to which the volume has
+                            moved in use, while it kept its subsystem. The keys come
+                            from that pool.
+                          maxLength: 20
+                          type: string
+                        initiatorID:
+                          description: The host NQN of the node.
+                          maxLength: 223
+                          type: string
+                        nsid:
+                          description: The number of the namespace in the subsystem.
+                            For a filesystem volume it is 1.
+                          format: int64
+                          maximum: 4294967295
+                          minimum: 1
+                          type: integer
+                        portal:
+                          description: The address and port that the node was given.
+                            The storage host listens there for as long as the node
+                            has the volume.
+                          maxLength: 255
+                          type: string
+                        targetNQN:
+                          description: The NQN of the subsystem. For a filesystem
+                            volume, the path that this node mounts.
+                          maxLength: 223
+                          type: string
+                      required:
+                      - initiatorID
+                      - targetNQN
+                      - nsid
+                      type: object
+                    maxItems: 8192
+                    type: array
+                  message:
+                    description: What the move is waiting for, or why its last attempt
+                      has failed.
+                    maxLength: 2048
+                    type: string
+                  phase:
+                    description: The stage of the move.
+                    enum:
+                    - Copying
+                    - AwaitingDetach
+                    - Switching
+                    - Released
+                    type: string
+                  to:
+                    description: The destination.
+                    properties:
+                      node:
+                        description: The CSI node ID of the storage host.
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                      pool:
+                        description: The pool or the dataset, as in the parameter
+                          `pool`.
+                        maxLength: 80
+                        minLength: 1
+                        type: string
+                    required:
+                    - node
+                    - pool
+                    type: object
+                required:
+                - to
+                - phase
+                type: object
               observedGeneration:
                 description: The generation of the spec that was last reconciled.
                 format: int64
@@ -1667,6 +2113,12 @@ spec:
                     deviceUUID:
                       description: The namespace's UUID.
                       maxLength: 36
+                      type: string
+                    guest:
+                      description: The GUID of the pool to which the volume has moved
+                        in use, while it kept its subsystem. The keys come from that
+                        pool.
+                      maxLength: 20
                       type: string
                     initiatorID:
                       description: The host NQN of the node.
@@ -1715,6 +2167,17 @@ spec:
                   type: string
                 maxItems: 8192
                 type: array
+              replicatedAt:
+                description: The replica has everything that was written before this
+                  time. Absent if there is no replica to fail over to.
+                format: date-time
+                type: string
+              resyncs:
+                description: The value of `spec.resyncs` that the agent has last acted
+                  on.
+                format: int64
+                minimum: 0
+                type: integer
               state:
                 description: 'The stage in the life of the volume. `Pending`: Requested,
                   but not created yet. `Ready`: Created, formatted and ready to be
@@ -1760,6 +2223,13 @@ spec:
           message: spec.capacity never shrinks
           rule: self.spec.capacity >= oldSelf.spec.capacity || (has(oldSelf.status)
             && has(oldSelf.status.actualCapacity) && self.spec.capacity >= oldSelf.status.actualCapacity)
+        - fieldPath: .spec.moveTo
+          message: spec.moveTo cannot change once the move is Switching or Released
+          rule: '!has(oldSelf.status) || !has(oldSelf.status.move) || !(oldSelf.status.move.phase
+            in [''Switching'', ''Released'']) || (has(self.spec.moveTo) == has(oldSelf.spec.moveTo)
+            && (!has(self.spec.moveTo) || self.spec.moveTo == oldSelf.spec.moveTo))
+            || (has(self.spec.arrival) && self.spec.arrival.number > (has(oldSelf.spec.arrival)
+            ? oldSelf.spec.arrival.number : 0))'
     served: true
     storage: true
     subresources:
@@ -1968,7 +2438,10 @@ rules:
     # `patch` changes the owner, when the pool has moved to another storage host.
     verbs: [create, get, list, watch, patch, delete]
   - apiGroups: [zfs.csi.randomvariable.co.uk]
-    resources: [storagenodes, volumeimports]
+    resources: [storagenodes]
+    verbs: [get, list, watch]
+  - apiGroups: [zfs.csi.randomvariable.co.uk]
+    resources: [volumeimports]
     verbs: [list, watch]
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [pools]
@@ -2128,6 +2601,7 @@ spec:
             - {name: HOST_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             # This is a variable and not an option, because the agent of an older image would exit on an unknown option.
             - {name: ZVOLT_HEALTHZ, value: "127.0.0.1:9814"}
+            - {name: ZVOLT_COPY_PORT, value: "4418"}
             - {name: ZVOLT_LOG_FORMAT, value: text}
             - {name: RUST_LOG, value: "info"}
           # An upgrade goes on to the next host only when this one has restored its exports. No traffic depends on this probe. There
@@ -2489,6 +2963,11 @@ spec:
     - expression: >-
         request.operation != "CREATE" || request.resource.resource != "volumes" || object.spec.?provenance.orValue("") == "Imported"
       message: an agent may create a Volume only for what it imports
+      reason: Forbidden
+    # Other agents go by these fields when they are asked to receive, cut off or destroy a copy.
+    - expression: >-
+        request.operation != "CREATE" || !(has(object.spec.replica) || has(object.spec.moveTo) || has(object.spec.arrival))
+      message: an agent may not create a Volume that has copies in other pools
       reason: Forbidden
     - expression: request.operation == "CREATE" || object.spec == oldObject.spec
       message: an agent may change the status, but never the spec

@@ -116,12 +116,8 @@ impl Hosts {
 
     /// Says what the test does next, past the capture of the test program.
     pub(crate) fn scene(&self, text: &str) {
-        writeln!(
-            std::io::stderr(),
-            "{:>5} s  {text}",
-            self.began.elapsed().as_secs()
-        )
-        .unwrap();
+        let line = format!("{:>5} s  {text}\n", self.began.elapsed().as_secs());
+        std::io::stderr().write_all(line.as_bytes()).unwrap();
     }
 
     pub(crate) fn vm(&self, host: usize) -> &'static Vm {

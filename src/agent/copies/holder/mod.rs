@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
-use zvolt_kernel::zfs::PoolState;
+use zvolt_kernel::zfs::{self, PoolState};
 
 pub(super) use self::paths::PathState;
 use super::protocol::{Action, Refusal, Request, Subject};
@@ -22,6 +22,7 @@ use super::{Copies, busy, plan};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::zfs::Datasets;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::running_operation::RunningOperation;
@@ -217,7 +218,19 @@ impl<S: Store> Copies<S> {
             volume_type.dataset(&place.base, handle),
             first_name(handle, place),
         ] {
-            if let Some(dataset) = self.host().dataset(&name)? {
+            let found = self.host().dataset(&name);
+            // A power cut at the start of a first raw stream leaves a dataset that cannot be opened. ZFS destroys none that has a snapshot.
+            if found.is_err()
+                && name == first_name(handle, place)
+                && matches!(self.zfs().properties(&name), Err(zfs::Error::Busy { .. }))
+            {
+                return self
+                    .zfs()
+                    .destroy(&name)
+                    .map(|()| None)
+                    .map_err(zfs_failure);
+            }
+            if let Some(dataset) = found? {
                 let mut copy = Held {
                     name,
                     record: CopyRecord::of(&dataset),

@@ -154,8 +154,15 @@ fn a_family_of_encrypted_volumes_keeps_its_key_until_the_last_is_deleted() {
         .create_snapshot("snap-2", &clone.id)
         .unwrap();
     // A clone that is kept for its snapshot has to be renamed, which ZFS refuses while it has the key of a source that stays.
-    let early = make_from(&fleet, &Wanted::named("pvc-early").size(64 << 20), ContentSource::Volume(&clone.id));
-    let kept = fleet.controller.create_snapshot("snap-3", &early.id).unwrap();
+    let early = make_from(
+        &fleet,
+        &Wanted::named("pvc-early").size(64 << 20),
+        ContentSource::Volume(&clone.id),
+    );
+    let kept = fleet
+        .controller
+        .create_snapshot("snap-3", &early.id)
+        .unwrap();
     early.delete();
     fleet.controller.delete_snapshot(&kept.snapshot_id).unwrap();
     source.unmount_and_detach("node0");
