@@ -9,7 +9,7 @@ use zvolt_lab::{BOOT, Lab, Vm};
 const PREPARE: &str = "set -e; modprobe -a nvmet nvmet-tcp zfs; \
     mountpoint -q /sys/kernel/config || mount -t configfs none /sys/kernel/config; \
     [ -c /dev/zfs ] || udevadm settle; [ ! -e /proc/spl/kstat/zfs/tank ] || zpool export tank; \
-    disk=/dev/vdc; [ -b $disk ] || disk=/var/tmp/spare.img";
+    disk=/dev/vdc; [ -b $disk ] || disk=/var/tmp/depot.img";
 /// Prints the NGUID, the ANA group and the state of each namespace of the target.
 pub(super) const NAMESPACES: &str = "for n in /sys/kernel/config/nvmet/subsystems/*/namespaces/*; do \
     read -r id < $n/device_nguid && read -r group < $n/ana_grpid && read -r on < $n/enable && \
@@ -17,23 +17,23 @@ pub(super) const NAMESPACES: &str = "for n in /sys/kernel/config/nvmet/subsystem
 /// Undoes [`cut_link`] on one machine.
 pub(crate) const RESTORE_LINK: &str = "ip neighbour flush dev lan0 nud permanent";
 
-pub(crate) fn create_spare_pool(vm: &Vm) {
-    let create = "[ -b $disk ] || truncate -s 2G $disk; zpool create -f -o cachefile=none -O mountpoint=none -O compression=off spare $disk";
+pub(crate) fn create_second_pool(vm: &Vm) {
+    let create = "[ -b $disk ] || truncate -s 2G $disk; zpool create -f -o cachefile=none -O mountpoint=none -O compression=off depot $disk";
     vm.ok(&format!("{PREPARE}; {create}")).unwrap();
 }
 
-pub(super) fn import_spare_pool(vm: &Vm) {
+pub(super) fn import_second_pool(vm: &Vm) {
     vm.ok(&format!(
-        "{PREPARE}; zpool import -f -o cachefile=none -d ${{disk%/*}} spare; udevadm settle"
+        "{PREPARE}; zpool import -f -o cachefile=none -d ${{disk%/*}} depot; udevadm settle"
     ))
     .unwrap();
 }
 
-/// Undoes [`create_spare_pool`], and all that an agent has done to the machine.
-pub(crate) fn remove_spare_pool(vm: &Vm) -> Result<()> {
+/// Undoes [`create_second_pool`], and all that an agent has done to the machine.
+pub(crate) fn remove_second_pool(vm: &Vm) -> Result<()> {
     scrub(vm)?;
     let script = format!(
-        "[ ! -e /proc/spl/kstat/zfs/spare ] || {{ udevadm settle; zpool destroy -f spare || exit; }}; rm -rf /var/tmp/spare.img {STORE}; \
+        "[ ! -e /proc/spl/kstat/zfs/depot ] || {{ udevadm settle; zpool destroy -f depot || exit; }}; rm -rf /var/tmp/depot.img {STORE}; \
          if [ -b /dev/vdb ]; then zvolt-lab-pool tank /dev/vdb; else systemctl stop zvolt-shutdown; true; fi"
     );
     vm.ok(&script).map(drop)
@@ -65,7 +65,7 @@ pub(crate) fn reset(lab: &Lab, second: &str) -> Result<()> {
         "zfs set quota=none tank/csi; zpool destroy -f extra; rm -f /var/tmp/extra.img; \
          zfs get -Hr -s local -o property,name all tank | grep -E ':(unused-copy|shared-key)' | xargs -r -n2 zfs inherit; true",
     )?;
-    remove_spare_pool(lab.vm(second))
+    remove_second_pool(lab.vm(second))
 }
 
 /// Makes all that two machines send to each other vanish without an error. Both still reach the others.

@@ -24,7 +24,7 @@ pub(crate) const FIRST: usize = 0;
 /// The index of the other storage host.
 pub(crate) const SECOND: usize = 1;
 /// The pool of each host.
-pub(crate) const POOLS: [&str; 2] = ["tank", "spare"];
+pub(crate) const POOLS: [&str; 2] = ["tank", "depot"];
 /// How long a test waits for anything but a boot.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 /// If this variable is set, a failed test leaves the machines as they are.
@@ -102,7 +102,7 @@ impl Hosts {
             ids: RefCell::default(),
             began: Instant::now(),
         };
-        machines::create_spare_pool(hosts.vm(SECOND));
+        machines::create_second_pool(hosts.vm(SECOND));
         for host in [FIRST, SECOND] {
             hosts.ok(
                 host,
@@ -181,7 +181,7 @@ impl Hosts {
     pub(crate) fn power_on(&self, host: usize) {
         machines::boot(self.vm(host)).unwrap();
         if host == SECOND {
-            machines::import_spare_pool(self.vm(host));
+            machines::import_second_pool(self.vm(host));
         }
         self.forward_ports(host);
         self.restart(host);

@@ -38,8 +38,8 @@ fn the_costs_of_copies() {
     let hosts = start();
     let address = hosts.vm(SECOND).ipv4();
     hosts.ok(SECOND, &format!(
-        "{STOP_RECEIVER}; zfs create -o volmode=none spare/by-hand && systemd-run -q -G -u copies-receiver \
-         systemd-socket-activate -l {address}:{RECEIVER_PORT} --inetd -a sh -c 'zfs receive -s spare/by-hand/copy && echo received'"
+        "{STOP_RECEIVER}; zfs create -o volmode=none depot/by-hand && systemd-run -q -G -u copies-receiver \
+         systemd-socket-activate -l {address}:{RECEIVER_PORT} --inetd -a sh -c 'zfs receive -s depot/by-hand/copy && echo received'"
     ));
     let selected = env::var(PARTS).unwrap_or_default();
     for part in [Part::Speed, Part::Pause, Part::Rounds] {
@@ -92,7 +92,7 @@ fn remove_by_hand(hosts: &Hosts, id: &str) {
     hosts.ok(FIRST, &format!("zfs destroy tank/csi/block/{id}@%"));
     hosts.ok(
         SECOND,
-        "zfs destroy -r spare/by-hand/copy; zpool wait -t free spare",
+        "zfs destroy -r depot/by-hand/copy; zpool wait -t free depot",
     );
 }
 
@@ -130,7 +130,7 @@ fn take_peaks(hosts: &Hosts) -> [f64; 2] {
 fn remove_replica(hosts: &Hosts, volume: &Copied<'_>) {
     volume.modify(&[("replicaPool", "none")]);
     volume.wait("the replica is destroyed", |v| v.status.copies.is_empty());
-    hosts.ok(SECOND, "zpool wait -t free spare");
+    hosts.ok(SECOND, "zpool wait -t free depot");
 }
 
 fn measure_speed(hosts: &Hosts) {

@@ -57,7 +57,7 @@ fn volume_move_by_a_drain_outlasts_restarts_of_the_driver_and_the_new_host() {
     });
 
     hosts.scene("storage0 is drained, and takes no new volume until it is uncordoned");
-    hosts.zvolt(FIRST, "host drain storage0 --to spare");
+    hosts.zvolt(FIRST, "host drain storage0 --to depot");
     for volume in &volumes {
         assert!(
             volume.has_arrived(SECOND),

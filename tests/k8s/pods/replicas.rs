@@ -14,7 +14,7 @@ use crate::claims::fixture::{DRIVER, NAMESPACE, driver_objects};
 use crate::claims::objects::Objects;
 use crate::cluster::fixture::lab;
 use crate::cluster::two_pools::zvolt_command;
-use crate::copies::machines::{clock, create_spare_pool, remove_spare_pool};
+use crate::copies::machines::{clock, create_second_pool, remove_second_pool};
 use crate::copies::wait_until;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
@@ -31,7 +31,7 @@ impl Drop for SecondHost {
                 self.0.log().unwrap_or_default()
             );
         }
-        let _ = remove_spare_pool(self.0.vm());
+        let _ = remove_second_pool(self.0.vm());
     }
 }
 
@@ -48,14 +48,14 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
         Member::agent(lab(), "node1", NAMESPACE, KUBELET_ACCESS).with_access(Some("closed"));
     let second = SecondHost(agent.with_options("--copy-port 4418"));
     let vm = second.0.vm();
-    remove_spare_pool(vm).unwrap();
+    remove_second_pool(vm).unwrap();
     let cluster = Cluster::fresh();
-    create_spare_pool(vm);
+    create_second_pool(vm);
     second.0.start().unwrap();
     let objects = &cluster.objects;
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "replicated"}, "provisioner": DRIVER,
-        "parameters": {"pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "replicaPool": "spare", "replicaInterval": "30s"},
+        "parameters": {"pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "replicaPool": "depot", "replicaInterval": "30s"},
     });
     objects
         .run(async |api| api.apply(&class, "").await)
@@ -70,7 +70,7 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     let volume = driver_objects(&format!("volumes/{}", bound.handle));
 
     let writer = Writer::start(&pod);
-    run("volume move default/data --to spare --timeout 180");
+    run("volume move default/data --to depot --timeout 180");
     assert_eq!(objects.get(&volume)["spec"]["ownerNode"], "node1");
     writer.wait_for_progress();
     writer.finish();

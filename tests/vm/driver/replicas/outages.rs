@@ -27,7 +27,7 @@ fn replica_that_is_away_or_full_holds_up_nothing_and_catches_up() {
     });
 
     hosts.scene("its pool is full");
-    hosts.ok(SECOND, "zfs set quota=8M spare");
+    hosts.ok(SECOND, "zfs set quota=8M depot");
     hosts.vm(SECOND).restore_network().unwrap();
     volume.start_round();
     volume.wait("the status says why", |v| failure(v).contains("no space"));
@@ -44,7 +44,7 @@ fn replica_that_is_away_or_full_holds_up_nothing_and_catches_up() {
         !volume.kept('@').contains(&unsent)
     });
     hosts.ok(FIRST, "zfs set quota=none tank/csi");
-    hosts.ok(SECOND, "zfs set quota=none spare");
+    hosts.ok(SECOND, "zfs set quota=none depot");
     volume.round();
     assert_eq!(failure(&volume.object().unwrap()), "");
 
