@@ -62,7 +62,13 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         match &options.command {
             Command::Drain(options) => return drain::run(options).await,
             Command::Uncordon { host, store } => {
-                set_scheduling(&store.open().await?, host, Scheduling::Open).await?
+                set_scheduling(
+                    &store.open().await?,
+                    host,
+                    Scheduling::Open,
+                    &store.suffix(),
+                )
+                .await?
             }
             Command::Identity { store } => {
                 // Peers exchange their keys before their first start, so the store may have to be created.
@@ -81,6 +87,7 @@ pub(super) async fn set_scheduling(
     store: &OpenStore,
     node: &str,
     scheduling: Scheduling,
+    suffix: &str,
 ) -> Result<()> {
     loop {
         let host = with_store!(
@@ -98,7 +105,7 @@ pub(super) async fn set_scheduling(
     print(&match scheduling {
         Scheduling::Open => format!("{node} gets new volumes and replicas again.\n"),
         Scheduling::Cordoned => format!(
-            "{node} gets no new volumes and replicas until you run zvolt host uncordon {node}.\n"
+            "{node} gets no new volumes, and only replicas that no other host can take, until you run: zvolt host uncordon {node}{suffix}\n"
         ),
     })
 }

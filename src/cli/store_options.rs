@@ -1,7 +1,7 @@
 //! The store that a command works on: a cluster, or the embedded one.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
@@ -14,6 +14,8 @@ use crate::store::dir::DirStore;
 use crate::store::kube::{KubeStore, volume_of_claim};
 use crate::store::time;
 
+const DEFAULT_STORE: &str = "/var/lib/zvolt";
+
 /// Where the objects are.
 #[derive(Debug, Args)]
 pub(super) struct StoreOptions {
@@ -24,7 +26,7 @@ pub(super) struct StoreOptions {
     #[arg(long, value_name = "FILE", env = "ZVOLT_KUBECONFIG", value_parser = parse_file, requires = "namespace", conflicts_with = "store")]
     kubeconfig: Option<PathBuf>,
     /// Directory of the embedded store
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/zvolt", env = "ZVOLT_STORE", value_parser = parse_directory)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_STORE, env = "ZVOLT_STORE", value_parser = parse_directory)]
     store: PathBuf,
 }
 
@@ -81,6 +83,19 @@ impl OpenStore {
 }
 
 impl StoreOptions {
+    /// What a suggested command must end in to open the same store. It is empty, or begins with a space.
+    pub(super) fn suffix(&self) -> String {
+        let quoted = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
+        match (&self.namespace, self.kubeconfig.as_deref()) {
+            (Some(namespace), Some(file)) => {
+                format!(" --namespace {namespace} --kubeconfig {}", quoted(file))
+            }
+            (Some(namespace), None) => format!(" --namespace {namespace}"),
+            (None, _) if self.store == Path::new(DEFAULT_STORE) => String::new(),
+            (None, _) => format!(" --store {}", quoted(self.store.as_path())),
+        }
+    }
+
     /// The handle of the volume that is bound to `NAMESPACE/CLAIM`, if the cluster says so. Otherwise `name` itself.
     pub(super) async fn resolve(&self, name: &str) -> String {
         if let Some((namespace, claim)) = name.split_once('/')

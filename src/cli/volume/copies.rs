@@ -207,9 +207,12 @@ pub(super) async fn resync(options: &Resync) -> Result<Exit> {
             )?;
         }
     }
-    print(match options.yes {
-        true => "The resync is requested. zvolt volume copies shows how far it has come.\n",
-        false => "Nothing was changed. Run the same command with --yes to resync.\n",
+    print(&match options.yes {
+        true => format!(
+            "The resync is requested. To see how far it has come, run: zvolt volume copies{}\n",
+            options.store.suffix()
+        ),
+        false => "Nothing was changed. Run the same command with --yes to resync.\n".to_owned(),
     })?;
     Ok(Exit::Success)
 }

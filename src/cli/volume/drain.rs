@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -49,38 +50,50 @@ pub(in crate::cli) async fn run(options: &Options) -> Result<Exit> {
         "--host says where the volumes go: name another host than {host}"
     );
     let store = options.store.open().await?;
-    set_scheduling(&store, host, Scheduling::Cordoned).await?;
-    let (down, copies) = (store.down_agents(|_| true).await, local_copies());
+    let suffix = options.store.suffix();
+    set_scheduling(&store, host, Scheduling::Cordoned, &suffix).await?;
+    let down = store.down_agents(|_| true).await;
+    let (began, mut stages) = (Instant::now(), BTreeMap::<String, Stage>::new());
+    // Clones, restores and snapshots can appear on the host during a wait, so each wait is followed by a new plan.
     let (seen, plan) = 'planning: loop {
         let seen = Observed {
             down: down.clone(),
+            suffix: suffix.clone(),
             ..Observed::read(&store).await?
         }
-        .with_copies(&copies);
+        .with_copies(&local_copies());
         let plan = plan(&seen, host, wanted);
+        // Begin nothing once the time is up, or somebody has cancelled a move.
+        if !stages.values().all(|stage| stage.is_success()) {
+            break (seen, plan);
+        }
         for volume in &plan.changed {
             if !write(&store, [volume]).await? {
                 continue 'planning;
             }
+            stages.remove(&volume.metadata.name);
             say(Output::Table, &describe(volume))?;
         }
-        break (seen, plan);
-    };
-    let mut stages = BTreeMap::new();
-    if !options.patience.no_wait {
-        let handles = plan.awaited.keys().cloned().collect();
-        stages = follow(
-            &store,
-            handles,
-            options.patience.timeout,
-            Output::Table,
-            |handle, now| judge(&seen, now, host, &plan.awaited[handle]),
-        )
+        let mut handles = Vec::from_iter(plan.awaited.keys().cloned());
+        handles.retain(|handle| !stages.contains_key(handle));
+        if options.patience.no_wait || handles.is_empty() {
+            break (seen, plan);
+        }
+        let spent = u32::try_from(began.elapsed().as_secs()).unwrap_or(u32::MAX);
+        let left = options
+            .patience
+            .timeout
+            .map(|all| all.saturating_sub(spent));
+        let ended = follow(&store, handles, left, Output::Table, |handle, now| {
+            judge(&seen, now, host, &plan.awaited[handle])
+        })
         .await?;
-    }
-    for (handle, _) in stages
-        .iter()
-        .filter(|(_, stage)| **stage == Stage::AwaitsDetach)
+        stages.extend(ended);
+    };
+    for handle in plan
+        .awaited
+        .keys()
+        .filter(|handle| stages.get(*handle) == Some(&Stage::AwaitsDetach))
     {
         say(
             Output::Table,
@@ -93,7 +106,8 @@ pub(in crate::cli) async fn run(options: &Options) -> Result<Exit> {
     for line in &plan.staying {
         say(Output::Table, &format!("Cannot leave: {line}"))?;
     }
-    if plan.staying.is_empty()
+    let is_fine = plan.staying.is_empty() && stages.values().all(|stage| stage.is_success());
+    if is_fine
         && plan
             .awaited
             .keys()
@@ -101,9 +115,7 @@ pub(in crate::cli) async fn run(options: &Options) -> Result<Exit> {
     {
         say(Output::Table, &format!("{host} is drained."))?;
     }
-    Ok(Exit::success_if(
-        plan.staying.is_empty() && stages.into_values().all(Stage::is_success),
-    ))
+    Ok(Exit::success_if(is_fine))
 }
 
 fn describe(volume: &Volume) -> String {
@@ -172,13 +184,19 @@ pub(super) fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
         {
             match planner.choose_replica(&volume, replica) {
                 Some(place) => volume.spec.replica = Some(place),
-                None => plan.staying.push(format!("the replica of {name}: no other host can take it; add one, or set replicaPool to none")),
+                None => plan.staying.push(format!(
+                    "the replica of {name}: no other host can take it. That is fine for maintenance: it catches up when {host} is back. \
+                     Only to retire {host}, add another host or set replicaPool to none"
+                )),
             }
         }
         let kept = diverged(before).filter(|copy| copy.place.node == host);
-        plan.staying.extend(
-            kept.map(|_| format!("a copy of {name} that has diverged: see zvolt volume resync")),
-        );
+        plan.staying.extend(kept.map(|_| {
+            format!(
+                "a copy of {name} that has diverged: see zvolt volume resync {}{}",
+                before.metadata.name, seen.suffix
+            )
+        }));
         let is_changed = volume.spec != before.spec;
         let is_leaving = volume.spec.owner_node == host
             || volume
@@ -296,7 +314,8 @@ impl Planner<'_> {
                 places.retain(|place| place.shares_pool_with(&to));
                 ensure!(
                     !places.is_empty(),
-                    "it cannot follow its group to {to}: use zvolt volume move to split the group"
+                    "it cannot follow its group to {to}: use zvolt volume move{} to split the group",
+                    self.seen.suffix
                 );
             } else if is_here && !member.is_deleting() {
                 let theirs =

@@ -47,6 +47,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     let (seen, volume, to) = loop {
         let seen = Observed {
             down: down.clone(),
+            suffix: options.store.suffix(),
             ..Observed::read(&store).await?
         };
         let mut volume = seen.find(&name)?.clone();
@@ -174,6 +175,7 @@ pub(super) fn plan(seen: &Observed, volume: &Volume, wanted: &Destination) -> Re
 /// Fails if the volume cannot begin a move now, wherever to.
 pub(super) fn check_movable(seen: &Observed, volume: &Volume) -> Result<()> {
     let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
+    let suffix = &seen.suffix;
     ensure!(
         !volume.is_imported(),
         "it is imported, and zvolt leaves such a dataset where it is: copy its data to a new volume"
@@ -181,10 +183,12 @@ pub(super) fn check_movable(seen: &Observed, volume: &Volume) -> Result<()> {
     ensure!(!volume.is_deleting(), "it is being deleted");
     ensure!(
         !seen.down.contains(owner),
-        "the agent of {owner} is down: start it, or use zvolt volume failover if the host is lost"
+        "the agent of {owner} is down: start it, or use zvolt volume failover {handle}{suffix} if the host is lost"
     );
     if let Some(to) = &volume.spec.move_to {
-        bail!("it is moving to {to}: wait for that, or run zvolt volume move {handle} --cancel");
+        bail!(
+            "it is moving to {to}: wait for that, or run zvolt volume move {handle} --cancel{suffix}"
+        );
     }
     let is_unfinished = volume.pending_arrival().is_some()
         || volume.status.moving.is_some()
@@ -200,7 +204,7 @@ pub(super) fn check_movable(seen: &Observed, volume: &Volume) -> Result<()> {
             .any(|copy| copy.state == CopyState::MovedAway);
     ensure!(
         !is_unfinished,
-        "its last move or failover is not finished: see zvolt volume copies {handle}, and try again later"
+        "its last move or failover is not finished: see zvolt volume copies {handle}{suffix}, and try again later"
     );
     match volume.why_not_ready() {
         None if volume.status.was_ready => Ok(()),
@@ -230,7 +234,7 @@ pub(super) fn places(
         if seen.down.contains(&place.node) {
             obstacles.push(format!("the agent of {} is down: start it first", place.node));
         } else if diverged(volume).any(|copy| copy.place.shares_pool_with(place)) {
-            obstacles.push(format!("{place} has a copy with data that the volume may lack: see zvolt volume resync {handle}"));
+            obstacles.push(format!("{place} has a copy with data that the volume may lack: see zvolt volume resync {handle}{}", seen.suffix));
         } else {
             return true;
         }

@@ -29,6 +29,8 @@ pub(super) struct Observed {
     /// The hosts whose agents are known to be down.
     pub(super) down: BTreeSet<String>,
     pub(super) is_standalone: bool,
+    /// The store options that a suggested command ends in.
+    pub(super) suffix: String,
 }
 
 impl Observed {

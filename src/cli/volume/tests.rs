@@ -82,12 +82,13 @@ fn a_volume_move_prefers_the_replica_and_is_not_repeated() {
     assert_eq!(moves::plan(&seen, &a, &wanted).unwrap(), place(1));
 
     seen.volumes[1].status.copies[0].state = CopyState::Diverged;
+    seen.suffix = " --namespace n".into();
     seen.down.insert("storage2".into());
     let refusal = moves::plan(&seen, &seen.volumes[1], &wanted)
         .unwrap_err()
         .to_string();
     assert!(
-        refusal.contains("resync") && refusal.contains("storage2 is down"),
+        refusal.contains("resync b --namespace n") && refusal.contains("storage2 is down"),
         "{refusal}"
     );
 }

@@ -12,7 +12,7 @@ use super::wait::within;
 use crate::model::error::Error;
 use crate::model::names::pool_of;
 use crate::model::parameters::ReplicaChanges;
-use crate::model::placement::Origin;
+use crate::model::placement::{Origin, is_drained};
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Claim, Tuning, Volume, VolumeSpec};
@@ -24,7 +24,7 @@ pub(super) fn may_be_elsewhere(spec: &VolumeSpec) -> bool {
     spec.arrival.is_some() || Source::of(spec).is_some() || is_grouped(&spec.tuning)
 }
 
-fn is_grouped(tuning: &Tuning) -> bool {
+pub(super) fn is_grouped(tuning: &Tuning) -> bool {
     !tuning.replica_pool.is_empty() && !tuning.replica_group.is_empty()
 }
 
@@ -182,7 +182,7 @@ impl ReplicaChoice {
             .find_map(|m| m.spec.replica.clone())
     }
 
-    /// The best place named `base`. A host that is down and a pool that is full or unhealthy come last, but they will do.
+    /// The best place named `base`. A host that is down or drained and a pool that is full or unhealthy come last, but they will do.
     fn find(&self, origin: &Origin, base: &str, host: Option<&str>) -> Result<Place, String> {
         let own = origin.place.node.as_str();
         if !self.peers.is_empty() && host != Some(own) {
@@ -204,9 +204,12 @@ impl ReplicaChoice {
         }
         let mut found = origin.other_pools(&self.hosts, base, host)?;
         found.retain(|(place, _)| host.is_some() || place.node != own);
-        let best = found
-            .into_iter()
-            .min_by_key(|(place, pool)| self.agents.is_down(&place.node) || !pool.is_usable());
+        let best = found.into_iter().min_by_key(|(place, pool)| {
+            (
+                is_drained(&self.hosts, &place.node),
+                self.agents.is_down(&place.node) || !pool.is_usable(),
+            )
+        });
         best.map(|(place, _)| place).ok_or_else(|| {
             format!("no other host can take it: write replicaHost: {own} to keep it on this one")
         })

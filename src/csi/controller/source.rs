@@ -7,7 +7,7 @@ use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource
 
 use super::Controller;
 use super::holders::{changing_pools, check_not_imported, check_ready};
-use super::replica::may_be_elsewhere;
+use super::replica::is_grouped;
 use super::wait::within;
 use super::wanted::WantedVolume;
 use crate::csi::check;
@@ -19,6 +19,9 @@ use crate::model::quote;
 use crate::model::snapshot::{self, SnapshotKind, SnapshotState};
 use crate::model::volume::{FsType, NfsRootUser, VolumeMode, VolumeSpec, VolumeType};
 use crate::store::{Objects, Store};
+
+/// How many copies of copies are searched for a move. Names can be used again, so sources can form a circle.
+const ANCESTORS_MAX: usize = 16;
 
 /// The source that a request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,13 +176,43 @@ impl<S: Store> Controller<S> {
             Source::Snapshot(id) => self.look_up_snapshot(source, id, deadline).await,
             Source::Volume(id) => self.look_up_volume(source, id, deadline).await,
         }?;
-        if info.may_have_moved && !pools.contains(&info.base) {
+        if !pools.contains(&info.base) && self.shows_move(source.clone(), deadline).await? {
             // Nothing moves to a host that does not copy volumes.
             let mut hosts = self.storage_nodes(deadline).await?.into_iter();
             info.may_have_moved =
                 hosts.any(|h| h.spec.node_name == info.owner_node && h.status.copies.is_some());
         }
         Ok(info)
+    }
+
+    /// Whether the source, or something that it was copied from, has moved or may have followed its replica group.
+    async fn shows_move(&self, mut source: Source, deadline: Instant) -> Result<bool, Error> {
+        for _ in 0..ANCESTORS_MAX {
+            let handle = match &source {
+                Source::Volume(id) => id.as_str(),
+                Source::Snapshot(id) => {
+                    let Some((volume, object)) = snapshot::parse_id(id) else {
+                        break;
+                    };
+                    let snapshot = within(deadline, self.store.snapshots().get(object)).await?;
+                    // Its spec changes when it gets another pool or host.
+                    if snapshot.is_some_and(|snapshot| snapshot.metadata.generation > 1) {
+                        return Ok(true);
+                    }
+                    volume
+                }
+            };
+            let volume = within(deadline, self.store.volumes().get(handle)).await?;
+            let Some(volume) = volume else { break };
+            if volume.spec.arrival.is_some() || is_grouped(&volume.spec.tuning) {
+                return Ok(true);
+            }
+            let Some(earlier) = Source::of(&volume.spec) else {
+                break;
+            };
+            source = earlier;
+        }
+        Ok(false)
     }
 
     async fn look_up_snapshot(
@@ -224,7 +257,7 @@ impl<S: Store> Controller<S> {
             }
         }
         Ok(SourceInfo {
-            may_have_moved: volume.is_none_or(|volume| may_be_elsewhere(&volume.spec)),
+            may_have_moved: false,
             owner_node: snapshot.spec.owner_node.clone(),
             base: names::base_of(&member.dataset_path).to_owned(),
             vol_block_size: member.vol_block_size.clone(),
@@ -259,7 +292,7 @@ impl<S: Store> Controller<S> {
         Ok(SourceInfo {
             owner_node: spec.owner_node.clone(),
             base: spec.base().to_owned(),
-            may_have_moved: may_be_elsewhere(spec),
+            may_have_moved: false,
             vol_block_size: spec.vol_block_size.clone(),
             volume_type: spec.volume_type,
             volume_mode: spec.volume_mode,

@@ -31,6 +31,12 @@ pub fn destinations(
         return Err("an imported volume cannot move: copy its data into a new volume".into());
     }
     let found = Origin::of(volume).other_pools(hosts, base, host)?;
+    let (closed, found): (Vec<_>, Vec<_>) = found
+        .into_iter()
+        .partition(|(place, _)| is_drained(hosts, &place.node));
+    if let Some((place, _)) = closed.first().filter(|_| found.is_empty()) {
+        return Err(drained(&place.node));
+    }
     let (usable, unusable): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|(_, pool)| pool.is_usable());
     match unusable.first() {
@@ -50,7 +56,7 @@ impl Origin {
         }
     }
 
-    /// The places named `base` that may hold a copy, even if they are full or unhealthy now. The one with the most free space is first.
+    /// The places named `base` that may hold a copy, even if they are full, unhealthy or drained. The one with the most free space is first.
     /// The error says why there is none.
     pub fn other_pools<'a>(
         &self,
@@ -112,8 +118,6 @@ impl Origin {
             ))
         } else if host.status.copies.is_none() {
             Some(format!("{node} {NO_COPY_PORT}"))
-        } else if host.spec.unschedulable {
-            Some(drained(node))
         } else if [FOREIGN, LOST].contains(&pool.health.as_str()) {
             Some(format!("{place} {}", pool.describe_health()))
         } else if *base != pool.name && is_fully_listed && pool.dataset(base).is_none() {
@@ -129,7 +133,16 @@ impl Origin {
     }
 }
 
+/// Whether this host is unschedulable.
+pub fn is_drained(hosts: &[StorageNode], node: &str) -> bool {
+    hosts
+        .iter()
+        .any(|host| host.spec.node_name == node && host.spec.unschedulable)
+}
+
 /// Says that a host is unschedulable, and how to change that.
 pub fn drained(node: &str) -> String {
-    format!("{node} is drained, and takes nothing new until `zvolt host uncordon {node}`")
+    format!(
+        "{node} is drained, and takes no new volumes until `zvolt host uncordon {node}` (in a cluster, add --namespace)"
+    )
 }

@@ -23,7 +23,7 @@ use super::names;
 use super::parameters::{DEFAULT_BLOCK, block_bytes};
 use super::storage_node::StorageNode;
 use super::volume::{Provisioning, State, Volume};
-pub use copies::{Origin, destinations, drained};
+pub use copies::{Origin, destinations, drained, is_drained};
 pub use reach::{ANYWHERE, Reach};
 
 /// What a new volume needs.

@@ -53,6 +53,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     }
     let copies = local_copies();
     let mut seen = Observed::read(&store).await?.with_copies(&copies);
+    seen.suffix = options.store.suffix();
     // It takes some seconds to be sure that an agent is down, so ask only about those that the failover needs.
     let draft = plan::plan(&seen, &request)?;
     let is_needed = |node: &str| {
@@ -109,6 +110,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     {
         seen = Observed {
             down: seen.down.clone(),
+            suffix: options.store.suffix(),
             ..Observed::read(&store).await?
         }
         .with_copies(&copies);
@@ -153,7 +155,10 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
         }
         say(
             output,
-            "The old copies keep what only they have. They become replicas only when you run zvolt volume resync.",
+            &format!(
+                "The old copies keep what only they have. They become replicas only when you run: zvolt volume resync VOLUME{}",
+                seen.suffix
+            ),
         )?;
     }
     plan.refused

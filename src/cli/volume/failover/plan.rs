@@ -1,5 +1,7 @@
 //! Decides which volumes fail over, where to, and what they lose. This module does no I/O.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 
@@ -126,7 +128,8 @@ pub(super) fn plan(seen: &Observed, request: &Request) -> Result<Plan> {
         let is_known = seen.host(host).is_some() || !chosen.is_empty() || !plan.refused.is_empty();
         ensure!(
             is_known,
-            "no volume of a host {host} is known here: see zvolt volume copies, and pass --namespace for a cluster"
+            "no volume of a host {host} is known here: see zvolt volume copies{}, and pass --namespace for a cluster",
+            seen.suffix
         );
     }
     for (before, to) in &chosen {
@@ -196,24 +199,28 @@ fn group_moment(volume: &Volume, to: &Place) -> Option<String> {
         .filter(|copy| copy.state == CopyState::Following && !copy.group.is_empty())?;
     copy.as_of
         .clone()
-        .filter(|_| switching_to(volume) != Some(to))
+        .filter(|_| volume.spec.replica.as_ref() == Some(to) && switching_to(volume) != Some(to))
 }
 
 fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     ensure!(!volume.is_deleting(), "it is being deleted");
     let to = match request.begun(volume) {
         Some(_) => volume.place(),
-        None => choose_copy(volume, request)?,
+        None => choose_copy(seen, volume, request)?,
     };
     let node = &to.node;
     ensure!(
         !seen.is_peer(node),
         "its copy is on {node}: run this command there"
     );
-    ensure!(
-        seen.host(node).is_some() && !seen.down.contains(node),
-        "its copy is on {node}, whose agent is down: start it first"
-    );
+    if seen.host(node).is_none() || seen.down.contains(node) {
+        ensure!(
+            request.begun(volume).is_none(),
+            "its last failover went to {node}, whose agent is down: start it first, or, to fail over again, make sure that the host is \
+             powered off and pass --host-is-off {node}"
+        );
+        bail!("its copy is on {node}, whose agent is down: start it first");
+    }
     ensure!(
         !request.host_is_off.contains(node) || *node == volume.spec.owner_node,
         "its copy is on {node}, which --host-is-off names"
@@ -221,7 +228,7 @@ fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> 
     Ok(to)
 }
 
-fn choose_copy(volume: &Volume, request: &Request) -> Result<Place> {
+fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     let (wanted, copies) = (&request.destination, &volume.status.copies);
     let replica = volume
         .replica()
@@ -244,16 +251,28 @@ fn choose_copy(volume: &Volume, request: &Request) -> Result<Place> {
         .iter()
         .filter(|copy| !matches!(copy.state, CopyState::Following | CopyState::Discarded))
         .map(|copy| &copy.place);
-    let mut former = former.chain(
-        volume
-            .pending_arrival()
-            .into_iter()
-            .flat_map(|arrival| &arrival.from),
-    );
+    let is_named = wanted.to.is_some() || wanted.host.is_some();
+    let discarded = copies
+        .iter()
+        .filter(|copy| is_named && copy.state == CopyState::Discarded)
+        .map(|copy| &copy.place);
+    let mut former = former
+        .chain(
+            volume
+                .pending_arrival()
+                .into_iter()
+                .flat_map(|arrival| &arrival.from),
+        )
+        .chain(discarded);
     // A store that was restored from a backup may not know the copy that is served.
-    let is_outdated = volume
-        .condition("Ready")
-        .is_some_and(|ready| ready.reason == reason::NOT_SERVED);
+    let is_outdated = volume.condition("Ready").is_some_and(|ready| {
+        [
+            reason::NOT_SERVED,
+            reason::DATASET_MISSING,
+            reason::DATASET_FOREIGN,
+        ]
+        .contains(&ready.reason.as_str())
+    });
     match (
         former.find(|place| wanted.allows(place)),
         &wanted.to,
@@ -278,8 +297,9 @@ fn choose_copy(volume: &Volume, request: &Request) -> Result<Place> {
             None => bail!("it has no replica"),
         },
         (None, ..) => bail!(
-            "it has no complete copy there: see zvolt volume copies {}",
-            volume.metadata.name
+            "it has no complete copy there: see zvolt volume copies {}{}",
+            volume.metadata.name,
+            seen.suffix
         ),
     }
 }
@@ -302,6 +322,7 @@ impl Plan {
     /// What will be lost, in lines. `now` is in milliseconds since the Unix epoch.
     pub(super) fn describe(&self, seen: &Observed, now: i64) -> Vec<String> {
         let (mut lines, mut ended) = (Vec::new(), Vec::new());
+        let mut failed = BTreeSet::new();
         for Failover {
             volume,
             arrival,
@@ -331,6 +352,25 @@ impl Plan {
                         .to_owned()
                 }
             });
+            let members = self
+                .failovers
+                .iter()
+                .filter(|f| have_same_group(&f.volume, volume));
+            if arrival.as_of.is_none() && members.count() > 1 {
+                lines.push("  ! This copy was not made together with those of its group, so their data may be of different moments.".to_owned());
+            }
+            for place in &arrival.from {
+                let node = &place.node;
+                let mut pools = seen
+                    .host(node)
+                    .into_iter()
+                    .flat_map(|host| &host.status.pools);
+                if !arrival.hosts_off.contains(node)
+                    && pools.any(|pool| pool.name == place.pool() && !pool.is_usable())
+                {
+                    failed.insert(node);
+                }
+            }
             if !is_stored(volume) {
                 lines.push("  This store does not know the volume, so it is created from the copy's properties.".to_owned());
             }
@@ -380,6 +420,12 @@ impl Plan {
                 .any(|namespace| ended.contains(&&namespace.target_nqn))
         }) {
             lines.push(format!("! {} does not fail over, but shares a pooled connection that is ended. Its pods get I/O errors.", title(other)));
+        }
+        for node in failed {
+            lines.push(format!(
+                "! The pool on {node} has failed. Pods with pooled volumes keep hanging after the failover, unless you power that host off \
+                 first and pass --host-is-off {node}."
+            ));
         }
         lines.extend(self.refused.iter().map(|why| format!("! {why}")));
         lines

@@ -87,6 +87,9 @@ fn a_replica_group_fails_over_as_of_one_moment_and_a_second_run_only_finishes_it
     assert_eq!(all.refused, ["d cannot fail over: it has no replica"]);
     assert_eq!(turn_of(&on("node0"), &all.failovers[0], &[]), None);
 
+    seen.down.insert("storage1".into());
+    let refusal = plan(&seen, &request("a", &[])).unwrap_err();
+    assert!(format!("{refusal:#}").contains("--host-is-off storage1"));
     let mut back = request("a", &["storage1"]);
     assert!(plan(&seen, &back).is_err(), "a former copy must be named");
     back.destination.host = Some("storage0".into());
@@ -154,4 +157,31 @@ fn a_replica_of_an_unknown_volume_fails_over_by_its_record() {
         ),
         (5, vec![place(0)], true)
     );
+}
+
+#[test]
+fn a_replica_failover_warns_of_different_moments_and_of_a_failed_pool() {
+    let mut seen = observed(vec![replicated("a", "g", 2000), replicated("b", "g", 1000)]);
+    let lines = plan(&seen, &request("a", &[])).unwrap().describe(&seen, 0);
+    assert!(!lines.concat().contains('!'), "{lines:?}");
+    seen.volumes[1].spec.replica = Some(place(2));
+    seen.hosts[0].status.pools[0].health = "SUSPENDED".into();
+    for off in [&[][..], &["storage0"][..]] {
+        let planned = plan(&seen, &request("a", off)).unwrap();
+        assert_eq!(planned.failovers[0].as_of, Some(format_moment(2000)));
+        let text = planned.describe(&seen, 0).concat();
+        assert!(text.contains("different moments"), "{text}");
+        assert_eq!(text.contains("keep hanging"), off.is_empty());
+    }
+}
+
+#[test]
+fn a_discarded_replica_is_served_only_when_it_is_named() {
+    let mut seen = observed(vec![replicated("a", "", 1000)]);
+    seen.volumes[0].status.copies[0].state = CopyState::Discarded;
+    let mut named = request("a", &[]);
+    assert!(plan(&seen, &named).is_err());
+    named.destination.host = Some("storage1".into());
+    let planned = plan(&seen, &named).unwrap();
+    assert_eq!(planned.failovers[0].volume.place(), place(1));
 }

@@ -16,6 +16,7 @@ use crate::model::event;
 use crate::model::object::Object;
 use crate::model::pool::{self, Pool, PoolOwnership};
 use crate::model::storage_node::{PoolStatus, StorageNode};
+use crate::model::volume::copies::MovePhase;
 use crate::store::agents::Agents;
 use crate::store::{self, Change, Objects, Store};
 
@@ -244,7 +245,7 @@ async fn give_to<S: Store>(
     write_status(store, object, status).await
 }
 
-/// Points a pool's volumes, replicas and snapshots at the pool's new owner. `earlier` lists the possible previous owners.
+/// Points a pool's volumes, replicas, incoming moves and snapshots at the pool's new owner. `earlier` lists the possible previous owners.
 async fn reassign<S: Store>(
     store: &S,
     guid: &str,
@@ -255,6 +256,7 @@ async fn reassign<S: Store>(
     let mut volumes = store.volumes().list().await?.objects;
     volumes.retain_mut(|volume| {
         let has_arrived = volume.pending_arrival().is_none();
+        let is_before_switch = volume.move_phase() < Some(MovePhase::Switching);
         let spec = &mut volume.spec;
         let is_here = match &volume.status.pool_guid {
             Some(own) if has_arrived => own == guid,
@@ -266,16 +268,19 @@ async fn reassign<S: Store>(
             spec.network_domain.clone_from(&now.network_domain);
             return true;
         }
-        if !is_here
-            && let Some(replica) = &mut spec.replica
-            && replica.pool() == name
-            && replica.node != *node
-            && earlier.contains(&replica.node)
-        {
-            replica.node.clone_from(node);
-            return true;
+        let move_to = spec.move_to.as_mut().filter(|_| is_before_switch);
+        let mut is_changed = false;
+        for place in spec.replica.iter_mut().chain(move_to) {
+            if !is_here
+                && place.pool() == name
+                && place.node != *node
+                && earlier.contains(&place.node)
+            {
+                place.node.clone_from(node);
+                is_changed = true;
+            }
         }
-        false
+        is_changed
     });
     let mut snapshots = store.snapshots().list().await?.objects;
     snapshots.retain(|s| s.spec.pool_guid == guid && s.spec.owner_node != *node);

@@ -181,9 +181,11 @@ async fn replica_follows_its_pool_and_a_volume_that_has_left_does_not() {
     };
     volume.spec.replica = Some(to.clone());
     volume.relocate(&to, ArrivalKind::Failover);
+    volume.spec.move_to = volume.spec.replica.clone();
     volumes.update_spec(volume).await.unwrap();
     scene.settle(&[host("other", 2)], &first_is_up(false)).await;
     let volume = volumes.get("here").await.unwrap().unwrap();
     assert_eq!(volume.place(), to);
+    assert_eq!(volume.spec.move_to, volume.spec.replica);
     assert_eq!(volume.spec.replica.unwrap().node, "other");
 }

@@ -70,7 +70,7 @@ async fn edit_spec(cluster: &Cluster, change: impl Fn(&mut Volume)) {
 }
 
 #[tokio::test]
-async fn replica_and_volume_get_different_pools_and_avoid_a_drained_host() {
+async fn replica_and_volume_get_different_pools_and_only_a_replica_goes_to_a_drained_host() {
     let cluster = two_hosts().await;
     for (name, parameters, expected) in [
         (
@@ -92,16 +92,28 @@ async fn replica_and_volume_get_different_pools_and_avoid_a_drained_host() {
     let mut host = hosts.get("b").await.unwrap().unwrap();
     host.spec.unschedulable = true;
     hosts.update_spec(host).await.unwrap();
-    for (parameters, kind) in [
-        ("pool=backup", ErrorKind::ResourceExhausted),
-        ("replicaPool=backup", ErrorKind::FailedPrecondition),
-    ] {
-        assert_refused(
-            cluster.create(&class("x", parameters)).await,
-            kind,
-            "uncordon b",
-        );
-    }
+    let refused = cluster.create(&class("x", "pool=backup")).await;
+    assert_refused(refused, ErrorKind::ResourceExhausted, "uncordon b");
+    cluster
+        .create(&class("y", "replicaPool=tank"))
+        .await
+        .unwrap();
+    assert_eq!(places(&cluster, "y").await, "tank on a, tank on b");
+}
+
+#[tokio::test]
+async fn without_a_volume_move_a_clone_of_a_clone_must_be_in_the_pool_of_its_class() {
+    let cluster = two_hosts().await;
+    cluster.create(&class("u", "")).await.unwrap();
+    let (mut v, mut w) = (class("v", ""), class("w", "pool=backup"));
+    v.volume_content_source = Some(sources::from_volume("u"));
+    w.volume_content_source = Some(sources::from_volume("v"));
+    cluster.create(&v).await.unwrap();
+    assert_refused(
+        cluster.create(&w).await,
+        ErrorKind::InvalidArgument,
+        "a copy stays there",
+    );
 }
 
 #[tokio::test]
