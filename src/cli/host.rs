@@ -24,7 +24,7 @@ pub(super) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Move all volumes and replicas away from a storage host, and give it no new ones
+    /// Move all volumes and replicas away from a storage host, and give it no new volumes
     #[command(after_help = "\
 Example:
     zvolt host drain storage0 --namespace zvolt-system

@@ -55,7 +55,7 @@ pub struct StorageNodeSpec {
     /// The CSI node ID of the host, as in a Volume's `ownerNode`.
     #[cfg_attr(test, schemars(length(min = 1, max = 256)))]
     pub node_name: String,
-    /// Whether the host gets no new volumes and replicas. `zvolt host drain` sets it.
+    /// Whether the host gets no new volumes, and only replicas that no other host can take. `zvolt host drain` sets it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unschedulable: bool,
 }

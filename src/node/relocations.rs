@@ -54,6 +54,7 @@ pub(crate) type ByVolume = BTreeMap<String, Relocation>;
 pub(crate) struct PathRequest {
     pub(crate) volume: String,
     pub(crate) namespace: NamespaceName,
+    pub(crate) nsid: u32,
     pub(crate) portal: SocketAddr,
     pub(crate) authentication: Option<Authentication>,
     pub(crate) guest: Option<Guest>,

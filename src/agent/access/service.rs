@@ -283,6 +283,7 @@ fn encode_question(request: u64, question: &PathQuestion) -> proto::ConfirmPath 
         portal: admission.portal.clone().unwrap_or_default(),
         authentication: admission.authentication.clone().map(String::from),
         guest: admission.guest.map(|guest| guest.pool),
+        nsid: admission.nsid,
         timeout_millis: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
     }
 }

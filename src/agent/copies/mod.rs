@@ -108,7 +108,10 @@ pub(super) fn prepare<S: Store>(
             syncs: Mutex::default(),
             has_notes: AtomicBool::new(true),
         });
-        copies.peers.serve(copies.clone())?;
+        // The volumes of this host must be served even if another program has the port.
+        if let Err(error) = copies.peers.serve(copies.clone()) {
+            tracing::error!(%error, "this host receives no copies");
+        }
         if copies.peers.has_foreign() {
             let (this, listed) = (
                 copies.clone(),

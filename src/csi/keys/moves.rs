@@ -42,6 +42,7 @@ pub(in crate::csi) fn decode_request(message: proto::ConfirmPath) -> Option<Path
     Some(PathRequest {
         volume: message.volume,
         namespace: decode_namespace(message.namespace?)?,
+        nsid: message.nsid,
         portal: message.portal.parse().ok()?,
         authentication: message
             .authentication

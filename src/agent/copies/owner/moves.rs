@@ -7,12 +7,12 @@ use zvolt_kernel::nvmet;
 
 use super::route::Route;
 use super::{Job, message_of};
-use crate::agent::copies::plan;
 use crate::agent::copies::protocol::{Action, Purpose};
+use crate::agent::copies::{busy, plan};
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::reconcile::operation;
-use crate::model::volume::Volume;
 use crate::model::volume::copies::{MovePhase, Place};
+use crate::model::volume::{NamespaceAdmission, Volume};
 use crate::store::Store;
 
 /// An increment is small if it has at most this many bytes, or if its round takes at most [`SHORT`].
@@ -99,25 +99,33 @@ impl<S: Store> Job<'_, S> {
             _ => {}
         }
         self.share_base_with_replica(route)?;
-        let (mut admissions, size) = (Vec::new(), route.source.dataset.size());
+        let mut admissions = Vec::new();
         if is_in_use {
+            // A node takes the size of its disk from any path. From here on, an expansion waits.
             self.update_copy(&mut route.volume, to, |copy| copy.has_paths = true)?;
-            admissions = match self.step("move.prepare", || {
-                self.ask(&route.subject, Action::AddPaths)
-            }) {
+            if route.source.dataset.size() < Some(route.volume.spec.capacity) {
+                return Err(busy("the volume is being expanded"));
+            }
+            match self.add_paths(route) {
                 Err(failure) if failure.class == Class::Permanent => {
                     return Ok(Attempt::AwaitsDetach(failure.message));
                 }
                 added => added?,
             };
-            // A node that misses the pause would later send requests to a namespace that is gone.
-            self.confirm_paths(&route.volume, &route.volume.namespaces())?;
             if !self.close_in(route)? {
                 return Ok(too_fast());
             }
+            // A node may have staged the volume anew meanwhile, or have lost either connection.
+            self.confirm_paths(&route.volume, &route.volume.namespaces())?;
+            admissions = self.add_paths(route)?;
         }
-        self.switch(route, &admissions, size)
-            .map(|()| Attempt::Switched)
+        self.switch(route, &admissions).map(|()| Attempt::Switched)
+    }
+
+    fn add_paths(&self, route: &Route) -> Result<Vec<NamespaceAdmission>, Failure> {
+        self.step("move.prepare", || {
+            self.ask(&route.subject, Action::AddPaths)
+        })
     }
 
     fn why_not_in_use(&self, volume: &Volume, to: &Place) -> Option<&'static str> {

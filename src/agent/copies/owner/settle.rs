@@ -142,11 +142,7 @@ impl<S: Store> Job<'_, S> {
         };
         let Place { node, base } = &subject.place;
         let has_pool_moved = failure.reason == reason::POOL_NOT_FOUND
-            && volume
-                .spec
-                .replica
-                .as_ref()
-                .is_some_and(|r| r.base == *base && r.node != *node);
+            && plan::destinations(volume).any(|to| to.base == *base && to.node != *node);
         if failure.reason == reason::DATASET_FOREIGN || has_pool_moved || self.is_removed(node)? {
             tracing::warn!(%failure, volume = subject.handle, "its copy in {} is left as it is", subject.place);
             return Ok(());

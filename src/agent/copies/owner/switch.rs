@@ -30,19 +30,18 @@ use crate::store::Store;
 const PAUSE_LIMIT: Duration = Duration::from_secs(15);
 
 impl<S: Store> Job<'_, S> {
-    /// Hands the volume over to its copy. The nodes have these admissions there, and know the copy with this size.
+    /// Hands the volume over to its copy. The nodes have these admissions there.
     pub(super) fn switch(
         &self,
         route: &mut Route,
         admissions: &[NamespaceAdmission],
-        size: Option<u64>,
     ) -> Result<(), Failure> {
         let (copies, handle) = (self.copies, route.subject.handle.clone());
         let _copy = copies.lock_copy(&handle, &route.subject.source)?;
         let _volume = copies.reconciler.lock_volume(&handle, deadline())?;
         self.refresh(&mut route.volume)?;
         route.source = self.observe_source(&route.volume)?;
-        self.check_unchanged(route, admissions, size)?;
+        self.check_unchanged(route, admissions)?;
         self.check_room(&route.source)?;
         self.send_records(route, None)?;
         let (name, mode) = (route.source.name.clone(), route.volume.spec.volume_mode);
@@ -71,7 +70,7 @@ impl<S: Store> Job<'_, S> {
             })
         })? {
             self.refresh(&mut route.volume)?;
-            self.check_unchanged(route, admissions, size)?;
+            self.check_unchanged(route, admissions)?;
         }
 
         self.has_paused.set(!admissions.is_empty());
@@ -101,7 +100,6 @@ impl<S: Store> Job<'_, S> {
         &self,
         route: &Route,
         admissions: &[NamespaceAdmission],
-        size: Option<u64>,
     ) -> Result<(), Failure> {
         let (volume, reconciler) = (&route.volume, &self.copies.reconciler);
         preconditions::check_served(volume, &route.source.dataset, &reconciler.site)?;
@@ -122,12 +120,11 @@ impl<S: Store> Job<'_, S> {
                 .iter()
                 .map(namespace_key)
                 .eq(admissions.iter().map(namespace_key));
-        let has_same_disk = admissions.is_empty()
-            || (route.source.dataset.size() == size
-                && self.key_of(&route.source)? == route.found.key);
+        // The destination cannot replace the key of a zvol that is open.
+        let has_same_key = admissions.is_empty() || self.key_of(&route.source)? == route.found.key;
         let is_wanted =
             volume.spec.move_to.as_ref() == Some(&route.subject.place) && !volume.is_deleting();
-        match is_settled && has_same_nodes && has_same_disk && is_wanted {
+        match is_settled && has_same_nodes && has_same_key && is_wanted {
             true => Ok(()),
             false => Err(busy(
                 "the volume was attached, detached or changed just before the switch, which is tried again",

@@ -249,12 +249,16 @@ fn plan_for_dataset(
         true if !is_repair && status::is_ready(volume) => operation::MODIFY,
         true => operation::CONVERGE,
     };
+    // A node takes the size of its disk from any path, also from one to the destination of a move.
+    let must_keep_size = dataset.size() < Some(volume.spec.capacity)
+        && !volume.status.admissions.is_empty()
+        && volume.status.copies.iter().any(|copy| copy.has_paths);
     Ok(
         match (steps.is_empty(), changes, &seen.export.admission_failure) {
             (false, ..) => Plan::Run(operation, steps),
             (true, _, Some(failure)) => return Err(failure.clone()),
             (true, Err(failure), _) => Plan::Refuse(failure),
-            (true, Ok(changes), _) if changes.is_empty() => Plan::Nothing,
+            (true, Ok(changes), _) if changes.is_empty() || must_keep_size => Plan::Nothing,
             (true, Ok(changes), _) => Plan::Run(operation::MODIFY, changes),
         },
     )

@@ -1,5 +1,5 @@
 //! Deletes the controllers that a move or a failover has left behind. The kernel would reconnect them for ever if their host is dead, if
-//! they use TLS, or before Linux 6.12. A live controller always stays: its host removes the subsystem when that is safe.
+//! they use TLS, or before Linux 6.12. A live controller stays, unless a failed pool keeps its host from removing a namespace that has failed over.
 
 use std::time::Instant;
 
@@ -32,9 +32,13 @@ impl Connection {
         Subsystem::parse(&self.controller.subsystem_nqn).is_some_and(|s| s.has_many_volumes())
     }
 
-    fn holds(&self, namespace: &NamespaceName) -> bool {
+    /// Whether it has a path to the namespace that neither serves nor fails its requests.
+    fn stalls(&self, namespace: &NamespaceName) -> bool {
         namespace.nqn == self.controller.subsystem_nqn
-            && self.paths.iter().any(|path| path.uuid == namespace.uuid)
+            && self
+                .paths
+                .iter()
+                .any(|path| path.uuid == namespace.uuid && !(self.is_live() && path.is_optimized))
     }
 
     fn may_lead_to(&self, hosts: &[String]) -> bool {
@@ -45,11 +49,10 @@ impl Connection {
 
     /// Whether it keeps requests waiting for a volume that has failed over. A pooled one takes other volumes with it, so its host must be off.
     fn is_lost(&self, list: &ByVolume) -> bool {
-        !self.is_live()
-            && list.values().any(|known| {
-                known.lost.as_ref().is_some_and(|lost| self.holds(lost))
-                    && (!self.is_pooled() || self.may_lead_to(&known.hosts_off))
-            })
+        list.values().any(|known| {
+            known.lost.as_ref().is_some_and(|lost| self.stalls(lost))
+                && (!self.is_pooled() || self.may_lead_to(&known.hosts_off))
+        })
     }
 
     /// Whether its host has nothing to serve through it any more, and no disk depends on it. `all` are the connections of its subsystem.
@@ -65,7 +68,8 @@ impl Connection {
                 .filter(|other| other.is_live())
                 .flat_map(|other| &other.paths);
             working.any(|other| other.uuid == path.uuid && other.is_optimized)
-                || (kept().all(|(kept, _)| kept.uuid != path.uuid) && is_unused(path.uuid))
+                || (kept().all(|(kept, _)| kept.uuid != path.uuid)
+                    && (!path.is_optimized || is_unused(path.uuid)))
         };
         !self.is_live()
             && (is_guest(&self.controller) || !self.is_pooled())
@@ -95,6 +99,7 @@ impl Node {
                 && self.devices.namespace(lost.uuid)?.is_some()
             {
                 concerned.push(lost.nqn.clone());
+                outcome = outcome.and(self.tidy_subsystem(&lost.nqn));
             }
         }
         for nqn in self.devices.connected_subsystems() {

@@ -27,7 +27,9 @@ impl Node {
     ) -> Result<bool, Error> {
         let (sys, nqn) = (&self.config.roots.sys, &asked.namespace.nqn);
         let _entered = self.gates.enter(nqn, Purpose::Connect, deadline)?;
-        let Some(disk) = self.devices.namespace(asked.namespace.uuid)? else {
+        // After the loss of a write cache, a disk with the old ID must go, and needs no path.
+        let found = self.devices.namespace(asked.namespace.uuid)?;
+        let Some(disk) = found.filter(|disk| disk.nsid == asked.nsid) else {
             return Ok(false);
         };
         if !self.devices.blocks(&asked.volume).contains(&disk.block)
