@@ -35,7 +35,7 @@ const KEYS: &str = "/etc/zvolt-keys";
 pub(crate) trait Control {
     fn controller(&self, host: &Member<'_>) -> Csi;
     fn volume(&self, host: &Vm, id: &str) -> Option<Volume>;
-    /// Runs `zvolt` with these arguments, for at most [`PATIENCE`].
+    /// Runs `zvolt` with these arguments, and a time limit.
     fn run(&self, host: &Vm, arguments: &str) -> Output;
     /// The port of this machine that the hosts need.
     fn port(&self) -> Option<u16>;

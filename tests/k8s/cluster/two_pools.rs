@@ -37,7 +37,8 @@ impl Control for InCluster {
         let command = zvolt_command(NAMESPACE, arguments);
         let mut limited = Command::new("timeout");
         limited
-            .arg(PATIENCE.as_secs().to_string())
+            // A drain waits for several moves.
+            .arg((3 * PATIENCE.as_secs()).to_string())
             .arg(command.get_program())
             .args(command.get_args());
         let output = limited.output().unwrap();
