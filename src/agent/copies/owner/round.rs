@@ -112,7 +112,7 @@ impl<S: Store> Job<'_, S> {
         self.copies.unsent.locked().extend(names);
         self.for_each(routes, |route| {
             taken.clone()?;
-            route.source.snapshots = self.list_snapshots(&route.source.name)?;
+            route.source.snapshots = self.observe_source(&route.volume)?.snapshots;
             Ok(())
         })?;
         Ok(moment)

@@ -11,6 +11,7 @@ use crate::agent::copies::protocol::{Action, Found, Purpose, Records, Subject};
 use crate::agent::copies::{Copies, busy, plan};
 use crate::agent::host::copy_record::{CopyRecord, Role, label};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::zfs::Datasets;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::preconditions;
 use crate::agent::volumes::status;
@@ -279,6 +280,16 @@ impl<S: Store> Job<'_, S> {
                 .filter(|b| plan::bookmark_label(b).is_some())
                 .map(|b| b.guid),
         );
+        // An interrupted deletion of an encrypted clone leaves the volume's older snapshots with that clone for a while.
+        let mut origin = route.source.dataset.origin_with_key(&route.source.name);
+        while let Some(name) = origin {
+            keep.extend(self.list_snapshots(&name)?.iter().map(|s| s.guid));
+            origin = self
+                .copies
+                .host()
+                .dataset(&name)?
+                .and_then(|found| found.origin_with_key(&name));
+        }
         let unneeded = plan::unneeded(&route.found.snapshots, &keep, as_of);
         if !unneeded.is_empty() {
             self.tell(&route.subject, Action::Prune { keep, as_of })?;
