@@ -4,9 +4,11 @@ use zvolt::model::volume::copies::MovePhase;
 use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::SHARED;
 
+use super::fixture::driver_objects;
 use super::two_pools::start;
+use crate::claims::objects::Objects;
 use crate::copies::volume::replicated_at;
-use crate::copies::{FIRST, SECOND, small};
+use crate::copies::{FIRST, SECOND, small, wait_until};
 
 #[test]
 fn volume_move_there_and_back_costs_a_writer_nothing() {
@@ -39,6 +41,66 @@ fn volume_move_there_and_back_costs_a_writer_nothing() {
     stays.finish_writer(beside);
     stays.unmount_and_detach();
     stays.delete();
+    hosts.assert_clean();
+}
+
+#[test]
+fn volume_move_between_pools_of_the_same_name_keeps_tls() {
+    let hosts = start();
+    let node = hosts.node.vm();
+    // The daemon is left running, because the pools keep their TLS logins until the next test's agents have replaced them.
+    for vm in [node, hosts.vm(FIRST), hosts.vm(SECOND)] {
+        vm.ok("systemctl start tlshd").unwrap();
+    }
+    hosts.restart_with(FIRST, "--access tls");
+    // The volumes are created while only the first host has a `tank`.
+    let wanted = [
+        small("pvc-own", RAW).per_volume(),
+        small("pvc-pooled", "ext4").parameter("attach", "pooled"),
+    ];
+    let volumes = wanted.each_ref().map(|wanted| hosts.create(wanted));
+    hosts.agents[SECOND].stop().unwrap();
+    hosts.ok(SECOND, "zvolt-lab-pool tank /dev/vdb");
+    hosts.restart_with(SECOND, "--access tls");
+    Objects::new().wait_for(
+        &driver_objects("storagenodes/storage1"),
+        "with tank",
+        |host| {
+            let mut pools = host["status"]["pools"].as_array()?.iter();
+            pools.any(|pool| pool["name"] == "tank").then_some(())
+        },
+    );
+    let has_only_tls = || {
+        let portals = node.ok("cat /sys/class/nvme/*/address; true").unwrap();
+        !portals.is_empty() && portals.lines().all(|line| line.contains("trsvcid=4424"))
+    };
+
+    for volume in &volumes {
+        volume.attach_and_mount();
+        wait_until("the node uses TLS", has_only_tls);
+        let mut writer = volume.start_writer();
+        // Only a volume that has moved before needs the name of the host.
+        for (host, options) in [(SECOND, ""), (FIRST, "--host storage0")] {
+            let command = format!("volume move {} --to tank {options}", volume.id);
+            hosts.scene(&command);
+            hosts.zvolt(FIRST, &command);
+            volume.wait_for_arrival(host);
+            volume.assert_served_once();
+            volume.assert_gone_from(1 - host);
+            writer = volume.assert_writes(writer);
+            assert!(has_only_tls());
+        }
+        volume.finish_writer(writer);
+        volume.unmount_and_detach();
+    }
+
+    hosts.scene("a replica needs only the name of the pool, too");
+    volumes[0].modify(&[("replicaPool", "tank")]);
+    volumes[0].wait("the replica is complete", |v| replicated_at(v).is_some());
+    assert_eq!(volumes[0].roles(SECOND), ["Replica"]);
+    for volume in &volumes {
+        volume.delete();
+    }
     hosts.assert_clean();
 }
 

@@ -8,16 +8,18 @@ use zvolt_lab::fleet::Member;
 
 use super::fixture::Cluster;
 use super::machine::KUBELET_ACCESS;
-use super::pod::{Pod, PodVolume};
+use super::pod::{Pod, PodVolume, pod_spec};
 use super::writer::Writer;
 use crate::claims::fixture::{DRIVER, NAMESPACE, driver_objects};
-use crate::claims::objects::Objects;
+use crate::claims::objects::{Objects, pod_at};
 use crate::cluster::fixture::lab;
 use crate::cluster::two_pools::zvolt_command;
 use crate::copies::machines::{clock, create_second_pool, remove_second_pool};
 use crate::copies::wait_until;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
+const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
+const POD: &str = "writer-0";
 const FILE: &str = "/data/file";
 
 /// Dropping the value makes the machine a plain node again.
@@ -35,11 +37,50 @@ impl Drop for SecondHost {
     }
 }
 
+/// A StatefulSet on node0 whose claim `data` has a replica. Dropping the value deletes the set and the class, which would outlive the
+/// cluster.
+struct Workload<'a>(&'a Objects);
+
+impl<'a> Workload<'a> {
+    fn create(objects: &'a Objects) -> Self {
+        let class = json!({
+            "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "replicated"}, "provisioner": DRIVER,
+            "parameters": {"pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "replicaPool": "depot", "replicaInterval": "30s"},
+        });
+        objects
+            .run(async |api| api.apply(&class, "").await)
+            .unwrap();
+        objects.claim(
+            "data",
+            "replicated",
+            json!({"resources": {"requests": {"storage": "64Mi"}}}),
+        );
+        let mut spec = pod_spec(Some("node0"), &PodVolume::Claim("data"));
+        spec["restartPolicy"] = "Always".into();
+        let labels = json!({"app": "writer"});
+        let set = json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "writer"},
+            "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}},
+        });
+        objects.create(SETS, &set);
+        Self(objects)
+    }
+}
+
+impl Drop for Workload<'_> {
+    fn drop(&mut self) {
+        self.0.delete(&format!("{SETS}/writer"));
+        self.0.delete(&format!("{CLASSES}/replicated"));
+    }
+}
+
+/// Runs a command that has to succeed, and returns its output.
 #[track_caller]
-fn run(arguments: &str) {
+fn run(arguments: &str) -> String {
     crate::print_uncaptured(&format!("zvolt {arguments}"));
     let output = zvolt_command(NAMESPACE, arguments).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
@@ -53,25 +94,22 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     create_second_pool(vm);
     second.0.start().unwrap();
     let objects = &cluster.objects;
-    let class = json!({
-        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "replicated"}, "provisioner": DRIVER,
-        "parameters": {"pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "replicaPool": "depot", "replicaInterval": "30s"},
-    });
-    objects
-        .run(async |api| api.apply(&class, "").await)
-        .unwrap();
-    objects.claim(
-        "data",
-        "replicated",
-        json!({"resources": {"requests": {"storage": "64Mi"}}}),
+    Objects::new().wait_for(
+        &driver_objects("storagenodes/node1"),
+        "ready for copies",
+        |host| {
+            let status = &host["status"];
+            (status["copies"].is_object() && status["pools"][0]["name"] == "depot").then_some(())
+        },
     );
-    let pod = Pod::run(objects, "before", "node0", &PodVolume::Claim("data"));
+    let workload = Workload::create(objects);
+    let pod = Pod::wait_until_running(objects, POD, "node0");
     let bound = objects.bound("data");
     let volume = driver_objects(&format!("volumes/{}", bound.handle));
 
     let writer = Writer::start(&pod);
-    run("volume move default/data --to depot --timeout 180");
-    assert_eq!(objects.get(&volume)["spec"]["ownerNode"], "node1");
+    let said = run("volume move default/data --to depot --timeout 300");
+    assert_eq!(objects.get(&volume)["spec"]["ownerNode"], "node1", "{said}");
     writer.wait_for_progress();
     writer.finish();
 
@@ -80,19 +118,26 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     Objects::new().wait_for(&volume, "replicated at its interval", |v| {
         parse_moment(v["status"]["replicatedAt"].as_str()?).filter(|at| *at >= now)
     });
-    let writer = Writer::start(&pod);
-    run("volume failover default/data --yes");
-    writer.wait_for_failure();
-    pod.stop();
-    let pod = Pod::run(objects, "after", "node0", &PodVolume::Claim("data"));
+    let old = pod.object();
+    let said = run("volume failover default/data --yes");
+    assert!(said.contains("on node0 is deleted"), "{said}");
+    // The new pod comes to the same node at once, so kubelet may not unstage the volume in between.
+    objects.wait_for(&pod_at(POD), "replaced", |new| {
+        (new["metadata"]["uid"] != old["metadata"]["uid"]).then_some(())
+    });
+    let pod = Pod::wait_until_running(objects, POD, "node0");
     assert_eq!(objects.get(&volume)["spec"]["ownerNode"], "storage0");
     assert_eq!(pod.read(FILE), sum);
-    pod.stop();
+    // The old mount could answer a read from its cache, but would fail a write.
+    pod.write(FILE);
 
+    drop(workload);
+    objects.wait_until_gone(&pod_at(POD));
     objects.delete_claim(&bound);
-    objects.delete(&format!("{CLASSES}/replicated"));
     wait_until("the old copy is destroyed", || {
         vm.ok("zfs list -Ho name -t volume").unwrap().is_empty()
     });
     cluster.assert_clean();
+    // Otherwise the agent would outlive the cluster, and could report its host again.
+    second.0.stop().unwrap();
 }

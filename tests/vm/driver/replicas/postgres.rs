@@ -74,7 +74,11 @@ fn slow_replica_of_postgres_has_all_commits_up_to_the_time_that_the_failover_nam
         .expect("the time is that of the last round");
     // The new host has a store of its own, so it does not know the node, whose requests would wait for the old host.
     disconnect_pooled(node).unwrap();
-    database.kill();
+    // The server starts new processes after an I/O error, and any of them would keep the mounts busy.
+    wait_until("PostgreSQL has ended", || {
+        database.kill();
+        node.run("pgrep -x postgres").unwrap().status == 1
+    });
     for volume in &volumes {
         volume.unmount();
         volume.wait_for_arrival(SECOND);
@@ -85,7 +89,9 @@ fn slow_replica_of_postgres_has_all_commits_up_to_the_time_that_the_failover_nam
 
     hosts.scene("the old host boots");
     hosts.power_on(FIRST);
+    assert!(volumes.iter().all(|volume| !volume.is_open_on(FIRST)));
     for volume in &volumes {
+        volume.wait_for_divergence();
         volume.assert_served_once();
         assert_eq!(volume.roles(FIRST), ["Diverged"]);
     }
