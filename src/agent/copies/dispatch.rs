@@ -82,6 +82,9 @@ async fn follow<S: Store>(copies: &Arc<Copies<S>>) -> Result<(), store::Error> {
 
 /// Returns whether the schedule may have new work.
 fn note<S: Store>(copies: &Copies<S>, schedule: &mut Schedule, change: Change<Volume>) -> bool {
+    if matches!(&change, Change::Stored(volume) if awaits_admission(volume, copies.node())) {
+        copies.peers.make_way();
+    }
     let handle = match change {
         Change::Stored(volume) if concerns(&volume, copies.node()) => {
             copies
@@ -109,4 +112,10 @@ fn concerns(volume: &Volume, node: &str) -> bool {
         }
         false => places.any(|place| place.node == node),
     }
+}
+
+fn awaits_admission(volume: &Volume, node: &str) -> bool {
+    let mut mapped = volume.status.mapped_initiators.iter();
+    volume.spec.owner_node == node
+        && mapped.any(|mapped| !volume.is_published(&mapped.initiator_id))
 }

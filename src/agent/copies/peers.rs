@@ -53,6 +53,10 @@ impl Peers {
         })
     }
 
+    pub(super) fn make_way(&self) {
+        self.links.iter().for_each(Links::make_way);
+    }
+
     pub(super) fn has_foreign(&self) -> bool {
         !self.foreign.is_empty()
     }

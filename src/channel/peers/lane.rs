@@ -1,15 +1,20 @@
 //! A thread with a runtime of its own.
 
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+use super::lock;
+
 /// The thread and its tasks end when this is dropped.
 #[derive(Debug)]
 pub(super) struct Lane {
     pub(super) runtime: Handle,
+    /// The earliest time for its next rest.
+    next_rest: Mutex<Instant>,
     _stop: oneshot::Sender<()>,
 }
 
@@ -37,7 +42,21 @@ impl Lane {
         })?;
         Ok(Self {
             runtime: handle.recv().map_err(io::Error::other)??,
+            next_rest: Instant::now().into(),
             _stop: stop,
         })
+    }
+
+    /// Stops all its tasks for a while, unless they have run for less than that since their last rest. Does not block.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "this thread is meant to stand still, and no publish waits for it"
+    )]
+    pub(super) fn rest(&self, time: Duration) {
+        let (now, mut next) = (Instant::now(), lock(&self.next_rest));
+        if now >= *next {
+            *next = now + 2 * time;
+            self.runtime.spawn(async move { thread::sleep(time) });
+        }
     }
 }

@@ -36,6 +36,8 @@ const ENCODED_MAX: usize = MESSAGE_MAX + 5;
 const PART_BYTES: usize = 64 << 10;
 /// The capacity of a pipe, in bytes.
 const PIPE_BYTES: usize = 512 << 10;
+/// How long limited uploads make way for a publish. That covers the admission, and the mount that kubelet begins some 300 ms later.
+const REST: Duration = Duration::from_millis(750);
 
 // The first byte of a connection.
 const QUICK: u8 = b'q';
@@ -126,6 +128,12 @@ impl Links {
     /// Begins to answer calls. Fails if a port is in use.
     pub fn serve(&self, handler: Arc<dyn Handler>) -> io::Result<()> {
         server::start(self, handler).map(drop)
+    }
+
+    /// Stops the limited uploads from and to this host for a moment, but never for more than half of the time. Their low priority is not
+    /// enough for a publish, because it does not apply to the threads of ZFS, to the disks or to the network.
+    pub fn make_way(&self) {
+        self.bulk.rest(REST);
     }
 
     /// Begins a call, without blocking. The peer gets the request at most once.

@@ -226,3 +226,23 @@ fn replica_only_limited_uploads_share_the_bandwidth() {
         assert!(start.elapsed() > Duration::from_millis(1300));
     }
 }
+
+#[test]
+fn replica_uploads_make_way_for_publishes_but_never_starve() {
+    let a = links("a", true, None);
+    let (b, peer, _) = server_for(&a, true);
+    for host in [&a, &b] {
+        let began = Instant::now();
+        host.make_way();
+        let (mut call, write) = upload(&a, &peer, Pace::Limited, u64::MAX);
+        fill(write, 1 << 20);
+        let answer = loop {
+            assert!(began.elapsed() < LONG, "the upload starves");
+            match call.wait(Duration::from_millis(1)) {
+                Some(answer) => break answer.unwrap(),
+                None => host.make_way(),
+            }
+        };
+        assert!(began.elapsed() >= REST && answer == data(1 << 20));
+    }
+}

@@ -19,8 +19,8 @@ use crate::copies::machines::clock;
 use crate::copies::volume::{Copied, replicated_at};
 use crate::copies::{FIRST, Hosts, SECOND, small, wait_for, wait_until};
 
-/// The data of a full copy is three times the memory that an agent may need for it.
-const MEBIBYTES: i64 = 96;
+/// The data of a full copy is twelve times the memory that an agent may need for it.
+const MEBIBYTES: i64 = 384;
 const REPEATS: usize = 3;
 const RECEIVER_PORT: u16 = 4500;
 const STOP_RECEIVER: &str = "systemctl stop copies-receiver";
@@ -210,10 +210,10 @@ fn measure_publish(hosts: &Hosts, large: &Copied<'_>) {
     let before = hosts.received_bytes(SECOND);
     let received = || (hosts.received_bytes(SECOND) - before) >> 20;
     large.modify(&hosts.replica_parameters());
-    wait_until("the copy runs", || received() > 0);
-    // Only a publish that begins well before the end of the stream counts.
-    while beside.is_empty() || (received() < MEBIBYTES.unsigned_abs() * 9 / 10 && beside.len() < 30)
-    {
+    // Each publish meets a copy that is at full speed again, and well before its end.
+    while received() < MEBIBYTES.unsigned_abs() - 64 {
+        let last = received();
+        wait_until("the copy runs", || received() >= last + 24);
         beside.push(publish());
     }
     record_ratio(
