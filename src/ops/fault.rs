@@ -1,7 +1,14 @@
-//! Kill points for the crash tests. They do nothing without the feature `fault-points`.
+//! Kill points and hold points for the crash tests. They do nothing without the feature `fault-points`.
 //!
 //! With `ZVOLT_KILL_AT=<step>:before` or `<step>:after` the process kills itself by SIGKILL as soon as any operation
 //! reaches that step.
+//!
+//! With `ZVOLT_HOLD_IN=<folder>`, a file `<volume>@<step>` in that folder holds the volume's operation after that step. The file gets the
+//! ending `.held`, and the operation goes on when it is removed. So one power cut can strike many volumes, each at another step.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+use std::{env, fs, thread};
 
 /// When to kill the process, relative to the step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,9 +22,7 @@ pub enum Side {
 /// Kills the process if `ZVOLT_KILL_AT` names this point.
 #[cfg(feature = "fault-points")]
 pub fn kill_point(step: &str, side: Side) {
-    use std::sync::LazyLock;
-    static KILL_AT: LazyLock<Option<String>> =
-        LazyLock::new(|| std::env::var("ZVOLT_KILL_AT").ok());
+    static KILL_AT: LazyLock<Option<String>> = LazyLock::new(|| env::var("ZVOLT_KILL_AT").ok());
     let Some(kill_at) = KILL_AT.as_deref() else {
         return;
     };
@@ -34,3 +39,22 @@ pub fn kill_point(step: &str, side: Side) {
 /// Does nothing: the feature is off.
 #[cfg(not(feature = "fault-points"))]
 pub fn kill_point(_step: &str, _side: Side) {}
+
+/// The folder in which a test asks for operations to be held.
+pub fn hold_folder() -> Option<&'static str> {
+    static FOLDER: LazyLock<Option<String>> = LazyLock::new(|| env::var("ZVOLT_HOLD_IN").ok());
+    cfg!(feature = "fault-points").then(|| FOLDER.as_deref())?
+}
+
+/// Blocks for as long as a test wants this volume held after this step.
+#[expect(clippy::disallowed_methods, reason = "only tests hold operations")]
+pub fn hold_point(volume: &str, step: &str) {
+    let Some(folder) = hold_folder() else { return };
+    let request = format!("{folder}/{volume}@{step}");
+    let held = format!("{request}.held");
+    if fs::rename(request, &held).is_ok() {
+        while fs::exists(&held).unwrap_or(false) {
+            thread::sleep(Duration::from_millis(300));
+        }
+    }
+}

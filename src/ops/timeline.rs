@@ -127,6 +127,7 @@ impl Timeline {
         });
         if outcome.is_ok() {
             fault::kill_point(name, Side::After);
+            fault::hold_point(&self.operation.volume, name);
         }
     }
 

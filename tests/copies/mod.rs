@@ -4,6 +4,7 @@
 #![allow(dead_code, reason = "each of the two test programs uses only a part")]
 #![allow(clippy::disallowed_methods, reason = "the tests poll the hosts")]
 
+mod listing;
 pub(crate) mod machines;
 pub(crate) mod volume;
 

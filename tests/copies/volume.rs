@@ -4,11 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use tonic::{Code, Status};
 use zvolt::model::volume::Volume;
 use zvolt::model::volume::copies::{CopyState, parse_moment};
-use zvolt::model::{DRIVER_NAME, names};
 use zvolt_bench::job::RAW;
 use zvolt_lab::durability::{Writer, Written};
 use zvolt_lab::fleet::{staging_path, target_path};
@@ -16,7 +14,7 @@ use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_proto::csi;
 
-use super::machines::{NAMESPACES, clock};
+use super::machines::clock;
 use super::{FIRST, Hosts, PATIENCE, POOLS, small, wait_for, wait_until};
 
 pub(crate) struct Copied<'a> {
@@ -388,45 +386,15 @@ impl Copied<'_> {
 
     /// The roles that the volume's datasets on a host have by their records.
     pub(crate) fn roles(&self, host: usize) -> Vec<String> {
-        let listed = self
-            .hosts
-            .ok(host, &format!("zfs list -Ho name,{DRIVER_NAME}:copy"));
-        let role = |(parent, record): (&str, &str)| match serde_json::from_str::<Value>(record) {
-            Ok(record) => record["role"].as_str().unwrap().to_owned(),
-            Err(_) if parent.ends_with("/replicas") => "Replica".to_owned(),
-            Err(_) => "Served".to_owned(),
-        };
-        let name = format!("/{}\t", self.id);
-        listed
-            .lines()
-            .filter_map(|line| line.split_once(&name))
-            .map(role)
-            .collect()
+        self.hosts.listing(host).roles(&self.id)
     }
 
-    /// A line for each namespace of the volume in a host's configfs.
-    pub(crate) fn namespaces(&self, host: usize) -> Vec<String> {
-        let tag = format!("{:016x}", u64::from_be_bytes(names::tag(&self.id)));
-        let all = self.hosts.ok(host, NAMESPACES);
-        let is_own = |line: &&str| {
-            line.split(' ')
-                .next()
-                .is_some_and(|nguid| nguid.contains(&tag))
-        };
-        all.lines().filter(is_own).map(str::to_owned).collect()
-    }
-
-    /// Whether a host has a namespace of the volume that is enabled, and neither paused nor fenced.
     pub(crate) fn is_open_on(&self, host: usize) -> bool {
-        let closed = ["group=126", "group=127", "enabled=0"];
-        self.namespaces(host)
-            .iter()
-            .any(|line| !closed.iter().any(|word| line.contains(word)))
+        self.hosts.listing(host).is_open(&self.id)
     }
 
-    /// Whether either the record or the target says that a host serves the volume.
     pub(crate) fn is_served_by(&self, host: usize) -> bool {
-        self.is_open_on(host) || self.roles(host).iter().any(|role| role == "Served")
+        self.hosts.listing(host).serves(&self.id)
     }
 
     #[track_caller]
@@ -446,9 +414,7 @@ impl Copied<'_> {
             self.id,
             self.hosts.vm(host).name()
         );
-        wait_until(&what, || {
-            self.roles(host).is_empty() && self.namespaces(host).is_empty()
-        });
+        wait_until(&what, || !self.hosts.listing(host).has(&self.id));
     }
 
     /// The snapshots (`@`) or bookmarks (`#`) that the volume keeps for its copies.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyState, DEFAULT_INTERVAL, MovePhase};
+use crate::ops::fault;
 
 /// The longest pause before a failed job is tried again. The first is a second, and each is twice as long as the one before.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -48,6 +49,8 @@ impl Lane {
 
     fn width(self) -> usize {
         match self {
+            // The jobs that a test holds must not keep the others from reaching their steps.
+            _ if fault::hold_folder().is_some() => usize::MAX,
             Self::Urgent | Self::Chores | Self::Increments => 4,
             Self::FullCopies => 2,
         }

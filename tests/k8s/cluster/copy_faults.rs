@@ -1,22 +1,30 @@
-//! Rule 16 at every step of a copy, a move and a failover. The agent dies right after the step, which holds the work there. While it is
-//! dead, a host may also lose power, or the link between the hosts may be cut.
+//! Rule 16 at every step of a copy, a move and a failover. Each step has a volume of its own, whose work the agent holds right after that
+//! step. One fault then strikes them all, and whatever has survived it goes on.
 
-use std::env;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
+use serde_json::json;
 use zvolt_bench::job::RAW;
 use zvolt_lab::chart::NAMESPACE;
+use zvolt_lab::durability::Writer;
+use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::snapshots::ContentSource;
 
+use super::fixture::driver_objects;
 use super::two_pools::{start, zvolt_command};
+use crate::claims::objects::Objects;
 use crate::claims::processes::Process;
 use crate::copies::machines::{RESTORE_LINK, cut_link};
 use crate::copies::volume::{Copied, replicated_at};
-use crate::copies::{FIRST, Hosts, SECOND, small, wait_until};
+use crate::copies::{FIRST, Hosts, SECOND, small, wait_for, wait_until};
 
-/// The variable that selects scenes by parts of their names, with commas between them. A name is like `move/move.release/source-off`.
-const SCENES: &str = "ZVOLT_K8S_SCENARIOS";
-/// How long both agents run without the link.
-const CUT: Duration = Duration::from_secs(10);
+/// The variable that selects steps by parts of their names, with commas between them. A name is like `move/move.release`.
+const SELECTION: &str = "ZVOLT_K8S_SCENARIOS";
+/// The folder in which the agents look for the steps to hold.
+const HOLDS: &str = "/run/zvolt-holds";
+/// How long the link is cut. That is longer than a move may pause its volume.
+const CUT: Duration = Duration::from_secs(20);
 
 /// A kind of work, with its steps on the source and on the destination.
 struct Work {
@@ -55,222 +63,400 @@ const WORK: [Work; 3] = [
 
 #[derive(Clone, Copy)]
 enum Fault {
-    Kill,
+    Kill(usize),
     PowerCut(usize),
     LinkCut,
 }
 
+/// Where the work on one volume is held.
+struct Hold {
+    id: String,
+    host: usize,
+    step: &'static str,
+    attach: &'static str,
+}
+
+/// One kind of work under one fault.
 struct Scene<'a> {
     hosts: &'a Hosts,
-    /// The name of its volume.
-    id: String,
-    attach: &'static str,
-    /// The host whose agent dies.
-    victim: usize,
-    step: &'static str,
+    holds: Vec<Hold>,
     fault: Fault,
 }
 
-/// The destination is read first. The source never serves after it, so the time between the two looks cannot cause a false alarm.
-#[track_caller]
-fn assert_not_served_twice(volume: &Copied<'_>) {
-    assert!(
-        !(volume.is_served_by(SECOND) && volume.is_served_by(FIRST)),
-        "both hosts serve {}",
-        volume.id
-    );
+/// Restarts the agents so that their work can be held.
+fn allow_holds(hosts: &Hosts) {
+    for agent in &hosts.agents {
+        agent.stop().unwrap();
+        agent
+            .vm()
+            .ok(&format!("rm -rf {HOLDS}; mkdir {HOLDS}"))
+            .unwrap();
+        agent.start_with(&[("ZVOLT_HOLD_IN", HOLDS)]).unwrap();
+    }
 }
 
-impl Scene<'_> {
-    /// Restarts the victim so that it dies after the step.
-    fn arm(&self) -> anyhow::Result<()> {
-        let agent = &self.hosts.agents[self.victim];
-        agent.stop()?;
-        agent.start_with(&[("ZVOLT_KILL_AT", &format!("{}:after", self.step))])
+/// Waits until `pending` returns no names. The time limit starts anew whenever they become fewer.
+#[track_caller]
+fn wait_for_all(what: &str, pending: impl Fn() -> Vec<String>) {
+    let mut left = pending();
+    while !left.is_empty() {
+        left = wait_for(&format!("{what}: {left:?}"), || {
+            Some(pending()).filter(|now| now.len() < left.len())
+        });
+    }
+}
+
+fn ids_where(volumes: &[Copied<'_>], is_so: impl Fn(&Copied<'_>) -> bool) -> Vec<String> {
+    volumes
+        .iter()
+        .filter(|volume| is_so(volume))
+        .map(|volume| volume.id.clone())
+        .collect()
+}
+
+impl<'a> Scene<'a> {
+    /// Mounts a volume for each hold.
+    fn mount(&self, wanted: impl Fn(&str) -> Wanted) -> Vec<Copied<'a>> {
+        allow_holds(self.hosts);
+        let mount = |hold: &Hold| {
+            let volume = self
+                .hosts
+                .create(&wanted(&hold.id).parameter("attach", hold.attach));
+            volume.attach_and_mount();
+            volume
+        };
+        self.holds.iter().map(mount).collect()
     }
 
-    /// Waits for the victim's death, adds the fault, and then repairs everything.
-    fn strike(&self, volume: &Copied<'_>) {
-        let (hosts, victim) = (self.hosts, self.victim);
-        wait_until("the agent reaches the step", || {
-            hosts.agents[victim].ends().unwrap()
+    fn start_writers(&self, volumes: &[Copied<'_>]) -> Vec<Writer<'static>> {
+        let node = self.hosts.node.vm();
+        let writers = thread::scope(|scope| {
+            let names = volumes
+                .iter()
+                .map(|volume| (volume.id.clone(), volume.target()));
+            let starts = Vec::from_iter(
+                names.map(|(id, target)| scope.spawn(move || Writer::start(node, &id, &target))),
+            );
+            Vec::from_iter(
+                starts
+                    .into_iter()
+                    .map(|start| start.join().unwrap().unwrap()),
+            )
         });
-        assert_not_served_twice(volume);
+        writers
+            .iter()
+            .for_each(|writer| writer.write_slowly().unwrap());
+        writers
+    }
+
+    /// Calls `begin` to start the work, strikes when all of it is held, and then repairs the fault.
+    fn strike<T>(&self, begin: impl FnOnce() -> T) -> T {
+        let hosts = self.hosts;
+        for Hold { id, host, step, .. } in &self.holds {
+            hosts.ok(*host, &format!(": > {HOLDS}/{id}@{step}"));
+        }
+        hosts.scene("  the work begins");
+        let begun = begin();
+        wait_for_all("these reach their steps", || {
+            let files = [FIRST, SECOND]
+                .map(|host| hosts.ok(host, &format!("shopt -s nullglob; cd {HOLDS} && echo *")));
+            files
+                .join(" ")
+                .split_whitespace()
+                .filter(|file| !file.ends_with(".held"))
+                .map(str::to_owned)
+                .collect()
+        });
+        self.assert_none_is_served_twice();
+        hosts.scene("  the fault strikes");
+        let release = |host| hosts.ok(host, &format!("rm -r {HOLDS}"));
         match self.fault {
-            Fault::Kill => hosts.restart(victim),
+            Fault::Kill(host) => {
+                hosts.agents[host].kill().unwrap();
+                release(1 - host);
+                self.assert_none_is_served_twice();
+                hosts.restart(host);
+            }
             Fault::PowerCut(host) => {
                 hosts.vm(host).kill().unwrap();
-                if host != victim {
-                    hosts.restart(victim);
-                }
+                release(1 - host);
                 hosts.power_on(host);
             }
             Fault::LinkCut => {
                 cut_link(hosts.vm(FIRST), hosts.vm(SECOND));
-                hosts.restart(victim);
+                release(FIRST);
+                release(SECOND);
                 let end = Instant::now() + CUT;
                 wait_until("the cut is over", || {
-                    assert_not_served_twice(volume);
+                    self.assert_none_is_served_twice();
                     Instant::now() > end
                 });
                 hosts.ok(FIRST, RESTORE_LINK);
                 hosts.ok(SECOND, RESTORE_LINK);
             }
         }
+        hosts.scene("  the fault is over");
+        begun
+    }
+
+    /// The destination is read first. The source never serves after it, so the time between the two looks cannot cause a false alarm.
+    #[track_caller]
+    fn assert_none_is_served_twice(&self) {
+        let listings = [SECOND, FIRST].map(|host| self.hosts.listing(host));
+        for Hold { id, .. } in &self.holds {
+            assert!(
+                !listings.iter().all(|listing| listing.serves(id)),
+                "both hosts serve {id}"
+            );
+        }
+    }
+
+    fn watch_arrivals(&self, volumes: &[Copied<'_>]) {
+        wait_for_all("these arrive", || {
+            self.assert_none_is_served_twice();
+            ids_where(volumes, |volume| !volume.has_arrived(SECOND))
+        });
+        self.assert_none_is_served_twice();
+        let listing = self.hosts.listing(SECOND);
+        for Copied { id, .. } in volumes {
+            assert_eq!(listing.roles(id), ["Served"], "{id}");
+        }
+        self.hosts.scene("  all have arrived");
     }
 }
 
-fn watch_arrival(volume: &Copied<'_>) {
-    wait_until("the volume arrives", || {
-        assert_not_served_twice(volume);
-        volume.has_arrived(SECOND) && volume.is_open_on(SECOND)
-    });
-    volume.assert_served_once();
+/// Stops the writers once each has had a new record confirmed. Returns how many records each volume must have.
+fn stop_writers(volumes: &[Copied<'_>], writers: Vec<Writer<'static>>) -> Vec<u64> {
+    let marks = Vec::from_iter(writers.iter().map(|writer| writer.written().unwrap()));
+    let stop = |((volume, mut writer), mark): ((&Copied<'_>, Writer<'static>), u64)| {
+        if writer.confirmed().unwrap() <= mark {
+            writer = volume.assert_writes(writer);
+        }
+        let written = writer.stop().unwrap();
+        assert_eq!(written.error, None, "{}", volume.id);
+        written.confirmed
+    };
+    volumes.iter().zip(writers).zip(marks).map(stop).collect()
+}
+
+fn wait_for_replica(volume: &Copied<'_>) {
+    volume.wait("the replica is complete", |v| replicated_at(v).is_some());
 }
 
 fn copy(scene: &Scene<'_>) {
     let hosts = scene.hosts;
-    let volume = hosts.create(
-        &hosts
-            .replicated(&scene.id, RAW)
-            .parameter("attach", scene.attach),
-    );
-    volume.wait("the replica is complete", |v| replicated_at(v).is_some());
-    volume.attach_and_mount();
-    let writer = volume.start_writer();
-    // The source begins a round when it starts, and may die before it has said that it is ready.
-    let armed = scene.arm();
-    if scene.victim == SECOND {
-        armed.unwrap();
-        volume.start_round();
+    let volumes = scene.mount(|id| hosts.replicated(id, RAW));
+    volumes.iter().for_each(wait_for_replica);
+    let writers = scene.start_writers(&volumes);
+    scene.strike(|| volumes.iter().for_each(Copied::start_round));
+    let records = stop_writers(&volumes, writers);
+    for volume in &volumes {
+        volume.unmount_and_detach();
+        volume.round();
+        assert_eq!(volume.kept('@'), "");
     }
-    scene.strike(&volume);
-    let written = volume.assert_writes(writer).stop().unwrap();
-    volume.unmount_and_detach();
-    volume.round();
-    volume.assert_served_once();
-    assert_eq!(volume.kept('@'), "");
-    volume.fail_over();
-    volume.attach_and_mount();
-    volume.assert_records(written.confirmed);
-    volume.unmount_and_detach();
-    volume.delete();
+    scene.assert_none_is_served_twice();
+    hosts.zvolt(SECOND, "volume failover --all-of storage0 --yes");
+    scene.watch_arrivals(&volumes);
+    for (volume, confirmed) in volumes.iter().zip(records) {
+        volume.attach_and_mount();
+        volume.assert_records(confirmed);
+        volume.unmount_and_detach();
+        volume.delete();
+    }
 }
 
 fn move_in_use(scene: &Scene<'_>) {
-    let volume = scene
-        .hosts
-        .create(&small(&scene.id, RAW).parameter("attach", scene.attach));
-    volume.attach_and_mount();
-    let writer = volume.start_writer();
-    scene.arm().unwrap();
-    volume.request_move(SECOND, "--no-wait");
-    scene.strike(&volume);
-    watch_arrival(&volume);
-    volume.assert_gone_from(FIRST);
-    volume.finish_writer(writer);
-    volume.unmount_and_detach();
-    volume.delete();
+    let volumes = scene.mount(|id| small(id, RAW));
+    let writers = scene.start_writers(&volumes);
+    scene.strike(|| {
+        volumes
+            .iter()
+            .for_each(|volume| volume.request_move(SECOND, "--no-wait"))
+    });
+    scene.watch_arrivals(&volumes);
+    wait_for_all("nothing is left of these on the source", || {
+        let listing = scene.hosts.listing(FIRST);
+        ids_where(&volumes, |volume| listing.has(&volume.id))
+    });
+    for (volume, confirmed) in volumes.iter().zip(stop_writers(&volumes, writers)) {
+        volume.remount();
+        volume.assert_records(confirmed);
+        volume.unmount_and_detach();
+        volume.delete();
+    }
 }
 
 fn fail_over(scene: &Scene<'_>) {
-    let hosts = scene.hosts;
-    let volume = hosts.create(
-        &hosts
-            .replicated(&scene.id, RAW)
-            .parameter("attach", scene.attach),
-    );
-    volume.attach_and_mount();
-    let sum = volume.write(1);
-    volume.round();
+    let (hosts, logs) = (scene.hosts, tempfile::tempdir().unwrap());
+    let volumes = scene.mount(|id| hosts.replicated(id, RAW));
     // Only a resync destroys the old copy.
-    let is_resync = scene.step == "copy.destroy";
-    if is_resync {
-        volume.fail_over();
-        volume.wait_for_divergence();
-    }
-    scene.arm().unwrap();
-    let (verb, logs) = (
-        if is_resync { "resync" } else { "failover" },
-        tempfile::tempdir().unwrap(),
-    );
-    let _command = Process::start(
-        verb,
-        zvolt_command(NAMESPACE, &format!("volume {verb} {} --yes", volume.id)),
-        logs.path(),
-    );
-    scene.strike(&volume);
-    watch_arrival(&volume);
-    match is_resync {
-        true => drop(volume.wait("the new replica is complete", |v| {
-            replicated_at(v).is_some()
-        })),
-        false => assert_eq!(volume.roles(FIRST), ["Diverged"]),
-    }
-    volume.assert_takes_no_write();
-    volume.remount();
-    volume.assert_reads(&sum);
-    volume.unmount_and_detach();
-    volume.delete();
-}
-
-fn at_every_step(faults: &[(&str, Fault)]) {
-    let selected = env::var(SCENES).unwrap_or_default();
-    let mut scenes = Vec::new();
-    for work in &WORK {
-        for (victim, steps) in work.steps.into_iter().enumerate() {
-            for (step, attach) in steps
-                .split(' ')
-                .zip(["pooled", "per-volume"].into_iter().cycle())
-            {
-                scenes.extend(faults.iter().map(|&(name, fault)| {
-                    (
-                        format!("{}/{step}/{name}", work.name),
-                        work,
-                        victim,
-                        step,
-                        attach,
-                        fault,
-                    )
-                }));
-            }
+    let is_resync = |volume: &Copied<'_>| volume.id.ends_with("copy-destroy");
+    let mut sums = Vec::new();
+    for volume in &volumes {
+        sums.push(volume.write(1));
+        volume.round();
+        if is_resync(volume) {
+            volume.fail_over();
+            volume.wait_for_divergence();
         }
     }
-    scenes.retain(|(name, ..)| selected.split(',').any(|part| name.contains(part)));
-    assert!(!scenes.is_empty(), "{SCENES} selects no scene");
-    // The tokens of a cluster expire after an hour.
-    for some in scenes.chunks(20) {
-        let hosts = &start();
-        for (number, (name, work, victim, step, attach, fault)) in some.iter().cloned().enumerate()
-        {
-            hosts.scene(&format!("{name} ({attach})"));
-            (work.run)(&Scene {
+    let start_command = |volume: &Copied<'_>| {
+        let verb = if is_resync(volume) {
+            "resync"
+        } else {
+            "failover"
+        };
+        Process::start(
+            &volume.id,
+            zvolt_command(NAMESPACE, &format!("volume {verb} {} --yes", volume.id)),
+            logs.path(),
+        )
+    };
+    let _commands = scene.strike(|| Vec::from_iter(volumes.iter().map(start_command)));
+    scene.watch_arrivals(&volumes);
+    for (volume, sum) in volumes.iter().zip(sums) {
+        match is_resync(volume) {
+            true => wait_for_replica(volume),
+            false => assert_eq!(volume.roles(FIRST), ["Diverged"], "{}", volume.id),
+        }
+        volume.assert_takes_no_write();
+        volume.remount();
+        volume.assert_reads(&sum);
+        volume.unmount_and_detach();
+        volume.delete();
+    }
+}
+
+fn at_every_step(fault: Fault) {
+    let (selection, hosts) = (env::var(SELECTION).unwrap_or_default(), &start());
+    // Each step meets both kinds of attach, under one fault or another.
+    let shift = usize::from(matches!(
+        fault,
+        Fault::Kill(FIRST) | Fault::PowerCut(SECOND)
+    ));
+    let mut has_run = false;
+    for Work { name, steps, run } in WORK {
+        let steps = [FIRST, SECOND]
+            .into_iter()
+            .flat_map(|host| steps[host].split(' ').map(move |step| (host, step)));
+        let kinds = ["pooled", "per-volume"].into_iter().cycle().skip(shift);
+        let mut holds = Vec::from_iter(steps.zip(kinds).map(|((host, step), attach)| Hold {
+            id: format!("pvc-{name}-at-{}", step.replace('.', "-")),
+            host,
+            step,
+            attach,
+        }));
+        holds.retain(|hold| {
+            selection
+                .split(',')
+                .any(|part| format!("{name}/{}", hold.step).contains(part))
+        });
+        if !holds.is_empty() {
+            hosts.scene(&format!("a {name}, at {} steps", holds.len()));
+            run(&Scene {
                 hosts,
-                id: format!("pvc-{number}"),
-                attach,
-                victim,
-                step,
+                holds,
                 fault,
             });
             hosts.assert_clean();
+            has_run = true;
         }
     }
+    assert!(has_run, "{SELECTION} selects no step");
 }
 
 #[test]
-fn slow_replica_and_volume_move_survive_a_killed_agent_at_every_step() {
-    at_every_step(&[("killed", Fault::Kill)]);
+fn slow_replica_and_volume_move_survive_a_killed_source_at_every_step() {
+    at_every_step(Fault::Kill(FIRST));
 }
 
 #[test]
-fn slow_replica_and_volume_move_survive_a_power_cut_at_every_step() {
-    at_every_step(&[
-        ("source-off", Fault::PowerCut(FIRST)),
-        ("destination-off", Fault::PowerCut(SECOND)),
-    ]);
+fn slow_replica_and_volume_move_survive_a_killed_destination_at_every_step() {
+    at_every_step(Fault::Kill(SECOND));
+}
+
+#[test]
+fn slow_replica_and_volume_move_survive_a_power_cut_of_the_source_at_every_step() {
+    at_every_step(Fault::PowerCut(FIRST));
+}
+
+#[test]
+fn slow_replica_and_volume_move_survive_a_power_cut_of_the_destination_at_every_step() {
+    at_every_step(Fault::PowerCut(SECOND));
 }
 
 #[test]
 fn slow_replica_and_volume_move_survive_a_cut_link_at_every_step() {
-    at_every_step(&[("link", Fault::LinkCut)]);
+    at_every_step(Fault::LinkCut);
+}
+
+#[test]
+fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
+    let hosts = &start();
+    allow_holds(hosts);
+    let volumes = ["pvc-arrived", "pvc-held", "pvc-stays"]
+        .map(|id| hosts.create(&small(id, RAW).parameter("attach", "pooled")));
+    let [arrived, held, stays] = &volumes;
+    let [beside, writer] = [arrived, held].map(|volume| {
+        volume.attach_and_mount();
+        volume.start_writer()
+    });
+    arrived.move_to(SECOND);
+    let wait_at = |step| {
+        wait_until(step, || {
+            hosts
+                .vm(FIRST)
+                .ok(&format!("[ -e {HOLDS}/pvc-held@{step}.held ]"))
+                .is_ok()
+        })
+    };
+    hosts.ok(
+        FIRST,
+        &format!("touch {HOLDS}/pvc-held@{{move.open,copy.demote}}"),
+    );
+    held.request_move(SECOND, "--no-wait");
+    wait_at("move.open");
+    let writer = held.assert_writes(writer);
+
+    hosts.scene("the destination reboots while the store still names the source");
+    hosts.vm(SECOND).kill().unwrap();
+    hosts.power_on(SECOND);
+    arrived.finish_writer(beside);
+    hosts.ok(FIRST, &format!("rm {HOLDS}/*.held"));
+    wait_at("copy.demote");
+    let writer = held.assert_writes(writer);
+
+    hosts.scene("the volume is expanded while the node still has its old path, and scans that");
+    let (objects, path, size) = (
+        Objects::new(),
+        driver_objects("volumes/pvc-held"),
+        128 << 20,
+    );
+    objects.patch(&path, &json!({"spec": {"capacity": size}}));
+    let writer = held.assert_writes(writer);
+    stays.attach_and_mount();
+    let writer = held.assert_writes(writer);
+    hosts.ok(FIRST, &format!("rm {HOLDS}/*.held"));
+    held.wait_for_arrival(SECOND);
+    wait_until("the disk grows", || {
+        held.on_node(&format!("blockdev --getsize64 {}", held.target())) == format!("{size}\n")
+    });
+    held.finish_writer(writer);
+
+    hosts.scene("its snapshot is restored with the old class, after the volume is deleted");
+    let (sum, snapshot) = (held.write(1), held.snapshot());
+    for volume in &volumes {
+        volume.unmount_and_detach();
+        volume.delete();
+    }
+    let restored = hosts.create_from(
+        SECOND,
+        &small("pvc-restored", RAW).size(size),
+        ContentSource::Snapshot(&snapshot),
+    );
+    restored.assert_has(&sum);
+    restored.delete();
+    held.delete_snapshot(&snapshot);
+    hosts.assert_clean();
 }

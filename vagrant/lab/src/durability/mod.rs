@@ -140,7 +140,7 @@ impl<'a> Writer<'a> {
         self.vm
             .ok(&format!("cd {} && rm -f sync rest", self.notes))?;
         // An fsync may still be on its way.
-        let written = self.count("written")?;
+        let written = self.written()?;
         let goes_on = self.wait_for("written", written + 10, PATIENCE)?;
         ensure!(goes_on, "the writer in {} has ended", self.notes);
         Ok(())
@@ -148,7 +148,7 @@ impl<'a> Writer<'a> {
 
     /// Lets it call fsync again, and waits until that has confirmed all that was written so far, or has failed.
     pub fn sync(&mut self) -> Result<()> {
-        let written = self.count("written")?;
+        let written = self.written()?;
         self.vm.ok(&format!("touch {}/sync", self.notes))?;
         self.wait_for("confirmed", written + 1, PATIENCE).map(drop)
     }
@@ -157,8 +157,20 @@ impl<'a> Writer<'a> {
     pub fn advance(&mut self, patience: Duration) -> Result<bool> {
         self.vm
             .ok(&format!("cd {} && : > sync && rm -f rest", self.notes))?;
-        let written = self.count("written")?;
+        let written = self.written()?;
         self.wait_for("confirmed", written + 1, patience)
+    }
+
+    /// Lets it write and call fsync at a quarter of its usual pace, so that an emulated machine can bear dozens of writers.
+    pub fn write_slowly(&self) -> Result<()> {
+        self.vm
+            .ok(&format!("cd {} && : > slow && rm -f rest", self.notes))
+            .map(drop)
+    }
+
+    /// How many records it has written so far.
+    pub fn written(&self) -> Result<u64> {
+        self.count("written")
     }
 
     /// How many records an fsync has confirmed so far.
@@ -208,7 +220,7 @@ impl Written {
 fn install(vm: &Vm) -> Result<()> {
     let text = quote(include_str!("records.pl"));
     vm.ok(&format!(
-        "printf %s {text} > {PROGRAM}.new && mv {PROGRAM}.new {PROGRAM}"
+        "printf %s {text} > {PROGRAM}.$$ && mv {PROGRAM}.$$ {PROGRAM}"
     ))
     .map(drop)
 }

@@ -56,7 +56,7 @@ sub write_records {
     my @unsynced = $has_files ? (open_file($target, O_RDONLY)) : ();
     my ($count, $confirmed) = (0, 0);
     while (-e "$argument/run") {
-        select(undef, undef, undef, 0.2);
+        select(undef, undef, undef, -e "$argument/slow" ? 0.8 : 0.2);
         next if $confirmed && -e "$argument/rest";
         my $may_sync = -e "$argument/sync";
         # Without an fsync, it stops after some records: it must not run out of room or of file descriptors.
