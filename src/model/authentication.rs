@@ -293,9 +293,10 @@ impl Guest {
     }
 
     /// The namespace ID that a guest gets for one that its pool has allocated. The subsystem's own pool counts through the same
-    /// numbers, so it is scattered over a range that a counter reaches only after 260,000 starts of the agent.
+    /// numbers, so it is scattered over a range that a counter reaches only after 2,000 starts of the agent. A higher range would stall
+    /// nodes, because many kernels try every ID up to the highest in each scan (`nvme_scan_ns_list`).
     pub fn namespace_id(self, allocated: u32) -> u32 {
-        const FIRST: u32 = 1 << 30;
+        const FIRST: u32 = 1 << 23;
         let offset = names::derived_uuid(&self.pool.to_string()).as_fields().0;
         FIRST + offset.wrapping_add(allocated) % FIRST
     }

@@ -65,6 +65,9 @@ pub struct SnapshotSpec {
     /// The volumes of which the snapshot is taken, with all that a restore needs after they are deleted.
     #[cfg_attr(test, schemars(length(min = 1, max = 1024)))]
     pub members: Vec<MemberSpec>,
+    /// Whether a member may have left the pools of its class before the snapshot was taken. A restore with that class then follows it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_moved: bool,
 }
 
 /// A volume of which a snapshot is taken. It is a member only once.

@@ -213,6 +213,7 @@ pub fn snapshot(name: &str) -> Snapshot {
     Snapshot {
         metadata: metadata(name, Some(snapshot::FINALIZER)),
         spec: SnapshotSpec {
+            has_moved: true,
             snap_name: "A name, by CSI".into(),
             kind: SnapshotKind::Group,
             owner_node: "storage0".into(),

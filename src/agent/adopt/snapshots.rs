@@ -114,6 +114,7 @@ fn snapshot_object(
             ..Metadata::default()
         },
         spec: SnapshotSpec {
+            has_moved: false,
             snap_name: name.to_owned(),
             kind,
             owner_node: volume.spec.owner_node.clone(),

@@ -28,10 +28,14 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let node = &self.reconciler.site.node;
         // The volumes of a pool that has just moved here may still name the previous host.
         let may_be_here = |v: &Volume| v.spec.owner_node == *node || self.movable.has(&v.spec.pool);
+        // Nodes may already use a volume that is moving here. If its subsystem came back without it, their requests would fail.
+        let incoming = listed.objects.iter().filter_map(Volume::as_incoming);
+        let incoming = Vec::from_iter(incoming.filter(|v| v.spec.owner_node == *node));
         let mut volumes: Vec<Arc<Volume>> = listed
             .objects
             .into_iter()
             .filter(may_be_here)
+            .chain(incoming)
             .map(Arc::new)
             .collect();
         let (reconciler, portals) = (self.reconciler.clone(), portals_in_use(&volumes));
@@ -56,6 +60,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         for (group, served) in by_group {
             prepared.extend(self.restore(served, &group).await?);
         }
+        prepared.retain(|prepared| !prepared.volume.is_incoming());
         for prepared in prepared {
             self.volumes.add_listed(&prepared.volume, prepared.versions);
         }

@@ -17,7 +17,7 @@ use crate::model::object::Object;
 use crate::model::parameters::{DEFAULT_BLOCK, block_bytes, vol_block_size};
 use crate::model::quote;
 use crate::model::snapshot::{self, SnapshotKind, SnapshotState};
-use crate::model::volume::{FsType, NfsRootUser, VolumeMode, VolumeSpec, VolumeType};
+use crate::model::volume::{FsType, NfsRootUser, Volume, VolumeMode, VolumeSpec, VolumeType};
 use crate::store::{Objects, Store};
 
 /// How many copies of copies are searched for a move. Names can be used again, so sources can form a circle.
@@ -164,6 +164,10 @@ impl SourceInfo {
     }
 }
 
+fn is_displaced(spec: &VolumeSpec) -> bool {
+    spec.arrival.is_some() || is_grouped(&spec.tuning)
+}
+
 impl<S: Store> Controller<S> {
     /// Looks up the source, which must exist and be ready. `pools` are those of the copy's class.
     pub(super) async fn look_up_source(
@@ -185,6 +189,19 @@ impl<S: Store> Controller<S> {
         Ok(info)
     }
 
+    /// Whether a volume may be outside of the pools of its class.
+    pub(super) async fn may_have_moved(
+        &self,
+        volume: &Volume,
+        deadline: Instant,
+    ) -> Result<bool, Error> {
+        match Source::of(&volume.spec) {
+            _ if is_displaced(&volume.spec) => Ok(true),
+            Some(source) => self.shows_move(source, deadline).await,
+            None => Ok(false),
+        }
+    }
+
     /// Whether the source, or something that it was copied from, has moved or may have followed its replica group.
     async fn shows_move(&self, mut source: Source, deadline: Instant) -> Result<bool, Error> {
         for _ in 0..ANCESTORS_MAX {
@@ -196,7 +213,7 @@ impl<S: Store> Controller<S> {
                     };
                     let snapshot = within(deadline, self.store.snapshots().get(object)).await?;
                     // Its spec changes when it gets another pool or host.
-                    if snapshot.is_some_and(|snapshot| snapshot.metadata.generation > 1) {
+                    if snapshot.is_some_and(|s| s.spec.has_moved || s.metadata.generation > 1) {
                         return Ok(true);
                     }
                     volume
@@ -204,7 +221,7 @@ impl<S: Store> Controller<S> {
             };
             let volume = within(deadline, self.store.volumes().get(handle)).await?;
             let Some(volume) = volume else { break };
-            if volume.spec.arrival.is_some() || is_grouped(&volume.spec.tuning) {
+            if is_displaced(&volume.spec) {
                 return Ok(true);
             }
             let Some(earlier) = Source::of(&volume.spec) else {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{NamespaceAdmission, Tuning, Volume, is_default};
+use super::{Admission, NamespaceAdmission, Tuning, Volume, is_default};
 use crate::model::names;
+use crate::model::subsystem::pool_with_keys;
 
 /// The interval of a replica whose class names none.
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(300);
@@ -80,7 +81,7 @@ pub struct Arrival {
     /// The admissions that the volume had when it left. Their nodes have to be told of the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(length(max = 8192)))]
-    pub former_admissions: Vec<super::Admission>,
+    pub former_admissions: Vec<Admission>,
 }
 
 /// The last move or failover that the volume's agent has completed.
@@ -266,6 +267,45 @@ impl Volume {
     /// Whether the volume is between two pools, so that no node can be admitted or fenced at the moment.
     pub fn is_changing_pools(&self) -> bool {
         self.pending_arrival().is_some() || self.move_phase() >= Some(MovePhase::Switching)
+    }
+
+    /// The volume as the destination of its move exports it, from the switch until the arrival is complete. `None` at other times, and
+    /// if no node uses it. The result is never stored.
+    pub fn as_incoming(&self) -> Option<Self> {
+        let is_move = self
+            .pending_arrival()
+            .is_none_or(|arrival| arrival.kind == ArrivalKind::Move);
+        let moving = self
+            .status
+            .moving
+            .as_ref()
+            .filter(|moving| is_move && moving.phase >= MovePhase::Switching)?;
+        let (first, mut incoming) = (moving.admissions.first()?, self.clone());
+        let Self { spec, status, .. } = &mut incoming;
+        (spec.owner_node, spec.arrival) = (moving.to.node.clone(), None);
+        spec.set_base(&moving.to.base);
+        status.pool_guid =
+            pool_with_keys(&first.target_nqn, first.guest).map(|guid| guid.to_string());
+        status
+            .mapped_initiators
+            .retain(|mapped| self.is_published(&mapped.initiator_id));
+        status.admissions = moving
+            .admissions
+            .iter()
+            .cloned()
+            .map(Admission::Namespace)
+            .collect();
+        Some(incoming)
+    }
+
+    /// Whether this is a result of [`Self::as_incoming`].
+    pub fn is_incoming(&self) -> bool {
+        self.spec.arrival.is_none()
+            && self
+                .status
+                .moving
+                .as_ref()
+                .is_some_and(|moving| moving.to == self.place())
     }
 
     /// Whether new admissions wait, because the volume was detached and its move can now be finished.

@@ -130,8 +130,20 @@ pub(crate) fn limit_new_paths<K: Eq + Hash>(
     waiter: &Waiter<K>,
     deadline: Instant,
 ) -> Result<(), SysError> {
+    let all = nvme::active_namespaces(&roots.dev, controller, SCAN_TIMEOUT)?;
+    limit_paths(roots, controller, all, waiter, deadline)
+}
+
+/// Like [`limit_new_paths`], for the namespaces with these IDs.
+pub(crate) fn limit_paths<K: Eq + Hash>(
+    roots: &Roots,
+    controller: &str,
+    nsids: impl IntoIterator<Item = u32>,
+    waiter: &Waiter<K>,
+    deadline: Instant,
+) -> Result<(), SysError> {
     let deadline = deadline.min(Instant::now() + SCAN_TIMEOUT);
-    let mut missing = nvme::active_namespaces(&roots.dev, controller, SCAN_TIMEOUT)?;
+    let mut missing = nsids.into_iter().collect();
     retry_until_registered(waiter, deadline, || {
         let nsids = std::mem::take(&mut missing);
         missing = nvme::bound_paths(&roots.sys, controller, nsids, MAX_REQUEST_KIB)?;

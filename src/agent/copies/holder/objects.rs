@@ -90,6 +90,7 @@ fn object_for(volume: &Volume, pool: &PoolState, snapshot: &zfs::Snapshot) -> Op
             ..Metadata::default()
         },
         spec: SnapshotSpec {
+            has_moved: true,
             snap_name: user_property(snapshot, "name")?.to_owned(),
             kind: SnapshotKind::Single,
             owner_node: volume.spec.owner_node.clone(),

@@ -142,7 +142,7 @@ impl<S: Store> Job<'_, S> {
                 })
             })?;
         }
-        // A destination that loses power forgets its paths, so the nodes keep ours.
+        // A destination that loses power may come back without its paths, so the nodes keep ours.
         self.copies.set_paths(
             &route.source.name,
             &route.volume.namespaces(),

@@ -331,6 +331,7 @@ pub(crate) fn snapshot(name: &str, volumes: &[&Volume]) -> Snapshot {
             ..Metadata::default()
         },
         spec: SnapshotSpec {
+            has_moved: false,
             snap_name: name.into(),
             kind: match members.len() {
                 1 => SnapshotKind::Single,

@@ -211,7 +211,7 @@ pub(crate) fn check_unlocked(dataset: Option<&Dataset>, site: &Site) -> Result<(
 }
 
 /// The volume's pool, if it is usable and still the one that the volume was made in.
-fn check_pool<'a>(
+pub(super) fn check_pool<'a>(
     volume: &Volume,
     storage: &'a Storage,
     site: &Site,

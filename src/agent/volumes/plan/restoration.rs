@@ -5,6 +5,7 @@ use super::preconditions::{self, Content};
 use super::{ended, write_cache};
 use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::export::{Export, HostPhase};
+use crate::agent::host::dataset::Storage;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::NvmeAct;
 use crate::agent::host::site::Site;
@@ -45,6 +46,9 @@ pub fn plan_restoration(
         let Some(storage) = &seen.storage else {
             return Ok(None);
         };
+        if volume.is_incoming() {
+            return plan_standby(volume, storage, &export, site).map(Some);
+        }
         let (_, Some(dataset)) = preconditions::check_storage(volume, storage, site)? else {
             return Ok(Some(Restoration::default()));
         };
@@ -80,4 +84,26 @@ pub fn plan_restoration(
         build,
         links,
     }))
+}
+
+/// Restores the namespaces of a volume that is moving here. They are paused, so they serve nothing until the move resumes them (rule 16).
+fn plan_standby(
+    volume: &Volume,
+    storage: &Storage,
+    export: &NvmeExport<'_>,
+    site: &Site,
+) -> Result<Restoration, Failure> {
+    preconditions::check_pool(volume, storage, site)?;
+    let copy = storage
+        .dataset
+        .as_ref()
+        .filter(|copy| copy.handle.as_ref() == Some(&volume.metadata.name));
+    preconditions::check_unlocked(copy, site)?;
+    let acts = copy.into_iter().flat_map(|_| export.standby());
+    let (links, build) = acts.partition(|act| matches!(act, NvmeAct::Link { .. }));
+    Ok(Restoration {
+        record: None,
+        build,
+        links,
+    })
 }

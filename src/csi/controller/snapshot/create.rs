@@ -135,6 +135,7 @@ impl WantedSnapshot {
                 ..Metadata::default()
             },
             spec: SnapshotSpec {
+                has_moved: false,
                 snap_name: self.name.clone(),
                 kind: self.kind,
                 owner_node: first.spec.owner_node.clone(),
@@ -298,7 +299,10 @@ impl<S: Store> Controller<S> {
             )?;
             volumes.push(volume);
         }
-        let snapshot = wanted.to_object(&volumes)?;
+        let mut snapshot = wanted.to_object(&volumes)?;
+        for volume in &volumes {
+            snapshot.spec.has_moved |= self.may_have_moved(volume, deadline).await?;
+        }
         let written = create_or_get(snapshots, snapshot, deadline).await?;
         wanted.check_matches(&written)?;
         Ok(written)

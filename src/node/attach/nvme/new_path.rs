@@ -7,7 +7,7 @@ use zvolt_kernel::nvme;
 use super::connection::{self, Entrance};
 use super::gates::Purpose;
 use crate::model::subsystem::pool_with_keys;
-use crate::node::devices::request_size::{limit_disk, limit_new_paths};
+use crate::node::devices::request_size::{limit_disk, limit_paths};
 use crate::node::observe::any_live;
 use crate::node::relocations::PathRequest;
 use crate::node::{Error, Node};
@@ -92,7 +92,7 @@ impl Node {
             }
             if is_complete {
                 for controller in &controllers {
-                    limit_new_paths(roots, &controller.name, &events, deadline)?;
+                    limit_paths(roots, &controller.name, [disk.nsid], &events, deadline)?;
                 }
                 return Ok(());
             }

@@ -20,6 +20,7 @@ fn object() -> Snapshot {
             ..Default::default()
         },
         spec: SnapshotSpec {
+            has_moved: false,
             snap_name: "s".into(),
             kind: SnapshotKind::Single,
             owner_node: "storage0".into(),
