@@ -53,7 +53,9 @@ spec:
                 minLength: 1
                 type: string
               unschedulable:
-                description: Whether the host gets no new volumes and replicas. `zvolt host drain` sets it.
+                description: >-
+                  Whether the host gets no new volumes, and only replicas that no other host can
+                  take. `zvolt host drain` sets it.
                 type: boolean
             required:
             - nodeName

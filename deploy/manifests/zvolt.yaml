@@ -322,6 +322,11 @@ spec:
           spec:
             description: The desired state. The controller writes it.
             properties:
+              hasMoved:
+                description: Whether a member may have left the pools of its class
+                  before the snapshot was taken. A restore with that class then follows
+                  it.
+                type: boolean
               kind:
                 description: Whether the snapshot is of one volume or of a group.
                 enum:
@@ -623,8 +628,8 @@ spec:
                 minLength: 1
                 type: string
               unschedulable:
-                description: Whether the host gets no new volumes and replicas. `zvolt
-                  host drain` sets it.
+                description: Whether the host gets no new volumes, and only replicas
+                  that no other host can take. `zvolt host drain` sets it.
                 type: boolean
             required:
             - nodeName

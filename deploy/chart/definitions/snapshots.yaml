@@ -43,6 +43,11 @@ spec:
           spec:
             description: The desired state. The controller writes it.
             properties:
+              hasMoved:
+                description: >-
+                  Whether a member may have left the pools of its class before the snapshot was
+                  taken. A restore with that class then follows it.
+                type: boolean
               kind:
                 description: Whether the snapshot is of one volume or of a group.
                 enum:
