@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
+use super::disable::{disable, is_marked, mark};
 use super::observe::{is_link, observe_namespace};
 use super::pause::converge_pause;
 use super::{
@@ -128,7 +129,10 @@ impl Target {
             return converge_pause(&dir, &found, namespace.is_paused);
         }
         if found.enabled {
-            write_and_read_back(&dir.join("enable"), "0")?;
+            disable(&dir)?;
+        } else if namespace.is_paused {
+            // A host may know its ID from an earlier path.
+            mark(&dir)?;
         }
         if found.device != namespace.device {
             let device = namespace.device.to_str().ok_or(Error::BadName {
@@ -183,9 +187,13 @@ impl Target {
     /// We only remove the directory, and the kernel disables the namespace as it frees it
     /// (`nvmet_ns_free`). Writing 0 to `enable` would hold the target's global lock during the wait
     /// (`nvmet_ns_enable_store`). One host that is slow to send the data of a write would then block
-    /// all other hosts.
+    /// all other hosts. The exception is a namespace that the kernel may never free.
     pub fn remove_namespace(&self, nqn: &str, nsid: u32) -> Result<Outcome, Error> {
-        Ok(remove_dir(&self.namespace_dir(nqn, nsid)?)?)
+        let dir = self.namespace_dir(nqn, nsid)?;
+        if is_marked(&dir) {
+            disable(&dir)?;
+        }
+        Ok(remove_dir(&dir)?)
     }
 
     /// Links a subsystem to a port.

@@ -11,6 +11,7 @@
 //! listed hosts can connect.
 
 mod apply;
+mod disable;
 mod names;
 mod observe;
 mod pause;

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use super::apply::write_and_read_back;
+use super::disable::disable;
 use super::observe::observe_namespace;
 use super::{Error, ObservedNamespace, Outcome, Target};
-use crate::{attr, module};
+use crate::module;
 
 /// The ANA group of paused namespaces. For hosts it is inaccessible like that of fenced ones, but a namespace may leave it again.
 pub(super) const PAUSED_ANA_GROUP: &str = "126";
@@ -29,19 +30,7 @@ impl Target {
     ///
     /// The kernel holds the target's global lock during the wait (`nvmet_ns_enable_store`), so pause the namespace first.
     pub fn disable_namespace(&self, nqn: &str, nsid: u32) -> Result<Outcome, Error> {
-        let enable = self.namespace_dir(nqn, nsid)?.join("enable");
-        match attr::read_if_present(&enable)? {
-            // We write even if it reads 0: it does so as soon as an earlier call has begun to wait.
-            Some(found) => {
-                write_and_read_back(&enable, "0")?;
-                Ok(if found == "0" {
-                    Outcome::Unchanged
-                } else {
-                    Outcome::Changed
-                })
-            }
-            None => Ok(Outcome::Unchanged),
-        }
+        disable(&self.namespace_dir(nqn, nsid)?)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Rule 16 at every step of a copy, a move and a failover. Each step has a volume of its own, whose work the agent holds right after that
 //! step. One fault then strikes them all, and whatever has survived it goes on.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
@@ -212,8 +213,13 @@ impl<'a> Scene<'a> {
     }
 
     fn watch_arrivals(&self, volumes: &[Copied<'_>]) {
+        let checked = Cell::new(Instant::now());
         wait_for_all("these arrive", || {
-            self.assert_none_is_served_twice();
+            // Listing the datasets without a break would take most of an emulated host's time.
+            if checked.get().elapsed() > Duration::from_secs(8) {
+                self.assert_none_is_served_twice();
+                checked.set(Instant::now());
+            }
             ids_where(volumes, |volume| !volume.has_arrived(SECOND))
         });
         self.assert_none_is_served_twice();

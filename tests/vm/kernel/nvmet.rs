@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::path::Path;
+use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 use std::{fs, thread};
@@ -376,4 +377,36 @@ fn volume_move_a_paused_namespace_keeps_writes_waiting_and_a_fenced_one_stays_fe
     target.pause_namespace(nqn, NSID).unwrap();
     assert_eq!([true, false].map(converge), [Outcome::Unchanged; 2]);
     assert_eq!(state(), (true, false, true));
+}
+
+#[test]
+fn volume_move_a_namespace_that_got_a_request_while_it_was_disabled_can_be_removed() {
+    let fabric = Fabric::new(IPV4);
+    fabric.target.converge_port(&fabric.port).unwrap();
+    fabric.export();
+    let (target, nqn, (controller, _)) = (&fabric.target, fabric.nqn(), fabric.attach());
+    let active = || {
+        nvme::active_namespaces(DEV.as_ref(), &controller, Duration::from_secs(10))
+            .unwrap()
+            .len()
+    };
+    target.disable_namespace(nqn, NSID).unwrap();
+    let identify = [
+        "id-ns",
+        &format!("{DEV}/{controller}"),
+        "-n",
+        &NSID.to_string(),
+    ];
+    assert!(
+        Command::new("nvme")
+            .args(identify)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    target.converge_namespace(nqn, &fabric.namespace).unwrap();
+    assert_eq!(active(), 1);
+    target.remove_namespace(nqn, NSID).unwrap();
+    assert_eq!(active(), 0);
 }
