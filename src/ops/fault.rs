@@ -41,9 +41,14 @@ pub fn kill_point(step: &str, side: Side) {
 pub fn kill_point(_step: &str, _side: Side) {}
 
 /// The folder in which a test asks for operations to be held.
-pub fn hold_folder() -> Option<&'static str> {
+fn hold_folder() -> Option<&'static str> {
     static FOLDER: LazyLock<Option<String>> = LazyLock::new(|| env::var("ZVOLT_HOLD_IN").ok());
     cfg!(feature = "fault-points").then(|| FOLDER.as_deref())?
+}
+
+/// Whether a test may be holding operations. It removes the folder when it is done.
+pub fn may_hold() -> bool {
+    hold_folder().is_some_and(|folder| fs::exists(folder).unwrap_or(false))
 }
 
 /// Blocks for as long as a test wants this volume held after this step.

@@ -50,7 +50,7 @@ impl Lane {
     fn width(self) -> usize {
         match self {
             // The jobs that a test holds must not keep the others from reaching their steps.
-            _ if fault::hold_folder().is_some() => usize::MAX,
+            _ if fault::may_hold() => usize::MAX,
             Self::Urgent | Self::Chores | Self::Increments => 4,
             Self::FullCopies => 2,
         }

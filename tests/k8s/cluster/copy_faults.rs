@@ -96,6 +96,14 @@ fn allow_holds(hosts: &Hosts) {
     }
 }
 
+#[track_caller]
+fn wait_until_held(hosts: &Hosts, host: usize, id: &str, step: &str) {
+    let test = format!("[ -e {HOLDS}/{id}@{step}.held ]");
+    wait_until(&format!("{id} reaches {step}"), || {
+        hosts.vm(host).ok(&test).is_ok()
+    });
+}
+
 /// Waits until `pending` returns no names. The time limit starts anew whenever they become fewer.
 #[track_caller]
 fn wait_for_all(what: &str, pending: impl Fn() -> Vec<String>) {
@@ -131,7 +139,7 @@ impl<'a> Scene<'a> {
 
     fn start_writers(&self, volumes: &[Copied<'_>]) -> Vec<Writer<'static>> {
         let node = self.hosts.node.vm();
-        let writers = thread::scope(|scope| {
+        thread::scope(|scope| {
             let names = volumes
                 .iter()
                 .map(|volume| (volume.id.clone(), volume.target()));
@@ -143,31 +151,23 @@ impl<'a> Scene<'a> {
                     .into_iter()
                     .map(|start| start.join().unwrap().unwrap()),
             )
-        });
-        writers
-            .iter()
-            .for_each(|writer| writer.write_slowly().unwrap());
-        writers
+        })
     }
 
-    /// Calls `begin` to start the work, strikes when all of it is held, and then repairs the fault.
-    fn strike<T>(&self, begin: impl FnOnce() -> T) -> T {
+    /// Calls `begin` with each volume's index to start its work, strikes when all are held, and then repairs the fault.
+    fn strike(&self, mut begin: impl FnMut(usize)) {
         let hosts = self.hosts;
-        for Hold { id, host, step, .. } in &self.holds {
-            hosts.ok(*host, &format!(": > {HOLDS}/{id}@{step}"));
-        }
         hosts.scene("  the work begins");
-        let begun = begin();
-        wait_for_all("these reach their steps", || {
-            let files = [FIRST, SECOND]
-                .map(|host| hosts.ok(host, &format!("shopt -s nullglob; cd {HOLDS} && echo *")));
-            files
-                .join(" ")
-                .split_whitespace()
-                .filter(|file| !file.ends_with(".held"))
-                .map(str::to_owned)
-                .collect()
-        });
+        // Two at a time, as the agent would run them.
+        for pair in Vec::from_iter(self.holds.iter().enumerate()).chunks(2) {
+            for (index, Hold { id, host, step, .. }) in pair {
+                hosts.ok(*host, &format!(": > {HOLDS}/{id}@{step}"));
+                begin(*index);
+            }
+            for (_, Hold { id, host, step, .. }) in pair {
+                wait_until_held(hosts, *host, id, step);
+            }
+        }
         self.assert_none_is_served_twice();
         hosts.scene("  the fault strikes");
         let release = |host| hosts.ok(host, &format!("rm -r {HOLDS}"));
@@ -197,7 +197,6 @@ impl<'a> Scene<'a> {
             }
         }
         hosts.scene("  the fault is over");
-        begun
     }
 
     /// The destination is read first. The source never serves after it, so the time between the two looks cannot cause a false alarm.
@@ -254,7 +253,10 @@ fn copy(scene: &Scene<'_>) {
     let volumes = scene.mount(|id| hosts.replicated(id, RAW));
     volumes.iter().for_each(wait_for_replica);
     let writers = scene.start_writers(&volumes);
-    scene.strike(|| volumes.iter().for_each(Copied::start_round));
+    scene.strike(|index| {
+        writers[index].write_slowly().unwrap();
+        volumes[index].start_round();
+    });
     let records = stop_writers(&volumes, writers);
     for volume in &volumes {
         volume.unmount_and_detach();
@@ -275,10 +277,9 @@ fn copy(scene: &Scene<'_>) {
 fn move_in_use(scene: &Scene<'_>) {
     let volumes = scene.mount(|id| small(id, RAW));
     let writers = scene.start_writers(&volumes);
-    scene.strike(|| {
-        volumes
-            .iter()
-            .for_each(|volume| volume.request_move(SECOND, "--no-wait"))
+    scene.strike(|index| {
+        writers[index].write_slowly().unwrap();
+        volumes[index].request_move(SECOND, "--no-wait");
     });
     scene.watch_arrivals(&volumes);
     wait_for_all("nothing is left of these on the source", || {
@@ -319,7 +320,8 @@ fn fail_over(scene: &Scene<'_>) {
             logs.path(),
         )
     };
-    let _commands = scene.strike(|| Vec::from_iter(volumes.iter().map(start_command)));
+    let mut commands = Vec::new();
+    scene.strike(|index| commands.push(start_command(&volumes[index])));
     scene.watch_arrivals(&volumes);
     for (volume, sum) in volumes.iter().zip(sums) {
         match is_resync(volume) {
@@ -409,14 +411,7 @@ fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
         volume.start_writer()
     });
     arrived.move_to(SECOND);
-    let wait_at = |step| {
-        wait_until(step, || {
-            hosts
-                .vm(FIRST)
-                .ok(&format!("[ -e {HOLDS}/pvc-held@{step}.held ]"))
-                .is_ok()
-        })
-    };
+    let wait_at = |step| wait_until_held(hosts, FIRST, &held.id, step);
     hosts.ok(
         FIRST,
         &format!("touch {HOLDS}/pvc-held@{{move.open,copy.demote}}"),
