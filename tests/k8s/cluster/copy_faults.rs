@@ -27,6 +27,10 @@ const HOLDS: &str = "/run/zvolt-holds";
 /// How long the link is cut. That is longer than a move may pause its volume.
 const CUT: Duration = Duration::from_secs(20);
 
+/// Some kernels have a worker of nvme-tcp that spins, at the highest priority, while the task that it has preempted holds a lock. With
+/// dozens of writers, that would take all of the node's only CPU.
+const CALM_WORKERS: &str = "renice -n 0 -p $(pgrep '^kworker/[0-9]+:[0-9]+H'); true";
+
 /// A kind of work, with its steps on the source and on the destination.
 struct Work {
     name: &'static str,
@@ -160,6 +164,7 @@ impl<'a> Scene<'a> {
         hosts.scene("  the work begins");
         // Two at a time, as the agent would run them.
         for pair in Vec::from_iter(self.holds.iter().enumerate()).chunks(2) {
+            hosts.node.vm().ok(CALM_WORKERS).unwrap();
             for (index, Hold { id, host, step, .. }) in pair {
                 hosts.ok(*host, &format!(": > {HOLDS}/{id}@{step}"));
                 begin(*index);
