@@ -177,7 +177,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         // A volume on its own host needs no connection.
         portal: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         other_portals: Vec::new(),
-        has_write_cache: false,
+        must_stay_open: false,
         namespace_uuid: status.device_uuid?,
         size_bytes: spec.capacity,
         content: Content::of(volume)?,

@@ -32,8 +32,9 @@ pub struct Target {
     pub content: Content,
     /// Whether the node may only read.
     pub read_only: ReadOnly,
-    /// Whether this is a raw volume with a write cache, that is, one that is not write-through.
-    pub has_write_cache: bool,
+    /// Whether the node keeps the device open. That is so for a raw volume whose device can vanish under a running pod, because it has a
+    /// write cache or a replica.
+    pub must_stay_open: bool,
     /// CSI node ID of the storage host that has the zvol. That host uses the zvol directly.
     pub owner_node: String,
     /// Full dataset name of the zvol.
@@ -174,6 +175,7 @@ const FS_TYPE: &str = "fsType";
 const FILESYSTEM_UUID: &str = "filesystemUUID";
 const VOLUME_MODE: &str = "volumeMode";
 const READ_ONLY: &str = "readOnly";
+/// The key of `must_stay_open`, by the name that all releases know.
 const WRITE_CACHE: &str = "writeCache";
 const OWNER_NODE: &str = "ownerNode";
 const DATASET: &str = "dataset";
@@ -208,7 +210,7 @@ impl Target {
             self.guest
                 .map(|guest| (GUEST.to_owned(), String::from(guest))),
         );
-        if self.has_write_cache {
+        if self.must_stay_open {
             context.insert(WRITE_CACHE.into(), true.to_string());
         }
         if !self.other_portals.is_empty() {
@@ -259,7 +261,7 @@ impl Target {
             size_bytes: parse_entry(context, SIZE_BYTES, "a number of bytes", |v| v.parse().ok())?,
             content,
             read_only: parse_entry(context, READ_ONLY, "true or false", parse_read_only)?,
-            has_write_cache: context.contains_key(WRITE_CACHE),
+            must_stay_open: context.contains_key(WRITE_CACHE),
             owner_node: parse_entry(context, OWNER_NODE, "a node ID", |v| {
                 is_node_id(v).then(|| v.to_owned())
             })?,
@@ -347,7 +349,7 @@ mod tests {
             nqn: crate::model::subsystem::format1("pvc-1"),
             portal: "[fd00::1]:4420".parse().unwrap(),
             other_portals: Vec::new(),
-            has_write_cache: false,
+            must_stay_open: false,
             namespace_uuid: Uuid::from_u128(1),
             nguid: [7; 16],
             size_bytes: 1 << 30,
@@ -366,7 +368,7 @@ mod tests {
     fn a_context_is_parsed_as_it_is_written() {
         let raw = Target {
             content: Content::Raw,
-            has_write_cache: true,
+            must_stay_open: true,
             read_only: ReadOnly::Yes,
             other_portals: vec![
                 "10.1.0.1:4420".parse().unwrap(),

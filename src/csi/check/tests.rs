@@ -204,7 +204,7 @@ fn a_volume_of_the_other_mode_is_a_failed_precondition() {
             nqn: crate::model::subsystem::format1("pvc-1"),
             portal: "10.0.0.1:4420".parse().unwrap(),
             other_portals: Vec::new(),
-            has_write_cache: false,
+            must_stay_open: false,
             namespace_uuid: Uuid::nil(),
             nguid: [1; 16],
             size_bytes: 1 << 30,

@@ -302,8 +302,8 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
             size_bytes: size_of(volume),
             content: Content::of(volume)?,
             read_only: consumer.read_only,
-            has_write_cache: volume.spec.volume_mode == VolumeMode::Block
-                && volume.has_write_cache(),
+            must_stay_open: volume.spec.volume_mode == VolumeMode::Block
+                && (volume.has_write_cache() || volume.spec.replica.is_some()),
             owner_node: owner_for(volume, consumer),
             dataset: status.dataset_path.clone()?,
             authentication: admission.authentication,

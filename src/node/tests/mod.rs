@@ -51,7 +51,7 @@ fn target(content: Content) -> Target {
         nqn: own_nqn("pvc-1"),
         portal: "10.0.0.1:4420".parse().expect("a portal"),
         other_portals: Vec::new(),
-        has_write_cache: false,
+        must_stay_open: false,
         namespace_uuid: Uuid::from_u128(1),
         nguid: [1; 16],
         size_bytes: 1 << 30,

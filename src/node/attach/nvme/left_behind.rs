@@ -1,5 +1,6 @@
 //! Deletes the controllers that a move or a failover has left behind. The kernel would reconnect them for ever if their host is dead, if
-//! they use TLS, or before Linux 6.12. A live controller stays, unless a failed pool keeps its host from removing a namespace that has failed over.
+//! they use TLS, or before Linux 6.12. A live controller stays, unless a failed pool keeps its host from removing a namespace that has
+//! failed over.
 
 use std::time::Instant;
 

@@ -54,7 +54,7 @@ impl Attach for Nvme {
     fn publish(publish: &Publish<'_>, timeline: &mut Timeline) -> Result<(), Error> {
         let Publish { node, request, .. } = publish;
         let device = block::publish::publish(publish, DeviceKind::Nvme, timeline)?;
-        if let Some(device) = device.filter(|_| request.stage.target.has_write_cache) {
+        if let Some(device) = device.filter(|_| request.stage.target.must_stay_open) {
             node.pins
                 .hold(&node.config.roots, device, &request.target_path)?;
         }

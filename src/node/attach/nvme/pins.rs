@@ -1,8 +1,8 @@
-//! Keeps the devices of raw write-back volumes open, so that the kernel cannot reuse their device numbers (rule 14).
+//! Keeps the devices of some raw volumes open, so that the kernel cannot reuse their device numbers (rules 14 and 16).
 //!
-//! A pod refers to a raw volume by its device number. When the storage host loses its write cache, the volume's namespace is replaced. The
-//! kernel gives the new namespace the old number, unless the old device is still open. A program that reopens the device to call fsync
-//! would then get no error. Kubelet keeps the device open through a loop device, but other orchestrators do not.
+//! A pod refers to a raw volume by its device number. After the loss of a write cache or a failover, the volume's namespace is gone. The
+//! kernel gives its number to the next namespace, unless the old device is still open. A program that reopens the device would then get no
+//! error, and might write to another volume. Kubelet keeps the device open through a loop device, but other orchestrators do not.
 //!
 //! We hold the block device, because Linux frees a namespace's character device too early when its last holder closes it.
 
