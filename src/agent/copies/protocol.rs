@@ -66,7 +66,7 @@ pub(super) enum Action {
     Check(Box<VolumeSpec>),
     /// Gives the volume's nodes a paused path to the copy. Answers with their admissions.
     AddPaths,
-    /// Undoes `AddPaths`.
+    /// Undoes `AddPaths`, or removes the paths to a copy that the volume has moved away from.
     RemovePaths,
     /// Makes the copy the volume, and resumes the paths. The source has released its own.
     Open {

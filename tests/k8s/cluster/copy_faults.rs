@@ -443,11 +443,17 @@ fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
     let writer = held.assert_writes(writer);
     stays.attach_and_mount();
     let writer = held.assert_writes(writer);
-    hosts.ok(FIRST, &format!("rm {HOLDS}/*.held"));
-    held.wait_for_arrival(SECOND);
+    // A snapshot tool keeps the old copy from being destroyed, but not the volume from growing.
+    let foreign = "tank/csi/block/pvc-held@hourly";
+    hosts.ok(
+        FIRST,
+        &format!("zfs snapshot {foreign} && rm {HOLDS}/*.held"),
+    );
     wait_until("the disk grows", || {
         held.on_node(&format!("blockdev --getsize64 {}", held.target())) == format!("{size}\n")
     });
+    hosts.ok(FIRST, &format!("zfs destroy {foreign}"));
+    held.wait_for_arrival(SECOND);
     held.finish_writer(writer);
 
     hosts.scene("its snapshot is restored with the old class, after the volume is deleted");

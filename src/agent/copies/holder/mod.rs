@@ -301,6 +301,9 @@ impl<S: Store> Visit<'_, S> {
             (Action::Follow, copy) => self.follow(copy),
             (Action::Discard, copy) => self.discard(copy),
             (Action::Open { spec, admissions }, Some(copy)) => self.open(copy, *spec, &admissions),
+            (Action::RemovePaths, Some(copy)) if copy.role() == Role::Released => {
+                self.leave(Some(copy)).map(drop)
+            }
             (_, Some(copy))
                 if copy.role() != Role::Replica
                     || copy

@@ -143,7 +143,7 @@ impl<S: Store> Visit<'_, S> {
     }
 
     /// Takes a copy out of use. Returns it as it is then, or `None` if nothing is left of it.
-    fn leave(&mut self, copy: Option<Held>) -> Result<Option<Held>, Failure> {
+    pub(super) fn leave(&mut self, copy: Option<Held>) -> Result<Option<Held>, Failure> {
         self.check_superseded(copy.as_ref())?;
         let role = copy
             .as_ref()

@@ -158,6 +158,7 @@ fn note_former_places(volume: &mut Volume, arrival: &Arrival) {
         .extend(arrival.from.iter().map(|place| CopyStatus {
             place: place.clone(),
             state,
+            has_paths: !status.admissions.is_empty(),
             ..CopyStatus::default()
         }));
     // A resync that was requested earlier was not meant for these copies.

@@ -98,11 +98,12 @@ impl<S: Store> Job<'_, S> {
             .arrival
             .clone()
             .filter(|arrival| arrival.from.contains(place));
-        if copy.has_paths && !is_unwanted {
+        let has_left = copy.state == CopyState::MovedAway;
+        if copy.has_paths && !is_unwanted && !has_left {
             self.remove_paths(volume, place)?;
-        } else if copy.has_paths || copy.state == CopyState::MovedAway {
+        } else if copy.has_paths || has_left {
             let mut admissions = volume.namespaces();
-            if let Some(arrival) = arrival.as_ref().filter(|_| !copy.has_paths) {
+            if let Some(arrival) = arrival.as_ref().filter(|_| has_left) {
                 let was = |old: &Admission, new: &_| matches!(old, Admission::Namespace(old) if namespace_key(old) == namespace_key(new));
                 admissions.retain(|new| arrival.former_admissions.iter().any(|old| was(old, new)));
             }
@@ -118,10 +119,22 @@ impl<S: Store> Job<'_, S> {
                 )));
             }
             _ if arrival.is_some_and(|arrival| !arrival.has_snapshots) => return Ok(()),
-            _ if is_unwanted => self.discard(volume, &subject).map(|()| None)?,
-            CopyState::MovedAway => self
-                .tell(&subject, Action::Follow)
-                .map(|()| Some(CopyState::Following))?,
+            _ if is_unwanted || has_left => {
+                let retired = match is_unwanted {
+                    true => self.discard(volume, &subject).map(|()| None),
+                    false => self
+                        .tell(&subject, Action::Follow)
+                        .map(|()| Some(CopyState::Following)),
+                };
+                // Somebody's snapshot can keep the copy for ever. An expansion has to wait only until its paths are gone.
+                if retired.is_err()
+                    && copy.has_paths
+                    && self.tell(&subject, Action::RemovePaths).is_ok()
+                {
+                    self.update_copy(volume, place, |copy| copy.has_paths = false)?;
+                }
+                retired?
+            }
             _ => return Ok(()),
         };
         self.update(volume, |v| {

@@ -39,7 +39,6 @@ use crate::agent::host::site::Site;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
-use crate::model::volume::copies::CopyState;
 use crate::model::volume::{Volume, VolumeType, reason};
 
 fn steps_of(acts: Vec<impl Into<VolumeAct>>) -> impl Iterator<Item = VolumeStep> {
@@ -253,11 +252,7 @@ fn plan_for_dataset(
     // A node takes the size of its disk from any path, also from one to the other end of a move.
     let must_keep_size = dataset.size() < Some(volume.spec.capacity)
         && !volume.status.admissions.is_empty()
-        && volume
-            .status
-            .copies
-            .iter()
-            .any(|copy| copy.has_paths || copy.state == CopyState::MovedAway);
+        && volume.status.copies.iter().any(|copy| copy.has_paths);
     Ok(
         match (steps.is_empty(), changes, &seen.export.admission_failure) {
             (false, ..) => Plan::Run(operation, steps),

@@ -5,7 +5,7 @@ use super::preconditions::{self, Content};
 use super::{ended, write_cache};
 use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::export::{Export, HostPhase};
-use crate::agent::host::dataset::Storage;
+use crate::agent::host::dataset::{Dataset, Storage};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::NvmeAct;
 use crate::agent::host::site::Site;
@@ -57,25 +57,14 @@ pub fn plan_restoration(
             return Ok(Some(Restoration::default()));
         }
         build = export.build(HostPhase::Admitted);
-        // Leave out the namespaces of a lost write cache or an ended admission. Their nodes can still connect, and the next reconcile gives
-        // them new namespaces.
-        let lost = write_cache::lost_namespaces(dataset, &export, site);
-        let withheld = [
-            lost.as_slice(),
-            &ended::namespaces(volume, dataset, &export),
-        ]
-        .concat();
-        build.retain(|act| match act {
-            NvmeAct::Namespace(n) => !withheld.contains(&(n.nqn.clone(), n.nsid)),
-            _ => true,
-        });
+        withhold_ended(&mut build, volume, dataset, &export, site);
         // A move that was interrupted in its pause decides by itself when I/O resumes.
         for act in &mut build {
             if let NvmeAct::Namespace(namespace) = act {
                 namespace.is_paused = volume.is_changing_pools();
             }
         }
-        if lost.is_empty() {
+        if write_cache::lost_namespaces(dataset, &export, site).is_empty() {
             record = write_cache::update_record(volume, dataset, site);
         }
     }
@@ -99,11 +88,34 @@ fn plan_standby(
         .as_ref()
         .filter(|copy| copy.handle.as_ref() == Some(&volume.metadata.name));
     preconditions::check_unlocked(copy, site)?;
-    let acts = copy.into_iter().flat_map(|_| export.standby());
-    let (links, build) = acts.partition(|act| matches!(act, NvmeAct::Link { .. }));
+    let Some(copy) = copy else {
+        return Ok(Restoration::default());
+    };
+    let mut acts = export.standby();
+    withhold_ended(&mut acts, volume, copy, export, site);
+    let (links, build) = acts
+        .into_iter()
+        .partition(|act| matches!(act, NvmeAct::Link { .. }));
     Ok(Restoration {
         record: None,
         build,
         links,
     })
+}
+
+/// Leaves out the namespaces of a lost write cache or an ended admission. Their nodes can still connect, and the next reconcile gives them
+/// new namespaces.
+fn withhold_ended(
+    acts: &mut Vec<NvmeAct>,
+    volume: &Volume,
+    dataset: &Dataset,
+    export: &NvmeExport<'_>,
+    site: &Site,
+) {
+    let mut withheld = write_cache::lost_namespaces(dataset, export, site);
+    withheld.extend(ended::namespaces(volume, dataset, export));
+    acts.retain(|act| match act {
+        NvmeAct::Namespace(n) => !withheld.contains(&(n.nqn.clone(), n.nsid)),
+        _ => true,
+    });
 }

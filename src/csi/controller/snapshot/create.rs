@@ -301,7 +301,10 @@ impl<S: Store> Controller<S> {
         }
         let mut snapshot = wanted.to_object(&volumes)?;
         for volume in &volumes {
-            snapshot.spec.has_moved |= self.may_have_moved(volume, deadline).await?;
+            if self.may_have_moved(volume, deadline).await? {
+                snapshot.spec.has_moved = true;
+                break;
+            }
         }
         let written = create_or_get(snapshots, snapshot, deadline).await?;
         wanted.check_matches(&written)?;

@@ -3,7 +3,9 @@
 use super::*;
 use crate::agent::export::nvme::namespaces::{BackingDevice, ObservedExport};
 use crate::agent::host::nvme::NvmeAct;
+use crate::agent::host::properties::ENDED;
 use crate::model::volume::WriteProtect;
+use crate::model::volume::copies::{MovePhase, MoveStatus};
 
 /// This export, with pool and dataset observed.
 fn with_storage(export: ObservedExport) -> ObservedVolume {
@@ -303,4 +305,39 @@ fn the_consumer_on_the_storage_host_needs_no_export_and_is_removed_last() {
         run(&volume, &seen(None, None)).1,
         ["zvol.released", "store.status", "zvol.mend"]
     );
+}
+
+#[test]
+fn rule_04_the_destination_of_a_volume_move_restores_paused_namespaces_but_no_fenced_one() {
+    let mut volume = ready(&["node0"], &["node0"]);
+    volume.status.moving = Some(MoveStatus {
+        to: volume.place(),
+        phase: MovePhase::Switching,
+        admissions: vec![admission("node0")],
+        ..MoveStatus::default()
+    });
+    volume.spec.owner_node = "source".into();
+    let incoming = volume.as_incoming().unwrap();
+    let pauses = |copy: Dataset| {
+        let now = seen(None, Some(storage(Some(copy))));
+        let acts = plan_restoration(&incoming, &now, &site())
+            .unwrap()
+            .unwrap()
+            .build;
+        Vec::from_iter(acts.iter().filter_map(|act| match act {
+            NvmeAct::Namespace(namespace) => Some(namespace.is_paused),
+            _ => None,
+        }))
+    };
+    let mut copy = Dataset {
+        guid: GUID + 1,
+        ..dataset()
+    };
+    assert_eq!(pauses(copy.clone()), [true]);
+    // The store is from a backup, and the node was fenced after the move.
+    copy.own.insert(
+        property_name(ENDED),
+        ended::by_status(&incoming, &new_volume()).concat(),
+    );
+    assert!(pauses(copy).is_empty());
 }
