@@ -5,6 +5,7 @@ use std::process::Command;
 use std::slice;
 
 use anyhow::{Context, Result};
+use zvolt_lab::fleet::Member;
 use zvolt_lab::image::System;
 use zvolt_lab::install::{DRIVER, install, install_everywhere};
 use zvolt_lab::started::running_lab;
@@ -97,6 +98,8 @@ pub(super) fn run_selected(
         work: &|lab, job, counts| match job {
             Job::Lab(tests, names) => run(on_this_host(lab, tests, names), counts),
             Job::Kernel(names) => {
+                // An agent that an earlier test has left running would store the keys of nodes in these tests' pools.
+                Member::storage(lab).stop()?;
                 run(on_storage0(lab, names), counts).context("the tests on storage0")
             }
             Job::Driver(tests, name) => {
