@@ -29,8 +29,11 @@ const TODAY: [(&str, u32, u32); 10] = [
     ("start the agent, and export eight volumes", 4874, 0),
 ];
 
-/// Waits for events, and calls of the memory allocator. Their number depends on how the threads are scheduled.
-const NOT_COUNTED: [&str; 10] = [
+/// Waits for events, and calls of the memory allocator. Their number depends on how the threads are scheduled. Reading the clock is a
+/// system call only if the kernel has given up the TSC, as it can when it boots on a busy host.
+const NOT_COUNTED: [&str; 12] = [
+    "clock_gettime",
+    "gettimeofday",
     "futex",
     "epoll_wait",
     "ppoll",
