@@ -27,8 +27,6 @@ pub(super) async fn send(
     let mut greeting = vec![PLAIN];
     greeting.extend_from_slice(token);
     socket.write_all(&greeting).await?;
-    // ZFS writes each header and each block by itself. Full segments cost less, and closing the socket sends the rest.
-    sockopt::set_tcp_cork(&socket, true)?;
     let most = if meter.bucket.is_some() {
         PART_BYTES
     } else {
