@@ -380,6 +380,10 @@ fn volume_move_a_paused_namespace_keeps_writes_waiting_and_a_fenced_one_stays_fe
 }
 
 #[test]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "nvme-cli sends a request that the driver never sends"
+)]
 fn volume_move_a_namespace_that_got_a_request_while_it_was_disabled_can_be_removed() {
     let fabric = Fabric::new(IPV4);
     fabric.target.converge_port(&fabric.port).unwrap();
