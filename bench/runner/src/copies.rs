@@ -2,17 +2,19 @@
 //!
 //! A test of tier `k8s` measures, since a move in use needs a cluster. It appends its figures to a file, from which the report is made.
 
+use std::env;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
-use std::{env, fmt};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use zvolt_lab::kubernetes::test_groups::{Kubernetes, for_each_group};
 use zvolt_support::folders::TemporaryFolder;
 
+pub use crate::bars::Bar;
+use crate::bars::Figure;
 use crate::pods::{FIGURES, PARTS};
 use crate::versions;
 
@@ -38,60 +40,9 @@ impl Part {
     }
 }
 
-/// The goal for a figure.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Bar {
-    /// The figure is only reported.
-    None,
-    /// The smallest value that meets it.
-    AtLeast(f64),
-    /// The largest value that meets it.
-    AtMost(f64),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Figure {
-    name: String,
-    value: f64,
-    bar: Bar,
-    detail: String,
-}
-
-impl Figure {
-    fn is_ok(&self) -> bool {
-        match self.bar {
-            Bar::None => true,
-            Bar::AtLeast(bar) => self.value >= bar,
-            Bar::AtMost(bar) => self.value <= bar,
-        }
-    }
-}
-
-impl fmt::Display for Figure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.is_ok() { "ok" } else { "short" };
-        let bar = match self.bar {
-            Bar::None => "no bar".to_owned(),
-            Bar::AtLeast(bar) => format!("at least {bar}"),
-            Bar::AtMost(bar) => format!("at most {bar}"),
-        };
-        write!(
-            f,
-            "{verdict:<7}{:<38}{:>7.2}  {bar:<14}{}",
-            self.name, self.value, self.detail
-        )
-    }
-}
-
 /// Shows a figure that the test has measured, and adds it to the report if one is being made.
 pub fn record(name: &str, value: f64, bar: Bar, detail: &str) -> Result<()> {
-    let figure = Figure {
-        name: name.to_owned(),
-        value,
-        bar,
-        detail: detail.to_owned(),
-    };
+    let figure = Figure::new(name, value, bar, detail);
     writeln!(io::stderr(), "{figure}")?;
     if let Some(path) = env::var_os(FIGURES) {
         let mut file = File::options().append(true).open(path)?;

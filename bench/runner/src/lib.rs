@@ -13,9 +13,11 @@
 
 mod ahead;
 mod authenticated;
+mod bars;
 mod closed;
 pub mod copies;
 mod figures;
+pub mod io;
 mod measure;
 mod plot;
 pub mod pods;

@@ -212,6 +212,13 @@ enum BenchSubject {
                       Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
     )]
     Pods(PodsBench),
+    /// Measure the I/O of volumes with fio and pgbench, compared with a zvol that is exported by hand
+    #[command(
+        after_help = "Prints tables, and one line for each figure: ok or short, name, value, bar. Writes io.json, io.md and io.svg.\n\n\
+        Examples:\n  cargo lab bench io\n  cargo lab bench io --only tuning\n\n\
+        Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
+    )]
+    Io(IoBench),
     /// Measure what replicas and moves cost, compared with zfs send and zfs receive by hand
     #[command(
         after_help = "Prints one line for each figure: ok or short, name, value, bar. Writes copies.json.\n\n\
@@ -228,6 +235,26 @@ enum BenchSubject {
         #[command(flatten)]
         output: Output,
     },
+}
+
+#[derive(Args)]
+struct IoBench {
+    /// Measure only these parts
+    #[arg(
+        long,
+        value_name = "PARTS",
+        value_delimiter = ',',
+        default_value = "jobs,pgbench,neighbour"
+    )]
+    only: Vec<bench::io::Part>,
+    /// How often each job runs on the volumes that a bar compares; on the others, a quarter as often
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=100))]
+    rounds: u16,
+    /// Folder for the report
+    #[arg(long, value_name = "DIR", default_value = "target/bench")]
+    folder: PathBuf,
+    #[command(flatten)]
+    output: Output,
 }
 
 #[derive(Args)]
@@ -324,6 +351,15 @@ fn run(verb: Verb) -> Result<ExitCode> {
             let report = copies::run(&only)?;
             report.write(&folder)?;
             print(&report, output.output, || report.lines())?;
+            return Ok(exit_code(report.is_ok()));
+        }
+        Verb::Bench {
+            subject: Some(BenchSubject::Io(options)),
+            ..
+        } => {
+            let report = bench::io::run(&options.only, options.rounds.into())?;
+            report.write(&options.folder)?;
+            print(&report, options.output.output, || report.markdown())?;
             return Ok(exit_code(report.is_ok()));
         }
         Verb::Bench {

@@ -32,6 +32,7 @@ pub mod logs;
 pub mod machine;
 pub mod openbao;
 pub mod orchestrator;
+pub mod postgres;
 pub mod programs;
 mod shell;
 pub mod snapshots;

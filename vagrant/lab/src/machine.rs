@@ -63,9 +63,9 @@ pub fn large_machines(storage: u8, nodes: u8) -> Vec<Spec> {
     machines
 }
 
-/// Large machines for kubelets, with one CPU each unless the host has a core for every CPU. Programs in Go wake their threads so
+/// Large machines, with one CPU each unless the host has a core for every CPU. Kubelets and I/O benchmarks wake their threads so
 /// often that CPUs which wait for each other would use up the host.
-pub(crate) fn machines_for_kubelets(storage: u8, nodes: u8) -> Vec<Spec> {
+pub fn machines_that_fit(storage: u8, nodes: u8) -> Vec<Spec> {
     let mut machines = large_machines(storage, nodes);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     if cores < machines.iter().map(|m| usize::from(m.cpus)).sum() {

@@ -4,25 +4,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use zvolt_lab::durability::{Case, keep_caches};
-use zvolt_lab::{Vm, container, quote};
+use zvolt_lab::{Vm, postgres, quote};
 
 use super::{Outage, volume_of};
 use crate::fleet::{Fleet, retry_while_busy};
-
-pub(crate) const ROOT: &str = "/var/tmp/postgres";
-
-/// PostgreSQL, and those of its libraries that the machines lack.
-pub(crate) const PACKAGES: [&str; 9] = [
-    "postgresql-17",
-    "postgresql-client-17",
-    "libpq5",
-    "libicu76",
-    "libldap2",
-    "libsasl2-2",
-    "libreadline8t64",
-    "libxml2",
-    "libxslt1.1",
-];
 
 /// Few buffers and frequent checkpoints, so that data pages are written long before their fsync.
 const SETTINGS: &str =
@@ -36,13 +21,8 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// The shell command that runs a program of PostgreSQL, which refuses to run as root.
     fn command(&self, words: &str) -> String {
-        format!(
-            "cd /; exec setpriv --reuid=nobody --regid=nogroup --clear-groups env LANG=C PGHOST=/tmp PGPORT={} PGDATA={} \
-             PGDATABASE=postgres LD_LIBRARY_PATH={ROOT}/usr/lib/x86_64-linux-gnu {ROOT}/usr/lib/postgresql/17/bin/{words}",
-            self.port, self.data
-        )
+        postgres::command(&self.data, self.port, words)
     }
 
     fn ok(&self, words: &str) -> String {
@@ -161,7 +141,7 @@ fn slow_postgres_survives_power_cuts_and_reboots_of_its_storage_host() {
     let mut fleet = Fleet::fresh();
     let [storage, node0, node1] = ["storage0", "node0", "node1"].map(|name| fleet.vm(name));
     for node in [node0, node1] {
-        container::unpack_packages_on(node, "postgres", &PACKAGES, ROOT).unwrap();
+        postgres::install(node).unwrap();
     }
     let cases = ["", "standard"].map(|sync| Case::new("ext4", sync, "pooled"));
     let [default, write_back] = [0, 1].map(|number| {

@@ -2,21 +2,21 @@
 
 use serde_json::Value;
 use zvolt::model::volume::copies::parse_moment;
-use zvolt_lab::container;
 use zvolt_lab::fleet::disconnect_pooled;
+use zvolt_lab::postgres;
 
 use super::{FAIL_OVER_ALL, start};
 use crate::copies::machines::clock;
 use crate::copies::volume::replicated_at;
 use crate::copies::{FIRST, SECOND, wait_until};
-use crate::durability::postgres::{Database, PACKAGES, ROOT};
+use crate::durability::postgres::Database;
 
 #[test]
 fn slow_replica_of_postgres_has_all_commits_up_to_the_time_that_the_failover_names() {
     let hosts = start();
     let node = hosts.node.vm();
     hosts.scene("creating the database");
-    container::unpack_packages_on(node, "postgres", &PACKAGES, ROOT).unwrap();
+    postgres::install(node).unwrap();
     let volumes = ["pvc-tables", "pvc-log"].map(|name| {
         let wanted = hosts
             .replicated(name, "ext4")

@@ -26,7 +26,7 @@ use crate::kubernetes::oldest;
 use crate::kubernetes::programs::{
     AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS, SUITES,
 };
-use crate::machine::{large_machines, machines_for_kubelets};
+use crate::machine::{large_machines, machines_that_fit};
 use crate::programs::Programs;
 use crate::started::with_lab;
 use crate::{Lab, container, machines, test_programs};
@@ -179,10 +179,10 @@ fn run_group(
         )?;
     }
     let specs = match (needs.release, needs.driver) {
-        (true, true) if needs.kubelets => machines_for_kubelets(1, 2),
+        (true, true) if needs.kubelets => machines_that_fit(1, 2),
         (true, true) if !needs.two_hosts => large_machines(1, 2),
         // The tutorial has two machines.
-        (true, false) => machines_for_kubelets(1, 1),
+        (true, false) => machines_that_fit(1, 1),
         _ => machines(1 + u8::from(needs.two_hosts), 2),
     };
     with_lab(&specs, |lab| {
