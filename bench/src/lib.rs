@@ -14,5 +14,6 @@ pub mod baseline;
 pub mod driver;
 pub mod floor;
 pub mod job;
+pub mod load;
 pub mod rounds;
 pub mod sample;

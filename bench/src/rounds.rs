@@ -20,9 +20,10 @@ use crate::floor::{attach, create, shared, target};
 use crate::job::{Job, Volume, Work};
 use crate::sample::{Sample, Side, Stopwatch};
 
-const NVMET: &str = "/sys/kernel/config/nvmet";
+/// The configfs tree of the NVMe target.
+pub const NVMET: &str = "/sys/kernel/config/nvmet";
 /// I/O queues per controller: the default of the driver.
-const QUEUES: u32 = 4;
+pub const QUEUES: u32 = 4;
 /// How many bytes a read has.
 const BLOCK: usize = 4096;
 /// How many reads make a sample.

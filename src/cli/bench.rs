@@ -1,5 +1,7 @@
 //! `zvolt bench`: measures on this machine how long the driver takes to attach, mount and detach a volume, and how long
-//! bare system calls take for the same.
+//! bare system calls take for the same. With `--io`, it measures reads and writes instead.
+
+pub(super) mod io;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -26,8 +28,8 @@ use crate::model::subsystem::Subsystem;
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// Handle of a volume that this machine may connect to, and that nothing uses
-    #[arg(value_name = "VOLUME", value_parser = parse_handle)]
-    volume: String,
+    #[arg(value_name = "VOLUME", value_parser = parse_handle, required_unless_present = "io")]
+    volume: Option<String>,
     #[command(flatten)]
     context: ContextSource,
     #[command(flatten)]
@@ -45,6 +47,8 @@ pub(super) struct Options {
     /// How many times the driver and the bare system calls each attach and detach the volume
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rounds: u32,
+    #[command(flatten)]
+    io: io::IoOptions,
     /// Output format; times in JSON are nanoseconds
     #[arg(long, short, value_enum, default_value = "table")]
     output: Output,
@@ -65,7 +69,9 @@ struct Row {
 }
 
 pub(super) fn run(options: &Options) -> Result<()> {
-    let handle = &options.volume;
+    let Some(handle) = &options.volume else {
+        return io::run(&options.io, options.output);
+    };
     let subject = Subject::Handle(handle.clone());
     let machine = inspect(&options.kubelet, Some(&subject))?;
     refuse_if_used(&machine, handle)?;

@@ -192,14 +192,23 @@ Exit status: 0 nothing is wrong, 1 warnings only, 2 faults, or wrong usage.")]
     /// Check StorageClasses, VolumeAttributesClasses and Nomad volume files before you apply them, and convert the classes of other drivers
     #[command(after_help = check::HELP)]
     Check(check::Options),
-    /// Measure how long this machine takes to attach and mount a volume, with the driver and with bare system calls
+    /// Measure how long this machine takes to attach and mount a volume, with the driver and with bare system calls. With --io,
+    /// measure commits, reads and writes
     #[command(after_help = "\
 Examples, on the storage host, and on a node that the volume is attached to:
     zvolt bench pvc-9f4e8c1a-3c75-4d1b-8a57-0d2f6b1f7f10
     kubectl get volumeattachment csi-5e… -o json | zvolt bench pvc-9f4e8c1a-3c75-4d1b-8a57-0d2f6b1f7f10 --context -
 
 The volume is mounted and unmounted many times: name one that nothing uses. The driver must be
-running. Needs root and udevadm. bench/README.md explains what is measured.")]
+running. Needs root and udevadm. bench/README.md explains what is measured.
+
+Examples of --io, as root on a storage host, and as any user in a pod that has a volume at /data:
+    zvolt bench --io --pool tank
+    zvolt bench --io --path /data --size 4Gi --duration 30s
+
+--io writes only to scratch zvols or a scratch file, and removes them. Its load slows down the pool's
+other volumes. RATIO is the time relative to an export by hand, so lower is better.
+docs/performance.md explains the figures.")]
     Bench(bench::Options),
     /// Print the completion script of a shell
     #[command(after_help = "\

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
 use tonic::Code;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::quote;
 
 use crate::fleet::{Fleet, assert_refused, retry_until_explained};
-use crate::shares;
+use crate::{has_linux, shares};
 
 const DRIVER: &str = "/usr/local/bin/zvolt";
 const STORAGE: &str = "storage0";
@@ -146,6 +147,118 @@ fn bench_measures_every_kind_of_volume() {
             assert!(table.lines().any(|line| line.starts_with(row)), "{table}");
         }
         volume.detach(node).unwrap();
+        volume.delete();
+    }
+    fleet.assert_clean();
+}
+
+/// The shortest run of the I/O benchmark.
+const BENCH_IO: &str = "bench --io --size 4Mi --duration 500ms --output json";
+
+/// Checks that a report has five jobs for each of `N` paths, and returns the rows of the commits.
+fn commits_in<const N: usize>(report: &str) -> [Value; N] {
+    let rows: Vec<Value> = serde_json::from_str(report).unwrap();
+    assert_eq!(rows.len(), 5 * N, "{report}");
+    for (number, row) in rows.iter().enumerate() {
+        let figure = |name: &str| row[name].as_f64().unwrap();
+        assert_eq!(row["job"] == "commit", number < N, "{row}");
+        assert!(figure("iops") > 0.0 && figure("ratio") > 0.0, "{row}");
+        assert!((1.0..=figure("p99")).contains(&figure("p50")), "{row}");
+    }
+    std::array::from_fn(|number| rows[number].clone())
+}
+
+#[test]
+fn bench_io_measures_every_path_and_leaves_nothing() {
+    let fleet = Fleet::fresh();
+    let (storage, node) = (fleet.vm(STORAGE), fleet.vm(NODE));
+    let state = || {
+        storage.ok("zfs list -H -o name -t volume; echo /sys/kernel/config/nvmet/*/* /sys/class/nvme/*").unwrap()
+    };
+    let before = state();
+    for (options, status, advice) in [
+        ("--pool tank --size 512", 2, "such as 512Mi"),
+        ("--pool tank --size 1Ti", 1, "a smaller --size"),
+        ("--pool missing", 1, "zfs list"),
+        ("--path /tmp/missing", 1, "expected a folder"),
+        ("--path /tmp --size 1Ti", 1, "a smaller --size"),
+    ] {
+        let text = run_zvolt(&fleet, STORAGE, status, &format!("bench --io {options}"));
+        assert!(text.contains(advice), "{text}");
+    }
+    storage
+        .ok("zfs create -o mountpoint=none tank/zvolt-bench-raw")
+        .unwrap();
+    let text = run_zvolt(&fleet, STORAGE, 1, "bench --io --pool tank");
+    storage.ok("zfs destroy tank/zvolt-bench-raw").unwrap();
+    assert!(text.contains("not marked as a scratch zvol"), "{text}");
+
+    // While the first job runs, this tries a second benchmark, and then sends the signal to the first.
+    let stopped_by = |signal: &str| {
+        let script = format!(
+            "log=$(mktemp); {DRIVER} bench --io --pool tank --size 4Mi --duration 1m >$log 2>&1 & pid=$!; \
+             while kill -0 $pid && ! grep -q measuring $log; do sleep 1; done; \
+             {DRIVER} {BENCH_IO} --pool tank 2>&1 || true; kill -{signal} $pid; wait $pid || true; cat $log; rm $log"
+        );
+        storage.ok(&script).unwrap()
+    };
+    let text = stopped_by("KILL");
+    assert!(state().contains("tank/zvolt-bench-raw"), "{text}");
+    let text = stopped_by("INT");
+    for words in [
+        "an earlier run had left",
+        "another zvolt bench",
+        "interrupted",
+    ] {
+        assert!(text.contains(words), "{text}");
+    }
+    assert_eq!(state(), before);
+
+    let report = storage
+        .ok(&format!("{DRIVER} {BENCH_IO} --pool tank"))
+        .unwrap();
+    assert_eq!(state(), before);
+    let [zvol, local, ours, by_hand] = commits_in::<4>(&report);
+    for row in [&zvol, &local, &ours, &by_hand] {
+        assert!(row["log_writes_per_commit"].as_f64() > Some(0.0), "{row}");
+    }
+    assert_eq!(ours["flushes_skipped"], has_linux(storage, [6, 12]));
+    assert_eq!(by_hand["flushes_skipped"], false);
+    for row in [&ours, &by_hand] {
+        let expected = if row["flushes_skipped"] == true {
+            1.0
+        } else {
+            2.0
+        };
+        let requests = row["nvme_requests_per_commit"].as_f64().unwrap();
+        assert!((requests - expected).abs() < 0.5, "{row}");
+    }
+
+    // Across the network and without privileges, as in a pod.
+    let volumes = [Wanted::named("pvc-io"), shares::wanted("pvc-io-shared")]
+        .map(|wanted| fleet.create(&wanted));
+    for volume in &volumes {
+        volume.attach_and_mount(NODE);
+    }
+    let (disk, share) = (volumes[0].target(), volumes[1].target());
+    // The descriptors let the user reach the folders, whatever the modes of kubelet's directories are.
+    let script = format!(
+        "mkdir -m 777 {disk}/scratch {share}/scratch && setpriv --reuid 1000 --regid 1000 --clear-groups \
+         {DRIVER} {BENCH_IO} --path /proc/self/fd/7 --by-hand /proc/self/fd/8 7<{disk}/scratch 8<{share}/scratch"
+    );
+    let [on_disk, on_share] = commits_in::<2>(&node.ok(&script).unwrap());
+    assert!(
+        on_disk["nvme_requests_per_commit"].as_f64() > Some(0.5),
+        "{on_disk}"
+    );
+    assert!(on_disk["flushes_skipped"].is_boolean(), "{on_disk}");
+    assert!(on_disk["log_writes_per_commit"].is_null(), "{on_disk}");
+    assert!(on_share["nvme_requests_per_commit"].is_null(), "{on_share}");
+    // Only empty folders can be removed.
+    node.ok(&format!("rmdir {disk}/scratch {share}/scratch"))
+        .unwrap();
+    for volume in &volumes {
+        volume.unmount_and_detach(NODE);
         volume.delete();
     }
     fleet.assert_clean();
