@@ -13,6 +13,7 @@ pub mod encryption;
 pub(crate) mod error;
 pub mod event;
 pub mod host_access;
+pub mod io_limits;
 pub mod login;
 pub mod mkfs;
 pub mod mount_options;

@@ -3,6 +3,7 @@
 mod faults;
 mod foreign;
 mod keys;
+mod limits;
 mod reader;
 mod replica;
 mod table;
@@ -12,6 +13,7 @@ use std::collections::HashMap;
 pub use self::faults::{BadParameter, BadParameters, printable};
 pub use self::foreign::is_of_another_driver;
 pub use self::keys::{Meaning, closest, is_secret_key, meaning};
+use self::limits::LimitChanges;
 use self::reader::Reader;
 pub use self::replica::ReplicaChanges;
 use self::table::*;
@@ -19,11 +21,11 @@ pub use self::table::{Given, Known, TABLE, help};
 use super::authentication;
 use super::encryption::{Encryption, retention_seconds};
 use super::mkfs;
-pub use super::values::parse_truth;
 use super::values::{
     any_case, one_of, parse_block_size, parse_compression, parse_id, parse_label, parse_mode,
     parse_networks, parse_object_name, parse_pools, parse_stored_block_size, parse_variant,
 };
+pub use super::values::{parse_bytes_per_second, parse_truth};
 use super::volume::{
     AttachMode, Claim, DeletionPolicy, FsType, Provisioning, RootDirectory, Tuning, VolumeType,
 };
@@ -111,6 +113,7 @@ pub struct Changes {
     provisioning: Option<Provisioning>,
     key_rotation: Option<String>,
     key_retention: Option<String>,
+    limits: LimitChanges,
     /// The changes that concern the replica, and not the dataset.
     pub replica: ReplicaChanges,
 }
@@ -141,6 +144,7 @@ impl Changes {
             primarycache: given.parse(PRIMARYCACHE, one_of(&["all", "metadata", "none"])),
             provisioning: None,
             key_rotation: None,
+            limits: LimitChanges::read(given),
             replica: ReplicaChanges::read(given),
             key_retention: given.parse(KEY_RETENTION, |text| {
                 let text = text
@@ -150,6 +154,11 @@ impl Changes {
                 retention_seconds(&text).map(|_| text)
             }),
         }
+    }
+
+    /// Refuses the changes that a volume of this type cannot have.
+    pub fn check_type(&self, volume_type: VolumeType) -> Result<(), BadParameters> {
+        self.limits.check_type(volume_type)
     }
 
     /// Whether there is nothing to change.
@@ -174,6 +183,7 @@ impl Changes {
             provisioning: self.provisioning.unwrap_or(old.provisioning),
             key_rotation: self.key_rotation.unwrap_or(old.key_rotation),
             key_retention: self.key_retention.unwrap_or(old.key_retention),
+            io_limits: self.limits.apply(old.io_limits),
             ..old
         }
     }

@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::access::ReadOnly;
 use super::authentication::{Authentication, Guest};
+use super::io_limits::{self, IoLimits};
 use super::names::is_node_id;
 use super::quote;
 use super::share::Share;
@@ -43,6 +44,8 @@ pub struct Target {
     pub authentication: Option<Authentication>,
     /// Set if the volume has moved while this node was using it.
     pub guest: Option<Guest>,
+    /// The limits that the volume had when this was written.
+    pub io_limits: IoLimits,
 }
 
 /// Where a node finds a filesystem volume.
@@ -60,6 +63,7 @@ pub struct SharedTarget {
 
 /// A parsed publish context, for either a block device or an NFS share.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a call has only one")]
 pub enum Published {
     /// A block volume.
     Device(Target),
@@ -210,6 +214,9 @@ impl Target {
             self.guest
                 .map(|guest| (GUEST.to_owned(), String::from(guest))),
         );
+        if !self.io_limits.is_empty() {
+            context.insert(io_limits::CONTEXT_KEY.into(), self.io_limits.to_string());
+        }
         if self.must_stay_open {
             context.insert(WRITE_CACHE.into(), true.to_string());
         }
@@ -262,6 +269,7 @@ impl Target {
             content,
             read_only: parse_entry(context, READ_ONLY, "true or false", parse_read_only)?,
             must_stay_open: context.contains_key(WRITE_CACHE),
+            io_limits: IoLimits::in_context(context),
             owner_node: parse_entry(context, OWNER_NODE, "a node ID", |v| {
                 is_node_id(v).then(|| v.to_owned())
             })?,
@@ -350,6 +358,7 @@ mod tests {
             portal: "[fd00::1]:4420".parse().unwrap(),
             other_portals: Vec::new(),
             must_stay_open: false,
+            io_limits: IoLimits::default(),
             namespace_uuid: Uuid::from_u128(1),
             nguid: [7; 16],
             size_bytes: 1 << 30,
@@ -369,6 +378,7 @@ mod tests {
         let raw = Target {
             content: Content::Raw,
             must_stay_open: true,
+            io_limits: IoLimits::parse("0,500,0,1048576").unwrap(),
             read_only: ReadOnly::Yes,
             other_portals: vec![
                 "10.1.0.1:4420".parse().unwrap(),

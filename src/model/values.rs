@@ -53,6 +53,24 @@ fn parse_size(text: &str) -> Option<u64> {
     scaled.is_multiple_of(divisor).then(|| scaled / divisor)
 }
 
+/// Parses a rate from 1K on, such as `100M`, `100MB/s` or `1.5Gi`. All units are powers of 1024. A small `b` is refused, because it often
+/// means bits.
+pub fn parse_bytes_per_second(text: &str) -> Option<u64> {
+    let text = text.strip_suffix("/s").unwrap_or(text);
+    let text = text.strip_suffix('B').unwrap_or(text);
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit: u64 = match text[number.len()..].to_ascii_lowercase().as_str() {
+        "" => 1,
+        "k" | "ki" => 1 << 10,
+        "m" | "mi" => 1 << 20,
+        "g" | "gi" => 1 << 30,
+        "t" | "ti" => 1 << 40,
+        _ => return None,
+    };
+    let rate = number.trim().parse::<f64>().ok()? * unit as f64;
+    (1024.0..1e18).contains(&rate).then_some(rate as u64)
+}
+
 /// Parses a truth value in any letter case, with the words of ZFS, YAML and Go. Nomad passes its `true` and `false` as `1` and `0`.
 pub fn parse_truth(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {

@@ -9,6 +9,7 @@ use super::time;
 use crate::model::access::AccessMode;
 use crate::model::authentication::{Authentication, Guest, Method};
 use crate::model::host_access::{AccessLevel, AccessStatus, Gap, gap};
+use crate::model::io_limits::IoLimits;
 use crate::model::names::host_nqn;
 use crate::model::pool::{Importer, Pool, PoolOwnership, PoolSpec};
 use crate::model::snapshot::{
@@ -65,6 +66,12 @@ fn tuning() -> Tuning {
         replica_host: "storage1".into(),
         replica_interval: "90s".into(),
         replica_group: "db".into(),
+        io_limits: IoLimits {
+            read_iops: 2000,
+            write_iops: 500,
+            read_bandwidth: 8 << 30,
+            write_bandwidth: 50 << 20,
+        },
     }
 }
 

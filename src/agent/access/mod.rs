@@ -3,6 +3,7 @@
 
 mod old_connections;
 mod service;
+mod volume_io;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,6 +31,10 @@ pub(crate) fn start<S: Store, H: Host>(
     pools: watch::Receiver<Vec<PoolStatus>>,
 ) -> Result<JoinSet<()>, Failure> {
     let mut tasks = JoinSet::new();
+    // The node of a standalone host is told about its limits even if no keys are handed out.
+    if let Some(access) = reconciler.access.clone() {
+        tasks.spawn(volume_io::keep_telling(reconciler.clone(), access));
+    }
     if let Some((access, server)) = reconciler.access.clone().zip(server) {
         server.start(&access, &mut tasks)?;
         let updated = Arc::new(Notify::new());

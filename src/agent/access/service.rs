@@ -22,6 +22,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::real::access::Access;
 use crate::agent::host::real::access::moves::PathQuestion;
 use crate::agent::host::real::access::sessions::Notice;
+use crate::agent::host::real::access::volume_io::Flushes;
 use crate::channel::messages::{addresses_in, encode_export, encode_login, texts_of};
 use crate::channel::ticket::{Claim, TICKET_KEY};
 use crate::channel::{self, NODE_ID_KEY, PublicKey, ServerKey};
@@ -155,14 +156,18 @@ impl Keys for Service {
         let mut incoming = request.into_inner();
         let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("the node has sent nothing"))??;
-        let (hello, confirms_paths) = match first.and_then(|message| message.body) {
-            Some(node_message::Body::Hello(hello)) => {
-                (Some(decode_hello(&hello, peer)), hello.confirms_paths)
-            }
-            _ => (None, false),
+        let hello = match first.and_then(|message| message.body) {
+            Some(node_message::Body::Hello(hello)) => Some(hello),
+            _ => None,
         };
+        let confirms_paths = hello.as_ref().is_some_and(|hello| hello.confirms_paths);
+        let flushes = match &hello {
+            Some(hello) if hello.skips_flushes => Flushes::MayBeSkipped,
+            _ => Flushes::Kept,
+        };
+        let hello = hello.map(|hello| decode_hello(&hello, peer));
         let access = self.access.clone();
-        let session = access.begin_session(node, member, hello);
+        let session = access.begin_session(node, member, hello, flushes);
         let (number, notices) =
             session.ok_or_else(|| Status::unavailable("the list of nodes is changing"))?;
         let (outgoing, sent) = mpsc::channel(1);
@@ -170,7 +175,7 @@ impl Keys for Service {
             relay(
                 &access,
                 (number, peer),
-                confirms_paths,
+                (confirms_paths, flushes),
                 notices,
                 (incoming, outgoing),
             )
@@ -209,11 +214,31 @@ impl Keys for Service {
     }
 }
 
+type Asker = std::sync::mpsc::Sender<Result<bool, String>>;
+
+/// The questions to which a node still owes a PathAnswer.
+#[derive(Default)]
+struct OpenQuestions {
+    last: u64,
+    /// For the number of each question, its deadline and who waits for the answer.
+    askers: HashMap<u64, (Instant, Asker)>,
+}
+
+impl OpenQuestions {
+    /// Returns the number of the new question.
+    fn add(&mut self, deadline: Instant, asker: Asker) -> u64 {
+        self.askers.retain(|_, (until, _)| *until > Instant::now());
+        self.last += 1;
+        self.askers.insert(self.last, (deadline, asker));
+        self.last
+    }
+}
+
 /// Passes messages between a session and its node, until one of them ends.
 async fn relay(
     access: &Access,
     (number, peer): (u64, Option<IpAddr>),
-    confirms_paths: bool,
+    (confirms_paths, flushes): (bool, Flushes),
     mut notices: mpsc::Receiver<Notice>,
     (mut incoming, outgoing): (
         Streaming<proto::NodeMessage>,
@@ -221,7 +246,7 @@ async fn relay(
     ),
 ) -> Option<()> {
     let (mut request, mut waiting) = (0, None);
-    let (mut last_question, mut questions) = (0, HashMap::<u64, PathQuestion>::new());
+    let mut questions = OpenQuestions::default();
     loop {
         tokio::select! {
             notice = notices.recv() => {
@@ -235,11 +260,17 @@ async fn relay(
                         continue;
                     }
                     Notice::ConfirmPath(question) => {
-                        last_question += 1;
-                        let message = encode_question(last_question, &question);
-                        questions.retain(|_, earlier| earlier.deadline > Instant::now());
-                        questions.insert(last_question, *question);
-                        host_message::Body::ConfirmPath(message)
+                        let request = questions.add(question.deadline, question.answer.clone());
+                        host_message::Body::ConfirmPath(encode_question(request, &question))
+                    }
+                    Notice::VolumeIo(message) => host_message::Body::VolumeIo(*message),
+                    Notice::KeepFlushes(question) if flushes == Flushes::Kept => {
+                        drop(question.answer.send(Err("its driver or kernel is too old to answer".into())));
+                        continue;
+                    }
+                    Notice::KeepFlushes(question) => {
+                        let request = questions.add(question.deadline, question.answer);
+                        host_message::Body::KeepFlushes(proto::KeepFlushes { request, volume: question.volume })
                     }
                     Notice::ListSockets(answer) => {
                         (request, waiting) = (request + 1, Some(answer));
@@ -258,9 +289,9 @@ async fn relay(
                     }
                 }
                 Some(node_message::Body::PathAnswer(answer)) => {
-                    if let Some(question) = questions.remove(&answer.request) {
+                    if let Some((_, asker)) = questions.askers.remove(&answer.request) {
                         let problem = answer.problem.map(|text| text.chars().take(PROBLEM_MAX).collect::<String>());
-                        drop(question.answer.send(problem.map_or(Ok(answer.has_path), Err)));
+                        drop(asker.send(problem.map_or(Ok(answer.has_path), Err)));
                     }
                 }
                 None => {}

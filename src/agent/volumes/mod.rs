@@ -2,6 +2,7 @@
 
 mod collect;
 pub(crate) mod existing;
+mod flushes;
 mod observe;
 pub(crate) mod plan;
 pub(crate) mod restore;
@@ -13,9 +14,9 @@ use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::object::{Planned, Reconciled};
-use crate::agent::reconcile::operation;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeAct, Work};
+use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::event::{self, Event};
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus};
 use crate::ops::Locked as _;
@@ -77,6 +78,12 @@ impl Reconciled for Volume {
         }
     }
 
+    fn note_forgotten<S: Store, H: Host>(name: &str, reconciler: &Reconciler<S, H>) {
+        if let Some(access) = &reconciler.access {
+            access.forget_volume(name);
+        }
+    }
+
     fn before_finalize<S: Store, H: Host>(pass: &mut Pass<'_, S, H>) {
         pass.collect();
     }
@@ -90,6 +97,7 @@ impl Reconciled for Volume {
         pass: &mut Pass<'_, S, H>,
     ) -> Result<Planned<Self>, ReconcileError> {
         let reconciler = pass.reconciler;
+        reconciler.note_volume_io(self);
         // `agent::copies` has the volume meanwhile.
         if self.is_changing_pools() {
             return Ok(None);
@@ -107,7 +115,11 @@ impl Reconciled for Volume {
                         .remove(&self.metadata.name);
                     return Ok(None);
                 }
-                Plan::Run(operation, steps) => return Ok(Some(Work::Run(operation, steps))),
+                Plan::Run(operation, steps) => {
+                    pass.restore_flushes_before(&steps, self, &seen)
+                        .map_err(ReconcileError::Refused)?;
+                    return Ok(Some(Work::Run(operation, steps)));
+                }
                 Plan::Finish(acts) => {
                     return Ok(Some(Work::Finish(operation::DELETE, acts)));
                 }

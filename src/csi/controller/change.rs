@@ -351,8 +351,9 @@ impl<S: Store> Controller<S> {
         let mut volume = self.find_volume(handle, deadline).await?;
         loop {
             check_ready(&volume)?;
-            if matches!(change, VolumeChange::Tuning(_)) {
+            if let VolumeChange::Tuning(changes) = change {
                 check_not_imported(&volume, "keeps its properties", "change them with zfs set")?;
+                changes.check_type(volume.spec.volume_type)?;
             }
             let reverted = spec_without_rejected(&volume);
             let is_revert = reverted.is_some();

@@ -308,6 +308,7 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
             dataset: status.dataset_path.clone()?,
             authentication: admission.authentication,
             guest: admission.guest,
+            io_limits: volume.spec.tuning.io_limits,
         })
     };
     target().ok_or_else(|| incomplete_status(volume, consumer))

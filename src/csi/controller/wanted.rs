@@ -412,6 +412,9 @@ fn parse_classes(
         faults.0.extend(more.0);
         Changes::default()
     });
+    if let Err(more) = changes.check_type(parameters.volume_type) {
+        faults.0.extend(more.0);
+    }
     let asked = capabilities.fs_type();
     let filesystem = match (parameters.volume_type, &request.volume_content_source) {
         // A copy has the filesystem of its source, which is not known yet.

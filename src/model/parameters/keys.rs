@@ -47,9 +47,11 @@ pub fn meaning<'a>(key: &str, value: &'a str) -> Meaning<'a> {
 
 /// The only type of volume that a parameter of the [`TABLE`] may be set for.
 pub(super) fn only_for(key: &str) -> Option<VolumeType> {
-    [NETWORKS, ACCESS, ROOT_SQUASH, UID, GID, MODE]
-        .contains(&key)
-        .then_some(VolumeType::Filesystem)
+    match key {
+        NETWORKS | ACCESS | ROOT_SQUASH | UID | GID | MODE => Some(VolumeType::Filesystem),
+        READ_IOPS | WRITE_IOPS | READ_BANDWIDTH | WRITE_BANDWIDTH => Some(VolumeType::Block),
+        _ => None,
+    }
 }
 
 /// Whether a key of a StorageClass tells Kubernetes the name or the namespace of a Secret. external-provisioner removes these keys

@@ -43,6 +43,10 @@ pub(super) const SYNC: &str = "sync";
 pub(super) const LOGBIAS: &str = "logbias";
 pub(super) const PRIMARYCACHE: &str = "primarycache";
 pub(super) const REFRESERVATION: &str = "refreservation";
+pub(super) const READ_IOPS: &str = "readIOPS";
+pub(super) const WRITE_IOPS: &str = "writeIOPS";
+pub(super) const READ_BANDWIDTH: &str = "readBandwidth";
+pub(super) const WRITE_BANDWIDTH: &str = "writeBandwidth";
 pub(super) const ENCRYPTION: &str = "encryption";
 pub(super) const KEY_ROTATION: &str = "keyRotation";
 pub(super) const KEY_RETENTION: &str = "keyRetention";
@@ -61,7 +65,7 @@ pub(super) const GID: &str = "gid";
 pub(super) const MODE: &str = "mode";
 
 /// All parameters.
-pub const TABLE: [Known; 33] = [
+pub const TABLE: [Known; 37] = [
     Known {
         key: POOL,
         values: "pools or datasets, such as tank or tank/k8s, with commas; required",
@@ -190,6 +194,34 @@ pub const TABLE: [Known; 33] = [
         meaning: "reserves all of the volume's space, or releases the reservation",
         given: Given::Later,
         note: "",
+    },
+    Known {
+        key: READ_IOPS,
+        values: "a number from 10 to 1000000000, such as 500 or 20k, or none",
+        meaning: "limits a block volume's read requests per second, on each node",
+        given: Given::AnyTime,
+        note: "See [limits](limits.md).",
+    },
+    Known {
+        key: WRITE_IOPS,
+        values: "a number from 10 to 1000000000, such as 500 or 20k, or none",
+        meaning: "limits a block volume's write requests per second, on each node",
+        given: Given::AnyTime,
+        note: "See [limits](limits.md).",
+    },
+    Known {
+        key: READ_BANDWIDTH,
+        values: "bytes per second from 64Ki to 1Ti, such as 100MB/s or 1.5Gi, or none",
+        meaning: "limits a block volume's bytes read per second, on each node",
+        given: Given::AnyTime,
+        note: "See [limits](limits.md).",
+    },
+    Known {
+        key: WRITE_BANDWIDTH,
+        values: "bytes per second from 64Ki to 1Ti, such as 100MB/s or 1.5Gi, or none",
+        meaning: "limits a block volume's bytes written per second, on each node",
+        given: Given::AnyTime,
+        note: "See [limits](limits.md).",
     },
     Known {
         key: ENCRYPTION,

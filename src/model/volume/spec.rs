@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::copies::{Arrival, Place};
 use crate::model::authentication;
+use crate::model::io_limits::IoLimits;
 use crate::model::names;
 use crate::model::values::parse_variant;
 
@@ -168,6 +169,9 @@ pub struct Tuning {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 63)))]
     pub replica_group: String,
+    /// How much each node may read from and write to a block volume. If absent, there are no limits.
+    #[serde(skip_serializing_if = "IoLimits::is_empty")]
+    pub io_limits: IoLimits,
 }
 
 /// The filesystem on a block volume.

@@ -26,6 +26,7 @@ mod hung;
 mod image;
 mod imports;
 mod input;
+mod io_limits;
 mod lifecycle;
 mod metrics;
 mod model;

@@ -31,6 +31,9 @@ pub(crate) struct AccessRecord {
     pub(crate) guid: Option<u64>,
     /// The last record under each earlier GUID. After `zpool reguid`, attached volumes keep their subsystems and the logins of those.
     pub(crate) former: BTreeMap<u64, AccessRecord>,
+    /// The nodes that may have been allowed to skip flushes. They are asked before one of their volumes gets a write cache (rule 14).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) skipping: BTreeSet<String>,
 }
 
 /// What a pool stores about one node.
@@ -73,6 +76,8 @@ pub(crate) struct Facts {
     pub(crate) members: Option<BTreeMap<String, String>>,
     /// What the connected nodes have said about themselves.
     pub(crate) hellos: BTreeMap<String, Hello>,
+    /// The connected nodes whose drivers can skip flushes.
+    pub(crate) skipping: BTreeSet<String>,
     /// For connected nodes, the host NQN of the only login that they still use.
     pub(crate) switched: BTreeMap<String, String>,
     /// The nodes that a subsystem of the pool allows, or is about to allow.
@@ -175,6 +180,14 @@ impl AccessRecord {
             let secret = next.secrets.entry(pool_secret_name(&facts.rotation));
             secret.or_insert_with(|| seed.derive(&["pool"]));
         }
+        // Only for a closed pool is the list of admissions known to be complete.
+        if self.is_closed
+            && let (Some(members), Some(admitted)) = (&facts.members, &facts.admitted)
+        {
+            next.skipping
+                .retain(|node| members.contains_key(node) || admitted.contains(node));
+        }
+        next.skipping.extend(facts.skipping.iter().cloned());
         let mut nodes: BTreeSet<String> = next.nodes.keys().cloned().collect();
         if next.is_closed {
             nodes.extend(facts.hellos.keys().chain(&facts.exported).cloned());

@@ -135,3 +135,24 @@ fn closed_attached_volumes_keep_their_keys_through_a_rotation_and_a_new_guid() {
     assert_eq!(after.secrets[&old], before.secrets[&old]);
     assert_ne!(after.secrets[&new], before.secrets[&old]);
 }
+
+#[test]
+fn rule_14_a_node_that_may_skip_flushes_stays_recorded_until_it_is_removed_and_fenced() {
+    let old = r#"{"isClosed":true,"secrets":{},"nodes":{},"revocations":0,"revocationsEnforced":0,"guid":null,"former":{}}"#;
+    let old: AccessRecord = serde_json::from_str(old).unwrap();
+    let mut facts = facts();
+    facts.skipping.insert("a".into());
+    let record = plan(&old, &facts);
+    facts.skipping.clear();
+    let is_recorded = |facts: &Facts| {
+        record
+            .plan(facts, &Secret::generate().unwrap())
+            .skipping
+            .contains("a")
+    };
+    assert!(is_recorded(&facts) && is_recorded(&Facts::default()));
+    facts.members = Some(BTreeMap::new());
+    assert!(is_recorded(&facts));
+    facts.admitted = Some(BTreeSet::new());
+    assert!(!is_recorded(&facts));
+}

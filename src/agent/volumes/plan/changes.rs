@@ -19,7 +19,7 @@ fn sync(volume: &Volume) -> &str {
 }
 
 /// Whether the volume should be made write-through. Always false for an imported volume, which keeps its existing mode.
-pub(super) fn wants_write_through(volume: &Volume) -> bool {
+pub(crate) fn wants_write_through(volume: &Volume) -> bool {
     !volume.is_imported() && sync(volume) == "always"
 }
 

@@ -1,6 +1,7 @@
 //! CreateVolume with parameters as people write them.
 
 use super::*;
+use crate::model::parameters::Changes;
 use crate::model::volume::{FsType, VolumeType};
 
 /// A request as external-provisioner makes it: the filesystem of the class is in the capability, as it was typed.
@@ -59,4 +60,37 @@ fn one_message_has_the_faults_of_the_capability_and_of_both_classes() {
         let outcome = WantedVolume::parse(&request);
         assert_refused(outcome, ErrorKind::InvalidArgument, word);
     }
+}
+
+#[tokio::test]
+async fn io_limit_of_a_filesystem_volume_is_refused_by_name() {
+    let refusal = "writeIOPS: is only for volumes of type block";
+    let request = request_of_class(
+        "zfs",
+        &[("pool", "tank"), ("nfsExportCIDRs", "10.0.0.0/24")],
+    );
+    let (mut in_class, mut in_attributes) = (request.clone(), request.clone());
+    in_class.parameters.insert("writeIOPS".into(), "50".into());
+    in_attributes
+        .mutable_parameters
+        .insert("writeIOPS".into(), "50".into());
+    for refused in [&in_class, &in_attributes] {
+        assert_refused(
+            WantedVolume::parse(refused),
+            ErrorKind::InvalidArgument,
+            refusal,
+        );
+    }
+    let cluster = Cluster::new(Agent::Succeeds);
+    cluster.create(&request).await.unwrap();
+    let changes = Changes::parse(&in_attributes.mutable_parameters).unwrap();
+    let outcome = cluster
+        .controller
+        .modify("pvc-1", changes, deadline())
+        .await;
+    assert_refused(outcome, ErrorKind::InvalidArgument, refusal);
+    in_attributes
+        .mutable_parameters
+        .insert("writeIOPS".into(), "none".into());
+    WantedVolume::parse(&in_attributes).unwrap();
 }

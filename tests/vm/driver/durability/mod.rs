@@ -2,6 +2,7 @@
 //!
 //! Moves and takeovers need two storage hosts, and are in `tests/k8s/cluster/durability.rs`.
 
+mod flushes;
 mod from_release;
 pub(crate) mod postgres;
 

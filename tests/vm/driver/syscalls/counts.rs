@@ -100,8 +100,8 @@ fn trace_life(fleet: &Fleet) -> Vec<String> {
     let mut traces = Vec::new();
     let mut trace = |machine: &str, work: &mut dyn FnMut()| {
         let vm = fleet.vm(machine);
-        // The agent reports its pools 200 ms after the previous operation.
-        vm.ok("sleep 1").unwrap();
+        // The agent reports its pools 200 ms after the previous operation, and tells nodes about their volumes after a second.
+        vm.ok("sleep 2").unwrap();
         traces.push(trace_driver(vm, || {
             work();
             wait_until_idle(vm);

@@ -8,6 +8,7 @@ mod gaps;
 pub(crate) mod moves;
 pub(crate) mod sessions;
 mod subsystems;
+pub(crate) mod volume_io;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -67,6 +68,8 @@ pub(crate) struct Access {
     state: Mutex<State>,
     /// Notified when a record may need an update.
     pub(crate) changed: Notify,
+    /// Notified when a message about a volume was scheduled.
+    pub(crate) io_changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +85,7 @@ struct State {
     new_guids: HashMap<u64, u64>,
     sessions: BTreeMap<u64, Session>,
     sessions_begun: u64,
+    io: volume_io::Table,
     /// By subsystem NQN.
     offers: HashMap<String, Offer>,
     has_old_subsystems: bool,
@@ -141,6 +145,7 @@ impl Access {
             target_lock: Mutex::default(),
             state: Mutex::default(),
             changed: Notify::new(),
+            io_changed: Notify::new(),
         }))
     }
 
@@ -164,6 +169,7 @@ impl Access {
     /// Drops the record of a pool that leaves or arrives, so that nothing is exported with it until it was read again.
     pub(crate) fn drop_record(&self, guid: u64) {
         self.change(|state| {
+            state.forget_volumes_of(guid);
             let pool = state.pools.entry(guid).or_default();
             (pool.record, pool.is_applied) = (None, false);
             state
@@ -347,6 +353,7 @@ impl Access {
                 pool.record.as_ref() == Some(record) && facts.allowed_by_name.is_empty();
             (pool.record.replace(record.clone()), pool.is_applied)
         };
+        self.note_record(guid, before.as_deref(), record);
         if before.as_ref() != Some(record) && self.settings.is_closed() {
             self.host_events.send(HostEvent::Shares);
         }

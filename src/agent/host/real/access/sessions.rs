@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
+use zvolt_proto::access::VolumeIo;
 
 use super::moves::PathQuestion;
+use super::volume_io::{FlushQuestion, Flushes};
 use super::{Access, State};
 use crate::agent::host::access::{AccessRecord, Facts, Hello};
 use crate::model::login::Login;
@@ -31,6 +33,8 @@ pub(crate) enum Notice {
     /// Asks for the node's ends of its connections to this host.
     ListSockets(oneshot::Sender<Vec<SocketAddr>>),
     ConfirmPath(Box<PathQuestion>),
+    VolumeIo(Box<VolumeIo>),
+    KeepFlushes(Box<FlushQuestion>),
 }
 
 /// The nodes that a subsystem allows, and where they find it.
@@ -48,12 +52,35 @@ pub(super) struct Session {
     notices: Option<mpsc::Sender<Notice>>,
     /// Only the node's driver says hello. Commands such as `zvolt attach` just listen.
     hello: Option<Hello>,
+    pub(super) flushes: Flushes,
     /// For each pool, the login that was sent, and whether the node has switched to it.
     told: HashMap<u64, (Login, bool)>,
 }
 
 impl Session {
-    fn tell(&mut self, notice: Notice) {
+    pub(super) fn new(
+        node: String,
+        member: String,
+        hello: Option<Hello>,
+        flushes: Flushes,
+    ) -> (Self, mpsc::Receiver<Notice>) {
+        let (notices, receiver) = mpsc::channel(BACKLOG_MAX);
+        let session = Self {
+            node,
+            member,
+            notices: Some(notices),
+            hello,
+            flushes,
+            told: HashMap::new(),
+        };
+        (session, receiver)
+    }
+
+    pub(super) fn is_driver_of(&self, node: &str) -> bool {
+        self.node == node && self.hello.is_some()
+    }
+
+    pub(super) fn tell(&mut self, notice: Notice) {
         self.notices
             .take_if(|notices| notices.try_send(notice).is_err());
     }
@@ -93,6 +120,9 @@ impl Session {
     pub(super) fn add_to(&self, facts: &mut Facts, guid: u64) {
         if let Some(hello) = &self.hello {
             facts.hellos.insert(self.node.clone(), hello.clone());
+        }
+        if self.flushes == Flushes::MayBeSkipped {
+            facts.skipping.insert(self.node.clone());
         }
         if let Some((login, true)) = self.told.get(&guid) {
             facts
@@ -145,6 +175,7 @@ impl Access {
         node: String,
         member: String,
         hello: Option<Hello>,
+        flushes: Flushes,
     ) -> Option<(u64, mpsc::Receiver<Notice>)> {
         let mut begun = None;
         self.change(|state| {
@@ -155,14 +186,7 @@ impl Access {
             if let Some((&oldest, _)) = newest_first.nth(SESSIONS_OF_A_NODE - 1) {
                 state.sessions.remove(&oldest);
             }
-            let (notices, receiver) = mpsc::channel(BACKLOG_MAX);
-            let mut session = Session {
-                node,
-                member,
-                notices: Some(notices),
-                hello,
-                told: HashMap::new(),
-            };
+            let (mut session, receiver) = Session::new(node.clone(), member, hello, flushes);
             for (nqn, offer) in &state.offers {
                 if offer.nodes.contains(&session.node) {
                     session.tell(Notice::Offer(nqn.clone(), offer.portals.clone()));
@@ -180,6 +204,7 @@ impl Access {
             }
             state.sessions_begun += 1;
             state.sessions.insert(state.sessions_begun, session);
+            state.tell_volumes(&node);
             begun = Some((state.sessions_begun, receiver));
         });
         begun
@@ -223,11 +248,7 @@ impl Access {
     /// Sends a notice to the newest driver of a node. If none is connected, the notice is dropped.
     pub(super) fn tell_driver(&self, node: &str, notice: Notice) {
         let mut state = self.state.locked();
-        if let Some(session) = state
-            .sessions
-            .values_mut()
-            .rfind(|s| s.node == node && s.hello.is_some())
-        {
+        if let Some(session) = state.sessions.values_mut().rfind(|s| s.is_driver_of(node)) {
             session.tell(notice);
         }
     }

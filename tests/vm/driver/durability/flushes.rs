@@ -1,0 +1,145 @@
+//! Nodes skip the flushes of a volume only while it is write-through.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use zvolt_bench::job::RAW;
+use zvolt_lab::Vm;
+use zvolt_lab::durability::{Case, Writer, keep_caches};
+use zvolt_lab::fleet::STORE;
+
+use super::{Outage, Used, check_and_delete, volume_of};
+use crate::closed::wait_until;
+use crate::fleet::{Fleet, retry_while_busy};
+use crate::has_linux;
+
+/// How the kernel describes a disk whose flushes it skips, and one whose flushes it sends.
+const SKIPPING: &str = "write through";
+const FLUSHING: &str = "write back";
+
+fn can_skip_flushes(node: &Vm) -> bool {
+    let is_new_enough = has_linux(node, [6, 12]);
+    if !is_new_enough {
+        let mut output = std::io::stdout();
+        writeln!(output, "skipped: before Linux 6.12, nodes always flush").unwrap();
+    }
+    is_new_enough
+}
+
+/// Waits until the node's only NVMe disk is in this mode.
+fn wait_for_mode(node: &Vm, mode: &str) {
+    wait_until(
+        node,
+        &format!("grep -x '{mode}' /sys/block/nvme?n*/queue/write_cache"),
+    );
+}
+
+/// How many flushes the node sends to the storage host for ten commits.
+fn count_flushes(node: &Vm, folder: &str) -> u64 {
+    let count = "$(awk '{ sum += $16 } END { print sum }' /sys/class/nvme/nvme*/nvme*c*n*/stat)";
+    let script = format!(
+        "before={count} && dd if=/dev/zero of={folder}/commits bs=4k count=10 oflag=sync status=none && echo $(({count} - before))"
+    );
+    node.ok(&script).unwrap().trim().parse().unwrap()
+}
+
+fn start_node(fleet: &mut Fleet) {
+    fleet.node0.start().unwrap();
+    fleet.nodes.insert("node0", fleet.node0.csi().unwrap());
+}
+
+#[test]
+fn rule_14_flushes_return_before_sync_changes() {
+    let mut fleet = Fleet::fresh();
+    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    if !can_skip_flushes(node) {
+        return;
+    }
+    // The case describes the volume as it is at the power cut.
+    let case = Case::new("ext4", "standard", "pooled");
+    let volume = fleet.create(&case.wanted().parameter("sync", "always"));
+    let (context, target) = (volume.attach_and_mount("node0"), volume.target());
+    let id = volume.id;
+    let get_sync = format!("zfs get -Ho value sync tank/csi/block/{id}");
+    let mut writer = Writer::start(node, &id, &target).unwrap();
+    wait_for_mode(node, SKIPPING);
+    assert_eq!(count_flushes(node, &target), 0);
+
+    // Now only the pool remembers that the node may be skipping.
+    fleet.node0.kill().unwrap();
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    fleet.controller = fleet.controller.within(Duration::from_secs(5));
+    volume_of(&fleet, case, &id)
+        .modify("sync", "standard")
+        .unwrap_err();
+    wait_until(
+        storage,
+        &format!("grep 'node0 has not turned its flushes on' {STORE}/volumes/{id}.json"),
+    );
+    assert_eq!(storage.ok(&get_sync).unwrap(), "always\n");
+
+    fleet.controller = fleet.nodes["storage0"].clone();
+    start_node(&mut fleet);
+    retry_while_busy(|| volume_of(&fleet, case, &id).modify("sync", "standard"));
+    assert_eq!(storage.ok(&get_sync).unwrap(), "standard\n");
+    assert!(count_flushes(node, &target) >= 10);
+
+    keep_caches(storage).unwrap();
+    assert!(writer.advance(Duration::from_secs(120)).unwrap());
+    writer.stop_syncing().unwrap();
+    Outage::PowerCut.happen(storage);
+    fleet.start_storage();
+    check_and_delete(
+        &fleet,
+        vec![Used {
+            case,
+            id,
+            context,
+            writer,
+        }],
+        Outage::PowerCut,
+    );
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_14_flushes_are_skipped_only_while_the_agent_says_so() {
+    let mut fleet = Fleet::fresh();
+    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    if !can_skip_flushes(node) {
+        return;
+    }
+    let case = Case::new(RAW, "", "pooled");
+    let id = fleet.create(&case.wanted()).id;
+    volume_of(&fleet, case, &id).attach_and_mount("node0");
+    wait_for_mode(node, SKIPPING);
+
+    fleet.node0.stop().unwrap();
+    wait_for_mode(node, FLUSHING);
+    start_node(&mut fleet);
+    wait_for_mode(node, SKIPPING);
+
+    fleet.storage.stop().unwrap();
+    wait_for_mode(node, FLUSHING);
+    fleet.start_storage();
+    wait_for_mode(node, SKIPPING);
+
+    // An administrator sets properties by hand. Only the second command concerns flushes.
+    let zvol = format!("tank/csi/block/{id}");
+    storage
+        .ok(&format!(
+            "zfs set sync=always compression=lz4 {zvol} && sleep 3"
+        ))
+        .unwrap();
+    wait_for_mode(node, SKIPPING);
+    storage
+        .ok(&format!("zfs set sync=standard {zvol}"))
+        .unwrap();
+    wait_for_mode(node, FLUSHING);
+
+    let volume = volume_of(&fleet, case, &id);
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
+}

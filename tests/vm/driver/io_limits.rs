@@ -1,0 +1,141 @@
+//! Limits on the reads and writes of a volume, for processes in a control group like that of kubelet's pods.
+
+use zvolt_bench::job::RAW;
+use zvolt_lab::Vm;
+use zvolt_lab::orchestrator::Wanted;
+
+use crate::closed::wait_until;
+use crate::fleet::{Fleet, TestVolume};
+use crate::metrics::{ADDRESS, scrape};
+
+const RULES: &str = "/sys/fs/cgroup/kubepods.slice/io.max";
+
+/// Runs a command when it is dropped, also after a failure.
+struct Undo<'a>(&'a Vm, &'a str);
+
+impl Drop for Undo<'_> {
+    fn drop(&mut self) {
+        drop(self.0.run(self.1));
+    }
+}
+
+fn make_group_of_pods(vm: &Vm) -> Undo<'_> {
+    let undo = Undo(vm, "systemctl stop kubepods.slice");
+    vm.ok(
+        "systemd-run --quiet --collect --slice=kubepods.slice -p IOAccounting=yes sleep infinity",
+    )
+    .unwrap();
+    undo
+}
+
+fn wait_for_limit(vm: &Vm, iops: u32) {
+    wait_until(
+        vm,
+        &format!("cat {RULES}; grep -q ' rbps=max wbps=max riops=max wiops={iops}$' {RULES}"),
+    );
+}
+
+fn wait_for_no_limit(vm: &Vm) {
+    wait_until(vm, &format!("[ -e {RULES} ] && ! grep . {RULES}"));
+}
+
+fn assert_limit_holds(vm: &Vm, volume: &TestVolume<'_>, iops: u32) {
+    let fio = format!(
+        "systemd-run --quiet --scope --slice=kubepods.slice fio --output-format=json --name=pod --filename={} --rw=write --bs=4k \
+         --direct=1 --ioengine=libaio --iodepth=4 --time_based --ramp_time=2 --runtime=8 | jq -e '.jobs[0].write.iops'",
+        volume.target()
+    );
+    let measured: f64 = vm.ok(&fio).unwrap().trim().parse().unwrap();
+    assert!(
+        (0.9..=1.1).contains(&(measured / f64::from(iops))),
+        "{measured} writes a second on {}, with a limit of {iops}",
+        vm.name()
+    );
+}
+
+fn kill_and_start(fleet: &mut Fleet, node: &'static str, environment: &[(&str, &str)]) {
+    let member = if node == "node0" {
+        &fleet.node0
+    } else {
+        &fleet.storage
+    };
+    member.kill().unwrap();
+    member.start_with(environment).unwrap();
+    fleet.nodes.insert(node, member.csi().unwrap());
+    fleet.controller = fleet.nodes["storage0"].clone();
+}
+
+#[test]
+fn io_limit_holds_and_changes_in_use() {
+    let mut fleet = Fleet::fresh();
+    for node in ["node0", "storage0"] {
+        let vm = fleet.vm(node);
+        let _pods = make_group_of_pods(vm);
+        kill_and_start(&mut fleet, node, &[("ZVOLT_METRICS", ADDRESS)]);
+        let wanted = Wanted::named(&format!("pvc-limit-{node}")).fs(RAW);
+        let volume = fleet.create(&wanted.parameter("writeIOPS", "20"));
+        let old_context = volume.attach_and_mount(node);
+        wait_for_limit(vm, 20);
+        assert_limit_holds(vm, &volume, 20);
+        let metrics = scrape(vm);
+        let throttled: f64 = metrics
+            .lines()
+            .filter(|line| {
+                line.starts_with("zvolt_volume_throttled_seconds") && line.contains("\"write\"")
+            })
+            .map(|line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap())
+            .sum();
+        assert!(throttled >= 5.0, "{metrics}");
+
+        volume.modify("writeIOPS", "40").unwrap();
+        wait_for_limit(vm, 40);
+        vm.ok("systemctl daemon-reload").unwrap();
+        let TestVolume { id, fs_type, .. } = volume;
+        kill_and_start(&mut fleet, node, &[]);
+        let volume = TestVolume {
+            fleet: &fleet,
+            id,
+            fs_type,
+        };
+        volume.publish(node, &old_context, false).unwrap();
+        assert_limit_holds(vm, &volume, 40);
+
+        volume.modify("writeIOPS", "none").unwrap();
+        wait_for_no_limit(vm);
+        volume.modify("writeIOPS", "1k").unwrap();
+        wait_for_limit(vm, 1000);
+        volume.unmount_and_detach(node);
+        wait_for_no_limit(vm);
+        volume.delete();
+    }
+    fleet.assert_clean();
+}
+
+/// The volume has no limit at first, because only the first rule for a disk freezes its queue.
+#[test]
+fn io_limit_changes_while_the_path_is_lost() {
+    let fleet = Fleet::fresh();
+    let node = fleet.vm("node0");
+    let _pods = make_group_of_pods(node);
+    let volume = fleet.create(&Wanted::named("pvc-limit-lost").fs(RAW));
+    volume.attach_and_mount("node0");
+    // The node still reaches the agent, which has another port.
+    node.ok("ip rule add priority 1 ipproto tcp dport 4420 blackhole")
+        .unwrap();
+    let outage = Undo(node, "ip rule del priority 1");
+    let write = format!(
+        "dd if=/dev/zero of={} bs=4k count=1 oflag=direct",
+        volume.target()
+    );
+    let mut write = node.spawn(&write).unwrap();
+    wait_until(node, "grep -q connecting /sys/class/nvme/nvme*/state");
+    volume.modify("writeIOPS", "50").unwrap();
+    wait_for_limit(node, 50);
+    assert!(!write.is_done().unwrap(), "the write waits for the path");
+    drop(outage);
+    let written = write.wait().unwrap();
+    assert_eq!(written.status, 0, "{}", written.stderr);
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
+}
