@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use zvolt_kernel::fuzz::Target;
 use zvolt_kernel::nvme::NQN_MAX_BYTES;
 
-pub use crate::agent::fuzz::dataset;
 use crate::agent::fuzz::plan;
+pub use crate::agent::fuzz::{changed_blocks, dataset};
 pub use crate::cli::check::check;
 pub use crate::cli::fuzz_kubectl as kubectl;
 use crate::cli::fuzz_settings;
@@ -40,7 +40,8 @@ use crate::store::kube::token::expiry_of;
 use crate::store::{connections, time};
 
 /// The targets of this crate.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
+    ("changed_blocks", changed_blocks),
     ("channel", channel),
     ("check", check),
     ("create_volume", create_volume),

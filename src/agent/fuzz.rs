@@ -1,16 +1,19 @@
 //! The agent's fuzzing entry points, which `crate::fuzz` calls.
 
-use zvolt_kernel::zfs::{PoolState, Properties};
+use zvolt_kernel::zfs::{PoolState, Properties, Records};
 
 use crate::agent::adopt;
+use crate::agent::changed_blocks::plan::Scanned;
 use crate::agent::host::claim;
 use crate::agent::host::dataset::{Dataset, Storage, pool_of};
 use crate::agent::host::properties::{KEY, property_name};
+use crate::agent::host::real::zfs::holes;
 use crate::agent::host::site::Site;
 use crate::agent::keys::notes;
 use crate::agent::snapshots::record::Record;
 use crate::agent::volumes::plan;
 use crate::agent::volumes::plan::observed::ObservedVolume;
+use crate::model::changed_blocks::{Page, Query, Refusal, SnapshotRef};
 use crate::model::names;
 use crate::model::volume::Volume;
 
@@ -73,4 +76,42 @@ pub fn dataset(data: &[u8]) {
         assert!(names::is_handle(&volume.metadata.name), "{volume:?}");
         plan(&volume, Some(dataset));
     }
+}
+
+/// Treats the input as a query for blocks, as its answer, as a file of holes, and as the stream of a zvol.
+pub fn changed_blocks(data: &[u8]) {
+    if let Ok(query) = Query::parse(data) {
+        assert!(query.offset <= query.size && pool_of(&query.target.path) == query.pool);
+    }
+    let query = Query {
+        pool: "tank".into(),
+        pool_guid: POOL_GUID.to_string(),
+        target: SnapshotRef {
+            path: "tank/v@s".into(),
+            guid: 1,
+        },
+        base: None,
+        size: 1 << 20,
+        offset: 100,
+    };
+    if let Ok(Ok(page)) = serde_json::from_slice::<Result<Page, Refusal>>(data)
+        && page.follows(&query)
+    {
+        assert!(
+            page.extents
+                .iter()
+                .map(|(start, end)| end - start)
+                .sum::<u64>()
+                <= query.size
+        );
+    }
+    drop(holes::decode(query.target.guid, data));
+    let (mut records, mut scanned) = (Records::new(data), Scanned::starting_at(query.offset));
+    while !scanned.is_done()
+        && let Ok(record) = records.read()
+    {
+        scanned.add(record);
+    }
+    let page = scanned.page(Some(&[(512, 1024), (8192, u64::MAX)]), query.size);
+    assert_eq!(page.follows(&query), scanned.has_progress(), "{page:?}");
 }

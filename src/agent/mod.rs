@@ -1,8 +1,8 @@
 //! The agent, which runs on each storage host. It makes the host's volumes, snapshots and pools match their specs.
 //!
 //! The store's watch triggers a reconcile. It observes the host, plans, runs the steps and writes the status. Each object has one
-//! reconcile at a time, and different objects are reconciled in parallel. The agent keeps no state outside its pools: after a crash it observes
-//! again.
+//! reconcile at a time, and different objects are reconciled in parallel. The agent keeps no state outside its pools, apart from a cache
+//! of holes: after a crash it observes again.
 //!
 //! Each module imports only from those below it in this list:
 //!
@@ -11,6 +11,7 @@
 //! | `event_loop` | starts the agent, queues reconciles, and schedules reports |
 //! | `adopt`, `inventory` | what commands read from a host without a running agent |
 //! | `copies` | copies volumes to other pools, for replicas, moves and failovers |
+//! | `changed_blocks` | lists the allocated and changed blocks of snapshots, for backups |
 //! | `access` | hands keys to nodes, and takes them away |
 //! | `pools`, `imports`, `snapshots`, `volumes` | one folder for each kind of object: what it observes, and its plans |
 //! | `reconcile` | runs the plan of any kind of object |
@@ -21,6 +22,7 @@
 
 mod access;
 pub mod adopt;
+mod changed_blocks;
 mod copies;
 mod event_loop;
 mod export;
@@ -38,6 +40,7 @@ mod tests;
 mod volumes;
 
 pub use self::access::KeyServer;
+pub use self::changed_blocks::ChangedBlocks;
 pub use self::copies::CopySettings;
 pub use self::event_loop::agent::Agent;
 pub use self::event_loop::metrics::Pools;

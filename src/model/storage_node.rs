@@ -93,13 +93,16 @@ pub struct StorageNodeStatus {
     /// How other agents reach this one to copy volumes. Absent if it runs without `--copy-port`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<CopyEndpoint>,
+    /// How the controllers reach this agent to list the blocks of snapshots. Absent if it is standalone, or runs without `--changed-blocks`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub changed_blocks: Option<CopyEndpoint>,
     /// When the agent last observed the host. Absent before its first report.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     pub observed_at: String,
 }
 
-/// How other agents reach an agent.
+/// How other agents or the controllers reach an agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CopyEndpoint {

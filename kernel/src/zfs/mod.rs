@@ -36,6 +36,7 @@ mod lists;
 mod name;
 mod pool;
 mod props;
+mod records;
 mod settings;
 mod snapshot;
 mod stream;
@@ -63,6 +64,7 @@ pub use flush_defect::FlushDefect;
 pub use import::{Label, LastHost, host_id};
 pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
+pub use records::{Record, Records, ZVOL_DATA};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
 pub use stream::ResumePoint;
 

@@ -17,6 +17,7 @@ use super::queue::Queue;
 use super::report_schedule::ReportSchedule;
 use super::{AgentLoop, controller_range};
 use crate::agent::access::{self, KeyServer};
+use crate::agent::changed_blocks::{self, ChangedBlocks};
 use crate::agent::copies::{self, CopySettings};
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
@@ -51,6 +52,8 @@ pub struct Agent<S, H = KernelHost> {
     copy_settings: Option<CopySettings>,
     /// `None` on a simulated host, which has no copies.
     prepare_copies: Option<PrepareCopies<S, H>>,
+    changed_blocks: Option<ChangedBlocks>,
+    serve_changed_blocks: Option<changed_blocks::Serve<S, H>>,
 }
 
 type PrepareCopies<S, H> = fn(Arc<Reconciler<S, H>>, Option<CopySettings>) -> copies::Preparation;
@@ -63,6 +66,7 @@ impl<S: Store> Agent<S> {
         Ok(Self {
             access,
             prepare_copies: Some(copies::prepare),
+            serve_changed_blocks: Some(changed_blocks::serve),
             ..Self::with_host(host, config, store, journal)?
         })
     }
@@ -122,6 +126,8 @@ impl<S: Store, H: Host> Agent<S, H> {
             key_server: None,
             copy_settings: None,
             prepare_copies: None,
+            changed_blocks: None,
+            serve_changed_blocks: None,
         })
     }
 
@@ -146,6 +152,14 @@ impl<S: Store, H: Host> Agent<S, H> {
     pub fn with_copies(self, copy_settings: Option<CopySettings>) -> Self {
         Self {
             copy_settings,
+            ..self
+        }
+    }
+
+    /// Lets the running agent list the blocks of snapshots, and keep bookmarks of deleted ones.
+    pub fn with_changed_blocks(self, changed_blocks: Option<ChangedBlocks>) -> Self {
+        Self {
+            changed_blocks,
             ..self
         }
     }
@@ -178,7 +192,10 @@ impl<S: Store, H: Host> Agent<S, H> {
             chosen = controller_range::choose(self.store.storage_nodes(), &self.config.node_name) => chosen?,
             () = stop_requested(&mut stop) => return Ok(()),
         };
-        let site = Site::new(&self.config, &self.host, controller_range);
+        let site = Site {
+            keeps_bookmarks: self.changed_blocks.is_some(),
+            ..Site::new(&self.config, &self.host, controller_range)
+        };
         let namespaces = Namespaces::new(self.config.namespaces);
         let reconciler = Reconciler::new(
             self.store.clone(),
@@ -191,6 +208,10 @@ impl<S: Store, H: Host> Agent<S, H> {
             access: self.access,
             access_status: self.access_status,
             copy_endpoint: self.copy_settings.as_ref().map(CopySettings::endpoint),
+            changed_blocks_endpoint: self
+                .changed_blocks
+                .as_ref()
+                .and_then(ChangedBlocks::endpoint),
             ..reconciler
         });
         let parallel = self.config.parallel.max(1);
@@ -230,6 +251,10 @@ impl<S: Store, H: Host> Agent<S, H> {
             () = stop_requested(&mut stop) => return agent.finish().await,
         }
         let _copy_tasks = start_copies.map(|start| start());
+        let _changed_blocks_port = self
+            .serve_changed_blocks
+            .zip(self.changed_blocks)
+            .and_then(|(serve, settings)| serve(agent.reconciler.clone(), settings, stop.clone()));
         // Ignore the error: the caller may have dropped the receiver because it does not wait for readiness.
         let _ = ready.send(());
         agent.sampler = self.reporter.map(Sampler::start);

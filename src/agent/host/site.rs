@@ -24,6 +24,8 @@ pub struct Site {
     pub has_multipath: bool,
     /// Whether this host has secrets for nodes that must authenticate.
     pub has_node_secrets: bool,
+    /// Whether a deleted snapshot leaves a bookmark, so that it can still be the base of a delta.
+    pub keeps_bookmarks: bool,
     /// Number of the target's port through which the agent itself connects (nvme-loop).
     pub loop_port: u16,
     /// The network domain that reaches the portals; `None` when every domain does.
@@ -55,6 +57,7 @@ impl Site {
                 .collect(),
             has_multipath: config.has_multipath,
             has_node_secrets: config.node_secrets.is_some() || config.access.mode.is_some(),
+            keeps_bookmarks: false,
             loop_port: host.loop_port(),
             network_domain: config.network_domain.clone(),
             controller_range,

@@ -123,6 +123,13 @@ pub enum SnapshotAct {
         /// Its value.
         value: String,
     },
+    /// Bookmark a snapshot if that is possible, and destroy older bookmarks to make room.
+    Bookmark {
+        /// `dataset@component`.
+        snapshot: String,
+        /// Its CSI ID.
+        id: String,
+    },
     /// Destroy a snapshot, if it exists.
     Destroy {
         /// `dataset@component`.
@@ -137,6 +144,7 @@ impl ops::Step for SnapshotAct {
         match self {
             Self::Take { .. } => "zfs.snapshot",
             Self::Record { .. } => "zfs.record-snapshot",
+            Self::Bookmark { .. } => "zfs.bookmark",
             Self::Destroy { .. } => "zfs.destroy-snapshot",
         }
     }

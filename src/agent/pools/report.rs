@@ -63,6 +63,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let status = StorageNodeStatus {
             access: self.access_status.borrow().clone(),
             copies: self.copy_endpoint.clone(),
+            changed_blocks: self.changed_blocks_endpoint.clone(),
             pools,
             network_domain: self.site.network_domain.clone(),
             controller_range: Some(self.site.controller_range),
@@ -165,6 +166,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             || node.status.portals != status.portals
             || node.status.access != status.access
             || node.status.copies != status.copies
+            || node.status.changed_blocks != status.changed_blocks
             || node.status.standby != status.standby;
         let have_pools_changed = has_changed(&node.status.pools, &status.pools, REPORTED_FRACTION);
         if is_first || has_new_settings || have_pools_changed {

@@ -8,6 +8,7 @@ pub(crate) mod operation;
 pub(crate) mod pass;
 mod pool_gates;
 pub(crate) mod running_operation;
+mod scans;
 mod snapshot_moves;
 pub(crate) mod steps;
 
@@ -24,6 +25,7 @@ use self::error::ReconcileError;
 use self::object::Reconciled;
 use self::pass::Pass;
 use self::pool_gates::PoolGates;
+use self::scans::Scans;
 use self::snapshot_moves::SnapshotMoves;
 use self::steps::VolumeAct;
 use crate::agent::export::nvme::namespaces::Namespaces;
@@ -99,6 +101,9 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) doomed_snapshots: Mutex<HashSet<String>>,
     /// How other agents reach this one.
     pub(crate) copy_endpoint: Option<CopyEndpoint>,
+    /// How the controllers reach this agent.
+    pub(crate) changed_blocks_endpoint: Option<CopyEndpoint>,
+    pub(crate) scans: Scans,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
@@ -135,6 +140,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             volume_locks: PoolLocks::default(),
             doomed_snapshots: Mutex::default(),
             copy_endpoint: None,
+            changed_blocks_endpoint: None,
+            scans: Scans::default(),
             pool_gates: PoolGates::default(),
             claims: Claims::default(),
             store_identity: OnceLock::new(),
@@ -182,6 +189,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         deadline: Instant,
         effects: &mut Effects,
     ) -> Result<(), Failure> {
+        let _pause = self.scans.pause_for(act);
         match act {
             VolumeAct::Nvme(act) => self.host.act_on_target(act, deadline)?,
             VolumeAct::Nfs(act) => self.host.act_on_shares(act)?,

@@ -279,12 +279,28 @@ fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<P
         .collect();
     paths.sort();
     paths.dedup();
-    let acts = paths.into_iter().map(|snapshot| SnapshotAct::Destroy {
-        snapshot,
-        when: Destroy::Deferred,
-    });
-    let acts = acts.collect();
+    let mut acts = Vec::new();
+    for path in paths {
+        if site.keeps_bookmarks && snapshot.status.was_ready {
+            acts.extend(bookmark(snapshot, seen, &path));
+        }
+        acts.push(SnapshotAct::Destroy {
+            snapshot: path,
+            when: Destroy::Deferred,
+        });
+    }
     Ok(Some(Work::Finish(operation::DELETE_SNAPSHOT, acts)))
+}
+
+/// The act that bookmarks the member at `path`, if that is the snapshot of a zvol.
+fn bookmark(snapshot: &Snapshot, seen: &ObservedSnapshot, path: &str) -> Option<SnapshotAct> {
+    let is_meant = |found: &zfs::Snapshot| found.name == path && found.volsize.is_some();
+    let mut members = snapshot.spec.members.iter().zip(&seen.members);
+    let (source, _) = members.find(|(_, member)| member.found.as_ref().is_some_and(is_meant))?;
+    Some(SnapshotAct::Bookmark {
+        snapshot: path.to_owned(),
+        id: snapshot.member_id(&source.volume_id),
+    })
 }
 
 /// Whether `found` is this object's snapshot of `volume`. Matches by GUID once the status records one, and by the object's uid until then.

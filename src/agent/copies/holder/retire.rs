@@ -8,6 +8,7 @@ use crate::agent::copies::{Copies, busy, deadline, plan};
 use crate::agent::host::copy_record::Role;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
+use crate::agent::host::real::zfs::bookmarks::is_for_deltas;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::snapshots::{Dependents, Snapshots};
 use crate::agent::host::zfs::DatasetAct;
@@ -184,7 +185,7 @@ impl<S: Store> Copies<S> {
             .map_err(zfs_failure)?
             .into_iter();
         let own: Vec<String> = all
-            .filter(|bookmark| plan::bookmark_label(bookmark).is_some())
+            .filter(|bookmark| plan::bookmark_label(bookmark).is_some() || is_for_deltas(bookmark))
             .map(|bookmark| bookmark.name)
             .collect();
         self.zfs().destroy_bookmarks(&own).map_err(zfs_failure)

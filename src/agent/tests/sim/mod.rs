@@ -207,6 +207,7 @@ pub(crate) fn site() -> Site {
         pool_addresses: Default::default(),
         has_multipath: false,
         has_node_secrets: true,
+        keeps_bookmarks: false,
         loop_port: LOOP_PORT,
         network_domain: None,
         controller_range: 0,

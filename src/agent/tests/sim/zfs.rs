@@ -303,6 +303,7 @@ impl Snapshots for SimHost {
                 found.properties.insert(property.clone(), value.clone());
                 Ok(())
             }
+            SnapshotAct::Bookmark { .. } => Ok(()),
             SnapshotAct::Destroy { snapshot, when } => world.destroy_snapshot(snapshot, *when),
         }
     }

@@ -8,6 +8,7 @@ mod proofs;
 use std::time::{Duration, Instant};
 
 use tonic::Code;
+use zvolt_bench::job::RAW;
 use zvolt_lab::fleet::Member;
 use zvolt_lab::openbao::{Mode, OpenBao, ROOT_TOKEN};
 use zvolt_lab::orchestrator::Wanted;
@@ -17,6 +18,7 @@ use crate::crash::kill_during;
 use crate::fleet::{Fleet, TestVolume, assert_refused, lab, retry_until_explained};
 use crate::outages::Writer;
 use crate::shares;
+use crate::snapshots::changed::{MIB, list, take, write_mebibyte};
 use crate::snapshots::make_from;
 
 /// The folder with the credentials and the key files on the storage host.
@@ -355,6 +357,32 @@ fn rule_11_no_byte_of_a_key_is_in_the_agents_memory_or_on_its_disk() {
     );
     assert_eq!(storage.ok(&on_disk).unwrap(), "");
     volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn changed_blocks_need_no_key() {
+    let (_server, fleet) = start();
+    let member = fleet.storage.clone().with_options("--changed-blocks");
+    let fleet = fleet.with_storage(member);
+    let volume = fleet.create(&encrypted("pvc-secret").fs(RAW));
+    let [base, target] = [0, 2].map(|number| {
+        write_mebibyte(&volume.id, number);
+        take(&fleet, &volume.id, number)
+    });
+    fleet
+        .vm("storage0")
+        .ok("udevadm settle; zfs unload-key tank/csi/block/pvc-secret")
+        .unwrap();
+    assert_eq!(list(&fleet, None, &base), [(0, MIB)]);
+    let resumed = fleet.controller.changed_blocks(None, &target, 500_000, 0);
+    assert_eq!(resumed.unwrap().1, [(500_000, MIB), (2 * MIB, 3 * MIB)]);
+    fleet.controller.delete_snapshot(&base).unwrap();
+    assert_eq!(list(&fleet, Some(&base), &target), [(2 * MIB, 3 * MIB)]);
+    assert_eq!(key_status(&volume), "unavailable");
+    fleet.controller.delete_snapshot(&target).unwrap();
+    assert_keys_load(&[&volume]);
     volume.delete();
     fleet.assert_clean();
 }

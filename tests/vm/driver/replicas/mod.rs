@@ -5,6 +5,7 @@
 mod outages;
 mod postgres;
 
+use tonic::Code;
 use zvolt::model::volume::Volume;
 use zvolt::model::volume::copies::MovePhase;
 use zvolt_bench::job::RAW;
@@ -13,8 +14,11 @@ use zvolt_lab::orchestrator::{Csi, SHARED};
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::{Output, Vm};
 
-use crate::copies::{Control, FIRST, Hosts, PATIENCE, SECOND, machines, small, wait_until};
-use crate::fleet::lab;
+use crate::copies::{
+    Control, FIRST, Hosts, PATIENCE, SECOND, machines, small, wait_for, wait_until,
+};
+use crate::fleet::{assert_refused, lab};
+use crate::snapshots::changed::{MIB, write_mebibyte};
 
 const NAMES: [&str; 2] = ["storage0", "node1"];
 const FAIL_OVER_ALL: &str =
@@ -220,6 +224,50 @@ fn volume_move_between_two_pools_of_a_host_finishes_at_the_detach() {
     restored.assert_has(&in_snapshot);
     restored.delete();
     volume.delete_snapshot(&snapshot);
+    volume.delete();
+    hosts.assert_clean();
+}
+
+#[test]
+fn slow_changed_blocks_after_a_move_need_a_base_that_has_moved_too() {
+    let hosts = start();
+    for host in [FIRST, SECOND] {
+        hosts.restart_with(host, "--changed-blocks");
+    }
+    let volume = hosts.create(&hosts.replicated("pvc-moved", RAW));
+    let [deleted, base, target] = [0, 1, 2].map(|number| {
+        write_mebibyte(&volume.id, number);
+        let taken = hosts
+            .controller(FIRST)
+            .create_snapshot(&format!("snap-{number}"), &volume.id);
+        taken.unwrap().snapshot_id
+    });
+    volume.round();
+    volume.delete_snapshot(&deleted);
+    volume.round();
+    let has_bookmark = || {
+        hosts
+            .ok(FIRST, "zfs list -Ho name -t bookmark")
+            .contains("#delta.")
+    };
+    assert!(has_bookmark(), "a round leaves it alone");
+
+    volume.move_to(SECOND);
+    let delta = |base: &str| {
+        hosts
+            .controller(SECOND)
+            .changed_blocks(Some(base), &target, 0, 0)
+    };
+    let (_, extents) = wait_for("the snapshots have arrived", || {
+        delta(&base)
+            .inspect_err(|status| eprintln!("{status}"))
+            .ok()
+    });
+    assert_eq!(extents, [(2 * MIB, 3 * MIB)]);
+    assert_refused(delta(&deleted), Code::NotFound, &["full backup"]);
+    wait_until("the former host has no bookmark", || !has_bookmark());
+    volume.delete_snapshot(&base);
+    volume.delete_snapshot(&target);
     volume.delete();
     hosts.assert_clean();
 }

@@ -1,6 +1,8 @@
 //! Snapshots, group snapshots, and volumes that are made from snapshots or volumes. The answers of the driver are compared with
 //! ZFS.
 
+mod backups;
+pub(crate) mod changed;
 mod crash;
 mod orders;
 
@@ -289,6 +291,11 @@ struct Counter<'a> {
 
 impl Counter<'_> {
     fn start(vm: &'static Vm, files: &[String]) -> Self {
+        Self::start_with_pause(vm, files, ":")
+    }
+
+    /// Runs the command `pause` after each number.
+    fn start_with_pause(vm: &'static Vm, files: &[String], pause: &str) -> Self {
         vm.ok("rm -f /run/counted; touch /run/counting").unwrap();
         let each: Vec<String> = files
             .iter()
@@ -297,7 +304,7 @@ impl Counter<'_> {
         let process = vm
             .spawn(&format!(
                 "i=0; while [ -e /run/counting ]; do i=$((i+1)); {} && echo $i > /run/next && \
-                 mv /run/next /run/counted || exit 1; done",
+                 mv /run/next /run/counted || exit 1; {pause}; done",
                 each.join(" && ")
             ))
             .unwrap();

@@ -1,10 +1,12 @@
 //! Implements `Datasets` on the real ZFS.
 
 pub(crate) mod bases;
+pub(crate) mod bookmarks;
 mod create;
 pub(crate) mod ended_admissions;
 pub(crate) mod format;
 mod growth;
+pub(crate) mod holes;
 mod import_end;
 mod import_users;
 mod intent_log;
@@ -23,6 +25,7 @@ use zvolt_kernel::mount::{self, Access, FsMount};
 use zvolt_kernel::zfs::{self, DatasetProperties, PoolState, Zfs};
 
 use self::bases::Bases;
+use self::holes::Holes;
 use self::space::status_without_space;
 use super::KernelHost;
 use super::zfs_errors::{succeed_if_gone, zfs_failure};
@@ -211,6 +214,8 @@ impl Datasets for KernelHost {
                 self.destroy_filesystem(dataset, *guid)
             }
             DatasetAct::Destroy { dataset, guid } => {
+                // The folder goes first, because nothing would lead to it after a crash.
+                Holes::of(*guid).remove();
                 local_use::destroy(self, dataset, *guid, deadline)
             }
             DatasetAct::Clone { spec, thick } => self.clone_dataset(spec, *thick, deadline),
@@ -220,6 +225,8 @@ impl Datasets for KernelHost {
                 .set_property(dataset, "refreservation", "none")
                 .map_err(zfs_failure),
             DatasetAct::Rollback { snapshot } => {
+                self.destroy_bookmarks_after(snapshot)
+                    .map_err(zfs_failure)?;
                 self.when_released(|| self.zfs.rollback_to(snapshot))
             }
             DatasetAct::KeepDeleted { from, to } => self.keep_deleted_zvol(from, to),

@@ -48,6 +48,10 @@ impl Snapshots for KernelHost {
                 .zfs
                 .set_snapshot_property(snapshot, property, value)
                 .map_err(zfs_failure),
+            SnapshotAct::Bookmark { snapshot, id } => {
+                self.leave_bookmark(snapshot, id);
+                Ok(())
+            }
             SnapshotAct::Destroy { snapshot, when } => {
                 let destroyed = self.zfs.destroy_snapshot(snapshot, *when);
                 succeed_if_gone(snapshot, destroyed).map_err(zfs_failure)
