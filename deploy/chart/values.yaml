@@ -198,6 +198,22 @@ openshift:
 snapshots:
   enabled: true
 
+# Tells backup tools which blocks of a snapshot have changed (docs/backups.md). This needs the custom resource definition of
+# SnapshotMetadataService, which all drivers of a cluster share. Install it first.
+changedBlocks:
+  enabled: false
+  # The port on which the controller reaches the agents, at the addresses of their nodes.
+  agentPort: 4417
+  # Where backup tools connect, as HOST:PORT. If empty, they use the Service zvolt-snapshot-metadata.
+  address: ""
+  # Your own certificate for that address. Without it, Helm makes one. Tools that only render the chart (Argo CD, `helm template`)
+  # would make a new one each time.
+  tls:
+    # A Secret in the release's namespace, with the entries tls.crt and tls.key.
+    secret: ""
+    # The certificate of its authority in PEM form, as it is or in Base64.
+    caCert: ""
+
 # The CSI sidecars that Kubernetes publishes.
 sidecars:
   # Set this to the registry in which Kubernetes publishes the images, or to a mirror of it. With the default, the images must
@@ -209,6 +225,7 @@ sidecars:
     attacher: v4.13.0
     resizer: v2.3.0
     snapshotter: v8.7.0
+    snapshotMetadata: v1.1.0
   # How many requests each sidecar may send to the API server per second (kubeApiQps) and in a burst (kubeApiBurst). The sidecars'
   # own defaults, 5 and 10, cause delays when many claims or pods are created at once.
   kubeApiQps: 50

@@ -14,6 +14,7 @@ use crate::model::DRIVER_NAME;
 pub(super) struct IdentityService {
     /// Whether this process serves the Controller service.
     pub(super) has_controller: bool,
+    pub(super) has_snapshot_metadata: bool,
     pub(super) topology: Topology,
     pub(super) calls: Calls,
 }
@@ -67,6 +68,9 @@ fn capabilities(identity: &IdentityService) -> Vec<csi::PluginCapability> {
         all.push(Type::VolumeExpansion(VolumeExpansion {
             r#type: volume_expansion::Type::Online.into(),
         }));
+    }
+    if identity.has_snapshot_metadata {
+        all.push(service(service::Type::SnapshotMetadataService));
     }
     if identity.topology == Topology::Domains {
         all.push(service(service::Type::VolumeAccessibilityConstraints));

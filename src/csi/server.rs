@@ -10,12 +10,14 @@ use zvolt_proto::csi::controller_server::ControllerServer;
 use zvolt_proto::csi::group_controller_server::GroupControllerServer;
 use zvolt_proto::csi::identity_server::IdentityServer;
 use zvolt_proto::csi::node_server::NodeServer;
+use zvolt_proto::csi::snapshot_metadata_server::SnapshotMetadataServer;
 use zvolt_proto::trace::trace_server::TraceServer;
 
 use super::admissions::{self, NodeChannel};
 use super::attach_limit::AttachLimit;
 use super::calls::Calls;
-use super::controller::{Controller, ControllerConfig, ControllerService};
+pub use super::controller::AgentRoute;
+use super::controller::{Controller, ControllerConfig, ControllerService, MetadataService};
 use super::identity::IdentityService;
 use super::node::NodeService;
 use super::pod_waits::PodWaits;
@@ -57,6 +59,8 @@ pub struct ControllerBackend<S> {
     pub topology: Topology,
     /// Whether this process also serves direct attach.
     pub has_direct_attach: bool,
+    /// Where the SnapshotMetadata service gets its answers. Without it, that service is off.
+    pub changed_blocks: Option<AgentRoute>,
 }
 
 /// What the Node service needs.
@@ -96,10 +100,18 @@ pub async fn serve<S: Store>(
         (None, Some(side)) => Topology::of(side.network_domain.as_deref()),
         (None, None) => Topology::Flat,
     };
+    let metadata = services.controller.as_ref().and_then(|side| {
+        Some(SnapshotMetadataServer::new(MetadataService {
+            route: side.changed_blocks.clone()?,
+            store: side.store.clone(),
+            stop: stop.clone(),
+        }))
+    });
     let has_csi = services.controller.is_some() || services.node.is_some();
     let identity = has_csi.then(|| {
         IdentityServer::new(IdentityService {
             has_controller: services.controller.is_some(),
+            has_snapshot_metadata: metadata.is_some(),
             topology,
             calls: calls(),
         })
@@ -166,6 +178,7 @@ pub async fn serve<S: Store>(
         .add_optional_service(node)
         .add_optional_service(controller)
         .add_optional_service(group)
+        .add_optional_service(metadata)
         .serve_with_incoming_shutdown(incoming, async move {
             let _ = stopping.wait_for(|stop| *stop).await;
         });

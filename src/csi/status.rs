@@ -3,6 +3,7 @@
 use tonic::{Code, Status};
 
 use crate::model::capability::Unsupported;
+use crate::model::changed_blocks::Refusal;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::parameters::{BadParameter, BadParameters};
 use crate::model::placement::PlacementError;
@@ -102,6 +103,17 @@ impl From<PlacementError> for Error {
             PlacementError::OutOfReach { .. } => ErrorKind::ResourceExhausted,
         };
         Self::new(kind, error.to_string())
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::NotFound(message) => Self::not_found(message),
+            Refusal::Invalid(message) => Self::invalid(message),
+            Refusal::Busy(message) => Self::unavailable(message),
+            Refusal::Failed(message) => Self::internal(message),
+        }
     }
 }
 

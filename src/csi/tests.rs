@@ -78,6 +78,7 @@ fn controller(dir: &Path, owner: Option<&str>) -> ControllerBackend<DirStore> {
         peers: Vec::new(),
         topology: Topology::Flat,
         has_direct_attach: false,
+        changed_blocks: None,
     }
 }
 

@@ -11,6 +11,7 @@ use zvolt::model::parameters::{Changes, Parameters};
 use zvolt_lab::chart::{self, Helm};
 
 mod access;
+mod changed_blocks;
 mod clusters;
 mod copies;
 mod gitops;
@@ -164,10 +165,13 @@ fn the_sidecars_are_the_tested_versions() {
     let module = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/k8s/sidecars/go.mod");
     let module = fs::read_to_string(module).unwrap();
     let tags = strings(&values["sidecars"]["tags"]);
-    assert_eq!(tags.len(), 4);
+    assert_eq!(tags.len(), 5);
     for (name, tag) in tags {
         let major = tag.split('.').next().unwrap();
-        let pinned = format!("kubernetes-csi/external-{name}/{major} {tag} ");
+        let pinned = match name.as_str() {
+            "snapshotMetadata" => format!("kubernetes-csi/external-snapshot-metadata {tag}\n"),
+            _ => format!("kubernetes-csi/external-{name}/{major} {tag} "),
+        };
         assert!(module.contains(&pinned), "{pinned}");
     }
 }

@@ -23,3 +23,26 @@ request.userInfo.username.startsWith("{{ $prefix }}")
   - {kind: ServiceAccount, name: zvolt-host-{{ . }}, namespace: {{ $.Release.Namespace }}}
 {{- end }}
 {{- end }}
+
+{{/* The ports of a storage host for nodes, probes and metrics, separated by blanks. */}}
+{{- define "zvolt.storage-ports" -}}
+{{- $taken := list 2049 (int .Values.agent.portalPort) (int (include "zvolt.agent-health-port" .)) (int .Values.node.healthPort) }}
+{{- $tlsPorts := list (int (.Values.authentication | default dict).tlsPort) }}
+{{- if include "zvolt.has-tickets" . }}
+{{- $access := .Values.access | default dict }}
+{{- $taken = append $taken (int ($access.port | default 4419)) }}
+{{- $tlsPorts = append $tlsPorts (int ($access.tlsPort | default 4424)) }}
+{{- end }}
+{{- range compact $tlsPorts }}
+{{- $taken = concat $taken (list . (int (add1 .))) }}
+{{- end }}
+{{- if .Values.metrics.enabled }}
+{{- $taken = concat $taken (list (int .Values.metrics.ports.agent) (int .Values.metrics.ports.node)) }}
+{{- end }}
+{{- range .Values.agent.sets }}
+{{- range .portals }}
+{{- $taken = append $taken (int (splitList ":" . | last)) }}
+{{- end }}
+{{- end }}
+{{- $taken | compact | uniq | join " " }}
+{{- end }}

@@ -134,6 +134,12 @@ spec:
             {{- with include "zvolt.copy-variables" $ }}
             {{- . | nindent 12 }}
             {{- end }}
+            {{- if include "zvolt.has-changed-blocks" $ }}
+            - {name: ZVOLT_CHANGED_BLOCKS, value: "true"}
+            # The portals may be on a storage network that the controller cannot reach.
+            - {name: ZVOLT_CHANGED_BLOCKS_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            - {name: ZVOLT_CHANGED_BLOCKS_PORT, value: "{{ include "zvolt.changed-blocks-port" $ }}"}
+            {{- end }}
             {{- include "zvolt.log" $ | nindent 12 }}
           {{- with $healthPort }}
           # An upgrade goes on to the next host only when this one has restored its exports. No traffic depends on this probe. There

@@ -1,4 +1,5 @@
-{{- if include "zvolt.has-channel" . }}
+{{- /* For changed blocks, the agents need the controllers' key even if no node uses the channel. */}}
+{{- if or (include "zvolt.has-channel" .) (include "zvolt.has-changed-blocks" .) }}
 {{- $labels := include "zvolt.labels" . }}
 # The address at which nodes reach the controller, for their admissions (docs/direct-attach.md) and tickets (docs/access.md).
 apiVersion: v1

@@ -1,5 +1,6 @@
 {{- $hasChannel := include "zvolt.has-channel" . -}}
 {{- $isDirect := include "zvolt.has-direct-attach" . -}}
+{{- $hasChangedBlocks := include "zvolt.has-changed-blocks" . -}}
 {{- $modes := dict -}}
 {{- if $isDirect -}}
 {{- $_ := set $modes (printf "%s/attach-mode" (include "zvolt.driver" .)) (include "zvolt.attach-mode" .) -}}
@@ -98,6 +99,9 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env: {{- include "zvolt.log" . | nindent 12 }}
+            {{- if $hasChangedBlocks }}
+            - {name: ZVOLT_CHANGED_BLOCKS, value: "true"}
+            {{- end }}
           livenessProbe:
             httpGet: {path: /healthz, port: 9808}
             periodSeconds: 10
@@ -184,9 +188,34 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         {{- end }}
+        {{- if $hasChangedBlocks }}
+        - name: csi-snapshot-metadata
+          {{- $tag := .Values.sidecars.tags.snapshotMetadata | default "v1.1.0" }}
+          {{- include "zvolt.sidecar" (dict "root" . "name" "csi-snapshot-metadata" "tag" $tag) | nindent 10 }}
+          # This sidecar has no leader: every replica answers.
+          args:
+            - --csi-address=/csi/csi.sock
+            - --port=50051
+            - --tls-cert=/tls/tls.crt
+            - --tls-key=/tls/tls.key
+            - --audience={{ include "zvolt.driver" . }}/changed-blocks
+            - --http-endpoint=:8085
+            # To list the allocated blocks, the storage host reads them all. The default of ten minutes is too short for that.
+            - --max-streaming-duration-min=240
+          ports: [{name: changed-blocks, containerPort: 50051}]
+          readinessProbe: {httpGet: {path: /health, port: 8085}, periodSeconds: 5, timeoutSeconds: 5}
+          securityContext: {{- include "zvolt.confined" . | nindent 12 }}
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: tls, mountPath: /tls, readOnly: true}
+        {{- end }}
       volumes:
         - name: socket
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        {{- if $hasChangedBlocks }}
+        - name: tls
+          secret: {secretName: {{ (.Values.changedBlocks.tls | default dict).secret | default "zvolt-snapshot-metadata" | quote }}}
+        {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -213,8 +242,12 @@ spec:
     matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 6 }}
   policyTypes: [Ingress, Egress]
   # Without a rule, nothing gets in. The probes of kubelet come from the pod's own node, whose traffic no policy blocks.
-  {{- if or $hasChannel .Values.metrics.enabled }}
+  {{- if or $hasChannel $hasChangedBlocks .Values.metrics.enabled }}
   ingress:
+    {{- if $hasChangedBlocks }}
+    # Backup tools can run in any namespace. Their tokens say who they are.
+    - ports: [{port: 50051, protocol: TCP}]
+    {{- end }}
     {{- if $hasChannel }}
     # From anywhere: the nodes use the network of their hosts, which no selector of pods matches. Their tokens say who they are.
     - ports: [{port: channel, protocol: TCP}]
@@ -234,6 +267,10 @@ spec:
         - ipBlock: {cidr: {{ . | quote }}}
         {{- end }}
       {{- end }}
+    {{- if $hasChangedBlocks }}
+    # The agents, which list changed blocks.
+    - ports: [{port: {{ include "zvolt.changed-blocks-port" . }}, protocol: TCP}]
+    {{- end }}
     {{- with .Values.spans.collector }}
     # The collector of spans, and the DNS query for its name.
     - ports:

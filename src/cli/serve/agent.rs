@@ -7,7 +7,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::signals::Signals;
-use crate::agent::{self, Agent, AgentConfig, CopySettings, KeyServer, Pools};
+use crate::agent::{self, Agent, AgentConfig, ChangedBlocks, CopySettings, KeyServer, Pools};
 use crate::model::readiness::Readiness;
 use crate::ops::Journal;
 use crate::store::Store;
@@ -30,13 +30,15 @@ impl AgentTask {
         reporter: Option<Reporter>,
         key_server: Option<KeyServer>,
         copies: Option<CopySettings>,
+        changed_blocks: Option<ChangedBlocks>,
     ) -> Result<Self> {
         let agent = spawn_blocking(move || Agent::new(config, store, journal)).await?;
         let agent = agent
             .context("start the agent")?
             .with_reporter(reporter)
             .with_key_server(key_server)
-            .with_copies(copies);
+            .with_copies(copies)
+            .with_changed_blocks(changed_blocks);
         let (pools, readiness) = (agent.pools(), agent.readiness());
         let (ready, is_ready) = oneshot::channel();
         let (stop, stopped) = watch::channel(false);

@@ -55,17 +55,10 @@ impl CopyOptions {
             "--copy-port {port} is also a port for nodes: choose one that is not among {taken:?}"
         );
         let peers = merge(peers, &config.node_name)?;
-        let mut addresses = Vec::new();
-        for mut address in config.portals.iter().copied() {
-            address.set_port(port);
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
         let links = LinkSettings {
             name: config.node_name.clone(),
             key: key()?,
-            addresses,
+            addresses: portals_at(config, port),
             bandwidth: self.copy_bandwidth,
             has_tls: self.copy_tls,
         };
@@ -77,8 +70,20 @@ impl CopyOptions {
     }
 }
 
+/// The addresses of the portals, with another port.
+pub(super) fn portals_at(config: &AgentConfig, port: u16) -> Vec<SocketAddr> {
+    let mut addresses = Vec::new();
+    for mut address in config.portals.iter().copied() {
+        address.set_port(port);
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
 /// The TCP ports on which the host may serve nodes.
-fn ports_of(config: &AgentConfig) -> Vec<u16> {
+pub(super) fn ports_of(config: &AgentConfig) -> Vec<u16> {
     const NFS_PORT: u16 = 2049;
     let (access, mut ports) = (&config.access, vec![NFS_PORT]);
     ports.extend(
@@ -177,13 +182,18 @@ fn parse_rate(text: &str) -> Result<u64, &'static str> {
         .ok_or(expected)
 }
 
-fn parse_switch(text: &str) -> Result<bool, &'static str> {
+pub(super) fn parse_switch(text: &str) -> Result<bool, &'static str> {
     parse_truth(text).ok_or("expected true or false")
 }
 
-/// Treats arbitrary text as the values of these options, for the fuzz target `settings`.
+/// Treats arbitrary text as the values of these options and those of changed blocks, for the fuzz target `settings`.
 #[cfg(debug_assertions)]
 pub(in crate::cli) fn fuzz(text: &str) {
+    use super::changed_blocks::parse_address;
+
+    if let Ok(address) = parse_address(text) {
+        assert_eq!(parse_address(&format!("[{address}]")), Ok(address));
+    }
     if let Ok(rate) = parse_rate(text) {
         assert_eq!(parse_rate(&rate.to_string()), Ok(rate));
     }

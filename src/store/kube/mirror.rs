@@ -28,16 +28,9 @@ impl KubeStore {
     pub async fn follow_members(&self, members: Sender<Option<Members>>) {
         let (node_sender, mut nodes) = watch::channel(None);
         let (key_sender, mut keys) = watch::channel(None);
-        // The agents' Role allows a list only with this selector.
-        let target = format!(
-            "/api/v1/namespaces/{}/configmaps?fieldSelector=metadata.name%3D{}&",
-            self.namespace,
-            channel::NAME
-        );
-        let key_of = |map: &Value| map["data"]["key"].as_str().unwrap_or_default().to_owned();
         tokio::join!(
             self.mirror_node_uids(&node_sender),
-            self.mirror(&target, Detail::Whole, key_of, &key_sender),
+            self.mirror_issuer(&key_sender),
             async {
                 loop {
                     tokio::select! {
@@ -53,6 +46,18 @@ impl KubeStore {
                 }
             },
         );
+    }
+
+    /// Mirrors the controllers' public key, for as long as the future runs. The map has at most one entry.
+    pub async fn mirror_issuer(&self, key: &Sender<Mirrored<String>>) {
+        // The agents' Role allows a list only with this selector.
+        let target = format!(
+            "/api/v1/namespaces/{}/configmaps?fieldSelector=metadata.name%3D{}&",
+            self.namespace,
+            channel::NAME
+        );
+        let key_of = |map: &Value| map["data"]["key"].as_str().unwrap_or_default().to_owned();
+        self.mirror(&target, Detail::Whole, key_of, key).await;
     }
 
     /// Mirrors the UID of each Node, for as long as the future runs.

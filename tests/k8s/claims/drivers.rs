@@ -11,6 +11,7 @@ use zvolt_proto::csi;
 use super::channel;
 use super::fixture::{CSI_NODES, DRIVER, NAMESPACE, in_release, token_of};
 use super::objects::Objects;
+use super::processes::free_port;
 use crate::cluster::fixture::{CERTIFICATE, KUBECONFIG, lab};
 use crate::plane::plane;
 
@@ -38,7 +39,17 @@ pub(super) fn prepare_agent(objects: &Objects) -> Member<'static> {
     std::fs::write(&file, text).unwrap();
     vm.put(file.path(), KUBECONFIG).unwrap();
     vm.put(&plane().certificate(), CERTIFICATE).unwrap();
-    Member::agent(lab(), vm.name(), NAMESPACE, KUBECONFIG).with_access(option_of(&pod, "--access="))
+    let agent = Member::agent(lab(), vm.name(), NAMESPACE, KUBECONFIG)
+        .with_access(option_of(&pod, "--access="));
+    if !pod["spec"].to_string().contains("ZVOLT_CHANGED_BLOCKS") {
+        return agent;
+    }
+    // The controller runs on this machine, which cannot reach the lab's network.
+    let port = free_port();
+    vm.forward_port(port).unwrap();
+    agent.with_options(&format!(
+        "--changed-blocks --changed-blocks-address 127.0.0.1 --changed-blocks-port {port}"
+    ))
 }
 
 /// The value of the driver's option that begins like this.

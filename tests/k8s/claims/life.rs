@@ -62,7 +62,8 @@ fn wait_until_ready(objects: &Objects, target: &str) {
     });
 }
 
-fn snapshot(objects: &Objects, name: &str, claim: &str) -> String {
+/// Takes a VolumeSnapshot of a claim, and returns its path once it is ready.
+pub(crate) fn snapshot(objects: &Objects, name: &str, claim: &str) -> String {
     let snapshot = json!({
         "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot",
         "metadata": {"name": name},

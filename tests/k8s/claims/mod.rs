@@ -5,6 +5,7 @@
 mod admissions;
 mod bench;
 mod capacity;
+pub(crate) mod changed_blocks;
 mod channel;
 mod density;
 mod direct;
@@ -22,3 +23,4 @@ mod retain;
 mod waits;
 
 pub(crate) use channel::{Channel, channel};
+pub(crate) use life::snapshot;

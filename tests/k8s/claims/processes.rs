@@ -1,6 +1,7 @@
 //! Programs of the cluster that run as processes of this machine. Dropping the handle kills the process.
 
 use std::fs::File;
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -19,6 +20,12 @@ pub(crate) fn path_from_env(variable: &str) -> PathBuf {
         panic!("{variable} is not set: run these tests by `cargo lab test k8s`")
     });
     PathBuf::from(path)
+}
+
+/// A port of this machine's loopback on which nothing listens.
+pub(super) fn free_port() -> u16 {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    listener.local_addr().unwrap().port()
 }
 
 /// A running program.

@@ -1,17 +1,19 @@
 //! A pod of the controller's Deployment, whose containers are processes of this machine.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::Value;
-use zvolt_lab::control_plane::SIDECARS_IN;
+use zvolt_lab::control_plane::{METADATA_IN, METADATA_SIDECAR, SIDECARS_IN};
 use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::orchestrator::Csi;
 
-use super::fixture::token_of;
+use super::changed_blocks::advertised;
+use super::fixture::{in_release, token_of};
 use super::objects::Objects;
-use super::processes::{Process, connect, path_from_env, unprivileged_on_host};
+use super::processes::{Process, connect, free_port, path_from_env, unprivileged_on_host};
 use super::relay::Relay;
 use crate::plane::plane;
 
@@ -33,6 +35,8 @@ struct Containers {
     folder: PathBuf,
     token: String,
     channel_port: u16,
+    /// The port of the sidecar for changed blocks, if the pod has it.
+    metadata_port: Option<u16>,
 }
 
 impl Replica {
@@ -41,12 +45,12 @@ impl Replica {
         let name = pod["metadata"]["name"].as_str().unwrap();
         let folder = folder.join(name);
         std::fs::create_dir(&folder).unwrap();
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
         let containers = Containers {
             token: token_of(objects, pod, &[]),
             pod: pod.clone(),
+            metadata_port: prepare_metadata_sidecar(objects, pod, &folder),
             folder,
-            channel_port: free.unwrap().port(),
+            channel_port: free_port(),
         };
         let start = |name| containers.start(name, plane().port(), |_| ());
         let mut processes: Vec<Process> = containers.names().map(start).collect();
@@ -114,6 +118,24 @@ impl Replica {
     }
 }
 
+/// Writes the certificate of the sidecar for changed blocks into the folder, and returns the port at which backup tools expect it.
+fn prepare_metadata_sidecar(objects: &Objects, pod: &Value, folder: &Path) -> Option<u16> {
+    let mut volumes = pod["spec"]["volumes"].as_array()?.iter();
+    let name = volumes.find_map(|volume| volume["secret"]["secretName"].as_str())?;
+    let secret = objects.get(&in_release("/api/v1", &format!("secrets/{name}")));
+    for (file, content) in secret["data"].as_object().unwrap() {
+        let content = BASE64.decode(content.as_str().unwrap()).unwrap();
+        std::fs::write(folder.join(file), content).unwrap();
+    }
+    let service = advertised(objects);
+    service["address"]
+        .as_str()?
+        .rsplit_once(':')?
+        .1
+        .parse()
+        .ok()
+}
+
 impl Containers {
     fn all(&self) -> impl Iterator<Item = &Value> {
         self.pod["spec"]["containers"].as_array().unwrap().iter()
@@ -130,6 +152,7 @@ impl Containers {
     fn start(&self, name: &str, api_port: u16, adjust: impl FnOnce(&mut Command)) -> Process {
         let program = match name {
             DRIVER => path_from_env(DRIVER_HERE),
+            METADATA_SIDECAR => path_from_env(METADATA_IN).join(name),
             sidecar => path_from_env(SIDECARS_IN).join(sidecar),
         };
         let host = self.pod["metadata"]["name"].as_str().unwrap();
@@ -164,6 +187,12 @@ impl Containers {
                 Some((option @ ("--direct-attach" | "--channel"), _)) => {
                     command.arg(format!("{option}=127.0.0.1:{}", self.channel_port))
                 }
+                Some(("--port", _)) => {
+                    command.arg(format!("--port={}", self.metadata_port.unwrap()))
+                }
+                Some((option @ ("--tls-cert" | "--tls-key"), file)) => command
+                    .arg(option)
+                    .arg(self.folder.join(file.strip_prefix("/tls/").unwrap())),
                 Some(("--healthz", _)) => continue,
                 _ => command.arg(argument),
             };

@@ -29,6 +29,12 @@ pub const SCHEDULER: &str = "kube-scheduler";
 pub const SNAPSHOT_CONTROLLER: &str = "snapshot-controller";
 /// The folder with the manifests of the snapshot controller.
 pub const SNAPSHOT_MANIFESTS: &str = "snapshot-controller";
+/// The file name of the sidecar for changed blocks.
+pub const METADATA_SIDECAR: &str = "csi-snapshot-metadata";
+/// The file name of the program that checks a list of changed blocks.
+pub const METADATA_VERIFIER: &str = "verifier";
+/// The folder with the definition of SnapshotMetadataService.
+pub const METADATA_DEFINITIONS: &str = "definitions";
 /// The file name of kubelet.
 pub const KUBELET: &str = "kubelet";
 /// The file names of the container runtime: the daemon, the parent of each container, and the command line.
@@ -44,6 +50,8 @@ pub const CONTROLLERS_IN: &str = "ZVOLT_K8S_CONTROLLERS";
 pub const SIDECARS_IN: &str = "ZVOLT_K8S_SIDECARS";
 /// The variable with the folder that has the manifests of the snapshot controller, in [`SNAPSHOT_MANIFESTS`].
 pub const SNAPSHOT_MANIFESTS_IN: &str = "ZVOLT_K8S_SNAPSHOT_MANIFESTS";
+/// The variable with the folder of [`METADATA_SIDECAR`], [`METADATA_VERIFIER`] and [`METADATA_DEFINITIONS`].
+pub const METADATA_IN: &str = "ZVOLT_K8S_SNAPSHOT_METADATA";
 /// The variable with the folder of kubelet.
 pub const KUBELET_IN: &str = "ZVOLT_K8S_KUBELET";
 /// The variable with the folder of [`SUITE`].

@@ -1,8 +1,9 @@
 //! CSI calls for snapshots, group snapshots, and volumes that are created from a snapshot or another volume.
 
-use tonic::Status;
+use tonic::{Response, Status, Streaming};
 use zvolt_proto::csi;
 use zvolt_proto::csi::group_controller_client::GroupControllerClient;
+use zvolt_proto::csi::snapshot_metadata_client::SnapshotMetadataClient;
 use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 
 use crate::orchestrator::{Csi, Wanted, create_request};
@@ -87,6 +88,72 @@ impl Csi {
         }
     }
 
+    /// GetMetadataDelta, or GetMetadataAllocated without a base; gives the capacity, and the start and the end of each range. Panics
+    /// if the answer breaks a rule of CSI.
+    pub fn changed_blocks(
+        &self,
+        base: Option<&str>,
+        target: &str,
+        offset: i64,
+        max: i32,
+    ) -> Result<(u64, Vec<(u64, u64)>), Status> {
+        let mut client = SnapshotMetadataClient::new(self.channel());
+        let messages = match base {
+            Some(base) => {
+                let request = csi::GetMetadataDeltaRequest {
+                    base_snapshot_id: base.into(),
+                    target_snapshot_id: target.into(),
+                    starting_offset: offset,
+                    max_results: max,
+                    ..Default::default()
+                };
+                let stream = self.call(client.get_metadata_delta(self.request(request)))?;
+                self.call(read_all(stream, |m| {
+                    (
+                        m.block_metadata_type(),
+                        m.volume_capacity_bytes,
+                        m.block_metadata,
+                    )
+                }))?
+            }
+            None => {
+                let request = csi::GetMetadataAllocatedRequest {
+                    snapshot_id: target.into(),
+                    starting_offset: offset,
+                    max_results: max,
+                    ..Default::default()
+                };
+                let stream = self.call(client.get_metadata_allocated(self.request(request)))?;
+                self.call(read_all(stream, |m| {
+                    (
+                        m.block_metadata_type(),
+                        m.volume_capacity_bytes,
+                        m.block_metadata,
+                    )
+                }))?
+            }
+        };
+        assert!(!messages.is_empty(), "no message has told the capacity");
+        let (capacity, mut reached, mut all) = (messages[0].1, 0, Vec::new());
+        for (kind, size, ranges) in messages {
+            assert_eq!(
+                (kind, size),
+                (csi::BlockMetadataType::VariableLength, capacity)
+            );
+            assert!(max == 0 || ranges.len() <= max as usize, "{ranges:?}");
+            for range in ranges {
+                let (start, end) = (range.byte_offset, range.byte_offset + range.size_bytes);
+                assert!(
+                    reached <= start && start.max(offset) < end && end <= capacity,
+                    "{range:?} after {reached}, in {offset}..{capacity}"
+                );
+                reached = end;
+                all.push((start.unsigned_abs(), end.unsigned_abs()));
+            }
+        }
+        Ok((capacity.unsigned_abs(), all))
+    }
+
     /// CreateVolumeGroupSnapshot; gives the group.
     pub fn create_group(
         &self,
@@ -117,4 +184,16 @@ impl Csi {
         self.call(client.delete_volume_group_snapshot(self.request(request)))
             .map(drop)
     }
+}
+
+/// Reads a stream to its end, and keeps a part of each message.
+async fn read_all<M, T>(
+    mut stream: Streaming<M>,
+    part: impl Fn(M) -> T,
+) -> Result<Response<Vec<T>>, Status> {
+    let mut all = Vec::new();
+    while let Some(message) = stream.message().await? {
+        all.push(part(message));
+    }
+    Ok(Response::new(all))
 }

@@ -251,6 +251,14 @@ impl Vm {
             .map(drop)
     }
 
+    /// Lets this host reach a port of the machine's loopback at the same port of its own, until the machine is started again.
+    pub fn forward_port(&self, port: u16) -> Result<()> {
+        let ports = format!("127.0.0.1:{port}:127.0.0.1:{port}");
+        self.control_ssh("forward", &["-L", &ports])
+            .with_context(|| format!("forward port {port} of this host to {}", self.name))
+            .map(drop)
+    }
+
     /// Turns it off, as a power cut does.
     pub fn kill(&self) -> Result<()> {
         self.ask(Request::Kill)

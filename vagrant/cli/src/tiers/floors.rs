@@ -25,7 +25,7 @@ const FLOORS: [(&[&str], &[&[&str]]); 2] = [
         &["agent"],
         &[
             &["event_loop", "fuzz"],
-            &["access", "adopt", "copies", "inventory"],
+            &["access", "adopt", "changed_blocks", "copies", "inventory"],
             &["pools", "imports", "snapshots"],
             &["volumes"],
             &["reconcile"],

@@ -1,8 +1,8 @@
 //! The programs of a cluster, which the lab builds from their modules in Go.
 
 use crate::control_plane::{
-    API_SERVER, CONTROLLER_MANAGER, ETCD, KUBELET, RUNTIME, SCHEDULER, SNAPSHOT_CONTROLLER,
-    SNAPSHOT_MANIFESTS, SUITE,
+    API_SERVER, CONTROLLER_MANAGER, ETCD, KUBELET, METADATA_DEFINITIONS, METADATA_SIDECAR,
+    METADATA_VERIFIER, RUNTIME, SCHEDULER, SNAPSHOT_CONTROLLER, SNAPSHOT_MANIFESTS, SUITE,
 };
 use crate::programs::{Code, Folder, Programs, Release};
 
@@ -69,6 +69,27 @@ pub(crate) const SIDECARS: Programs = Programs {
             "github.com/kubernetes-csi/external-snapshotter/v8/cmd/snapshot-controller",
         ),
     ],
+    ..Programs::NONE
+};
+
+/// What only the tests of changed blocks need.
+pub(crate) const METADATA: Programs = Programs {
+    module: "tests/k8s/sidecars",
+    prefix: "snapshot-metadata-",
+    message: "building the sidecar for changed blocks (once; 1 to 10 minutes)",
+    programs: &[
+        (
+            METADATA_SIDECAR,
+            "github.com/kubernetes-csi/external-snapshot-metadata/cmd/csi-snapshot-metadata",
+        ),
+        (METADATA_VERIFIER, "./verifier"),
+    ],
+    folders: &[Folder {
+        name: METADATA_DEFINITIONS,
+        module: "github.com/kubernetes-csi/external-snapshot-metadata/client",
+        path: "config/crd",
+    }],
+    code: Code::Own,
     ..Programs::NONE
 };
 

@@ -18,13 +18,13 @@ use zvolt_support::{host, progress};
 
 use crate::chart::{HELM_IN, Helm};
 use crate::control_plane::{
-    CONTROLLERS_IN, DATA, IMAGES, KUBELET_IN, PROGRAMS_IN, RUNC, RUNTIME_IN, SIDECARS_IN,
-    SNAPSHOT_MANIFESTS_IN, SUITE_IN,
+    CONTROLLERS_IN, DATA, IMAGES, KUBELET_IN, METADATA_IN, PROGRAMS_IN, RUNC, RUNTIME_IN,
+    SIDECARS_IN, SNAPSHOT_MANIFESTS_IN, SUITE_IN,
 };
 use crate::install::{DRIVER, install_everywhere};
 use crate::kubernetes::oldest;
 use crate::kubernetes::programs::{
-    AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, RUNTIMES, SERVERS, SIDECARS, SUITES,
+    AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, METADATA, RUNTIMES, SERVERS, SIDECARS, SUITES,
 };
 use crate::machine::{large_machines, machines_for_kubelets};
 use crate::programs::Programs;
@@ -66,6 +66,8 @@ struct Needs {
     /// Two storage hosts that share a disk.
     two_hosts: bool,
     controllers: bool,
+    /// The sidecar for changed blocks, and its verifier.
+    changed_blocks: bool,
     kubelets: bool,
     /// The driver on the machines, and its images. Without it, the test installs the driver as a user does.
     driver: bool,
@@ -98,6 +100,7 @@ impl Needs {
             .iter()
             .any(|module| has(&format!("cluster::{module}::"))),
             controllers,
+            changed_blocks: controllers && test.contains("changed_blocks_"),
             kubelets: tutorial || pods,
             driver: pods || has("claims::") || has("cluster::"),
             // `servers` does not run the suite's program. It is listed so that it shares its machines with `kubectl`.
@@ -158,6 +161,9 @@ fn run_group(
         command
             .env(CONTROLLERS_IN, folder_of(&CONTROLLERS)?)
             .env(SIDECARS_IN, SIDECARS.ensure()?);
+    }
+    if needs.changed_blocks {
+        command.env(METADATA_IN, METADATA.ensure()?);
     }
     if !needs.machines {
         return run(command, None);
