@@ -5,6 +5,7 @@
 //! flush. Nothing here changes the data on a device.
 
 mod closings;
+mod disk;
 mod exports;
 mod holders;
 mod ioctl;
@@ -22,9 +23,10 @@ use nix::libc;
 use rustix::fs::Statx;
 
 pub use closings::CloseWatch;
+pub use disk::Disk;
 pub use exports::{Backing, Export, exports};
 pub use holders::{Holder, holders, loops, swaps};
-pub use requests::{Requests, flush_write_cache, requests};
+pub use requests::{Requests, Traffic, flush_write_cache, requests, traffic};
 pub use stacked::{Stacked, disks_below, stacked};
 
 use crate::attr::{self, check_name};

@@ -10,6 +10,7 @@
 pub mod attr;
 pub mod authentication;
 pub mod block;
+pub mod cgroup;
 pub mod clock;
 pub mod dhchap;
 pub mod error;

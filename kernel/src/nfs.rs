@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use crate::attr;
-use crate::block::DevId;
+use crate::block::{DevId, Traffic};
 use crate::error::SysError;
 
 /// A filesystem that this machine has mounted over NFS.
@@ -34,6 +34,39 @@ pub fn has_client(proc: &Path, server: IpAddr) -> Result<bool, SysError> {
         let mut words = line.split_whitespace();
         words.next() == Some("v4") && words.next() == Some(&digits)
     }))
+}
+
+/// The source (`server:/path`) of each NFSv4 mount, with its reads and its writes (`nfs_show_stats`). No server is asked.
+pub fn traffic(proc: &Path) -> Result<Vec<(String, [Traffic; 2])>, SysError> {
+    let path = proc.join("self/mountstats");
+    let table = fs::read(&path).map_err(|error| SysError::io("read", &path, &error))?;
+    let table = String::from_utf8_lossy(&table);
+    Ok(table.split("\ndevice ").filter_map(parse_traffic).collect())
+}
+
+fn parse_traffic(mount: &str) -> Option<(String, [Traffic; 2])> {
+    let (source, rest) = mount.trim_start_matches("device ").split_once(' ')?;
+    let (_, counters) = rest.split_once(" with fstype nfs4 ")?;
+    let field = |label: &str, at: usize| -> Option<u64> {
+        let numbers = counters
+            .lines()
+            .find_map(|line| line.trim_start().strip_prefix(label))?;
+        numbers.split_whitespace().nth(at)?.parse().ok()
+    };
+    // The bytes in the line of an operation include its headers, so they are taken from another line.
+    let of = |operation: &str, bytes_at: usize| {
+        Some(Traffic {
+            requests: field(operation, 0)?,
+            bytes: field("bytes:", bytes_at)?,
+            millis: field(operation, 7)?,
+        })
+    };
+    let mut reads = of("READ:", 4)?;
+    // With NFS 4.2, a client may read by this operation instead.
+    let sparse = of("READ_PLUS:", 4).unwrap_or_default();
+    reads.requests = reads.requests.wrapping_add(sparse.requests);
+    reads.millis = reads.millis.wrapping_add(sparse.millis);
+    Some((source.to_owned(), [reads, of("WRITE:", 5)?]))
 }
 
 /// A table of the NFS client; empty before the module `nfs` is loaded.
@@ -73,6 +106,18 @@ fn parse(line: &str) -> Option<Mounted> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_traffic_of_a_mount_includes_both_kinds_of_reads() {
+        let mount = "10.0.0.1:/a mounted on /b with fstype nfs4 statvers=1.1\n\tbytes:\t1 2 3 4 500 600 7 8\n\
+                     \t READ: 10 0 0 0 0 0 0 30 0\n\t WRITE: 20 0 0 0 0 0 0 40 0\n\t READ_PLUS: 1 0 0 0 0 0 0 2 0\n";
+        let (source, traffic) = parse_traffic(mount).unwrap();
+        assert_eq!(source, "10.0.0.1:/a");
+        assert_eq!(
+            traffic.map(|t| (t.requests, t.bytes, t.millis)),
+            [(11, 500, 32), (20, 600, 40)]
+        );
+    }
 
     #[test]
     fn a_client_is_found_by_the_address_of_its_server() {

@@ -178,6 +178,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         portal: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         other_portals: Vec::new(),
         must_stay_open: false,
+        io_limits: Default::default(),
         namespace_uuid: status.device_uuid?,
         size_bytes: spec.capacity,
         content: Content::of(volume)?,

@@ -14,6 +14,7 @@ use tonic::transport::Endpoint as Collector;
 use super::access_options::{AccessOptions, TicketOptions};
 use super::key_options::KeyOptions;
 use super::serve::copy_options::{CopyOptions, parse_peer};
+use super::serve::io_options::IoOptions;
 use zvolt_kernel::net::OwnAddress;
 
 use crate::agent::{self, AgentConfig};
@@ -448,6 +449,8 @@ pub(super) struct Node {
     /// udev from watching zvolt's zvols
     #[arg(long, env = "ZVOLT_STOCK_UDEV")]
     pub(super) stock_udev: bool,
+    #[command(flatten)]
+    pub(super) io: IoOptions,
     #[command(flatten)]
     pub(super) timeouts: Timeouts,
 }

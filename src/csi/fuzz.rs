@@ -13,7 +13,7 @@ use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource
 
 use super::check::{self, PublishCall, StageCall};
 use super::controller::WantedVolume;
-use super::keys::{Host, TicketFile, moves};
+use super::keys::{Host, TicketFile, moves, volume_io};
 use super::notice::Notice;
 use super::topology;
 use crate::channel::messages::{decode_login, encode_login};
@@ -220,6 +220,7 @@ pub fn channel(data: &[u8]) {
     drop(access::Host::decode(data).map(Host::decode));
     drop(access::Relocation::decode(data).map(moves::decode_relocation));
     drop(access::ConfirmPath::decode(data).map(moves::decode_request));
+    drop(access::VolumeIo::decode(data).map(volume_io::decode));
     drop(access::NodeMessage::decode(data));
     assert!(KeyMaterial::from_bytes(data).is_none_or(|keys| keys.to_bytes() == data));
     if let Some((login, ports)) = access::Login::decode(data)

@@ -16,6 +16,7 @@
 //! - `observe/`: what is at a path, where a volume's device is, and where it is mounted.
 //! - `devices/`: an index of NVMe devices, kept current by uevents.
 //! - `paths/`: resolves the paths of a call, and mounts on them.
+//! - `io/`: the limits and the flushes of published volumes, which are set in the background.
 //! - `logins.rs`: the keys that storage hosts have given to this node.
 //! - `relocations.rs`: where this node's volumes have moved or failed over to.
 //! - `kubelet.rs`: the layout of kubelet's directories.
@@ -29,6 +30,7 @@ mod devices;
 mod error;
 mod expand;
 mod inspect;
+pub(crate) mod io;
 pub mod kubelet;
 mod logins;
 mod observe;
@@ -80,6 +82,7 @@ pub struct Node {
     host: HostIdentity,
     paths: PathResolver,
     devices: Arc<Devices>,
+    disk_settings: Arc<io::DiskSettings>,
     logins: Logins,
     relocations: relocations::Relocations,
     gates: Gates,
@@ -113,6 +116,11 @@ impl Node {
         }
         let devices = Devices::start(&config.roots.sys, &config.roots.dev, &host.nqn)?;
         Ok(Arc::new(Self {
+            disk_settings: io::DiskSettings::new(
+                config.roots.clone(),
+                devices.clone(),
+                journal.clone(),
+            ),
             logins: Logins::default(),
             relocations: Default::default(),
             gates: Gates::default(),
@@ -154,6 +162,11 @@ impl Node {
     /// The keys that storage hosts have given to this node.
     pub fn logins(&self) -> &Logins {
         &self.logins
+    }
+
+    /// The limits and the flushes of this node's volumes.
+    pub(crate) fn disk_settings(&self) -> &Arc<io::DiskSettings> {
+        &self.disk_settings
     }
 
     fn observer(&self) -> Observer<'_> {

@@ -118,6 +118,7 @@ mod tests {
         let sys = "/nowhere".into();
         Metrics::new(journal.totals())
             .with_collector(Controllers { sys })
+            .with_collector(crate::node::io::VolumeMetrics::Example)
             .with_collector(crate::csi::NodeChannel::new("/nowhere".into(), journal))
             .with_collector(crate::csi::AgentMetrics::example())
             .with_collector(crate::csi::Failover::after(std::time::Duration::MAX).metrics())

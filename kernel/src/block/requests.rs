@@ -32,6 +32,34 @@ pub fn requests(sys: &Path, name: &str) -> Result<Option<Requests>, SysError> {
     })
 }
 
+/// The finished reads or the finished writes of a device or a filesystem.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// The number of requests.
+    pub requests: u64,
+    /// Their data in bytes.
+    pub bytes: u64,
+    /// The sum of their durations in milliseconds.
+    pub millis: u64,
+}
+
+/// The reads and the writes of the device `name`; `None` when it does not exist.
+pub fn traffic(sys: &Path, name: &str) -> Result<Option<[Traffic; 2]>, SysError> {
+    let path = sys.join("class/block").join(check_name(name)?).join("stat");
+    attr::parse_if_present(&path, |text| {
+        let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
+        // Each direction has four fields: requests, merges, sectors and time.
+        let from = |first: usize| {
+            Some(Traffic {
+                requests: *numbers.get(first)?,
+                bytes: numbers.get(first + 2)?.wrapping_mul(512),
+                millis: *numbers.get(first + 3)?,
+            })
+        };
+        Some([from(0)?, from(4)?])
+    })
+}
+
 /// Makes the device write its volatile cache to stable storage. This also waits for earlier flushes that are still pending, which
 /// [`requests`] does not count as in flight. Blocks for as long as the device does not respond.
 pub fn flush_write_cache(path: &Path) -> Result<(), SysError> {

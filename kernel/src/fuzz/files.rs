@@ -11,7 +11,7 @@ use crate::block::{self, DevId};
 use crate::mount::{self, Mount, Shown};
 use crate::nfsd::{self, Upcall, Upcalls};
 use crate::nvmet::Target;
-use crate::{authentication, module, nfs, nvme, process, zfs};
+use crate::{authentication, cgroup, module, nfs, nvme, process, zfs};
 
 /// A thread-local folder that is removed when the thread exits.
 struct Folder(PathBuf);
@@ -170,6 +170,23 @@ pub fn sysfs(data: &[u8]) {
     ];
     with_folder(|sys| {
         write_parts(sys, &FILES, data);
+        for file in [
+            "io.max",
+            "io.stat",
+            "inflight",
+            "fs/cgroup/cgroup.controllers",
+        ] {
+            write(sys, file, data);
+        }
+        let _ = (
+            cgroup::rules(sys),
+            cgroup::usage(sys),
+            cgroup::controllers(sys),
+        );
+        let _ = (
+            block::traffic(sys, "nvme0n1"),
+            nvme::flushes::writes_in_flight(sys),
+        );
         let _ = nvme::namespace(sys, "nvme0n1");
         let _ = nvme::controller(sys, "nvme0");
         let _ = nvme::host_identity(sys, "nvme0");
@@ -218,6 +235,9 @@ pub fn procfs(data: &[u8]) {
         }
         block::swaps(proc).expect("a readable file");
         let _ = nfs::mounted(proc);
+        write(proc, "self/mountstats", data);
+        nfs::traffic(proc).expect("a readable file");
+        nvme::flushes::can_skip(proc);
         let _ = nfs::has_client(proc, IpAddr::from([10, 0, 0, 1]));
         let _ = nfsd::state(&proc.join("fs/nfsd"), 15);
         let _ = zfs::suspended_pools(proc);

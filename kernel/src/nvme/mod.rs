@@ -15,6 +15,7 @@ mod admin;
 mod connect;
 mod discovery;
 mod feature;
+pub mod flushes;
 mod identify;
 mod ioctl;
 mod key_files;

@@ -91,7 +91,11 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     findings.extend(probes.iter().filter_map(portals::PortalProbe::finding));
     let access = access::check(&machine, &roles);
     findings.extend(access.warnings);
-    let report = Report::new(&machine, roles, probes, cached, findings, access.notes);
+    let mut notes = access.notes;
+    if roles.contains(&Role::Node) {
+        notes.extend(node::limits_note(&machine));
+    }
+    let report = Report::new(&machine, roles, probes, cached, findings, notes);
     match options.output {
         Output::Table => print(&report.table())?,
         Output::Json => print_json(&report)?,

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use zvolt_kernel::block;
 use zvolt_kernel::mount::{self, Mount};
 use zvolt_kernel::nvme::Controller;
 use zvolt_kernel::preflight::Finding;
+use zvolt_kernel::{block, cgroup};
 
 use super::machine::{Machine, read_settings};
 use super::nfs;
@@ -34,6 +34,37 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     findings.extend(autoconnect(machine));
     findings.extend(nfs::on_node(machine));
     findings
+}
+
+/// What keeps limits from working. It is only a note, because volumes without limits do not need control groups.
+pub(super) fn limits_note(machine: &Machine) -> Option<Finding> {
+    let Some(controllers) = cgroup::controllers(&machine.roots.sys).ok()? else {
+        return Some(Finding::warning(
+            "limits.cgroup",
+            "this machine does not use cgroup v2",
+            "limits on the IOPS and the bandwidth of volumes have no effect here",
+            "boot with systemd.unified_cgroup_hierarchy=1",
+        ));
+    };
+    let needed = [
+        (
+            "io",
+            "limits on the IOPS and the bandwidth of volumes have no effect here",
+        ),
+        (
+            "memory",
+            "the limits of volumes do not hold for buffered writes here",
+        ),
+    ];
+    let (missing, harm) = needed
+        .into_iter()
+        .find(|(name, _)| !controllers.iter().any(|found| found == name))?;
+    Some(Finding::warning(
+        "limits.cgroup",
+        format!("the cgroup controller {missing} is off"),
+        harm,
+        format!("boot without cgroup_disable={missing}"),
+    ))
 }
 
 /// Connections that are not live: one finding for each storage host.

@@ -10,6 +10,7 @@ use crate::agent::Pools;
 use crate::csi::{AgentMetrics, Failover, NodeChannel};
 use crate::model::storage_node::PoolStatus;
 use crate::node::Controllers;
+use crate::node::io::VolumeMetrics;
 use crate::ops::{Journal, Timeline};
 
 pub(super) fn table() -> String {
@@ -54,7 +55,9 @@ fn report() -> String {
     let agents = Some(AgentMetrics::example());
     let metrics = metrics(&journal, Some(Controllers { sys }), Some(pools), agents);
     let channel = NodeChannel::new("/nowhere".into(), journal);
-    let metrics = metrics.with_collector(channel);
+    let metrics = metrics
+        .with_collector(channel)
+        .with_collector(VolumeMetrics::Example);
     let failover = Failover::after(std::time::Duration::MAX).metrics();
     metrics.with_collector(failover).encode().unwrap()
 }

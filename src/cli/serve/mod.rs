@@ -3,6 +3,7 @@
 
 mod agent;
 pub(super) mod copy_options;
+pub(super) mod io_options;
 mod key_server;
 pub(super) mod metrics;
 mod shutdown_order;
@@ -40,6 +41,7 @@ use crate::csi::{
     follow_owners, keys, serve_channel,
 };
 use crate::model::portals;
+use crate::node::io::{FlushGuard, VolumeMetrics};
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
 use crate::store::dir::{DirStore, MemberFolder};
@@ -71,7 +73,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
     prepare_kubelet_dir(&options.node.kubelet_dir)?;
     set_priority(&options.node.priority);
     run_until_signal(async move |signals| {
-        let (journal, node) = start_node(&options.node).await?;
+        let (journal, node, _flush_guard) = start_node(&options.node).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
         let node_id = options.node.node_id.clone();
         let store = options.store.clone();
@@ -117,7 +119,8 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             Some(controllers()),
             Some(agent.pools()),
             Some(replicas),
-        );
+        )
+        .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let services = services(
             Some(controller),
             Some(node),
@@ -143,9 +146,10 @@ pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
     prepare_kubelet_dir(&options.kubelet_dir)?;
     set_priority(&options.priority);
     run_until_signal(async move |signals| {
-        let (journal, node) = start_node(&options).await?;
+        let (journal, node, _flush_guard) = start_node(&options).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
-        let mut metrics = metrics(&journal, Some(controllers()), None, None);
+        let mut metrics = metrics(&journal, Some(controllers()), None, None)
+            .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let channel = channel.map(|folder| NodeChannel::new(folder, journal.clone()));
         if let Some(channel) = &channel {
             metrics = metrics.with_collector(channel.clone());
@@ -298,10 +302,13 @@ async fn open_store(cluster: &options::Cluster, reporter: Reporter) -> Result<Ar
     ))
 }
 
-async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend)> {
+async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend, FlushGuard)> {
     let journal = Journal::new(JOURNAL_CAPACITY);
     let (config, node_journal) = (options.config(), journal.clone());
     let node = spawn_blocking(move || Node::start(config, node_journal)).await??;
+    let settings = node.disk_settings().clone();
+    let (policy, dir) = (options.io.flush_policy(), options.kubelet_dir.clone());
+    let flush_guard = spawn_blocking(move || settings.start(policy, dir)).await?;
     if let Err(error) = node.hide_all_keys() {
         tracing::warn!(%error, "the keys of existing connections stay readable in sysfs");
     }
@@ -324,7 +331,7 @@ async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend)> {
         network_domain: options.network.network_domain.clone(),
         channel: None,
     };
-    Ok((journal, backend))
+    Ok((journal, backend, flush_guard))
 }
 
 fn controllers() -> Controllers {

@@ -18,9 +18,11 @@ use crate::channel::ADDRESSES_KEY;
 use crate::csi::calls::Running;
 use crate::csi::notice::Notice;
 use crate::csi::to_controller::{self, WELCOME_TIMEOUT, pause_after};
+use crate::model::io_limits::IoLimits;
 use crate::model::names::is_handle;
 use crate::model::volume::DirectAdmission;
 use crate::node::Node;
+use crate::node::io::{Instruction, Sender};
 
 /// The maximum size of a message from the controller, in bytes.
 const MESSAGE_MAX: usize = 64 << 10;
@@ -41,6 +43,7 @@ pub(in crate::csi) async fn follow(
                 Err(error) => format!("{error:#}"),
             };
             admissions.disconnected(why);
+            node.disk_settings().withdraw_all(&Sender::Controller);
             pause_after(began.into()).await;
         }
     };
@@ -112,6 +115,15 @@ async fn follow_once(
         admissions
             .progress
             .take_note(&volume, notice.as_ref(), waits);
+        let instruction = match &notice {
+            Some(Notice::Admitted { context, .. }) => Some(Instruction {
+                limits: IoLimits::in_context(context),
+                ..Instruction::default()
+            }),
+            _ => None,
+        };
+        node.disk_settings()
+            .instruct(&Sender::Controller, &volume, instruction);
         admissions.update(&volume, notice.clone());
         while releases.try_join_next().is_some() {}
         if let Some(Notice::Ending(id)) = notice {

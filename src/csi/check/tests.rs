@@ -205,6 +205,7 @@ fn a_volume_of_the_other_mode_is_a_failed_precondition() {
             portal: "10.0.0.1:4420".parse().unwrap(),
             other_portals: Vec::new(),
             must_stay_open: false,
+            io_limits: Default::default(),
             namespace_uuid: Uuid::nil(),
             nguid: [1; 16],
             size_bytes: 1 << 30,

@@ -3,6 +3,7 @@
 mod hosts;
 pub(super) mod moves;
 mod session;
+pub(super) mod volume_io;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 pub use self::hosts::{Host, TicketFile, TicketSource};
+pub use self::volume_io::follow_own_agent;
 use crate::node::Node;
 
 /// Who fetches the keys.

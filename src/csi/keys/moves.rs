@@ -13,7 +13,7 @@ use crate::node::relocations::{NamespaceName, PathRequest, Relocation};
 /// The longest time for which a node tries to get a path.
 const PATH_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn decode_namespace(message: proto::Export) -> Option<NamespaceName> {
+pub(super) fn decode_namespace(message: proto::Export) -> Option<NamespaceName> {
     Subsystem::parse(&message.name)?;
     Some(NamespaceName {
         uuid: message.namespace_uuid.parse().ok()?,

@@ -15,10 +15,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use zvolt_kernel::authentication::{self, Support};
 use zvolt_kernel::net;
+use zvolt_kernel::nvme::flushes;
 use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_client::KeysClient;
 use zvolt_proto::access::{host_message, node_message};
 
+use super::volume_io::{self, Instructions};
 use super::{Host, Role, moves};
 use crate::channel::messages::{addresses_in, decode_login, texts_of};
 use crate::channel::ticket::TICKET_KEY;
@@ -103,6 +105,7 @@ async fn follow_once(
     let mut session = Session {
         node: node.clone(),
         client: KeysClient::new(connection).max_decoding_message_size(MESSAGE_MAX),
+        instructions: Instructions::new(node, &host.name, host.pools.clone()),
         host,
         role,
         outgoing,
@@ -142,6 +145,7 @@ async fn follow_once(
                 if host.ticket != session.host.ticket {
                     return Ok(());
                 }
+                session.instructions.set_pools(host.pools.clone());
                 session.host = host;
                 session.use_logins();
             }
@@ -179,6 +183,7 @@ async fn hello_of(node: &Node, role: Role) -> Result<Option<node_message::Body>>
         has_tls,
         addresses,
         confirms_paths: true,
+        skips_flushes: flushes::can_skip(&node.roots().proc),
     })))
 }
 
@@ -190,6 +195,7 @@ struct Session {
     outgoing: mpsc::Sender<proto::NodeMessage>,
     /// The newest login for each pool. While the node uses it, also the task that switches to it.
     logins: HashMap<u64, (PoolLogin, Option<AbortHandle>)>,
+    instructions: Instructions,
     /// These end with the session.
     tasks: JoinSet<()>,
 }
@@ -256,20 +262,31 @@ impl Session {
                     self.tasks.len() < TASKS_MAX,
                     "it has asked for too many paths at once"
                 );
-                let (node, outgoing) = (self.node.clone(), self.outgoing.clone());
-                self.tasks.spawn(async move {
-                    if let Ok(answer) =
-                        spawn_blocking(move || moves::answer(&node, &host, asked)).await
-                    {
-                        let body = Some(node_message::Body::PathAnswer(answer));
-                        // If this fails, the agent asks again in the next session.
-                        drop(outgoing.send(proto::NodeMessage { body }).await);
-                    }
-                });
+                self.answer_later(move |node| moves::answer(node, &host, asked));
+            }
+            Some(host_message::Body::VolumeIo(sent)) => self.instructions.receive(sent),
+            Some(host_message::Body::KeepFlushes(asked)) => {
+                self.instructions.forbid_skipping(&asked.volume);
+                // Without an answer, the agent asks again.
+                if self.tasks.len() < TASKS_MAX {
+                    self.answer_later(move |node| volume_io::answer(node, &asked));
+                }
             }
             None => {}
         }
         Ok(())
+    }
+
+    /// Runs `work` on a blocking thread, and sends its answer.
+    fn answer_later(&mut self, work: impl FnOnce(&Node) -> proto::PathAnswer + Send + 'static) {
+        let (node, outgoing) = (self.node.clone(), self.outgoing.clone());
+        self.tasks.spawn(async move {
+            if let Ok(answer) = spawn_blocking(move || work(&node)).await {
+                let body = Some(node_message::Body::PathAnswer(answer));
+                // If this fails, the agent asks again in the next session.
+                drop(outgoing.send(proto::NodeMessage { body }).await);
+            }
+        });
     }
 
     /// Begins to use the logins of the pools that belong to this host. A login can arrive before the controller says so.

@@ -60,7 +60,9 @@ impl Node {
                 });
             }
             Ok(outcome?)
-        })
+        })?;
+        self.disk_settings.note_unstaged(volume);
+        Ok(())
     }
 
     /// Puts the staging mount back, by bind-mounting one of the volume's remaining mounts. This keeps the volume staged when an unstage has

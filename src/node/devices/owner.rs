@@ -37,6 +37,14 @@ impl Owner {
         ]
     }
 
+    /// The tag of the volume.
+    pub(crate) fn tag(&self) -> Tag {
+        match self {
+            Self::Handle(handle) => names::tag(handle),
+            Self::Tag(tag) => *tag,
+        }
+    }
+
     /// Whether the owner is the volume with this handle.
     pub(crate) fn is_volume(&self, handle: &str) -> bool {
         match self {

@@ -52,6 +52,7 @@ fn target(content: Content) -> Target {
         portal: "10.0.0.1:4420".parse().expect("a portal"),
         other_portals: Vec::new(),
         must_stay_open: false,
+        io_limits: Default::default(),
         namespace_uuid: Uuid::from_u128(1),
         nguid: [1; 16],
         size_bytes: 1 << 30,

@@ -23,13 +23,19 @@ fn volume_move_there_and_back_costs_a_writer_nothing() {
         small("pvc-pooled", "ext4").parameter("attach", "pooled"),
         small("pvc-secret", RAW).parameter("encryption", "transit"),
     ] {
-        let volume = hosts.create(&wanted);
+        let volume = hosts.create(&wanted.parameter("readIOPS", "50000"));
         volume.attach_and_mount();
         let mut writer = volume.start_writer();
         for host in [SECOND, FIRST] {
             hosts.scene(&format!("{} moves to storage{host}", volume.id));
             volume.move_to(host);
             assert!(volume.is_open_on(host));
+            // The limited disk is that of the moved volume.
+            wait_until("the disk keeps its limit, and sends flushes", || {
+                let script = "for disk in $(grep -h riops=50000 /sys/fs/cgroup/*/io.max | cut -d' ' -f1 | sort -u); do \
+                              cat /sys/dev/block/$disk/queue/write_cache; done; true";
+                hosts.node.vm().ok(script).unwrap().trim() == "write back"
+            });
             volume.assert_gone_from(1 - host);
             writer = volume.assert_writes(writer);
             beside = stays.assert_writes(beside);

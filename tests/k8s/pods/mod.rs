@@ -13,6 +13,7 @@ mod fixture;
 mod heartbeat;
 mod kubectl;
 mod life;
+mod limits;
 pub(crate) mod machine;
 mod numbers;
 mod outages;

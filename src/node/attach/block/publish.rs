@@ -63,6 +63,12 @@ pub(crate) fn publish(
             None => Err(Error::internal("the device was not verified")),
         },
     })?;
+    let staged = observed.staging.device().map(|mounted| mounted.dev);
+    if let Some(device) = observed.device.or(staged) {
+        let stage = &request.stage;
+        node.disk_settings
+            .note_published(&stage.volume, &stage.target, device_kind, device);
+    }
     Ok(observed.device)
 }
 

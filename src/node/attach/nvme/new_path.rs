@@ -44,6 +44,9 @@ impl Node {
                 "its kernel has no native NVMe multipath: boot it with nvme_core.multipath=Y, or stop the pod",
             ));
         }
+        // The new host may be of a version that changes `sync` without asking this node.
+        self.disk_settings
+            .keep_flushes(&asked.volume, &disk, deadline)?;
         let outcome =
             self.run_operation("node.confirm-path", &asked.volume, deadline, |timeline| {
                 timeline.step("queue.bound", || limit_disk(sys, &disk.block))?;

@@ -1,0 +1,52 @@
+//! Limits on the I/O of a real container.
+
+use serde_json::json;
+use zvolt_proto::csi::ControllerModifyVolumeRequest;
+
+use super::fixture::Cluster;
+use super::pod::{DATA, Pod, PodVolume};
+use crate::copies::wait_until;
+
+#[test]
+fn io_limit_holds_for_buffered_writes_of_a_pod() {
+    let cluster = Cluster::fresh();
+    let (objects, controller) = (&cluster.objects, cluster.controller());
+    objects.claim("limited", "zvolt-ext4", json!({}));
+    let pod = Pod::run(objects, "limited", "node0", &PodVolume::Claim("limited"));
+    let bound = objects.bound("limited");
+    let request = ControllerModifyVolumeRequest {
+        volume_id: bound.handle.clone(),
+        mutable_parameters: [("writeBandwidth".to_owned(), "512Ki".to_owned())].into(),
+        ..Default::default()
+    };
+    controller
+        .call(
+            controller
+                .controller()
+                .controller_modify_volume(controller.request(request)),
+        )
+        .unwrap();
+    wait_until("the node has the limit", || {
+        let rules = pod.vm().ok("cat /sys/fs/cgroup/*/io.max; true").unwrap();
+        rules.contains("wbps=524288")
+    });
+
+    // The time is taken in the pod, because it takes seconds to start a command there.
+    let times = pod.ok(&format!(
+        "read began rest < /proc/uptime && dd if=/dev/zero of={DATA}/file bs=1M count=16 conv=fsync 2>/dev/null && \
+         read ended rest < /proc/uptime && echo $began $ended"
+    ));
+    let times: Vec<f64> = times
+        .split_whitespace()
+        .map(|time| time.parse().unwrap())
+        .collect();
+    let kib_per_second = 16.0 * 1024.0 / (times[1] - times[0]);
+    assert!(
+        (0.9..=1.1).contains(&(kib_per_second / 512.0)),
+        "{kib_per_second} KiB/s"
+    );
+
+    pod.stop();
+    objects.delete_claim(&bound);
+    cluster.assert_clean();
+}
