@@ -164,7 +164,8 @@ pub fn lease(data: &[u8]) {
     assert!(connections::silences_in(&again).is_none_or(|read| read == findings.silences));
 }
 
-/// Treats the input as the file `agent.env`, as a peer, as a bandwidth, as a token, and as the claims in a token.
+/// Treats the input as the file `agent.env`, as a peer, as a bandwidth, as an option or a counter of `zvolt bench --io`, as a token, and
+/// as the claims in a token.
 pub fn settings(data: &[u8]) {
     let text: &str = &String::from_utf8_lossy(data);
     fuzz_settings(text);

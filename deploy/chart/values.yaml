@@ -176,6 +176,8 @@ node:
   healthPort: 9809
   # Whether nodes connect to storage hosts before a pod needs them (docs/attach.md).
   connectAhead: true
+  # Whether nodes send every flush. By default, they skip those that a write-through volume does not need (docs/outages.md).
+  keepFlushes: false
   # Additional options for `zvolt node`.
   extraArgs: []
   # The CPU request decides the driver's share of a busy node, and so how fast pods get their volumes there (docs/kubernetes.md).

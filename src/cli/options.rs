@@ -13,6 +13,7 @@ use tonic::transport::Endpoint as Collector;
 
 use super::access_options::{AccessOptions, TicketOptions};
 use super::key_options::KeyOptions;
+use super::serve::changed_blocks::{ChangedBlocksOptions, ChangedBlocksSwitch};
 use super::serve::copy_options::{CopyOptions, parse_peer};
 use super::serve::io_options::IoOptions;
 use zvolt_kernel::net::OwnAddress;
@@ -42,6 +43,8 @@ pub(super) struct Standalone {
     /// prints there, and its address. Can be given several times. Each host must name the other. Implies --copy-port 4418
     #[arg(long = "peer", value_name = "NAME=KEY@ADDR[:PORT]", env = "ZVOLT_PEERS", value_delimiter = ',', value_parser = parse_peer)]
     pub(super) peers: Vec<Peer>,
+    #[command(flatten)]
+    pub(super) changed_blocks: ChangedBlocksSwitch,
     #[command(flatten)]
     pub(super) node: Node,
 }
@@ -80,6 +83,8 @@ pub(super) struct Controller {
     /// Default: off
     #[arg(long, value_name = "SECONDS", env = "ZVOLT_FAILOVER_AFTER", requires = "direct_attach", value_parser = clap::value_parser!(u64).range(Failover::LEAST_SECONDS..=86_400))]
     pub(super) failover_after: Option<u64>,
+    #[command(flatten)]
+    pub(super) changed_blocks: ChangedBlocksSwitch,
     /// Socket on which CSI calls are served
     #[arg(
         long,
@@ -127,6 +132,8 @@ pub(super) struct Agent {
     /// Report in the agent's Lease which nodes have volumes here but have gone silent. The controller's --failover-after needs this
     #[arg(long, env = "ZVOLT_REPORT_CONNECTIONS")]
     pub(super) report_connections: bool,
+    #[command(flatten)]
+    pub(super) changed_blocks: ChangedBlocksOptions,
     /// Socket that `zvolt trace` connects to
     #[arg(
         long,

@@ -8,6 +8,7 @@ pub mod access;
 pub mod authentication;
 pub mod capability;
 pub mod capacity;
+pub mod changed_blocks;
 mod earlier_formats;
 pub mod encryption;
 pub(crate) mod error;

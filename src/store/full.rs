@@ -349,6 +349,10 @@ pub fn storage_node(name: &str) -> StorageNode {
                     message: "node0 has not switched".into(),
                 }],
             }),
+            changed_blocks: Some(CopyEndpoint {
+                key: "a2V5".into(),
+                addresses: vec!["[fd00::1]:4417".into()],
+            }),
             copies: Some(CopyEndpoint {
                 key: "a2V5".into(),
                 addresses: vec!["[fd00::1]:4418".into()],

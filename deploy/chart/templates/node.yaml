@@ -79,6 +79,9 @@ spec:
             {{- with $domain.name }}
             - --network-domain={{ . }}
             {{- end }}
+            {{- if $.Values.node.keepFlushes }}
+            - --keep-flushes
+            {{- end }}
             {{- if $.Values.node.connectAhead }}
             - --discover-from=/etc/zvolt/portals
             {{- end }}

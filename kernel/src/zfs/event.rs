@@ -15,7 +15,7 @@ use crate::error::SysError;
 const MAX_FAILURES: usize = 8;
 
 /// The kind of change that an event reports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PoolEvent {
     /// A pool was created, imported, exported or destroyed, or has got another GUID.
     Presence,
@@ -23,6 +23,8 @@ pub enum PoolEvent {
     State,
     /// A dataset or a snapshot was created, changed or destroyed.
     History,
+    /// The property `sync` of this dataset was set to another value than `always`, or is inherited now.
+    SyncRelaxed(String),
 }
 
 impl PoolEvent {
@@ -118,8 +120,16 @@ impl Listener {
 
     fn next(&self) -> Result<Option<PoolEvent>, Failure> {
         let event = self.handle.next_event(self.device.as_fd())?;
-        let class = event.and_then(|event| event.as_ref().text("class"));
-        Ok(class.and_then(|class| PoolEvent::of(&class)))
+        let text = |name: &str| event.as_ref()?.as_ref().text(name);
+        // The history has the value as a number, and 1 is `ZFS_SYNC_ALWAYS` (`dsl_prop_set_sync_impl`).
+        if let Some(change) = text("history_internal_str")
+            && let Some(value) = change.strip_prefix("sync=")
+            && (value != "1" || text("history_internal_name").as_deref() != Some("set"))
+            && let Some(dataset) = text("history_dsname")
+        {
+            return Ok(Some(PoolEvent::SyncRelaxed(dataset)));
+        }
+        Ok(text("class").and_then(|class| PoolEvent::of(&class)))
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use zvolt_proto::access::VolumeIo;
 
 use super::collected_pools::CollectedPools;
 use super::connections::Sampler;
@@ -146,6 +147,14 @@ impl<S: Store, H: Host> Agent<S, H> {
                 gaps: Vec::new(),
             }));
         Self { key_server, ..self }
+    }
+
+    /// Lets the running agent tell the node in its own process about the limits of volumes.
+    pub fn with_local_node(self, sender: mpsc::UnboundedSender<VolumeIo>) -> Self {
+        if let Some(access) = &self.access {
+            access.set_local_node(sender);
+        }
+        self
     }
 
     /// Lets the running agent copy volumes to and from other agents.

@@ -235,6 +235,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
     }
 
     fn forget(&mut self, name: &str) {
+        T::note_forgotten(name, &*self.reconciler);
         self.trackers.remove(name);
         self.retries.retain(|(_, object)| object != name);
     }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::Reconciler;
 use super::error::ReconcileError;
 use super::pass::Pass;
 use super::steps::{VolumeAct, Work};
@@ -48,6 +49,8 @@ pub(crate) trait Reconciled: Object {
     fn note_stored(&self, _before: &Self, _host: &impl Host) {}
     /// Called after an act was carried out, so that the host can record what it needs of that act.
     fn note_done(&self, _act: &VolumeAct, _host: &impl Host) {}
+    /// Called when the object is gone, or belongs to another host. It must not block.
+    fn note_forgotten<S: Store, H: Host>(_name: &str, _reconciler: &Reconciler<S, H>) {}
     /// Cleans up what was kept only for this deleted object. This is the last chance, since an object that is gone is not reconciled.
     fn before_finalize<S: Store, H: Host>(_pass: &mut Pass<'_, S, H>) {}
     /// The operation under which a failure is reported if the reconcile has no plan yet.

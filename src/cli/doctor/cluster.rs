@@ -47,6 +47,7 @@ impl Settings {
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz_settings(text: &str) {
     crate::cli::serve::copy_options::fuzz(text);
+    crate::cli::bench::io::fuzz(text);
     drop(Settings::find(text));
     let text = format!("{text}\n\nZVOLT_NAMESPACE=last\nZVOLT_KUBECONFIG=/file\n");
     assert!(Settings::find(&text).is_some_and(|found| found.namespace == "last"));

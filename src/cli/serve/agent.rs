@@ -7,11 +7,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::signals::Signals;
-use crate::agent::{self, Agent, AgentConfig, ChangedBlocks, CopySettings, KeyServer, Pools};
+use crate::agent::{self, Agent, AgentConfig, Pools};
 use crate::model::readiness::Readiness;
 use crate::ops::Journal;
 use crate::store::Store;
-use crate::store::connections::Reporter;
 
 /// A running agent, and how to stop it.
 pub(super) struct AgentTask {
@@ -27,18 +26,10 @@ impl AgentTask {
         config: AgentConfig,
         store: Arc<S>,
         journal: Journal,
-        reporter: Option<Reporter>,
-        key_server: Option<KeyServer>,
-        copies: Option<CopySettings>,
-        changed_blocks: Option<ChangedBlocks>,
+        add_parts: impl FnOnce(Agent<S>) -> Agent<S>,
     ) -> Result<Self> {
         let agent = spawn_blocking(move || Agent::new(config, store, journal)).await?;
-        let agent = agent
-            .context("start the agent")?
-            .with_reporter(reporter)
-            .with_key_server(key_server)
-            .with_copies(copies)
-            .with_changed_blocks(changed_blocks);
+        let agent = add_parts(agent.context("start the agent")?);
         let (pools, readiness) = (agent.pools(), agent.readiness());
         let (ready, is_ready) = oneshot::channel();
         let (stop, stopped) = watch::channel(false);

@@ -9,7 +9,7 @@ use crate::agent::{AgentConfig, CopySettings};
 use crate::channel::peers::{LinkSettings, Peer};
 use crate::channel::{PublicKey, ServerKey};
 use crate::model::names;
-use crate::model::parameters::parse_truth;
+use crate::model::parameters::{parse_bytes_per_second, parse_truth};
 
 /// The port of a `--peer` that names none, and of a host that has peers.
 const DEFAULT_PORT: u16 = 4418;
@@ -162,24 +162,9 @@ pub(in crate::cli) fn parse_peer(text: &str) -> Result<Peer, &'static str> {
     })
 }
 
-/// Parses bytes per second. A small `b` is refused, because it often means bits.
 fn parse_rate(text: &str) -> Result<u64, &'static str> {
     let expected = "expected bytes per second from 1K on, as in 500K, 100M or 1.5Gi; for no limit, leave the option out";
-    let text = text.strip_suffix("/s").unwrap_or(text);
-    let text = text.strip_suffix('B').unwrap_or(text);
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit: u32 = match text[number.len()..].to_ascii_lowercase().as_str() {
-        "" => 1,
-        "k" | "ki" => 1 << 10,
-        "m" | "mi" => 1 << 20,
-        "g" | "gi" => 1 << 30,
-        _ => return Err(expected),
-    };
-    let rate = number.trim().parse::<f64>().map_err(|_| expected)? * f64::from(unit);
-    (1024.0..1e18)
-        .contains(&rate)
-        .then_some(rate as u64)
-        .ok_or(expected)
+    parse_bytes_per_second(text).ok_or(expected)
 }
 
 pub(super) fn parse_switch(text: &str) -> Result<bool, &'static str> {

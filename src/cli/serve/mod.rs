@@ -2,6 +2,7 @@
 //! signal arrives, and stops its parts in order.
 
 mod agent;
+pub(super) mod changed_blocks;
 pub(super) mod copy_options;
 pub(super) mod io_options;
 mod key_server;
@@ -90,14 +91,15 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             .flat_map(|copies| &copies.peers)
             .map(|peer| peer.name.clone())
             .collect();
-        let mut agent = AgentTask::start(
-            config,
-            store.clone(),
-            journal.clone(),
-            None,
-            key_server,
-            copies,
-        )
+        let (route, changed_blocks) = options.changed_blocks.of_standalone().unzip();
+        let own_node = keys::follow_own_agent(&node.node);
+        let mut agent = AgentTask::start(config, store.clone(), journal.clone(), move |agent| {
+            agent
+                .with_key_server(key_server)
+                .with_copies(copies)
+                .with_changed_blocks(changed_blocks)
+                .with_local_node(own_node)
+        })
         .await?;
         if !agent.wait_until_ready(signals).await? {
             return agent.stop().await;
@@ -111,6 +113,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             consumers: options.consumers.consumers,
             topology: Topology::of(options.node.network.network_domain.as_deref()),
             has_direct_attach: false,
+            changed_blocks: route,
         };
         // This reports only the replicas, because there are no Leases here.
         let replicas = AgentMetrics(watch::channel(Default::default()).1);
@@ -196,6 +199,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             peers: Vec::new(),
             consumers: options.consumers.consumers.clone(),
             has_direct_attach: options.direct_attach.is_some(),
+            changed_blocks: options.changed_blocks.of_controller(store.clone()),
             topology: match options.topology {
                 true => Topology::Domains,
                 false => Topology::Flat,
@@ -269,8 +273,18 @@ pub(super) fn agent(options: options::Agent) -> Result<Exit> {
         let copies = options
             .copies
             .settings(&config, &[], || Ok(ServerKey::generate()?))?;
-        let mut agent =
-            AgentTask::start(config, store, journal.clone(), reporter, key_server, copies).await?;
+        let changed_blocks =
+            options
+                .changed_blocks
+                .of_agent(&config, copies.as_ref(), store.clone())?;
+        let mut agent = AgentTask::start(config, store, journal.clone(), move |agent| {
+            agent
+                .with_reporter(reporter)
+                .with_key_server(key_server)
+                .with_copies(copies)
+                .with_changed_blocks(changed_blocks)
+        })
+        .await?;
         let metrics = metrics(&journal, None, Some(agent.pools()), None);
         // Telemetry starts before the agent is ready, so that it shows what delays the agent.
         let instance = ServiceInstance {

@@ -30,6 +30,7 @@ fn node(name: &str, pools: Vec<PoolStatus>) -> StorageNode {
         },
         status: StorageNodeStatus {
             access: None,
+            changed_blocks: None,
             copies: None,
             pools,
             network_domain: None,

@@ -4,6 +4,7 @@
 
 mod admissions;
 mod authentication;
+mod backups;
 mod bench;
 mod closed;
 mod density;

@@ -49,7 +49,7 @@ impl Login {
     }
 }
 
-fn wait_until(vm: &Vm, condition: &str) {
+pub(crate) fn wait_until(vm: &Vm, condition: &str) {
     let script = format!(
         "for _ in $(seq 120); do {{ {condition}; }} > /dev/null 2>&1 && exit; sleep 0.5; done; {{ {condition}; }} >&2"
     );

@@ -5,10 +5,10 @@ use zvolt_lab::{Vm, quote};
 
 use crate::fleet::Fleet;
 
-const ADDRESS: &str = "127.0.0.1:9810";
+pub(crate) const ADDRESS: &str = "127.0.0.1:9810";
 
 /// Requests the metrics as Prometheus does.
-fn scrape(vm: &Vm) -> String {
+pub(crate) fn scrape(vm: &Vm) -> String {
     let path = ADDRESS.replace(':', "/");
     let ask = "printf \"GET /metrics HTTP/1.0\\r\\n\\r\\n\" >&3; cat <&3";
     vm.ok(&format!("bash -c 'exec 3<>/dev/tcp/{path}; {ask}'"))

@@ -58,16 +58,29 @@ pub struct KernelHost {
 }
 
 /// Notifies the agent of changes to pools and their datasets.
-fn forward_pool_events(zfs: &Zfs, host_events: Arc<HostEventSender>) -> Result<(), ZfsError> {
+fn forward_pool_events(
+    zfs: &Zfs,
+    access: Arc<Access>,
+    host_events: Arc<HostEventSender>,
+) -> Result<(), ZfsError> {
     zfs.on_pool_event(move |event| {
         match event {
             Ok(PoolEvent::Presence) => host_events.send(HostEvent::Pools),
             Ok(PoolEvent::State) => host_events.send(HostEvent::PoolHealth),
             Ok(PoolEvent::History) => host_events.send(HostEvent::Datasets),
-            Err(error) => tracing::warn!(
-                %error,
-                "pool events cannot be received any more: changes of pools are only seen by the periodic report, some minutes later"
-            ),
+            // This must not wait for the event loop, because nodes may be skipping flushes.
+            Ok(PoolEvent::SyncRelaxed(dataset)) => {
+                access.note_sync_changed(&dataset);
+                host_events.send(HostEvent::Datasets);
+            }
+            Err(error) => {
+                access.note_events_ended();
+                tracing::warn!(
+                    %error,
+                    "pool events cannot be received any more: changes of pools are only seen by the periodic report, some minutes later, \
+                     and nodes skip no flushes until the agent is restarted"
+                );
+            }
         }
         true
     })
@@ -85,7 +98,7 @@ impl KernelHost {
         let zfs = Arc::new(Zfs::load().map_err(Failure::kernel)?);
         let access = Access::start(config, zfs.clone(), host_events.clone())?;
         let nvme = KernelTarget::new(config, zvols.clone(), access.clone())?;
-        forward_pool_events(&zfs, host_events.clone()).map_err(Failure::kernel)?;
+        forward_pool_events(&zfs, access.clone(), host_events.clone()).map_err(Failure::kernel)?;
         Ok(Self {
             boot_id: boot_id?,
             _shutdown_lock: shutdown_lock,

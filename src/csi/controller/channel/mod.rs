@@ -71,7 +71,7 @@ pub async fn serve_channel(
 }
 
 /// Periodically loads the controllers' shared key into `key`, and publishes its public key in the ConfigMap.
-async fn publish_key(store: &KubeStore, key: watch::Sender<Option<ServerKey>>) {
+pub(super) async fn publish_key(store: &KubeStore, key: watch::Sender<Option<ServerKey>>) {
     let mut has_warned = false;
     loop {
         let pause = match publish_key_once(store, &key).await {

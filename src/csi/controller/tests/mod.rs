@@ -138,6 +138,7 @@ impl Cluster {
     ) {
         let status = StorageNodeStatus {
             access: None,
+            changed_blocks: None,
             copies: None,
             pools,
             network_domain: domain.map(str::to_owned),
