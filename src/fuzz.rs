@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use zvolt_kernel::fuzz::Target;
 use zvolt_kernel::nvme::NQN_MAX_BYTES;
 
-pub use crate::agent::fuzz::dataset;
 use crate::agent::fuzz::plan;
+pub use crate::agent::fuzz::{changed_blocks, dataset};
 pub use crate::cli::check::check;
 pub use crate::cli::fuzz_kubectl as kubectl;
 use crate::cli::fuzz_settings;
@@ -40,7 +40,8 @@ use crate::store::kube::token::expiry_of;
 use crate::store::{connections, time};
 
 /// The targets of this crate.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
+    ("changed_blocks", changed_blocks),
     ("channel", channel),
     ("check", check),
     ("create_volume", create_volume),
@@ -163,7 +164,8 @@ pub fn lease(data: &[u8]) {
     assert!(connections::silences_in(&again).is_none_or(|read| read == findings.silences));
 }
 
-/// Treats the input as the file `agent.env`, as a peer, as a bandwidth, as a token, and as the claims in a token.
+/// Treats the input as the file `agent.env`, as a peer, as a bandwidth, as an option or a counter of `zvolt bench --io`, as a token, and
+/// as the claims in a token.
 pub fn settings(data: &[u8]) {
     let text: &str = &String::from_utf8_lossy(data);
     fuzz_settings(text);

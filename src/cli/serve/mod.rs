@@ -2,7 +2,9 @@
 //! signal arrives, and stops its parts in order.
 
 mod agent;
+pub(super) mod changed_blocks;
 pub(super) mod copy_options;
+pub(super) mod io_options;
 mod key_server;
 pub(super) mod metrics;
 mod shutdown_order;
@@ -40,6 +42,7 @@ use crate::csi::{
     follow_owners, keys, serve_channel,
 };
 use crate::model::portals;
+use crate::node::io::{FlushGuard, VolumeMetrics};
 use crate::node::{Controllers, KubeletDir, Node};
 use crate::ops::Journal;
 use crate::store::dir::{DirStore, MemberFolder};
@@ -71,7 +74,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
     prepare_kubelet_dir(&options.node.kubelet_dir)?;
     set_priority(&options.node.priority);
     run_until_signal(async move |signals| {
-        let (journal, node) = start_node(&options.node).await?;
+        let (journal, node, _flush_guard) = start_node(&options.node).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
         let node_id = options.node.node_id.clone();
         let store = options.store.clone();
@@ -88,14 +91,15 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             .flat_map(|copies| &copies.peers)
             .map(|peer| peer.name.clone())
             .collect();
-        let mut agent = AgentTask::start(
-            config,
-            store.clone(),
-            journal.clone(),
-            None,
-            key_server,
-            copies,
-        )
+        let (route, changed_blocks) = options.changed_blocks.of_standalone().unzip();
+        let own_node = keys::follow_own_agent(&node.node);
+        let mut agent = AgentTask::start(config, store.clone(), journal.clone(), move |agent| {
+            agent
+                .with_key_server(key_server)
+                .with_copies(copies)
+                .with_changed_blocks(changed_blocks)
+                .with_local_node(own_node)
+        })
         .await?;
         if !agent.wait_until_ready(signals).await? {
             return agent.stop().await;
@@ -109,6 +113,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             consumers: options.consumers.consumers,
             topology: Topology::of(options.node.network.network_domain.as_deref()),
             has_direct_attach: false,
+            changed_blocks: route,
         };
         // This reports only the replicas, because there are no Leases here.
         let replicas = AgentMetrics(watch::channel(Default::default()).1);
@@ -117,7 +122,8 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             Some(controllers()),
             Some(agent.pools()),
             Some(replicas),
-        );
+        )
+        .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let services = services(
             Some(controller),
             Some(node),
@@ -143,9 +149,10 @@ pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
     prepare_kubelet_dir(&options.kubelet_dir)?;
     set_priority(&options.priority);
     run_until_signal(async move |signals| {
-        let (journal, node) = start_node(&options).await?;
+        let (journal, node, _flush_guard) = start_node(&options).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
-        let mut metrics = metrics(&journal, Some(controllers()), None, None);
+        let mut metrics = metrics(&journal, Some(controllers()), None, None)
+            .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let channel = channel.map(|folder| NodeChannel::new(folder, journal.clone()));
         if let Some(channel) = &channel {
             metrics = metrics.with_collector(channel.clone());
@@ -192,6 +199,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             peers: Vec::new(),
             consumers: options.consumers.consumers.clone(),
             has_direct_attach: options.direct_attach.is_some(),
+            changed_blocks: options.changed_blocks.of_controller(store.clone()),
             topology: match options.topology {
                 true => Topology::Domains,
                 false => Topology::Flat,
@@ -265,8 +273,18 @@ pub(super) fn agent(options: options::Agent) -> Result<Exit> {
         let copies = options
             .copies
             .settings(&config, &[], || Ok(ServerKey::generate()?))?;
-        let mut agent =
-            AgentTask::start(config, store, journal.clone(), reporter, key_server, copies).await?;
+        let changed_blocks =
+            options
+                .changed_blocks
+                .of_agent(&config, copies.as_ref(), store.clone())?;
+        let mut agent = AgentTask::start(config, store, journal.clone(), move |agent| {
+            agent
+                .with_reporter(reporter)
+                .with_key_server(key_server)
+                .with_copies(copies)
+                .with_changed_blocks(changed_blocks)
+        })
+        .await?;
         let metrics = metrics(&journal, None, Some(agent.pools()), None);
         // Telemetry starts before the agent is ready, so that it shows what delays the agent.
         let instance = ServiceInstance {
@@ -298,10 +316,13 @@ async fn open_store(cluster: &options::Cluster, reporter: Reporter) -> Result<Ar
     ))
 }
 
-async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend)> {
+async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend, FlushGuard)> {
     let journal = Journal::new(JOURNAL_CAPACITY);
     let (config, node_journal) = (options.config(), journal.clone());
     let node = spawn_blocking(move || Node::start(config, node_journal)).await??;
+    let settings = node.disk_settings().clone();
+    let (policy, dir) = (options.io.flush_policy(), options.kubelet_dir.clone());
+    let flush_guard = spawn_blocking(move || settings.start(policy, dir)).await?;
     if let Err(error) = node.hide_all_keys() {
         tracing::warn!(%error, "the keys of existing connections stay readable in sysfs");
     }
@@ -324,7 +345,7 @@ async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend)> {
         network_domain: options.network.network_domain.clone(),
         channel: None,
     };
-    Ok((journal, backend))
+    Ok((journal, backend, flush_guard))
 }
 
 fn controllers() -> Controllers {

@@ -4,6 +4,7 @@
 
 mod admissions;
 mod authentication;
+mod backups;
 mod bench;
 mod closed;
 mod density;
@@ -13,6 +14,7 @@ mod fixture;
 mod heartbeat;
 mod kubectl;
 mod life;
+mod limits;
 pub(crate) mod machine;
 mod numbers;
 mod outages;
