@@ -1,6 +1,6 @@
 //! Counts what a commit costs, in numbers that do not depend on the speed of the hardware.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde::Serialize;
 use zvolt_lab::Vm;
 
@@ -46,6 +46,11 @@ pub(super) fn of_command(storage: &Vm, volume: &Mounted<'_>, command: &str) -> R
     let after = read()?;
     let [round_trips, log_writes] =
         [0, 1].map(|index| (after[index] - before[index]) / f64::from(COMMITS));
+    ensure!(
+        log_writes > 0.9,
+        "the commits on {} were not all written to the log of ZFS: {log_writes} writes for each",
+        volume.name
+    );
     Ok(Counts {
         round_trips,
         log_writes,

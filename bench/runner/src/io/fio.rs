@@ -14,19 +14,26 @@ use super::volumes::Mounted;
 pub(super) struct Job {
     pub(super) name: &'static str,
     options: &'static str,
+    /// The name of its file in the volume.
+    file: &'static str,
 }
 
 const fn job(name: &'static str, options: &'static str) -> Job {
-    Job { name, options }
+    Job {
+        name,
+        options,
+        file: "data",
+    }
 }
 
 /// A buffered write with `O_DSYNC` is a write and an fdatasync in one system call, so fio measures the two together.
 pub(super) const COMMIT: Job = job("commit 4 KiB", "--rw=write --bs=4k --sync=dsync");
 pub(super) const LARGE_COMMIT: Job = job("commit 64 KiB", "--rw=write --bs=64k --sync=dsync");
-pub(super) const APPEND: Job = job(
-    "commit 4 KiB to a growing file",
-    "--rw=write --bs=4k --sync=dsync --filename=log --fallocate=none --create_on_open=1 --unlink=1",
-);
+pub(super) const APPEND: Job = Job {
+    name: "commit 4 KiB to a growing file",
+    options: "--rw=write --bs=4k --sync=dsync --fallocate=none --create_on_open=1 --unlink=1",
+    file: "log",
+};
 pub(super) const RANDOM_READ: Job = job(
     "random read 4 KiB, 8 at once",
     "--rw=randread --bs=4k --direct=1 --ioengine=libaio --iodepth=8",
@@ -61,7 +68,7 @@ pub(super) const CROWDED_WRITE: Job = job(
 );
 
 /// fio drops the file from the page cache before each round. The storage host keeps it in the ARC.
-const FIO: &str = "fio --thread --group_reporting --output-format=json+ --randrepeat=0 --filename=data --size=16m --time_based --runtime=500ms";
+const FIO: &str = "fio --thread --group_reporting --output-format=json+ --randrepeat=0 --size=16m --time_based --runtime=500ms";
 
 #[derive(Deserialize)]
 struct Output {
@@ -109,8 +116,8 @@ impl Job {
         for volume in volumes {
             let _ = write!(
                 command,
-                " --name=round --stonewall --directory={}",
-                volume.folder
+                " --name=round --stonewall --filename={}/{}",
+                volume.folder, self.file
             );
         }
         command
