@@ -685,6 +685,25 @@ spec:
                     - tls
                     type: string
                 type: object
+              changedBlocks:
+                description: How the controllers reach this agent to list the blocks
+                  of snapshots. Absent if it is standalone, or runs without `--changed-blocks`.
+                properties:
+                  addresses:
+                    description: The addresses and ports on which it listens.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 64
+                    type: array
+                  key:
+                    description: Its public key.
+                    maxLength: 128
+                    type: string
+                required:
+                - key
+                - addresses
+                type: object
               controllerRange:
                 description: The number of the range from which the host assigns NVMe
                   controller IDs.
@@ -1340,6 +1359,38 @@ spec:
                 - ext4
                 - xfs
                 type: string
+              ioLimits:
+                description: How much each node may read from and write to a block
+                  volume. If absent, there are no limits.
+                properties:
+                  readBandwidth:
+                    description: Bytes read per second. If absent, there is no limit.
+                    format: int64
+                    maximum: 1099511627776
+                    minimum: 65536
+                    type: integer
+                  readIOPS:
+                    description: Read requests per second. If absent, there is no
+                      limit.
+                    format: int64
+                    maximum: 1000000000
+                    minimum: 10
+                    type: integer
+                  writeBandwidth:
+                    description: Bytes written per second. If absent, there is no
+                      limit.
+                    format: int64
+                    maximum: 1099511627776
+                    minimum: 65536
+                    type: integer
+                  writeIOPS:
+                    description: Write requests per second. If absent, there is no
+                      limit.
+                    format: int64
+                    maximum: 1000000000
+                    minimum: 10
+                    type: integer
+                type: object
               keyRetention:
                 description: How long a key stays usable after it was replaced, in
                   hours or days, such as `30d`. If absent, it is not kept.
@@ -1550,6 +1601,39 @@ spec:
                     maxLength: 16
                     pattern: ^(on|off|lz4|gzip|zstd|zstd-[1-9](-fast)?)$|^(lzjb|zle|gzip-[1-9]|zstd-1[0-9]|zstd-([1-9]0|100|500|1000)-fast)$
                     type: string
+                  ioLimits:
+                    description: How much each node may read from and write to a block
+                      volume. If absent, there are no limits.
+                    properties:
+                      readBandwidth:
+                        description: Bytes read per second. If absent, there is no
+                          limit.
+                        format: int64
+                        maximum: 1099511627776
+                        minimum: 65536
+                        type: integer
+                      readIOPS:
+                        description: Read requests per second. If absent, there is
+                          no limit.
+                        format: int64
+                        maximum: 1000000000
+                        minimum: 10
+                        type: integer
+                      writeBandwidth:
+                        description: Bytes written per second. If absent, there is
+                          no limit.
+                        format: int64
+                        maximum: 1099511627776
+                        minimum: 65536
+                        type: integer
+                      writeIOPS:
+                        description: Write requests per second. If absent, there is
+                          no limit.
+                        format: int64
+                        maximum: 1000000000
+                        minimum: 10
+                        type: integer
+                    type: object
                   keyRetention:
                     description: How long a key stays usable after it was replaced,
                       in hours or days, such as `30d`. If absent, it is not kept.

@@ -111,6 +111,26 @@ spec:
                     - tls
                     type: string
                 type: object
+              changedBlocks:
+                description: >-
+                  How the controllers reach this agent to list the blocks of snapshots. Absent if
+                  it is standalone, or runs without `--changed-blocks`.
+                properties:
+                  addresses:
+                    description: The addresses and ports on which it listens.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 64
+                    type: array
+                  key:
+                    description: Its public key.
+                    maxLength: 128
+                    type: string
+                required:
+                - key
+                - addresses
+                type: object
               controllerRange:
                 description: The number of the range from which the host assigns NVMe controller IDs.
                 format: int32

@@ -252,6 +252,36 @@ spec:
                 - ext4
                 - xfs
                 type: string
+              ioLimits:
+                description: >-
+                  How much each node may read from and write to a block volume. If absent, there
+                  are no limits.
+                properties:
+                  readBandwidth:
+                    description: Bytes read per second. If absent, there is no limit.
+                    format: int64
+                    maximum: 1099511627776
+                    minimum: 65536
+                    type: integer
+                  readIOPS:
+                    description: Read requests per second. If absent, there is no limit.
+                    format: int64
+                    maximum: 1000000000
+                    minimum: 10
+                    type: integer
+                  writeBandwidth:
+                    description: Bytes written per second. If absent, there is no limit.
+                    format: int64
+                    maximum: 1099511627776
+                    minimum: 65536
+                    type: integer
+                  writeIOPS:
+                    description: Write requests per second. If absent, there is no limit.
+                    format: int64
+                    maximum: 1000000000
+                    minimum: 10
+                    type: integer
+                type: object
               keyRetention:
                 description: >-
                   How long a key stays usable after it was replaced, in hours or days, such as
@@ -462,6 +492,36 @@ spec:
                     pattern: >-
                       ^(on|off|lz4|gzip|zstd|zstd-[1-9](-fast)?)$|^(lzjb|zle|gzip-[1-9]|zstd-1[0-9]|zstd-([1-9]0|100|500|1000)-fast)$
                     type: string
+                  ioLimits:
+                    description: >-
+                      How much each node may read from and write to a block volume. If absent, there
+                      are no limits.
+                    properties:
+                      readBandwidth:
+                        description: Bytes read per second. If absent, there is no limit.
+                        format: int64
+                        maximum: 1099511627776
+                        minimum: 65536
+                        type: integer
+                      readIOPS:
+                        description: Read requests per second. If absent, there is no limit.
+                        format: int64
+                        maximum: 1000000000
+                        minimum: 10
+                        type: integer
+                      writeBandwidth:
+                        description: Bytes written per second. If absent, there is no limit.
+                        format: int64
+                        maximum: 1099511627776
+                        minimum: 65536
+                        type: integer
+                      writeIOPS:
+                        description: Write requests per second. If absent, there is no limit.
+                        format: int64
+                        maximum: 1000000000
+                        minimum: 10
+                        type: integer
+                    type: object
                   keyRetention:
                     description: >-
                       How long a key stays usable after it was replaced, in hours or days, such as
