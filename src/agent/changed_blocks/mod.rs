@@ -5,12 +5,14 @@
 //!
 //! | modules | job |
 //! | --- | --- |
+//! | `queue` | lets the queries for one pool take turns |
 //! | `query` | finds the snapshots of a query, and answers it |
 //! | `scan` | runs one send, and reads its headers |
 //! | `plan` | turns the headers into extents and known holes; pure |
 
 pub(super) mod plan;
 mod query;
+mod queue;
 mod scan;
 
 use std::collections::BTreeMap;
@@ -20,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use self::queue::Queue;
 use super::host::real::KernelHost;
 use super::reconcile::Reconciler;
 use crate::channel::PublicKey;
@@ -78,6 +81,7 @@ pub(super) fn serve<S: Store>(
     let handler = |issuer: Option<Issuer>| -> Arc<dyn Handler> {
         Arc::new(Service {
             reconciler,
+            queue: Queue::default(),
             issuer,
             stop,
         })
@@ -101,6 +105,7 @@ pub(super) fn serve<S: Store>(
 
 struct Service<S> {
     reconciler: Arc<Reconciler<S, KernelHost>>,
+    queue: Queue,
     issuer: Option<Issuer>,
     stop: watch::Receiver<bool>,
 }

@@ -89,6 +89,10 @@ impl Scanned {
         }
     }
 
+    pub(super) fn has_tail(&self) -> bool {
+        self.tail.is_some()
+    }
+
     pub(crate) fn has_progress(&self) -> bool {
         self.reached > self.offset
     }

@@ -1,5 +1,7 @@
 //! Answers one query.
 
+use std::time::Duration;
+
 use zvolt_kernel::zfs::Snapshot;
 
 use super::Service;
@@ -19,10 +21,14 @@ use crate::model::volume::reason;
 use crate::model::{names, quote};
 use crate::store::Store;
 
+/// How long a query waits for its turn. The controller's time limit for a page includes this.
+const TURN_LIMIT: Duration = Duration::from_secs(120);
+
 /// A snapshot or a bookmark, where it is now.
 struct Found {
     at: SnapshotRef,
     createtxg: u64,
+    volblocksize: Option<u64>,
     /// The folder of the zvol that has it.
     holes: Holes,
 }
@@ -43,6 +49,13 @@ fn deleted(snapshot: &SnapshotRef) -> Refusal {
 impl<S: Store> Service<S> {
     pub(super) fn page(&self, query: &Query) -> Result<Page, Refusal> {
         let reconciler = &*self.reconciler;
+        // A query waits outside the pool's gate, so it does not delay an export. If the gate closes or the agent stops, the running
+        // scans end, and each waiting query then gets its turn and is refused.
+        let place = self.queue.join(&query.pool);
+        let has_turn = place.wait_for_turn(TURN_LIMIT);
+        if *self.stop.borrow() {
+            return Err(Refusal::Busy("the agent is stopping: try again".into()));
+        }
         let _entered = reconciler.pool_gates.enter(&query.pool).ok_or_else(|| {
             Refusal::Busy(format!(
                 "pool {} is not served by {} at the moment: try again",
@@ -56,6 +69,10 @@ impl<S: Store> Service<S> {
             pool.as_ref(),
             &reconciler.site,
         )?;
+        // The pool is checked first, or callers would wait forever behind scans that hang in a suspended pool.
+        if !has_turn {
+            return Err(Refusal::Queued);
+        }
         let mut pass = Pass::start(reconciler, &query.target.path);
         let (target, base) = match self.find_both(&mut pass, query) {
             // A promotion may have moved the bookmark during the search, which it cannot do while the pool is locked.
@@ -121,8 +138,10 @@ impl<S: Store> Service<S> {
                 found.name
             )));
         }
+        let zvol = self.zvol_of(&found.name)?;
         Ok(Some(Found {
-            holes: Holes::of(self.zvol_of(&found.name)?.guid),
+            holes: Holes::of(zvol.guid),
+            volblocksize: zvol.volblocksize,
             createtxg: found.createtxg,
             at: SnapshotRef {
                 path: found.name,
@@ -151,6 +170,7 @@ impl<S: Store> Service<S> {
             if let Some(found) = found {
                 return Ok(Found {
                     holes: Holes::of(zvol.guid),
+                    volblocksize: zvol.volblocksize,
                     createtxg: found.createtxg,
                     at: SnapshotRef {
                         path: found.name,
@@ -223,6 +243,7 @@ impl<S: Store> Service<S> {
             target,
             base,
             offset,
+            block_size: found.volblocksize.unwrap_or(1),
             must_stop: &must_stop,
         };
         let scanned = stream.scan(&reconciler.host.zfs)?;

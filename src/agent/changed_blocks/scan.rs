@@ -33,6 +33,7 @@ pub(super) struct Stream<'a> {
     /// A snapshot or a bookmark.
     pub(super) base: Option<&'a SnapshotRef>,
     pub(super) offset: u64,
+    pub(super) block_size: u64,
     pub(super) must_stop: &'a (dyn Fn() -> bool + Sync),
 }
 
@@ -41,21 +42,14 @@ impl Stream<'_> {
     pub(super) fn scan(&self, zfs: &Zfs) -> Result<Scanned, Refusal> {
         let (pipe, into) = peers::pipe().map_err(|error| self.failed(error))?;
         rustix::io::ioctl_fionbio(&pipe, true).map_err(|error| self.failed(error))?;
-        // ZFS resumes at the block that contains the offset.
-        let resume = (self.offset > 0).then_some(ResumePoint {
-            guid: self.target.guid,
-            object: ZVOL_DATA,
-            offset: self.offset,
-            bytes: 0,
-            from_guid: self.base.map(|base| base.guid),
-        });
+        let resume = self.resume_point();
         let from = self.base.map(|base| base.path.as_str());
         // Each thread closes its end of the pipe when it is done, which ends the other. The caller's thread keeps its priority,
         // because it is used for other work later.
         let (sent, read) = thread::scope(|scope| {
             let sender = scope.spawn(move || {
                 let _ = rustix::process::nice(10);
-                zfs.send(&self.target.path, from, resume.as_ref(), into.as_fd())
+                zfs.send(&self.target.path, from, Some(&resume), into.as_fd())
             });
             let reader = scope.spawn(move || {
                 let _ = rustix::process::nice(10);
@@ -73,6 +67,19 @@ impl Stream<'_> {
         }
     }
 
+    /// Where the send begins. Even the first page is resumed, because ZFS then looks up the zvol's data object, and fails if it cannot.
+    /// A plain send loses an error that comes before its first record, and writes an empty stream that looks complete.
+    fn resume_point(&self) -> ResumePoint {
+        ResumePoint {
+            guid: self.target.guid,
+            object: ZVOL_DATA,
+            // Debug builds of ZFS assert that no block begins before the offset.
+            offset: self.offset - self.offset % self.block_size,
+            bytes: 0,
+            from_guid: self.base.map(|base| base.guid),
+        }
+    }
+
     /// Returns `None` if the scan had to stop before it made progress, or if the names now belong to other snapshots.
     fn read(&self, pipe: OwnedFd) -> io::Result<Option<Scanned>> {
         let (began, limit) = (Instant::now(), Cell::new(STALL_LIMIT));
@@ -86,6 +93,12 @@ impl Stream<'_> {
         while !scanned.is_done() {
             match records.read() {
                 Ok(Record::Begin { to, from }) if (to, from) != expected => return Ok(None),
+                // Even an empty zvol has a tail. Only an incremental stream may lack it, if nothing has changed.
+                Ok(Record::End) if self.base.is_none() && !scanned.has_tail() => {
+                    return Err(io::Error::other(
+                        "ZFS cannot read its metadata (zpool status -v)",
+                    ));
+                }
                 Ok(record) => scanned.add(record),
                 Err(error) if error.kind() != ErrorKind::TimedOut => return Err(error),
                 Err(_) if scanned.has_progress() => break,
@@ -131,7 +144,7 @@ impl<F: Fn() -> bool> Read for Stoppable<F> {
 
 pub(super) fn busy(name: &str) -> Refusal {
     Refusal::Busy(format!(
-        "{name} is being moved or deleted, or its pool is busy with other backups: try again"
+        "{name} is being moved or deleted, or its pool is busy: try again"
     ))
 }
 
@@ -144,5 +157,42 @@ pub(super) fn refusal_of(error: zfs::Error) -> Refusal {
             Refusal::Invalid(error.to_string())
         }
         _ => Refusal::Failed(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_blocks_begin_at_a_block_and_refuse_an_empty_full_stream() {
+        let [base, target] = [6, 7].map(|guid| SnapshotRef {
+            path: format!("tank/v@{guid}"),
+            guid,
+        });
+        for (base, offset, start) in [(None, 0, 0), (Some(&base), 9000, 8192)] {
+            let stream = Stream {
+                target: &target,
+                base,
+                offset,
+                block_size: 4096,
+                must_stop: &|| false,
+            };
+            assert_eq!(stream.resume_point().offset, start);
+
+            // These are the records BEGIN and END.
+            let mut bytes = [0_u8; 2 * 312];
+            for (at, value) in [
+                (8, 0x2_f5ba_cbac_u64),
+                (40, target.guid),
+                (48, base.map_or(0, |base| base.guid)),
+            ] {
+                bytes[at..at + 8].copy_from_slice(&value.to_ne_bytes());
+            }
+            bytes[312..316].copy_from_slice(&5_u32.to_ne_bytes());
+            let (pipe, into) = peers::pipe().unwrap();
+            rustix::io::write(into, &bytes).unwrap();
+            assert_eq!(stream.read(pipe).is_ok(), base.is_some());
+        }
     }
 }

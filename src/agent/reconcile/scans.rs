@@ -9,8 +9,6 @@ use crate::agent::host::zfs::DatasetAct;
 use crate::model::names::pool_of;
 use crate::ops::Locked as _;
 
-/// How many scans may read from one pool at a time.
-const SCANS_PER_POOL: usize = 2;
 /// How long an act waits for scans to end. If they take longer, the act fails, and is tried again.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -52,14 +50,10 @@ pub(crate) struct Pause<'a> {
 }
 
 impl Scans {
-    /// Begins a scan; `None` during a pause, or if the pool has enough of them.
+    /// Begins a scan; `None` during a pause.
     pub(crate) fn begin<'a>(&'a self, snapshot: &'a str) -> Option<Scan<'a>> {
         let mut state = self.state.locked();
-        let others = state
-            .running
-            .iter()
-            .filter(|other| pool_of(other) == pool_of(snapshot));
-        if others.count() >= SCANS_PER_POOL || state.is_paused(snapshot) {
+        if state.is_paused(snapshot) {
             return None;
         }
         state.running.push(snapshot.to_owned());
@@ -128,7 +122,6 @@ mod tests {
         });
         let [first, second, elsewhere] =
             ["tank/a@1", "tank/c@1", "tank2/a@1"].map(|name| scans.begin(name).unwrap());
-        assert!(scans.begin("tank/d@1").is_none(), "the pool has two");
         thread::scope(|scope| {
             let pausing = scope.spawn(|| scans.pause_for(&promotion));
             while !first.must_stop() && !pausing.is_finished() {

@@ -16,7 +16,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 use zvolt_proto::csi;
 
-use self::pages::Pages;
+use self::pages::{Pages, Queues};
 pub use self::route::AgentRoute;
 use super::list::to_i64;
 use crate::csi::check;
@@ -33,6 +33,7 @@ type Item = Option<Result<csi::GetMetadataDeltaResponse, Error>>;
 pub(in crate::csi) struct MetadataService<S> {
     pub(in crate::csi) store: Arc<S>,
     pub(in crate::csi) route: AgentRoute,
+    pub(in crate::csi) queues: Arc<Queues>,
     pub(in crate::csi) stop: watch::Receiver<bool>,
 }
 
@@ -88,7 +89,7 @@ impl<S: Store> MetadataService<S> {
         convert: fn(csi::GetMetadataDeltaResponse) -> T,
     ) -> BoxStream<T> {
         let (sender, items) = mpsc::channel::<Item>(2);
-        let pages = Pages::new(self.store.clone(), self.route.clone());
+        let pages = Pages::new(self.store.clone(), self.route.clone(), self.queues.clone());
         let mut stop = self.stop.clone();
         tokio::spawn(async move {
             let stopping = async {

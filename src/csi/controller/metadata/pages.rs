@@ -1,29 +1,47 @@
 //! Gets the pages of one call. The snapshots are looked up again for each page, because they can move to another storage host.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep_until;
 
 use super::super::wait::within;
 use super::Wanted;
 use super::route::{AgentRoute, Connection, STORE_TIMEOUT};
-use crate::model::changed_blocks::{Base, Page, Query, Refusal, SnapshotRef};
+use crate::model::changed_blocks::{Base, Page, QUERIES_PER_POOL, Query, Refusal, SnapshotRef};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::object::Object as _;
 use crate::model::snapshot::{Snapshot, parse_id};
 use crate::model::{names, quote};
+use crate::ops::Locked as _;
 use crate::store::{Objects, Store};
 
 /// The pause before a page is asked for again. It doubles up to [`LONGEST_PAUSE`], because each attempt reads from the store.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// How long a page waits for its turn at a busy agent.
+/// How long a snapshot or its pool may be busy. The wait behind other calls does not count, and has no limit.
 const BUSY_LIMIT: Duration = Duration::from_secs(300);
 /// How long the agent or the store may be out of reach, as they are during a restart.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(15);
 
+/// The calls that want a page, by the GUID of their pool. A semaphore serves them in the order of their arrival.
+#[derive(Default)]
+pub(in crate::csi) struct Queues(Mutex<HashMap<String, Arc<Semaphore>>>);
+
+impl Queues {
+    pub(super) fn of(&self, pool_guid: &str) -> Arc<Semaphore> {
+        let mut queues = self.0.locked();
+        queues
+            .entry(pool_guid.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(QUERIES_PER_POOL)))
+            .clone()
+    }
+}
+
 pub(super) struct Pages<S> {
+    queues: Arc<Queues>,
     store: Arc<S>,
     connection: Connection,
     /// The latest query. All queries of a call must be about the same ZFS snapshots.
@@ -38,8 +56,9 @@ struct Found {
 }
 
 impl<S: Store> Pages<S> {
-    pub(super) fn new(store: Arc<S>, route: AgentRoute) -> Self {
+    pub(super) fn new(store: Arc<S>, route: AgentRoute, queues: Arc<Queues>) -> Self {
         Self {
+            queues,
             store,
             connection: Connection::new(route),
             previous: None,
@@ -48,10 +67,16 @@ impl<S: Store> Pages<S> {
 
     /// Returns the size of the volume, and the page that begins at `offset`.
     pub(super) async fn at(&mut self, wanted: &Wanted, offset: u64) -> Result<(u64, Page), Error> {
-        let (begin, mut outage, mut pause) = (Instant::now(), None::<Instant>, FIRST_PAUSE);
+        // The turn ends with the page, so a slow client holds up no other.
+        let mut turn = None;
+        let (mut begin, mut outage, mut pause) = (Instant::now(), None::<Instant>, FIRST_PAUSE);
         loop {
-            match self.attempt(wanted, offset).await {
+            match self.attempt(wanted, offset, &mut turn).await {
                 Ok((size, Ok(page))) => return Ok((size, page)),
+                Ok((_, Err(Refusal::Queued))) => {
+                    (begin, outage) = (Instant::now(), None);
+                    continue;
+                }
                 Ok((_, Err(Refusal::Busy(_)))) if begin.elapsed() < BUSY_LIMIT => outage = None,
                 Ok((_, Err(refusal))) => return Err(refusal.into()),
                 Err(error) => {
@@ -70,6 +95,7 @@ impl<S: Store> Pages<S> {
         &mut self,
         wanted: &Wanted,
         offset: u64,
+        turn: &mut Option<OwnedSemaphorePermit>,
     ) -> Result<(u64, Result<Page, Refusal>), Error> {
         let (owner, query) = self.query(wanted, offset).await?;
         let size = query.size;
@@ -81,6 +107,16 @@ impl<S: Store> Pages<S> {
                     next: size,
                 }),
             ));
+        }
+        if turn.is_none() {
+            let queue = self.queues.of(&query.pool_guid);
+            *turn = queue.clone().try_acquire_owned().ok();
+            if turn.is_none() {
+                // The wait can be long. So the call keeps no threads, and looks up its snapshots again afterwards.
+                self.connection.close();
+                *turn = queue.acquire_owned().await.ok();
+                return Ok((size, Err(Refusal::Queued)));
+            }
         }
         let answer = self.connection.ask(&*self.store, &owner, &query).await?;
         if answer.as_ref().is_ok_and(|page| !page.follows(&query)) {

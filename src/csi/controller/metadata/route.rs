@@ -20,8 +20,8 @@ use crate::store::{Objects, Store};
 
 /// How long the store may take to return one object.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an agent may take for a page. It can need two scans, and gives up on each after 100 seconds.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(240);
+/// How long an agent may take for a page. It waits up to 120 seconds for its turn, can need two scans, and gives up on each after 100.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(360);
 
 /// How the controller reaches the agents that list blocks.
 #[derive(Clone)]
@@ -56,6 +56,11 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(route: AgentRoute) -> Self {
         Self { route, links: None }
+    }
+
+    /// Ends its threads. The next query connects again.
+    pub(super) fn close(&mut self) {
+        self.links = None;
     }
 
     /// Asks the agent of `host` once. The error is `Unavailable` if that agent is out of reach.

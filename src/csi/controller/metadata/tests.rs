@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tonic::Code;
 
@@ -14,6 +16,7 @@ use crate::channel::peers::Handler;
 use crate::channel::{PublicKey, ServerKey};
 use crate::model::changed_blocks::{Page, Query, Refusal};
 use crate::store::dir::DirStore;
+use crate::store::{Objects as _, Store as _};
 
 const SIZE: u64 = GIB + BLOCK;
 const TARGET: &str = "pvc-1@target";
@@ -80,6 +83,7 @@ impl Fixture {
         MetadataService {
             store: self.cluster.controller.store.clone(),
             route,
+            queues: Arc::default(),
             stop: self.stop.subscribe(),
         }
     }
@@ -198,4 +202,34 @@ async fn changed_blocks_requests_that_are_wrong_get_their_codes() {
             .await;
         assert_eq!(listed, (vec![], code), "{base:?} {target} {offset} {max}");
     }
+}
+
+#[tokio::test]
+async fn changed_blocks_wait_for_their_turn() {
+    let fixture = Fixture::new().await;
+    let service = fixture.service(script(vec![
+        (0, Err(Refusal::Queued)),
+        page(0, &[(0, 1)], SIZE),
+    ]));
+    let target = service
+        .store
+        .snapshots()
+        .get("target")
+        .await
+        .unwrap()
+        .unwrap();
+    let queue = service.queues.of(&target.spec.pool_guid);
+    let others = queue.try_acquire_many(2).unwrap();
+    let mut stream = service.stream(wanted(None, TARGET, 0, 0), |message| message);
+    assert!(
+        timeout(Duration::from_millis(300), stream.next())
+            .await
+            .is_err()
+    );
+    drop(others);
+    assert_eq!(
+        stream.next().await.unwrap().unwrap().block_metadata.len(),
+        1
+    );
+    assert_eq!(queue.available_permits(), 2);
 }

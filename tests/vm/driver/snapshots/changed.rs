@@ -224,6 +224,7 @@ fn changed_blocks_are_complete_or_not_found_during_a_deletion() {
     let controller = &fleet.controller;
     let volume = fleet.create(&Wanted::named("pvc-read").fs(RAW).size(64 << 20));
     let base = take(&fleet, &volume.id, 0);
+    assert_eq!(total(&list(&fleet, None, &base)), 0);
     change(
         "tank",
         &volume.id,
@@ -241,7 +242,8 @@ fn changed_blocks_are_complete_or_not_found_during_a_deletion() {
         call();
         let is_deleted = AtomicBool::new(false);
         thread::scope(|scope| {
-            for _ in 0..2 {
+            // Two of these calls wait for their turn.
+            for _ in 0..4 {
                 scope.spawn(|| {
                     while !is_deleted.load(Ordering::Relaxed) {
                         call();

@@ -82,7 +82,9 @@ impl KernelHost {
             .map(Holes::of);
         let was_listed = |guid: u64| holes.as_ref().is_some_and(|holes| holes.has(guid));
         let unwanted = surplus(&self.zfs.bookmarks(dataset)?, id, guid, was_listed);
-        self.zfs.destroy_bookmarks(&unwanted)?;
+        if let Err(error) = self.zfs.destroy_bookmarks(&unwanted) {
+            tracing::warn!(%error, dataset, "old bookmarks stay until the next snapshot is deleted");
+        }
         self.zfs.bookmark(snapshot, &name_of(dataset, id, guid))
     }
 
