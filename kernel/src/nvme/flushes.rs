@@ -35,9 +35,16 @@ fn attribute_of(sys: &Path, block: &str) -> Result<PathBuf, SysError> {
     Ok(sys.join("block").join(check_name(block)?).join(ATTRIBUTE))
 }
 
-/// Whether `block` is a multipath head whose flushes are off.
+/// Whether `block` is a multipath head whose target announces a write cache. Without one, a head says `write through` whatever is written
+/// to it. `queue/fua` tells the two apart, because it does not change when flushes are turned off.
+fn is_head_with_cache(sys: &Path, block: &str) -> Result<bool, SysError> {
+    let fua = attribute_of(sys, block)?.with_file_name("fua");
+    Ok(is_multipath(sys, block)? && attr::read_if_present(&fua)?.as_deref() != Some("0"))
+}
+
+/// Whether `block` is a multipath head whose flushes were turned off.
 pub fn are_skipped(sys: &Path, block: &str) -> Result<bool, SysError> {
-    Ok(is_multipath(sys, block)?
+    Ok(is_head_with_cache(sys, block)?
         && attr::read_if_present(&attribute_of(sys, block)?)?.as_deref() == Some(SKIPPED))
 }
 
@@ -51,7 +58,8 @@ pub fn skip(sys: &Path, block: &str, uuid: Uuid, nsid: u32) -> Result<(), SysErr
         .map_err(|e| SysError::io("open", &path, &e))?;
     let is_meant =
         namespace(sys, block)?.is_some_and(|found| (found.uuid, found.nsid) == (Some(uuid), nsid));
-    if is_meant && is_multipath(sys, block)? {
+    // On a head without a cache, the setting would be invisible, and take effect when a move adds a path with one.
+    if is_meant && is_head_with_cache(sys, block)? {
         file.write_all(SKIPPED.as_bytes())
             .map_err(|e| SysError::io("write", &path, &e))?;
     }
@@ -120,6 +128,7 @@ mod tests {
             ("uuid", text.as_str()),
             ("nsid", "7"),
             ("device/iopolicy", "numa"),
+            ("queue/fua", "1"),
             (ATTRIBUTE, KEPT),
         ] {
             let path = sys.path().join("block/nvme0n1").join(file);
@@ -134,5 +143,13 @@ mod tests {
             skip(sys.path(), "nvme0n1", uuid, nsid).unwrap();
             assert_eq!(are_skipped(sys.path(), "nvme0n1"), Ok(is_meant));
         }
+
+        // A head whose target has no write cache is left alone.
+        let mode = attribute_of(sys.path(), "nvme0n1").unwrap();
+        fs::write(mode.with_file_name("fua"), "0").unwrap();
+        assert_eq!(are_skipped(sys.path(), "nvme0n1"), Ok(false));
+        fs::write(&mode, "").unwrap();
+        skip(sys.path(), "nvme0n1", uuid, 7).unwrap();
+        assert_eq!(fs::read_to_string(mode).unwrap(), "");
     }
 }

@@ -161,6 +161,7 @@ impl Keys for Service {
             _ => None,
         };
         let confirms_paths = hello.as_ref().is_some_and(|hello| hello.confirms_paths);
+        let confirms_flushes = hello.as_ref().is_some_and(|hello| hello.confirms_flushes);
         let flushes = match &hello {
             Some(hello) if hello.skips_flushes => Flushes::MayBeSkipped,
             _ => Flushes::Kept,
@@ -175,7 +176,7 @@ impl Keys for Service {
             relay(
                 &access,
                 (number, peer),
-                (confirms_paths, flushes),
+                (confirms_paths, confirms_flushes),
                 notices,
                 (incoming, outgoing),
             )
@@ -238,7 +239,7 @@ impl OpenQuestions {
 async fn relay(
     access: &Access,
     (number, peer): (u64, Option<IpAddr>),
-    (confirms_paths, flushes): (bool, Flushes),
+    (confirms_paths, confirms_flushes): (bool, bool),
     mut notices: mpsc::Receiver<Notice>,
     (mut incoming, outgoing): (
         Streaming<proto::NodeMessage>,
@@ -264,8 +265,8 @@ async fn relay(
                         host_message::Body::ConfirmPath(encode_question(request, &question))
                     }
                     Notice::VolumeIo(message) => host_message::Body::VolumeIo(*message),
-                    Notice::KeepFlushes(question) if flushes == Flushes::Kept => {
-                        drop(question.answer.send(Err("its driver or kernel is too old to answer".into())));
+                    Notice::KeepFlushes(question) if !confirms_flushes => {
+                        drop(question.answer.send(Err("its driver is too old to answer".into())));
                         continue;
                     }
                     Notice::KeepFlushes(question) => {

@@ -275,15 +275,34 @@ fn rule_14_a_volume_of_an_earlier_release_counts_as_write_back_until_its_change_
 
 #[test]
 fn rule_14_a_zvol_has_its_record_before_it_gets_a_cache() {
-    let agent = published("", AttachMode::Pooled);
-    agent.store.volumes.change("v", |volume| {
-        volume.spec.tuning.sync = "standard".into();
-        volume.metadata.generation += 1;
-    });
-    agent.kill_after(1);
-    agent.reconcile::<Volume>("v");
-    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
-    assert!(property(&agent, &property_name(WRITE_CACHE)).is_some());
+    // The change is interrupted, and then either finished or taken back.
+    for last in ["standard", "always"] {
+        with_each_kill(|acts| {
+            let mut agent = published("", AttachMode::Pooled);
+            let old = admission(&agent);
+            let change_to = |agent: &SimAgent, sync: &str| {
+                agent.store.volumes.change("v", |volume| {
+                    volume.spec.tuning.sync = sync.into();
+                    volume.metadata.generation += 1;
+                });
+            };
+            let has_record =
+                |agent: &SimAgent| property(agent, &property_name(WRITE_CACHE)).is_some();
+            change_to(&agent, "standard");
+            agent.kill_after(acts);
+            agent.reconcile::<Volume>("v");
+            let was_killed = agent.is_dead();
+            agent.stop_killing();
+            assert!(has_record(&agent) || property(&agent, "sync").as_deref() == Some("always"));
+
+            change_to(&agent, last);
+            start_again(&mut agent);
+            assert_eq!(property(&agent, "sync").as_deref(), Some(last));
+            assert_eq!(has_record(&agent), last == "standard");
+            assert_eq!(admission(&agent), old);
+            was_killed
+        });
+    }
 }
 
 #[test]

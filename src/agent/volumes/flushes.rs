@@ -2,15 +2,15 @@
 
 use super::plan::changes::wants_write_through;
 use super::plan::observed::ObservedVolume;
+use super::plan::write_cache::begins_cache;
 use crate::agent::host::Host;
 use crate::agent::host::dataset::Storage;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::access::volume_io::Flushes;
-use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::pass::Pass;
-use crate::agent::reconcile::steps::{Step, VolumeAct, VolumeStep};
+use crate::agent::reconcile::steps::VolumeStep;
 use crate::agent::reconcile::{Reconciler, operation};
-use crate::model::volume::Volume;
+use crate::model::volume::{Volume, VolumeMode};
 use crate::model::write_cache::CacheMode;
 use crate::store::Store;
 
@@ -25,6 +25,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             || self.site.pool_addresses.contains_key(&volume.spec.pool)
             || volume.namespaces().iter().any(|a| a.guest.is_some());
         let flushes = match wants_write_through(volume)
+            && !always_flushes(volume)
             && !volume.has_write_cache()
             && !involves_another_host
         {
@@ -36,8 +37,35 @@ impl<S: Store, H: Host> Reconciler<S, H> {
 }
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
-    /// If these steps give a write-through zvol a write cache, waits until all its nodes have confirmed that they flush.
+    /// Returns the steps that may run now. Those that give a write-through zvol a cache are left out until all its nodes have confirmed that
+    /// they flush. If no others are left, it returns `None` and asks for a retry, or fails once the nodes have had enough time.
     pub(super) fn restore_flushes_before(
+        &mut self,
+        mut steps: Vec<VolumeStep>,
+        volume: &Volume,
+        seen: &ObservedVolume,
+    ) -> Result<Option<Vec<VolumeStep>>, Failure> {
+        let Err(failure) = self.ask_for_flushes(&steps, volume, seen) else {
+            return Ok(Some(steps));
+        };
+        steps.retain(|step| !begins_cache(step));
+        if !steps.is_empty() {
+            return Ok(Some(steps));
+        }
+        let reconciler = self.reconciler;
+        if let Some(access) = &reconciler.access
+            && access.has_just_asked(&volume.metadata.name)
+        {
+            self.needs_retry = true;
+            return Ok(None);
+        }
+        self.operation
+            .switch_to(operation::MODIFY, &reconciler.journal);
+        Err(failure)
+    }
+
+    /// Fails if these steps give the zvol a cache while a node may be skipping its flushes.
+    fn ask_for_flushes(
         &mut self,
         steps: &[VolumeStep],
         volume: &Volume,
@@ -50,12 +78,11 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 dataset: Some(dataset),
             }) = &seen.storage
             && dataset.cache == CacheMode::WriteThrough
-            && steps.iter().any(allows_write_cache)
+            && !always_flushes(volume)
+            && steps.iter().any(begins_cache)
         {
             let nodes = access.end_skipping(volume, pool.guid)?;
             if !nodes.is_empty() {
-                self.operation
-                    .switch_to(operation::MODIFY, &reconciler.journal);
                 let restore = || access.restore_flushes(&volume.metadata.name, &nodes);
                 self.operation.timeline.step("flushes.restore", restore)?;
             }
@@ -64,9 +91,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 }
 
-fn allows_write_cache(step: &VolumeStep) -> bool {
-    matches!(
-        step,
-        Step::Act(VolumeAct::Dataset(DatasetAct::Set { property, value, .. })) if property == "sync" && value != "always"
-    )
+/// Raw volumes never skip flushes. Some of their users, such as LIO and md, look only once whether a disk has a write cache.
+fn always_flushes(volume: &Volume) -> bool {
+    volume.spec.volume_mode == VolumeMode::Block
 }

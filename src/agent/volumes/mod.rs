@@ -116,9 +116,10 @@ impl Reconciled for Volume {
                     return Ok(None);
                 }
                 Plan::Run(operation, steps) => {
-                    pass.restore_flushes_before(&steps, self, &seen)
+                    let allowed = pass
+                        .restore_flushes_before(steps, self, &seen)
                         .map_err(ReconcileError::Refused)?;
-                    return Ok(Some(Work::Run(operation, steps)));
+                    return Ok(allowed.map(|steps| Work::Run(operation, steps)));
                 }
                 Plan::Finish(acts) => {
                     return Ok(Some(Work::Finish(operation::DELETE, acts)));

@@ -15,7 +15,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use zvolt_kernel::authentication::{self, Support};
 use zvolt_kernel::net;
-use zvolt_kernel::nvme::flushes;
 use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_client::KeysClient;
 use zvolt_proto::access::{host_message, node_message};
@@ -183,7 +182,8 @@ async fn hello_of(node: &Node, role: Role) -> Result<Option<node_message::Body>>
         has_tls,
         addresses,
         confirms_paths: true,
-        skips_flushes: flushes::can_skip(&node.roots().proc),
+        skips_flushes: node.disk_settings().may_skip_flushes(),
+        confirms_flushes: true,
     })))
 }
 

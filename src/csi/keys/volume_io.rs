@@ -17,8 +17,8 @@ use crate::node::io::{Instruction, Sender};
 
 /// For how many volumes a host may send instructions.
 const VOLUMES_MAX: usize = 65_536;
-/// How long a node takes at most to answer KeepFlushes. The agent waits a second longer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a node waits for a drain before it answers KeepFlushes. The drain goes on, and the agent asks again.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns `None` if the message is invalid.
 pub(in crate::csi) fn decode(message: proto::VolumeIo) -> Option<Instruction> {

@@ -13,7 +13,7 @@ use zvolt_kernel::SysError;
 use zvolt_kernel::nvme::{self, flushes};
 
 use super::plan::Drain;
-use super::{DiskSettings, Entry, Table};
+use super::{DiskSettings, Entry, FlushPolicy, Table};
 use crate::model::names::{self, Tag};
 use crate::node::Error;
 use crate::node::devices::Owner;
@@ -34,6 +34,12 @@ const QUIET_ROUNDS: u32 = 2;
 const BUSY_ROUNDS: u32 = 30;
 
 impl DiskSettings {
+    /// Whether this node would use a permission to skip flushes.
+    pub(crate) fn may_skip_flushes(&self) -> bool {
+        flushes::can_skip(&self.roots.proc)
+            && self.table.locked().policy == FlushPolicy::SkipIfAllowed
+    }
+
     /// Turns the flushes of all volumes on, side by side. The policy must be `Keep`. Blocks.
     pub(super) fn keep_all_flushes(self: &Arc<Self>) {
         let (sys, deadline) = (&self.roots.sys, Instant::now() + KEEP_ALL_TIMEOUT);
@@ -151,8 +157,12 @@ impl DiskSettings {
             .drain_ended
             .wait_timeout_while(table, left, |table| *table.bar(tag, uuid) == Drain::Running);
         let (mut table, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let rule = table.entry(tag).facts.settings().rule;
         match *table.bar(tag, uuid) {
             Drain::Done => Ok(()),
+            Drain::Running if rule.requests[0] > 0 || rule.bytes[0] > 0 => Err(Error::unavailable(
+                "it still waits for its earlier writes, and the volume's read limit can hold up that check: raise readIOPS or readBandwidth",
+            )),
             Drain::Running => Err(Error::unavailable(
                 "it still waits for its earlier writes to the volume",
             )),

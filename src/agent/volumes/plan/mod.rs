@@ -181,7 +181,9 @@ fn plan_for_dataset(
         return Ok(plan);
     }
     let flushes_work = kind.check_flushes_work(Some(dataset), site);
-    let changes = flushes_work.and_then(|()| changes::steps(volume, dataset));
+    let changes = flushes_work
+        .and_then(|()| changes::steps(volume, dataset))
+        .map(|steps| write_cache::with_record(steps, volume, dataset, site));
     if !volume.status.was_ready {
         // The volume becomes Ready only with the properties and the size that the spec asks for.
         let steps = changes.clone()?;

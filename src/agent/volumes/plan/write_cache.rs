@@ -15,7 +15,7 @@ use crate::agent::host::dataset::Dataset;
 use crate::agent::host::properties::{CACHE_LOST_AT, FLUSHED, WRITE_CACHE, property_name};
 use crate::agent::host::site::Site;
 use crate::agent::host::zfs::DatasetAct;
-use crate::agent::reconcile::steps::VolumeStep;
+use crate::agent::reconcile::steps::{Step, VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume};
 use crate::model::write_cache::CacheMode;
@@ -45,10 +45,6 @@ pub(super) fn lost_namespaces(
 pub(super) fn update_record(volume: &Volume, dataset: &Dataset, site: &Site) -> Option<DatasetAct> {
     let is_used = !volume.status.mapped_initiators.is_empty();
     let wanted = match dataset.cache {
-        // The zvol is or will be write-back. Write the record first, because ZFS starts caching before the new `sync` value is on disk.
-        _ if !volume.is_imported() && !changes::wants_write_through(volume) => {
-            Some(site.boot_id.as_str())
-        }
         // Removing the record also flushes what was written before the zvol became write-through.
         CacheMode::WriteThrough => None,
         // The zvol is about to become write-through, and no node can write before then.
@@ -57,6 +53,37 @@ pub(super) fn update_record(volume: &Volume, dataset: &Dataset, site: &Site) -> 
     };
     (dataset.property(WRITE_CACHE) != wanted)
         .then(|| set(volume, dataset, WRITE_CACHE, wanted.unwrap_or_default()))
+}
+
+/// Whether this step is one of the two that give a write-through zvol a cache: the one for the record, or the one for `sync`.
+pub(crate) fn begins_cache(step: &VolumeStep) -> bool {
+    let Step::Act(VolumeAct::Dataset(DatasetAct::Set {
+        property, value, ..
+    })) = step
+    else {
+        return false;
+    };
+    (property == "sync" && value != "always")
+        || (*property == property_name(WRITE_CACHE) && !value.is_empty())
+}
+
+/// Adds the record to changes that give a write-through zvol a cache. It comes right before `sync`, because ZFS starts caching before the
+/// new value is on disk. It comes no earlier, because the change may have to wait for a node, and a power cut loses nothing until then.
+/// If the agent stops between the two steps, [`update_record`] removes the record again.
+pub(super) fn with_record(
+    mut steps: Vec<VolumeStep>,
+    volume: &Volume,
+    dataset: &Dataset,
+    site: &Site,
+) -> Vec<VolumeStep> {
+    if volume.is_zvol()
+        && dataset.cache == CacheMode::WriteThrough
+        && let Some(at) = steps.iter().position(begins_cache)
+    {
+        let record = set(volume, dataset, WRITE_CACHE, &site.boot_id);
+        steps.insert(at, VolumeStep::of(record));
+    }
+    steps
 }
 
 /// Flushes a zvol that nodes can no longer reach, and records the flush; `None` if this host holds no write cache for it.

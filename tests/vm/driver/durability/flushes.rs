@@ -49,13 +49,13 @@ fn start_node(fleet: &mut Fleet) {
 }
 
 #[test]
-fn rule_14_flushes_return_before_sync_changes() {
+fn slow_rule_14_flushes_return_before_sync_changes() {
     let mut fleet = Fleet::fresh();
     let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
     if !can_skip_flushes(node) {
         return;
     }
-    // The case describes the volume as it is at the power cut.
+    // The case describes the volume as it is at the last power cut.
     let case = Case::new("ext4", "standard", "pooled");
     let volume = fleet.create(&case.wanted().parameter("sync", "always"));
     let (context, target) = (volume.attach_and_mount("node0"), volume.target());
@@ -77,10 +77,25 @@ fn rule_14_flushes_return_before_sync_changes() {
         storage,
         &format!("grep 'node0 has not turned its flushes on' {STORE}/volumes/{id}.json"),
     );
+
+    // While the change waits, a power cut loses nothing, so the program goes on. The volume can also grow.
+    storage.ok(&format!("sync -f {STORE}")).unwrap();
+    Outage::PowerCut.happen(storage);
+    fleet.start_storage();
+    assert!(writer.advance(Duration::from_secs(180)).unwrap());
+    let size = storage
+        .ok(&format!("zfs get -Hpo value volsize tank/csi/block/{id}"))
+        .unwrap();
+    let larger = size.trim().parse::<i64>().unwrap() + (16 << 20);
+    retry_while_busy(|| volume_of(&fleet, case, &id).expand(larger).map(drop));
     assert_eq!(storage.ok(&get_sync).unwrap(), "always\n");
 
-    fleet.controller = fleet.nodes["storage0"].clone();
-    start_node(&mut fleet);
+    // A driver that does not skip flushes answers for the one before it.
+    fleet
+        .node0
+        .start_with(&[("ZVOLT_KEEP_FLUSHES", "true")])
+        .unwrap();
+    fleet.nodes.insert("node0", fleet.node0.csi().unwrap());
     retry_while_busy(|| volume_of(&fleet, case, &id).modify("sync", "standard"));
     assert_eq!(storage.ok(&get_sync).unwrap(), "standard\n");
     assert!(count_flushes(node, &target) >= 10);
@@ -110,7 +125,7 @@ fn rule_14_flushes_are_skipped_only_while_the_agent_says_so() {
     if !can_skip_flushes(node) {
         return;
     }
-    let case = Case::new(RAW, "", "pooled");
+    let case = Case::new("ext4", "", "pooled");
     let id = fleet.create(&case.wanted()).id;
     volume_of(&fleet, case, &id).attach_and_mount("node0");
     wait_for_mode(node, SKIPPING);
@@ -141,5 +156,37 @@ fn rule_14_flushes_are_skipped_only_while_the_agent_says_so() {
     let volume = volume_of(&fleet, case, &id);
     volume.unmount_and_detach("node0");
     volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_14_sync_changes_in_one_call_and_raw_volumes_always_flush() {
+    let mut fleet = Fleet::fresh();
+    let node = fleet.vm("node1");
+    if !can_skip_flushes(node) {
+        return;
+    }
+    let case = Case::new(RAW, "", "pooled");
+    let id = fleet.create(&case.wanted()).id;
+    volume_of(&fleet, case, &id).attach_and_mount("node0");
+
+    let mounted = fleet.create(&Case::new("ext4", "", "pooled").wanted());
+    mounted.attach_and_mount("node1");
+    wait_for_mode(node, SKIPPING);
+    mounted.modify("sync", "standard").unwrap();
+    assert!(count_flushes(node, &mounted.target()) >= 10);
+    mounted.unmount_and_detach("node1");
+    mounted.delete();
+
+    // The raw volume was attached first, so it would be skipping by now. Its change needs no answer from the node.
+    wait_for_mode(fleet.vm("node0"), FLUSHING);
+    fleet.node0.kill().unwrap();
+    volume_of(&fleet, case, &id)
+        .modify("sync", "standard")
+        .unwrap();
+    start_node(&mut fleet);
+    let raw = volume_of(&fleet, case, &id);
+    raw.unmount_and_detach("node0");
+    raw.delete();
     fleet.assert_clean();
 }

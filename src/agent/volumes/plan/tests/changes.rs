@@ -334,7 +334,7 @@ fn rule_14_no_volume_becomes_write_back_where_zfs_ignores_flushes() {
 
     let volume = changed(&[], |v| v.spec.tuning.sync = "standard".into());
     let record = property_name(WRITE_CACHE);
-    let write_through = observed(dataset_with(&[(&record, &site.boot_id)]));
+    let write_through = observed(dataset());
     assert_eq!(
         plan(&volume, &write_through, &site),
         Ok(Plan::Refuse(refused))
@@ -353,4 +353,20 @@ fn rule_14_no_volume_becomes_write_back_where_zfs_ignores_flushes() {
     after.status = (**status).clone();
     let events = crate::model::event::of_volume(&volume, &after);
     assert_eq!(events[0].reason, reason::FLUSH_IGNORED);
+}
+
+#[test]
+fn rule_14_the_record_of_a_cache_is_written_right_before_sync_changes() {
+    let volume = changed(&[], |v| {
+        v.spec.tuning.compression = "lz4".into();
+        v.spec.tuning.sync = "standard".into();
+    });
+    assert_eq!(
+        sets(&volume, dataset()),
+        [
+            pair("compression", "lz4"),
+            pair(&property_name(WRITE_CACHE), &site().boot_id),
+            pair("sync", "standard")
+        ]
+    );
 }

@@ -26,8 +26,8 @@ use crate::model::subsystem::Subsystem;
 use crate::model::volume::{NamespaceAdmission, Volume, reason};
 use crate::ops::Locked as _;
 
-/// How long nodes may take to turn their flushes on.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// How long nodes may take to answer. It is short, because the reconcile that asks holds up others.
+const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 
 /// Whether a node's driver, or the settings of a volume, allow flushes to be skipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +108,7 @@ impl Access {
 
     /// The nodes that may be skipping the flushes of a volume in the pool with this GUID. From now on, no other node can begin to.
     pub(crate) fn end_skipping(&self, volume: &Volume, guid: u64) -> Result<Vec<String>, Failure> {
-        self.state.locked().bar(&volume.metadata.name);
+        self.state.locked().note_asked(&volume.metadata.name);
         let writers = volume.namespaces().into_iter().filter(is_writer);
         let mut nodes: Vec<String> = writers
             .map(|a| names::node_of(&a.initiator_id).to_owned())
@@ -122,7 +122,13 @@ impl Access {
         Ok(nodes)
     }
 
-    /// Waits until these nodes flush again, and their earlier writes have ended. Blocks.
+    /// Whether the nodes of a volume were first asked to flush so recently that a missing confirmation is no failure yet.
+    pub(crate) fn has_just_asked(&self, handle: &str) -> bool {
+        self.state.locked().has_just_asked(handle, Instant::now())
+    }
+
+    /// Asks these nodes to flush again, and fails unless their earlier writes have ended. The nodes go on waiting for those, so a later call
+    /// can succeed. Blocks briefly.
     pub(crate) fn restore_flushes(&self, handle: &str, nodes: &[String]) -> Result<(), Failure> {
         let (deadline, mut asked) = (Instant::now() + ANSWER_LIMIT, Vec::new());
         for node in nodes {

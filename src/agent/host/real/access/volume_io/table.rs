@@ -2,6 +2,7 @@
 //! can overtake its withdrawal.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedSender;
@@ -9,7 +10,7 @@ use zvolt_proto::access::{Export, VolumeIo};
 
 use super::super::State;
 use super::super::sessions::Notice;
-use super::{Flushes, is_writer};
+use super::{FlushQuestion, Flushes, is_writer};
 use crate::channel::messages::encode_export;
 use crate::model::io_limits::IoLimits;
 use crate::model::names;
@@ -19,6 +20,8 @@ use crate::model::volume::Volume;
 const DELAY: Duration = Duration::from_secs(1);
 /// The pause before a dataset that could not be read is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// How long nodes may take to turn their flushes on, before that is reported as a failure.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Volumes are named by their handles, and nodes by their labels.
 #[derive(Debug, Default)]
@@ -39,6 +42,8 @@ struct Entry {
     limits: IoLimits,
     nodes: BTreeMap<String, Attachment>,
     proof: Proof,
+    /// When its nodes were first asked to flush, while a change of `sync` waits for them.
+    asked_at: Option<Instant>,
 }
 
 /// How a node reaches a volume. The default stands for a local attach.
@@ -96,6 +101,7 @@ impl Entry {
                 .map(|(host, attachment)| (names::node_of(&host).to_owned(), attachment))
                 .collect(),
             proof: Proof::Unknown,
+            asked_at: None,
         };
         (!entry.nodes.is_empty()).then_some(entry)
     }
@@ -146,6 +152,10 @@ impl State {
             } else {
                 Proof::Barred
             };
+            // The question ends when the change is applied or taken back.
+            entry.asked_at = old
+                .asked_at
+                .filter(|_| flushes == Flushes::Kept && !volume.has_write_cache());
             has_changed = entry != old;
             self.tell_gone(handle, &old, &entry.nodes);
         }
@@ -172,7 +182,7 @@ impl State {
     }
 
     /// Forbids nodes to skip the flushes of a volume. Returns whether they were allowed to.
-    pub(super) fn bar(&mut self, handle: &str) -> bool {
+    fn bar(&mut self, handle: &str) -> bool {
         let entry = self.io.entries.get_mut(handle);
         let was_proved = entry.is_some_and(|entry| {
             std::mem::replace(&mut entry.proof, Proof::Barred) == Proof::Proved
@@ -181,6 +191,19 @@ impl State {
             self.tell_nodes(handle, None);
         }
         was_proved
+    }
+
+    /// Bars a volume whose change of `sync` waits for its nodes.
+    pub(super) fn note_asked(&mut self, handle: &str) {
+        self.bar(handle);
+        if let Some(entry) = self.io.entries.get_mut(handle) {
+            entry.asked_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(super) fn has_just_asked(&self, handle: &str, now: Instant) -> bool {
+        let asked_at = self.io.entries.get(handle).and_then(|entry| entry.asked_at);
+        asked_at.is_some_and(|at| now < at + GRACE_PERIOD)
     }
 
     pub(super) fn bar_dataset(&mut self, dataset: &str) -> bool {
@@ -266,6 +289,18 @@ impl State {
             .handles_where(|entry| entry.nodes.contains_key(node))
         {
             self.tell_nodes(&handle, Some(node));
+            // Nobody waits for this answer. The node begins its drain now, so that it is done at the next retry, which may be a minute away.
+            if let Some(entry) = self.io.entries.get(&handle)
+                && entry.asked_at.is_some()
+                && self.could_skip(entry, node)
+                && let Some(session) = self.sessions.values_mut().rfind(|s| s.is_driver_of(node))
+            {
+                session.tell(Notice::KeepFlushes(Box::new(FlushQuestion {
+                    volume: handle,
+                    deadline: Instant::now(),
+                    answer: mpsc::channel().0,
+                })));
+            }
         }
     }
 

@@ -109,3 +109,27 @@ fn rule_14_a_late_proof_does_not_count_for_a_volume_that_was_barred() {
         .note_volume(&scene.volume, Flushes::MayBeSkipped);
     assert!(scene.told().is_gone);
 }
+
+#[test]
+fn a_question_about_flushes_is_remembered_until_the_change_is_taken_back() {
+    let mut scene = Scene::new(Flushes::Kept);
+    scene.record_node();
+    scene.state.note_asked("v");
+    let first = Instant::now();
+    scene.state.note_volume(&scene.volume, Flushes::Kept);
+    scene.state.note_asked("v");
+    assert!(scene.state.has_just_asked("v", first));
+    assert!(
+        !scene
+            .state
+            .has_just_asked("v", first + Duration::from_secs(10))
+    );
+
+    scene.state.tell_volumes("a");
+    let last = std::iter::from_fn(|| scene.notices.try_recv().ok()).last();
+    assert!(matches!(last, Some(Notice::KeepFlushes(_))), "{last:?}");
+    scene
+        .state
+        .note_volume(&scene.volume, Flushes::MayBeSkipped);
+    assert!(!scene.state.has_just_asked("v", first));
+}
