@@ -7,11 +7,17 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+
 use crate::attr;
-use crate::block::DevId;
+use crate::block::{DevId, Disk};
 use crate::error::{Errno, SysError, errno_of};
 
 const ROOT: &str = "fs/cgroup";
+/// An extended attribute of a disk's folder in sysfs. Like a rule, it outlives this process and ends with the disk.
+const UNLIMITED_MARK: &str = "trusted.zvolt.unlimited";
+/// What a rule charges for a discard of any size (`throtl_bio_data_size`).
+const DISCARD_BYTES: u64 = 512;
 
 /// Amounts of I/O. Each pair has the reads first, and then the writes. In a rule they are for one second, and 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -61,7 +67,7 @@ pub fn rules(group: &Path) -> Result<HashMap<DevId, Amounts>, SysError> {
     read_table(&group.join("io.max"), ["riops", "wiops"], ["rbps", "wbps"])
 }
 
-/// What a group and those below it have read and written, counted as the rules count it.
+/// What a group and those below it have read and written, counted as the rules count it: a discard is a small write.
 pub fn usage(group: &Path) -> Result<HashMap<DevId, Amounts>, SysError> {
     read_table(
         &group.join("io.stat"),
@@ -96,6 +102,38 @@ pub fn set_rule(group: &Path, disk: DevId, rule: Amounts) -> Result<(), SysError
     }
 }
 
+/// Sets or removes the mark that a disk has no rule on purpose. `io.max` cannot tell a removed rule from one that was never set. Does
+/// nothing if the disk is gone.
+pub fn mark_unlimited(sys: &Path, disk: Disk, is_unlimited: bool) -> Result<(), SysError> {
+    let path = sys.join(format!("dev/block/{}", disk.id));
+    if has_mark(&path) == is_unlimited || !disk.exists(sys) {
+        return Ok(());
+    }
+    let (call, outcome) = match is_unlimited {
+        true => (
+            "setxattr",
+            setxattr(&path, UNLIMITED_MARK, b"1", XattrFlags::empty()),
+        ),
+        false => ("removexattr", removexattr(&path, UNLIMITED_MARK)),
+    };
+    outcome.map_err(|errno| SysError::io(call, &path, &std::io::Error::from(errno)))
+}
+
+/// The disks that have the mark of [`mark_unlimited`].
+pub fn marked_unlimited(sys: &Path) -> Result<Vec<DevId>, SysError> {
+    let folder = sys.join("dev/block");
+    let mut numbers = attr::list_if_present(&folder)?;
+    numbers.retain(|number| has_mark(&folder.join(number)));
+    Ok(numbers
+        .iter()
+        .filter_map(|number| DevId::parse(number))
+        .collect())
+}
+
+fn has_mark(disk: &Path) -> bool {
+    getxattr(disk, UNLIMITED_MARK, &mut [0_u8; 1]).is_ok()
+}
+
 /// Reads lines such as `259:1 rbps=max wbps=65536`. A key that is missing or has no number counts as 0.
 fn read_table(
     path: &Path,
@@ -113,10 +151,14 @@ fn read_table(
             let found = pairs.find(|(name, _)| *name == key);
             found.and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
         };
-        let amounts = Amounts {
+        let mut amounts = Amounts {
             requests: requests.map(amount),
             bytes: bytes.map(amount),
         };
+        // Only `io.stat` has this key.
+        let discards = amount("dios");
+        amounts.requests[1] = amounts.requests[1].wrapping_add(discards);
+        amounts.bytes[1] = amounts.bytes[1].wrapping_add(discards.wrapping_mul(DISCARD_BYTES));
         Some((DevId::parse(disk)?, amounts))
     };
     Ok(text.lines().filter_map(parse).collect())
@@ -173,8 +215,8 @@ mod tests {
         assert_eq!(
             usage(&group).unwrap()[&disk],
             Amounts {
-                requests: [3, 4],
-                bytes: [1, 2]
+                requests: [3, 4 + 6],
+                bytes: [1, 2 + 6 * 512]
             }
         );
     }

@@ -44,7 +44,34 @@ pub struct Traffic {
 }
 
 /// The reads and the writes of the device `name`; `None` when it does not exist.
+///
+/// Before Linux 6.2, an NVMe multipath head counts nothing. Then this is the sum of its paths, which shrinks when a path is removed.
 pub fn traffic(sys: &Path, name: &str) -> Result<Option<[Traffic; 2]>, SysError> {
+    let Some(mut total) = own_traffic(sys, name)? else {
+        return Ok(None);
+    };
+    // The paths of `nvme0n1` have names such as `nvme0c3n1`.
+    if total == [Traffic::default(); 2]
+        && name.starts_with("nvme")
+        && let Some(at) = name.rfind('n')
+    {
+        let (subsystem, namespace) = name.split_at(at);
+        let paths = super::list(sys, &format!("{subsystem}c"))?;
+        for path in paths.iter().filter(|path| path.ends_with(namespace)) {
+            for (sum, part) in total
+                .iter_mut()
+                .zip(own_traffic(sys, path)?.unwrap_or_default())
+            {
+                sum.requests = sum.requests.wrapping_add(part.requests);
+                sum.bytes = sum.bytes.wrapping_add(part.bytes);
+                sum.millis = sum.millis.wrapping_add(part.millis);
+            }
+        }
+    }
+    Ok(Some(total))
+}
+
+fn own_traffic(sys: &Path, name: &str) -> Result<Option<[Traffic; 2]>, SysError> {
     let path = sys.join("class/block").join(check_name(name)?).join("stat");
     attr::parse_if_present(&path, |text| {
         let numbers: Vec<u64> = text.split_whitespace().flat_map(str::parse).collect();
@@ -92,5 +119,30 @@ mod tests {
         write("10 0\n");
         assert!(requests(sys.path(), "zd0").is_err());
         assert_eq!(requests(sys.path(), "zd16").expect("read"), None);
+    }
+
+    #[test]
+    fn a_head_that_counts_nothing_has_the_traffic_of_its_paths() {
+        let sys = tempfile::tempdir().unwrap();
+        for (name, n) in [
+            ("nvme1n1", 0),
+            ("nvme1c1n1", 1),
+            ("nvme1c2n1", 2),
+            ("nvme11c3n1", 4),
+            ("nvme1n11", 8),
+            ("nvme1c1n11", 16),
+        ] {
+            let device = sys.path().join("class/block").join(name);
+            std::fs::create_dir_all(sys.path().join("block").join(name)).unwrap();
+            std::fs::create_dir_all(&device).unwrap();
+            std::fs::write(device.join("stat"), format!("0 0 0 0 {n} 0 {n} {n} 0\n")).unwrap();
+        }
+        for (head, n) in [("nvme1n1", 3), ("nvme1n11", 8)] {
+            let [_, writes] = traffic(sys.path(), head).unwrap().unwrap();
+            assert_eq!(
+                (writes.requests, writes.bytes, writes.millis),
+                (n, n * 512, n)
+            );
+        }
     }
 }

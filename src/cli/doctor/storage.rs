@@ -11,6 +11,8 @@ use zvolt_kernel::{block, module, net, process, udev};
 use super::auto_assembled::LVM_FILTER;
 use super::machine::{Machine, read_settings};
 use super::nfs;
+use super::write_caches::exported_zvols;
+use crate::cli::bench::io::scratch;
 use crate::model::names;
 
 /// Pool usage, in percent, at which we report a warning.
@@ -33,6 +35,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
             findings.extend(pools.is_empty().then(no_pool));
             findings.extend(few_zvol_threads(machine));
             findings.extend(unlinked_zvols(machine));
+            findings.extend(benchmark_leftovers(machine, zfs));
         }
         Some(Err(error @ zfs::Error::NotInstalled { .. })) => findings.push(Finding::fault(
             "zfs.userland",
@@ -55,6 +58,34 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     findings.extend(lvm_scans_zvols(machine));
     findings.extend(hidden_processes(&machine.roots.proc));
     findings.extend(nfs::on_storage_host(machine));
+    findings
+}
+
+/// Reports the scratch zvols of a `zvolt bench --io --pool` that was killed. Below a dataset without volumes, only their exports show them.
+fn benchmark_leftovers(machine: &Machine, zfs: &Zfs) -> Vec<Finding> {
+    let exported = exported_zvols(machine, scratch::NQN_PREFIX);
+    let mut parents: BTreeSet<&str> = machine.bases.iter().map(String::as_str).collect();
+    parents.extend(
+        exported
+            .iter()
+            .filter_map(|zvol| Some(zvol.rsplit_once('/')?.0)),
+    );
+    let mut findings = Vec::new();
+    for parent in parents {
+        let mut left = Vec::from(scratch::zvols_in(parent));
+        left.retain(|zvol| {
+            zfs.properties(zvol)
+                .is_ok_and(|all| all.contains_key(scratch::MARK))
+        });
+        if !left.is_empty() && !scratch::is_running() {
+            findings.push(Finding::warning(
+                "bench.leftover",
+                format!("zvolt bench --io has left {}", left.join(" and ")),
+                "they take space, and the pool cannot be exported while the NVMe target has one open",
+                format!("zvolt bench --io --pool {parent} --clean"),
+            ));
+        }
+    }
     findings
 }
 

@@ -26,22 +26,26 @@ pub(super) fn cached_zvols(machine: &Machine) -> Vec<WriteCache> {
             .is_ok_and(|all| all.get("volmode").is_some_and(|mode| mode == "none"))
     };
     let mut datasets: BTreeSet<String> = created.filter(|name| !is_left_behind(name)).collect();
-    // Skip this if any pool is suspended, because it opens zvols, which could then hang.
-    if machine.pools.iter().all(|pool| pool.health != SUSPENDED) {
-        datasets.extend(exported_zvols(machine));
-    }
+    datasets.extend(exported_zvols(machine, NQN_PREFIX));
     let caches = datasets.iter().filter_map(|name| WriteCache::of(zfs, name));
     caches
         .filter(|c| c.mode != CacheMode::WriteThrough)
         .collect()
 }
 
-fn exported_zvols(machine: &Machine) -> impl Iterator<Item = String> {
+/// The zvols of the subsystems whose NQNs begin with `prefix`.
+pub(super) fn exported_zvols(machine: &Machine, prefix: &str) -> Vec<String> {
+    // Skip this if any pool is suspended, because it opens zvols, which could then hang.
+    if machine.pools.iter().any(|pool| pool.health == SUSPENDED) {
+        return Vec::new();
+    }
     let all = machine.target.subsystems().unwrap_or_default().into_iter();
-    let ours = all.filter(|nqn| nqn.starts_with(NQN_PREFIX));
+    let ours = all.filter(|nqn| nqn.starts_with(prefix));
     let subsystems = ours.filter_map(|nqn| machine.target.observe(&nqn).ok()?);
     let namespaces = subsystems.flat_map(|subsystem| subsystem.namespaces);
-    namespaces.filter_map(|n| block::zvol_name(&block::open(&n.device).ok()?, &n.device).ok())
+    namespaces
+        .filter_map(|n| block::zvol_name(&block::open(&n.device).ok()?, &n.device).ok())
+        .collect()
 }
 
 pub(super) fn findings(machine: &Machine, cached: &[WriteCache]) -> Vec<Finding> {

@@ -1,6 +1,7 @@
 //! Decides what a key means, however it is spelled.
 
 use super::foreign;
+use super::limits::removes_limit;
 use super::table::*;
 use crate::model::volume::VolumeType;
 
@@ -41,7 +42,7 @@ pub fn meaning<'a>(key: &str, value: &'a str) -> Meaning<'a> {
     Meaning::Sets {
         key,
         value,
-        only_for: only_for(key),
+        only_for: only_for(key).filter(|_| !removes_limit(key, value)),
     }
 }
 

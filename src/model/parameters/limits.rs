@@ -53,10 +53,22 @@ impl LimitChanges {
 
 /// Makes a parser that also takes the words for no limit.
 fn or_none(parse: fn(&str) -> Option<u64>) -> impl Fn(&str) -> Option<u64> {
-    move |text| match text.to_ascii_lowercase().as_str() {
-        "none" | "unlimited" | "max" => Some(0),
-        _ => parse(text),
+    move |text| match means_no_limit(text) {
+        true => Some(0),
+        false => parse(text),
     }
+}
+
+fn means_no_limit(text: &str) -> bool {
+    matches!(
+        text.to_ascii_lowercase().as_str(),
+        "none" | "unlimited" | "max"
+    )
+}
+
+/// Whether a parameter asks for no limit, which every type of volume can have.
+pub(super) fn removes_limit(key: &str, value: &str) -> bool {
+    [READ_IOPS, WRITE_IOPS, READ_BANDWIDTH, WRITE_BANDWIDTH].contains(&key) && means_no_limit(value)
 }
 
 /// Parses requests per second. They are not bytes, so `k` is 1000.

@@ -332,3 +332,18 @@ fn replica_parameters_have_one_stored_form_and_need_a_pool() {
         REPLICA_POOL
     );
 }
+
+#[test]
+fn io_limit_of_none_is_accepted_for_a_filesystem() {
+    for key in [READ_IOPS, WRITE_IOPS, READ_BANDWIDTH, WRITE_BANDWIDTH] {
+        let with = |value: &str| {
+            parse(&[
+                ("type", "filesystem"),
+                (NETWORKS, "10.0.0.0/24"),
+                (key, value),
+            ])
+        };
+        assert!(with("None").unwrap().tuning.io_limits.is_empty());
+        assert_eq!(with("100k").unwrap_err().key, key);
+    }
+}

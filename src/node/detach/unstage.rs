@@ -13,7 +13,7 @@ use super::plan::{self, UnstageState, UnstageStep};
 use crate::node::attach::nvme::{disconnect, refused};
 use crate::node::observe::{Attachment, Observer, PathState, filesystem_root_mounts, mount_access};
 use crate::node::paths::MountPoint;
-use crate::node::{Error, Node};
+use crate::node::{Error, ErrorKind, Node};
 use crate::ops::bounded::bounded;
 use crate::ops::{self, RunError, Step as _};
 
@@ -42,8 +42,13 @@ impl Node {
             let plan = plan::unstage(volume, &observed)?;
             let outcome = ops::run(timeline, deadline, &plan, |step| match step {
                 UnstageStep::AllowWrites(zvol) => allow_writes(self, *zvol),
-                UnstageStep::Unmount => staging.as_ref().map_or(Ok(()), |at| at.unmount(deadline)),
-                UnstageStep::FlushZvol(zvol) => flush_device(self, *zvol, deadline),
+                UnstageStep::Unmount => {
+                    if let Some(mounted) = observed.staging.device() {
+                        self.lift_limits(volume, mounted.dev, None);
+                    }
+                    staging.as_ref().map_or(Ok(()), |at| at.unmount(deadline))
+                }
+                UnstageStep::FlushZvol(zvol) => flush_device(self, volume, *zvol, deadline),
                 UnstageStep::CheckUnused => disconnect::check_unused(self, volume),
                 UnstageStep::Flush => flush_volume(self, volume, deadline),
                 UnstageStep::Disconnect => {
@@ -59,7 +64,12 @@ impl Node {
                     self.restore_staging_mount(staging, &observed)
                 });
             }
-            Ok(outcome?)
+            outcome.map_err(Error::from).inspect_err(|error| {
+                // This error says that the volume is in use. After any other, its data may still be on its way.
+                if error.kind == ErrorKind::FailedPrecondition {
+                    self.restore_limits(volume);
+                }
+            })
         })?;
         self.disk_settings.note_unstaged(volume);
         Ok(())
@@ -167,13 +177,14 @@ fn flush_volume(node: &Node, volume: &str, deadline: Instant) -> Result<(), Erro
     for device_name in node.devices.blocks(volume) {
         let roots = &node.config.roots;
         if let Some(id) = block::number(&roots.sys, &device_name)? {
-            flush_device(node, id, deadline)?;
+            flush_device(node, volume, id, deadline)?;
         }
     }
     Ok(())
 }
 
-fn flush_device(node: &Node, id: DevId, deadline: Instant) -> Result<(), Error> {
+fn flush_device(node: &Node, volume: &str, id: DevId, deadline: Instant) -> Result<(), Error> {
+    node.lift_limits(volume, id, None);
     let roots = &node.config.roots;
     let device = block::node(&roots.sys, &roots.dev, id)?;
     let path = device.path.clone();

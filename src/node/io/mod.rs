@@ -7,9 +7,11 @@
 //! - `worker.rs`: applies them, and checks that they stay.
 //! - `start.rs`: takes over from the previous process.
 //! - `flushes.rs`: turns flushes on for those who have to wait for that (rule 14).
+//! - `lift.rs`: turns limits off while the data of the last pod is written.
 //! - `metrics.rs`: the metrics of each volume.
 
 mod flushes;
+mod lift;
 mod metrics;
 mod plan;
 mod start;
@@ -63,7 +65,8 @@ struct Table {
     /// The volumes for which a worker is to be started.
     queue: Vec<Tag>,
     policy: FlushPolicy,
-    /// The rules that the kernel had when this process started, until their volumes are known.
+    /// The rules that the kernel had when this process started, until their volumes are known. A disk that is marked as unlimited has an
+    /// empty one.
     inherited: HashMap<Disk, Amounts>,
     /// The volumes that calls have unstaged while the mounted ones were being listed at the start. `None` afterwards.
     unstaged_early: Option<HashSet<Tag>>,
@@ -128,6 +131,7 @@ impl Table {
         if entry.facts.disk != Some(disk) {
             entry.applied = Settings {
                 rule: inherited.unwrap_or_default(),
+                is_marked_unlimited: inherited.is_some_and(|rule| rule.is_empty()),
                 ..Settings::default()
             };
         }

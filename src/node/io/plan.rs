@@ -32,6 +32,8 @@ pub(crate) struct Instruction {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) rule: Amounts,
+    /// Whether the disk has a mark that tells the next process that its limits were removed on purpose.
+    pub(super) is_marked_unlimited: bool,
     /// The UUID and the ID of the namespace, if its flushes are skipped.
     pub(super) skip_flushes: Option<(Uuid, u32)>,
 }
@@ -52,6 +54,8 @@ pub(super) struct Facts {
     pub(super) disk: Option<Disk>,
     /// True from the first publish until the unstage. Nothing is set earlier, because each change stalls the disk for a moment.
     pub(super) is_published: bool,
+    /// Whether the limits are off until the next publish, because the last pod has ended and its data has to be written.
+    pub(super) are_limits_lifted: bool,
     /// The namespaces that must never skip flushes again.
     pub(super) barred: HashMap<Uuid, Drain>,
     /// The last instruction of each sender. The newest is at the end.
@@ -60,6 +64,8 @@ pub(super) struct Facts {
     namespace: Option<NamespaceName>,
     /// The limits, once they are known. They stay when their instruction is withdrawn.
     rule: Option<Amounts>,
+    /// Whether kubelet may repeat a context that has limits.
+    may_context_limit: bool,
 }
 
 fn rule_of(limits: IoLimits) -> Amounts {
@@ -82,8 +88,8 @@ impl Facts {
         self.instructions.push((sender.clone(), instruction));
     }
 
-    /// Notes that pods use `disk`. `inherited` is the rule that an earlier process has left on it. The limits of the publish `context`
-    /// count only if no others are known, because kubelet repeats old contexts.
+    /// Notes that pods use `disk`. `inherited` is the rule that an earlier process has left on it, and is empty if that process has removed
+    /// the limits. The limits of the publish `context` count only if no others are known, because kubelet repeats old contexts.
     pub(super) fn publish(
         &mut self,
         disk: Disk,
@@ -98,8 +104,11 @@ impl Facts {
                 .next()
                 .map(|newest| rule_of(newest.limits));
             self.rule = instructed.or(inherited);
+            self.may_context_limit = inherited.is_some();
         }
         self.rule = self.rule.or(context.map(rule_of));
+        self.may_context_limit |= context.is_some_and(|limits| !limits.is_empty());
+        self.are_limits_lifted = false;
     }
 
     /// The settings that the disk should have.
@@ -108,13 +117,21 @@ impl Facts {
             return Settings::default();
         }
         let rule = self.rule.unwrap_or_default();
-        // A write that has lost its flag FUA could wait for its limit for minutes, where no drain sees it.
+        // A write that has lost its flag FUA could wait for its limit for minutes, where no drain sees it. A lifted limit counts too,
+        // because it can come back.
         let limits_writes = rule.requests[1] > 0 || rule.bytes[1] > 0;
         let permission = self.newest_first().find(|given| given.may_skip_flushes);
         let skip_flushes = permission
             .and_then(|given| Some((given.namespace.as_ref()?.uuid, given.nsid)))
             .filter(|(uuid, _)| !limits_writes && !self.barred.contains_key(uuid));
-        Settings { rule, skip_flushes }
+        Settings {
+            rule: match self.are_limits_lifted {
+                true => Amounts::default(),
+                false => rule,
+            },
+            is_marked_unlimited: rule.is_empty() && self.may_context_limit,
+            skip_flushes,
+        }
     }
 
     fn is_meant(&self, sender: &Sender, instruction: &Instruction) -> bool {
@@ -202,5 +219,27 @@ mod tests {
         }
         facts.barred.insert(Uuid::from_u128(1), Drain::Done);
         assert_eq!(facts.settings().skip_flushes, None);
+    }
+
+    #[test]
+    fn io_limit_is_lifted_until_the_next_publish_and_only_its_removal_is_marked() {
+        let (mut facts, host) = (Facts::default(), Sender::Host("a".into()));
+        facts.publish(DISK, namespace(1), None, Some(writes(10)));
+        facts.are_limits_lifted = true;
+        facts.instruct(&host, permission(1, 20));
+        assert_eq!(facts.settings(), Settings::default());
+        facts.publish(DISK, namespace(1), None, Some(writes(10)));
+        assert_eq!(facts.settings().rule, rule_of(writes(20)));
+        facts.instruct(&host, permission(1, 0));
+        assert!(facts.settings().is_marked_unlimited);
+
+        // The next process adopts a disk without a rule, with the mark or without it.
+        for (inherited, limit) in [(Some(Amounts::default()), 0), (None, 10)] {
+            let mut facts = Facts::default();
+            facts.publish(DISK, namespace(1), inherited, None);
+            facts.publish(DISK, namespace(1), None, Some(writes(10)));
+            assert_eq!(facts.settings().rule, rule_of(writes(limit)));
+            assert_eq!(facts.settings().is_marked_unlimited, limit == 0);
+        }
     }
 }

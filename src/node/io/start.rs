@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 use zvolt_kernel::block::{self, Disk};
-use zvolt_kernel::{nvme, zfs};
+use zvolt_kernel::{cgroup, nvme, zfs};
 
 use super::worker::all_rules;
 use super::{DiskSettings, FlushPolicy};
@@ -41,7 +41,12 @@ impl DiskSettings {
         let rules = all_rules(sys).inspect_err(
             |error| tracing::warn!(%error, "the limits that are in force cannot be read"),
         );
-        let rules = rules.unwrap_or_default().into_iter().flatten();
+        let unlimited = cgroup::marked_unlimited(sys).unwrap_or_default();
+        // If a disk has both a mark and a rule, the rule counts.
+        let rules = unlimited
+            .into_iter()
+            .map(|id| (id, cgroup::Amounts::default()))
+            .chain(rules.unwrap_or_default().into_iter().flatten());
         let mut table = self.table.locked();
         table.inherited = rules
             .filter_map(|(id, rule)| Some((Disk::find(sys, id)?, rule)))

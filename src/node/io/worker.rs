@@ -90,7 +90,8 @@ impl DiskSettings {
             let mut table = self.table.locked();
             let policy = table.policy;
             let entry = table.entry(tag);
-            let (wanted, had_rule) = (entry.wanted(policy), entry.is_watched());
+            let wanted = entry.wanted(policy);
+            let had_rule_or_mark = entry.is_watched() || entry.applied.is_marked_unlimited;
             let is_retry = entry.has_failed && wanted == entry.applied;
             let (disk, volume) = (entry.facts.disk, entry.handle.clone().unwrap_or_default());
             (entry.applied, entry.is_queued) = (wanted, false);
@@ -101,7 +102,7 @@ impl DiskSettings {
             let mut timeline = Timeline::start("node.io", "", (!is_retry).then_some(&self.journal));
             let mut outcome = Ok(());
             if let Some(disk) = disk
-                && let Err(error) = self.apply(disk, wanted, had_rule, &mut timeline)
+                && let Err(error) = self.apply(disk, wanted, had_rule_or_mark, &mut timeline)
                 && disk.exists(&self.roots.sys)
             {
                 if !is_retry {
@@ -121,7 +122,7 @@ impl DiskSettings {
         &self,
         disk: Disk,
         wanted: Settings,
-        had_rule: bool,
+        had_rule_or_mark: bool,
         timeline: &mut Timeline,
     ) -> Result<(), Error> {
         let sys = &self.roots.sys;
@@ -132,7 +133,11 @@ impl DiskSettings {
         if is_skipping && wanted.skip_flushes.is_none() {
             timeline.step("flushes.keep", || flushes::keep(sys, &block))?;
         }
-        if had_rule || !wanted.rule.is_empty() {
+        if had_rule_or_mark || wanted.is_marked_unlimited || !wanted.rule.is_empty() {
+            // The mark comes first, so that a crash cannot leave a removed rule without it.
+            if let Err(error) = cgroup::mark_unlimited(sys, disk, wanted.is_marked_unlimited) {
+                tracing::warn!(%error, "after a restart of this driver, the disk may have earlier limits until it is told the current ones");
+            }
             timeline.step("cgroup.limit", || self.set_rule(disk, &block, wanted.rule))?;
         }
         if !is_skipping && let Some((uuid, nsid)) = wanted.skip_flushes {

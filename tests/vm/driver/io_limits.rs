@@ -139,3 +139,86 @@ fn io_limit_changes_while_the_path_is_lost() {
     volume.delete();
     fleet.assert_clean();
 }
+
+#[test]
+fn io_limit_is_lifted_for_the_unmount() {
+    let fleet = Fleet::fresh();
+    let node = fleet.vm("node0");
+    let _pods = make_group_of_pods(node);
+    let volume =
+        fleet.create(&Wanted::named("pvc-limit-dirty").parameter("writeBandwidth", "64Ki"));
+    let is_limited = format!("grep wbps=65536 {RULES}");
+    let (data, file) = (
+        "head -c 32M < <(yes zvolt)",
+        format!("{}/file", volume.target()),
+    );
+    volume.attach_and_mount("node0");
+    wait_until(node, &is_limited);
+    // A small machine would make the writer wait.
+    let _ratio = Undo(node, "echo 20 > /proc/sys/vm/dirty_ratio");
+    node.ok("echo 90 > /proc/sys/vm/dirty_ratio").unwrap();
+    // With nocache, dd itself starts the writes, and does not wait for them. So they are limited without the memory controller too.
+    let write = format!(
+        "{data} | systemd-run --quiet --scope --slice=kubepods.slice dd of={file} bs=1M iflag=fullblock oflag=nocache"
+    );
+    node.ok(&write).unwrap();
+    volume.unpublish("node0").unwrap();
+    let waiting = node
+        .ok("sleep 5; awk '/^Writeback:/ { print $2 }' /proc/meminfo")
+        .unwrap();
+    assert!(
+        waiting.trim().parse::<u32>().unwrap() > 16 << 10,
+        "only {waiting} KiB wait for the limit"
+    );
+    volume.unstage("node0").unwrap();
+    volume.detach("node0").unwrap();
+
+    volume.attach_and_mount("node0");
+    node.ok(&format!("{data} | cmp - {file}")).unwrap();
+    volume.unpublish("node0").unwrap();
+    // A mount inside the volume makes the unmount fail, so the limit has to return.
+    let inner = format!("{}/inner", volume.staging());
+    node.ok(&format!("mkdir {inner} && mount -t tmpfs none {inner}"))
+        .unwrap();
+    let refused = volume.unstage("node0");
+    node.ok(&format!("umount {inner}; sleep 2")).unwrap();
+    refused.unwrap_err();
+    wait_until(node, &is_limited);
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn io_limit_stays_removed_after_a_restart_without_the_agent() {
+    let mut fleet = Fleet::fresh();
+    let node = fleet.vm("node0");
+    let _pods = make_group_of_pods(node);
+    let wanted = Wanted::named("pvc-limit-removed").fs(RAW);
+    let volume = fleet.create(&wanted.parameter("writeIOPS", "20"));
+    let old_context = volume.attach_and_mount("node0");
+    wait_for_limit(node, 20);
+    volume.modify("writeIOPS", "none").unwrap();
+    wait_for_no_limit(node);
+
+    let TestVolume { id, fs_type, .. } = volume;
+    // The agent would correct a wrong limit at once.
+    node.ok("ip rule add priority 1 ipproto tcp dport 4419 blackhole")
+        .unwrap();
+    let outage = Undo(node, "ip rule del priority 1");
+    kill_and_start(&mut fleet, "node0", &[]);
+    let volume = TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type,
+    };
+    volume.publish("node0", &old_context, false).unwrap();
+    assert_eq!(
+        node.ok(&format!("sleep 5; cat {RULES}")).unwrap().trim(),
+        ""
+    );
+    drop(outage);
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
+}

@@ -1,7 +1,7 @@
 //! `zvolt bench --io`: measures commits, reads and writes, on scratch zvols or on scratch files in mounted volumes.
 
 mod place;
-mod scratch;
+pub(in crate::cli) mod scratch;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -38,6 +38,9 @@ pub(super) struct IoOptions {
     /// With --io, on a storage host: the pool or dataset in which to make scratch zvols
     #[arg(long, value_name = "POOL", group = "place", requires = "io", value_parser = parse_pool)]
     pool: Option<String>,
+    /// With --pool: measure nothing, and only remove what a killed run has left
+    #[arg(long, requires = "pool", conflicts_with = "path")]
+    clean: bool,
     /// With --io: a folder in a mounted volume, in which to make a scratch file. Needs no privileges. May be repeated
     #[arg(long, value_name = "FOLDER", group = "place", requires = "io")]
     path: Vec<PathBuf>,
@@ -80,12 +83,22 @@ pub(super) fn run(options: &IoOptions, output: Output) -> Result<()> {
     stop_at_signals().context("install a signal handler")?;
     let report = |places: &[Place]| -> Result<()> {
         let rows = measure_all(places, options)?;
+        note(&format!(
+            "Reads of {} come from the ARC, the storage host's cache in memory, unless that is smaller. To measure disks, give a larger --size.",
+            output::format_size(options.size)
+        ));
         match output {
             Output::Json => print_json(&rows),
             Output::Table => print(&tables(&rows)),
         }
     };
     if let Some(pool) = &options.pool {
+        if options.clean {
+            return scratch::clean(pool);
+        }
+        note(
+            "The NVMe/TCP rows stand for a volume with a filesystem. A raw volume never skips flushes, so its commits take one more request.",
+        );
         note(
             "NVMe/TCP goes over loopback here. For your network, NFS or a class, use --path in a pod.",
         );
@@ -101,10 +114,12 @@ pub(super) fn run(options: &IoOptions, output: Output) -> Result<()> {
         .map(|path| (BY_HAND.to_owned(), path));
     let mut places = Vec::new();
     for (name, folder) in folders.chain(by_hand) {
-        let place = Place::in_folder(&name, folder, options.size);
+        let place = Place::in_folder(&name, folder);
         places.push(place.with_context(|| folder.display().to_string())?);
     }
-    for place in &places {
+    for (filled, place) in places.iter().enumerate() {
+        // This is checked again before each file, because different filesystems can share the space of a pool.
+        Place::check_room(&places[filled..], options.size)?;
         place.fill(options.size)?;
     }
     // A node stops sending flushes about a second after a publish, and this pod may have only just started.
@@ -320,6 +335,8 @@ mod tests {
             ("pvc-1 --rounds 3", true),
             ("--io --pool tank/k8s --size 1g --duration 500ms", true),
             ("--io --path . --path /b/ --by-hand /c -o json", true),
+            ("--io --pool tank --clean", true),
+            ("--io --path /a --clean", false),
             ("", false),
             ("--io", false),
             ("--pool tank", false),

@@ -1,5 +1,6 @@
 //! A scratch file or device on which the jobs run, and what the kernel counts for it.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -29,8 +30,8 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Makes a scratch file in a folder that has room for `size` bytes.
-    pub(super) fn in_folder(name: &str, folder: &Path, size: u64) -> Result<Self> {
+    /// Makes a scratch file in a folder.
+    pub(super) fn in_folder(name: &str, folder: &Path) -> Result<Self> {
         let folder = open(
             folder,
             OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -39,16 +40,29 @@ impl Place {
         .context("expected a folder in a mounted volume")?;
         let file =
             unnamed_file(&folder).context("expected a folder that this user may write to")?;
-        let space = fstatvfs(&file)?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
-        // Leave some room for whatever else uses the volume.
-        ensure!(
-            size <= free / 10 * 9,
-            "{} MiB are free, which is too little for a file of {}: give a smaller --size",
-            free / MIB,
-            format_size(size)
-        );
         Self::new(name, file)
+    }
+
+    /// Fails unless all these empty files can grow to `size` bytes. Several of them may be in one filesystem.
+    pub(super) fn check_room(places: &[Self], size: u64) -> Result<()> {
+        let mut by_filesystem = HashMap::new();
+        for place in places {
+            let needed = by_filesystem
+                .entry(place.file.metadata()?.dev())
+                .or_insert(0_u64);
+            *needed += size;
+            let space = fstatvfs(&place.file)?;
+            let free = space.f_bavail.saturating_mul(space.f_frsize);
+            // Leave some room for whatever else uses the volume.
+            ensure!(
+                *needed <= free / 10 * 9,
+                "{}: {} MiB are free, which is too little for {} of scratch files: give a smaller --size",
+                place.name,
+                free / MIB,
+                format_size(*needed)
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn new(name: &str, file: File) -> Result<Self> {
@@ -144,4 +158,24 @@ pub(super) fn parse_log_writes(counters: &str) -> Option<u64> {
         words.nth(2)?.parse::<u64>().ok()
     };
     value("zil_itx_metaslab_normal_count")?.checked_add(value("zil_itx_metaslab_slog_count")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_in_one_filesystem_need_room_for_all_of_them() {
+        let places = ["a", "b", "c", "d"].map(|name| Place {
+            name: name.to_owned(),
+            file: tempfile::tempfile().unwrap(),
+            is_stored_here: false,
+            nvme_disk: None,
+        });
+        let space = fstatvfs(&places[0].file).unwrap();
+        let half = space.f_bavail * space.f_frsize / 2;
+        Place::check_room(&places[..1], half).unwrap();
+        let error = Place::check_room(&places, half).unwrap_err();
+        assert!(error.to_string().contains("a smaller --size"), "{error}");
+    }
 }

@@ -31,9 +31,9 @@ use crate::zvols;
 
 const DEV: &str = "/dev";
 /// The user property without which no zvol is destroyed (rule 15).
-const MARK: &str = "zvolt-bench:scratch";
+pub(in crate::cli) const MARK: &str = "zvolt-bench:scratch";
 /// How the NQNs of the subsystems and hosts begin.
-const NQN_PREFIX: &str = "nqn.2014-08.org.nvmexpress:zvolt-bench-io:";
+pub(in crate::cli) const NQN_PREFIX: &str = "nqn.2014-08.org.nvmexpress:zvolt-bench-io:";
 /// The address of the ports: a loopback address that nobody else is likely to use.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 122, 118, 1);
 /// The size to which a node limits its requests.
@@ -57,35 +57,60 @@ struct Scratch {
     formatted: String,
 }
 
+/// The names of the scratch zvols in a pool or dataset: the raw one, and the one with a filesystem.
+pub(in crate::cli) fn zvols_in(pool: &str) -> [String; 2] {
+    ["raw", "ext4"].map(|kind| format!("{pool}/zvolt-bench-{kind}"))
+}
+
+/// Opens what a run keeps locked. This folder is the same one in every container, and locking it leaves no file behind.
+fn open_lock() -> std::io::Result<File> {
+    File::open(Path::new(NVMET).join("ports"))
+}
+
+/// Whether a benchmark is using scratch zvols on this machine.
+pub(in crate::cli) fn is_running() -> bool {
+    open_lock().is_ok_and(|lock| lock.try_lock_shared().is_err())
+}
+
+/// Removes what a killed run has left.
+pub(super) fn clean(pool: &str) -> Result<()> {
+    lock_and_clean(pool).map(drop)
+}
+
+/// The lock lasts as long as the returned file.
+fn lock_and_clean(pool: &str) -> Result<(Scratch, File)> {
+    let needs = "--pool needs root on a storage host; elsewhere, use --path FOLDER";
+    ensure!(rustix::process::geteuid().is_root(), needs);
+    let [raw, formatted] = zvols_in(pool);
+    let scratch = Scratch {
+        zfs: Zfs::load().context(needs)?,
+        target: Target::at(NVMET),
+        raw,
+        formatted,
+    };
+    scratch.free_bytes(pool)?;
+    module::request("nvmet-tcp");
+    module::request("nvme-tcp");
+    let lock = open_lock().context("there is no NVMe target: run modprobe nvmet-tcp")?;
+    lock.try_lock()
+        .context("another zvolt bench --io --pool is running here: wait until it has ended")?;
+    for dataset in scratch.remove()? {
+        note(&format!("removed {dataset}, which an earlier run had left"));
+    }
+    Ok((scratch, lock))
+}
+
 /// Makes and fills the places, calls `measure`, and removes them whatever has happened.
 pub(super) fn with_places(
     pool: &str,
     size: u64,
     measure: impl FnOnce(&[Place]) -> Result<()>,
 ) -> Result<()> {
-    let needs = "--pool needs root on a storage host; elsewhere, use --path FOLDER";
-    ensure!(rustix::process::geteuid().is_root(), needs);
-    let scratch = Scratch {
-        zfs: Zfs::load().context(needs)?,
-        target: Target::at(NVMET),
-        raw: format!("{pool}/zvolt-bench-raw"),
-        formatted: format!("{pool}/zvolt-bench-ext4"),
-    };
-    scratch.free_bytes(pool)?;
-    module::request("nvmet-tcp");
-    module::request("nvme-tcp");
-    // This folder is the same one in every container, and locking it leaves no file behind.
-    let lock = File::open(Path::new(NVMET).join("ports"))
-        .context("there is no NVMe target: run modprobe nvmet-tcp")?;
-    lock.try_lock()
-        .context("another zvolt bench --io --pool is running here: wait until it has ended")?;
-    for dataset in scratch.remove()? {
-        note(&format!("removed {dataset}, which an earlier run had left"));
-    }
+    let (scratch, _lock) = lock_and_clean(pool)?;
     let outcome = scratch.make(pool, size).and_then(|places| measure(&places));
     let removed = scratch
         .remove()
-        .context("the scratch zvols are left: the next run on this pool removes them");
+        .context("the scratch zvols are left: to remove them, run this again with --clean");
     if let (Err(error), Err(_)) = (&outcome, &removed) {
         note(&format!("zvolt: {error:#}"));
     }
@@ -277,7 +302,7 @@ impl Scratch {
     }
 }
 
-/// Does to a disk what a node does to that of a published write-through volume.
+/// Does to a disk what a node does to that of a published write-through volume with a filesystem.
 fn tune_like_a_node(disk: &str) -> Result<()> {
     let sys = Path::new(SYS);
     nvme::bound_requests(sys, disk, MAX_REQUEST_KIB)?;
