@@ -16,6 +16,7 @@ use super::workload::PodRef;
 use super::write_cache::{self, CacheMode};
 
 mod admission;
+pub mod conversion;
 pub mod copies;
 pub mod reason;
 mod spec;
@@ -233,6 +234,9 @@ pub struct VolumeStatus {
     /// The value of `spec.resyncs` that the agent has last acted on.
     #[serde(skip_serializing_if = "is_default")]
     pub resyncs: u64,
+    /// What the agent has found on a raw volume, in answer to `spec.wantsFilesystem`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub probe: Option<Box<conversion::Probe>>,
 }
 
 impl Object for Volume {

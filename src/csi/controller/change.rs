@@ -204,7 +204,10 @@ impl<S: Store> Controller<S> {
         let mut timeline = self.timeline("ControllerExpandVolume", handle);
         let outcome = async {
             let volume = self.find_volume(handle, deadline).await?;
-            if let Some(capability) = &capability {
+            // A restored claim may be expanded before its first pod has caused its conversion.
+            if let Some(capability) = &capability
+                && !volume.needs_conversion_for(capability.volume_mode)
+            {
                 check_capability(capability, &volume)?;
             }
             self.check_pool_size(&volume, range, deadline).await?;

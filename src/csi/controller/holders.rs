@@ -128,7 +128,7 @@ pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Resu
             VolumeMode::Block => ("a filesystem", "a raw device"),
         };
         return Err(Error::invalid(format!(
-            "volume_capability asks for {asked}, but volume {handle} was made as {has}"
+            "volume_capability asks for {asked}, but volume {handle} is used as {has}"
         )));
     }
     capability.check_type(spec.volume_type)?;

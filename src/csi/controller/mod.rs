@@ -7,6 +7,7 @@ mod agent_metrics;
 mod capacity;
 mod change;
 mod channel;
+mod conversion;
 mod create;
 mod delete;
 mod direct;

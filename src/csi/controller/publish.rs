@@ -58,6 +58,10 @@ impl<S: Store> Controller<S> {
             });
             volume = timeline.wait("volume.await-arrived", arrived).await?;
         }
+        if volume.needs_conversion_for(consumer.capability.volume_mode) {
+            let converted = Box::pin(self.convert(handle, &consumer.capability, deadline));
+            volume = timeline.wait("volume.convert", converted).await?;
+        }
         self.check_publish(&volume, consumer)?;
         if !volume.is_mapped(host) && volume.is_published(host) {
             // An earlier unpublish of this node has timed out: its fence must be complete before the node is admitted

@@ -66,7 +66,8 @@ impl Filesystem {
         }
         let fs_type = volume.filesystem_on_zvol()?;
         let is_copy = spec.source_snapshot_id.is_some() || spec.source_volume_id.is_some();
-        Some(match is_copy || volume.is_imported() {
+        let is_converted = volume.converted_filesystem().is_some();
+        Some(match is_copy || is_converted || volume.is_imported() {
             true => Self::inherited(fs_type),
             false => Self::made_with(fs_type, &spec.mkfs_options),
         })

@@ -242,6 +242,9 @@ pub struct VolumeSpec {
     /// Whether pods get a block volume as a mounted filesystem or as the raw device.
     #[serde(default)]
     pub volume_mode: VolumeMode,
+    /// Set when a node is to mount a raw volume. If the agent finds ext4 or XFS on it, the controller changes `volumeMode`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wants_filesystem: bool,
     /// The properties that can be changed after creation.
     #[serde(flatten)]
     pub tuning: Tuning,

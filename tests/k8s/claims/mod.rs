@@ -17,6 +17,7 @@ mod leader;
 mod life;
 pub(crate) mod objects;
 pub(crate) mod processes;
+mod rebind;
 mod relay;
 mod replica;
 mod retain;

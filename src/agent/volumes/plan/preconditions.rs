@@ -323,6 +323,8 @@ pub(crate) enum Content {
     Directory,
     /// The filesystem with this UUID.
     Filesystem(Uuid),
+    /// The filesystem with this UUID, which was found on a raw volume. The record still says that the volume is raw.
+    Converted(Uuid),
     /// Nothing yet: the filesystem must still be made.
     Unformatted,
 }
@@ -377,7 +379,10 @@ pub(super) fn check_format(volume: &Volume, dataset: &Dataset) -> Result<Content
     }
     match &dataset.format {
         Format::Made(kind, uuid) if *kind == volume.spec.fs_type => Ok(Content::Filesystem(*uuid)),
-        Format::Raw => refuse("was made for a raw volume and never formatted".into()),
+        Format::Raw => match volume.converted_filesystem() {
+            Some(uuid) => Ok(Content::Converted(uuid)),
+            None => refuse("was made for a raw volume and never formatted".into()),
+        },
         Format::Made(kind, _) => refuse(format!(
             "was formatted as {}, not as {}",
             kind.as_str(),

@@ -9,13 +9,14 @@
 
 use std::collections::BTreeMap;
 
+use super::super::conversion;
 use super::super::holders::{Consumer, blocker, check_publish, publish_context};
 use super::view::User;
 use crate::csi::notice::Notice;
 use crate::model::access::{AccessMode, ReadOnly};
 use crate::model::capability::{self, Capability, Form};
 use crate::model::event::reason;
-use crate::model::volume::{DirectAdmission, MappedInitiator, Volume};
+use crate::model::volume::{DirectAdmission, MappedInitiator, Volume, VolumeMode, VolumeSpec};
 use crate::model::workload::{Node, OUT_OF_SERVICE, PersistentVolume, PodRef};
 
 /// The inputs of the plan, other than the Volume itself.
@@ -55,7 +56,7 @@ impl Facts {
     }
 }
 
-/// One change of `mappedInitiators`.
+/// One change of `mappedInitiators`, or of the spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Change {
     /// Admits a node for a pod.
@@ -68,6 +69,8 @@ pub(super) enum Change {
     Fence(String, FenceReason),
     /// Adds addresses to the admission of a node.
     AddAddresses(String, Vec<String>),
+    /// Writes the next spec of a raw volume that a pod of the node is to mount.
+    Convert(String, PodRef, Box<VolumeSpec>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +88,7 @@ impl Change {
             Self::Keep(node, _)
             | Self::End(node, _)
             | Self::Fence(node, _)
+            | Self::Convert(node, ..)
             | Self::AddAddresses(node, _) => node,
         }
     }
@@ -108,6 +112,7 @@ impl Change {
             (Self::End(..), Some(own)) => own.direct.iter_mut().for_each(|d| d.ending = true),
             (Self::Fence(node, _), _) => mapped.retain(|m| m.node_name != *node),
             (Self::AddAddresses(node, reported), _) => add_addresses(volume, node, reported),
+            (Self::Convert(_, _, spec), _) => volume.spec = VolumeSpec::clone(spec),
             (Self::Keep(..) | Self::End(..), None) => {}
         }
     }
@@ -126,25 +131,32 @@ pub(super) fn add_addresses(volume: &mut Volume, node: &str, reported: &[String]
 /// has applied one.
 pub(super) fn changes(volume: &Volume, facts: &Facts) -> Vec<Change> {
     let mapped = volume.status.mapped_initiators.iter();
-    let mut changes: Vec<_> = mapped.filter_map(|m| change_of(m, facts)).collect();
+    let mut changes: Vec<_> = mapped.filter_map(|m| change_of(volume, m, facts)).collect();
     for user in &facts.users {
         let node = &user.pod.node;
         // Admit only connected nodes. A node without a driver could never release the volume, and would block all other nodes.
         if facts.node(node).is_connected
             && !user.pod.is_terminating
             && mapping_of(volume, node).is_none()
-            && let Ok(consumer) = may_admit(volume, facts, user)
+            && let Ok(change) = may_admit(volume, facts, user)
         {
-            changes.push(Change::Admit(consumer.mapping(), user.pod.id.clone()));
+            changes.push(change);
         }
     }
     changes
 }
 
 /// The change that an existing admission needs, if any.
-fn change_of(mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
+fn change_of(volume: &Volume, mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
     let name = mapping.node_name.clone();
-    let (node, user) = (facts.node(&name), facts.user_on(&name));
+    let node = facts.node(&name);
+    // A pod that is to mount a raw volume must not keep its admission alive, because the conversion waits for the end of it.
+    let is_raw = volume.needs_conversion_for(VolumeMode::Filesystem);
+    let users = facts
+        .users
+        .iter()
+        .filter(|user| user.pod.node == name && (user.source.is_raw || !is_raw));
+    let user = users.min_by_key(|user| user.pod.is_terminating);
     let keep = |user: &User| {
         node.is_connected
             .then(|| Change::Keep(name.clone(), user.pod.id.clone()))
@@ -195,8 +207,8 @@ impl Wait {
     }
 }
 
-/// Checks a new admission as ControllerPublishVolume does.
-fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Consumer, Wait> {
+/// Checks a new admission as ControllerPublishVolume does, and returns the next change that leads to it.
+fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Change, Wait> {
     let (handle, node) = (&volume.metadata.name, &user.pod.node);
     if !facts.node(node).is_consumer {
         return Err(Wait::new(format!(
@@ -207,13 +219,29 @@ fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Consumer, Wa
     if let Some(holder) = blocker(volume, &consumer) {
         return Err(held_by(handle, holder, facts));
     }
+    if volume.needs_conversion_for(consumer.capability.volume_mode) {
+        return match conversion::next_spec(volume, &consumer.capability).map_err(Wait::new)? {
+            Some(spec) => Ok(Change::Convert(
+                node.clone(),
+                user.pod.id.clone(),
+                Box::new(spec),
+            )),
+            None => Err(Wait::new(format!(
+                "the agent on {} has not searched the raw volume {handle} for a filesystem yet: {}",
+                volume.spec.owner_node,
+                volume
+                    .why_not_ready()
+                    .unwrap_or("see whether it is running")
+            ))),
+        };
+    }
     check_publish(volume, &consumer).map_err(Wait::new)?;
     if volume.is_published(&consumer.host) {
         return Err(Wait::new(format!(
             "the last admission of node {node} to volume {handle} is still being fenced"
         )));
     }
-    Ok(consumer)
+    Ok(Change::Admit(consumer.mapping(), user.pod.id.clone()))
 }
 
 /// Explains why a pod has to wait for `holder`, another node that is admitted to the volume.

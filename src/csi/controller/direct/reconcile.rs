@@ -153,6 +153,7 @@ impl Task<'_> {
             Change::Admit(..) => ("controller.admit", "volume.map"),
             Change::Keep(..) => ("controller.admit", "admission.keep"),
             Change::AddAddresses(..) => ("controller.update-admission", "admission.add-addresses"),
+            Change::Convert(..) => ("controller.convert", "volume.convert"),
             Change::End(..) => ("controller.end-admission", "admission.end"),
             Change::Fence(..) => ("controller.release", "volume.unmap"),
         };
@@ -166,6 +167,11 @@ impl Task<'_> {
             }
             let mut changed = volume.clone();
             change.apply(&mut changed, Uuid::new_v4().simple().to_string());
+            if matches!(change, Change::Convert(..)) {
+                let volumes = self.direct.store.volumes();
+                let written = Box::pin(volumes.update_spec(changed));
+                return timeline.wait(step, written).await.map(Some);
+            }
             // Include the node's addresses now, so that a new admission needs no second write.
             let node_ips = facts.node(change.node()).addresses;
             plan::add_addresses(&mut changed, change.node(), &node_ips);
@@ -180,9 +186,10 @@ impl Task<'_> {
             (Ok(None) | Err(Error::Conflict(..)), _) => drop(timeline.end(Ok(()))),
             (Err(error), _) => timeline.finish(Err(error.to_string())),
             (Ok(_), Change::Admit(..)) => drop(self.admitting.insert(node, timeline)),
-            (Ok(_), Change::Keep(..) | Change::End(..) | Change::AddAddresses(..)) => {
-                timeline.finish(Ok(()))
-            }
+            (
+                Ok(_),
+                Change::Keep(..) | Change::End(..) | Change::AddAddresses(..) | Change::Convert(..),
+            ) => timeline.finish(Ok(())),
             (Ok(_), Change::Fence(_, reason)) => {
                 if *reason != FenceReason::Released {
                     tracing::warn!(
@@ -206,7 +213,9 @@ impl Task<'_> {
             pod.is_live_on(known.object) && !(known.is_given_up && pod.is_deleted_by_force)
         };
         Ok(match change {
-            Change::Admit(_, pod) | Change::Keep(_, pod) => store.pod(pod).await?.is_some(),
+            Change::Admit(_, pod) | Change::Keep(_, pod) | Change::Convert(_, pod, _) => {
+                store.pod(pod).await?.is_some()
+            }
             Change::End(_, pod) => !store.pod(pod).await?.is_some_and(is_live),
             Change::Fence(_, FenceReason::Released) | Change::AddAddresses(..) => true,
             Change::Fence(node, reason) => match (store.node(node).await?, reason) {

@@ -248,7 +248,7 @@ async fn a_raw_device_can_have_many_writers() {
     );
     assert_refused(
         cluster.publish("node3").await,
-        ErrorKind::InvalidArgument,
+        ErrorKind::FailedPrecondition,
         "raw device",
     );
 }

@@ -4,6 +4,7 @@
 mod backups;
 pub(crate) mod changed;
 mod crash;
+mod images;
 mod orders;
 
 use std::collections::{BTreeMap, HashMap};

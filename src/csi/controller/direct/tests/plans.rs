@@ -4,7 +4,8 @@ use super::super::plan::{self, Change, FenceReason};
 use super::*;
 use crate::csi::notice::Notice;
 use crate::model::access::AccessMode;
-use crate::model::volume::NamespaceAdmission;
+use crate::model::volume::conversion::Probe;
+use crate::model::volume::{FsType, NamespaceAdmission, VolumeMode};
 
 /// Applies all changes that are due, with an agent that responds at once.
 fn settle(volume: &mut Volume, facts: &Facts, new_id: &str) {
@@ -128,4 +129,36 @@ fn a_node_keeps_using_the_network_after_the_pool_has_moved_to_it() {
         panic!("expected Notice::Admitted");
     };
     assert_ne!(context["ownerNode"], "a");
+}
+
+#[test]
+fn rule_04_a_raw_volume_is_converted_only_after_its_raw_admission_has_ended() {
+    let mut volume = ready_volume();
+    volume.spec.volume_mode = VolumeMode::Block;
+    let mut mover = facts(&[pod("mover", "a")]);
+    mover.users[0].source.is_raw = true;
+    settle(&mut volume, &mover, "1");
+    // The next pod is on the same node, which has not released the raw device yet.
+    let mounting = facts(&[pod("db", "a")]);
+    settle(&mut volume, &mounting, "unused");
+    assert!(matches!(
+        plan::notice(Some(&volume), &mounting, "a"),
+        Some(Notice::Ending(_))
+    ));
+    assert!(!volume.spec.wants_filesystem);
+
+    let released = with_a(mounting, |node| node.released = Some("1".into()));
+    let current = volume.metadata.generation;
+    for generation in [current - 1, current] {
+        settle(&mut volume, &released, "unused");
+        assert!(volume.spec.wants_filesystem && admitted_nodes(&volume).is_empty());
+        volume.status.probe = Some(Box::new(Probe {
+            generation,
+            fs_type: Some(FsType::Xfs),
+            ..Probe::default()
+        }));
+    }
+    settle(&mut volume, &released, "2");
+    assert_eq!(volume.filesystem_on_zvol(), Some(FsType::Xfs));
+    assert_eq!(admitted_nodes(&volume), ["a"]);
 }
