@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::fixture::{Attach, Cluster, DRIVER, driver_objects};
+use super::fixture::{Attach, Cluster, driver_objects};
 use super::kubelet::Pod;
 use super::objects::{VOLUMES, claim_at, volume_at};
 
@@ -35,10 +35,13 @@ fn restore_and_mount(mode: Attach) {
     objects.delete_and_wait(&old);
     spec["volumeMode"] = "Filesystem".into();
     spec["csi"]["fsType"] = "ext4".into();
+    if let Some(attributes) = spec["csi"]["volumeAttributes"].as_object_mut() {
+        attributes.remove("storage.kubernetes.io/csiProvisionerIdentity");
+    }
     spec["claimRef"] = json!({"namespace": "default", "name": "restored"});
     let new = json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
-        "metadata": {"name": "rebound", "annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}},
+        "metadata": {"name": "rebound"},
         "spec": spec,
     });
     objects.create(VOLUMES, &new);
