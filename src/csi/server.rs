@@ -103,6 +103,7 @@ pub async fn serve<S: Store>(
     let metadata = services.controller.as_ref().and_then(|side| {
         Some(SnapshotMetadataServer::new(MetadataService {
             route: side.changed_blocks.clone()?,
+            queues: Default::default(),
             store: side.store.clone(),
             stop: stop.clone(),
         }))

@@ -112,6 +112,7 @@ impl From<Refusal> for Error {
             Refusal::NotFound(message) => Self::not_found(message),
             Refusal::Invalid(message) => Self::invalid(message),
             Refusal::Busy(message) => Self::unavailable(message),
+            Refusal::Queued => Self::unavailable(Refusal::Queued.to_string()),
             Refusal::Failed(message) => Self::internal(message),
         }
     }

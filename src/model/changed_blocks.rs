@@ -9,6 +9,8 @@ use super::quote;
 
 /// The name under which the controllers call an agent.
 pub const CALLER: &str = "controller";
+/// How many queries may read from one pool at a time.
+pub const QUERIES_PER_POOL: usize = 2;
 
 /// A ZFS snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,6 +112,9 @@ pub enum Refusal {
     /// The caller should ask again soon.
     #[error("{0}")]
     Busy(String),
+    /// The query has only waited for its turn. The caller should ask again at once, however often this happens.
+    #[error("the pool is busy with other backups: try again")]
+    Queued,
     /// ZFS reported an error.
     #[error("{0}")]
     Failed(String),

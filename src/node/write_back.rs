@@ -63,6 +63,7 @@ impl Node {
                 warn_of_outage(volume);
                 return Ok(());
             }
+            self.lift_limits(volume, mounted.dev, Some(path));
             let write = match unfinished {
                 Some(write) => write,
                 // Do not start a flush without a connection. Its thread could not be killed, and would keep the driver from restarting.

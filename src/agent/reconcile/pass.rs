@@ -37,6 +37,8 @@ pub(crate) struct Pass<'a, S, H> {
     pub(crate) to_collect: Vec<String>,
     /// Keeps the zvol of a volume open while it is formatted or a node is admitted to it: a first open and a last close are slow.
     pub(crate) held_zvol: Option<Opened>,
+    /// Whether a plan has put work off, so that the object is tried again although nothing has failed.
+    pub(crate) needs_retry: bool,
     pub(crate) effects: Effects,
     /// The resource versions that were read or written, oldest first.
     pub(crate) versions: Vec<String>,
@@ -52,6 +54,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             volume_lock: None,
             to_collect: Vec::new(),
             held_zvol: None,
+            needs_retry: false,
             effects: Effects::default(),
             versions: Vec::new(),
         }
@@ -85,7 +88,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 return Ok((object, false));
             }
             match self.plan_and_run(&mut object) {
-                Ok(true) => return Ok((object, false)),
+                Ok(true) => return Ok((object, self.needs_retry)),
                 Ok(false) => {}
                 Err(ReconcileError::Conflict) => object = self.read(&object.metadata().name)?,
                 Err(ReconcileError::Vanished) => return Err(ReconcileError::Vanished),

@@ -33,6 +33,7 @@ pub fn volume(handle: &str, pool: &PoolState, dataset: &Dataset, site: &Site) ->
             deletion_policy: Default::default(),
             fs_type: Default::default(),
             volume_mode: VolumeMode::Filesystem,
+            wants_filesystem: false,
             tuning_before: None,
             mkfs_options: Vec::new(),
             encryption_key_ref: None,

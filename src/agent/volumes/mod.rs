@@ -1,6 +1,7 @@
 //! Reconciles Volume objects. [`plan`] decides what to do, and this module makes the observations that it asks for.
 
 mod collect;
+mod conversion;
 pub(crate) mod existing;
 mod flushes;
 mod observe;
@@ -113,7 +114,7 @@ impl Reconciled for Volume {
                         .unchecked_records
                         .locked()
                         .remove(&self.metadata.name);
-                    return Ok(None);
+                    return Ok(pass.answer_probe(self)?);
                 }
                 Plan::Run(operation, steps) => {
                     let allowed = pass

@@ -132,7 +132,10 @@ pub fn admitted(
     let mut conditions = volume.status.conditions.clone();
     // The condition `WritesLost` ends with the last admission.
     conditions.retain(|c| c.kind != LOST_CONDITION || !admissions.is_empty());
+    // A node that gets the raw device may overwrite what the probe has found.
+    let is_probe_valid = published.is_empty() || volume.filesystem_on_zvol().is_some();
     VolumeStatus {
+        probe: volume.status.probe.clone().filter(|_| is_probe_valid),
         conditions,
         target_nqn,
         export_path,

@@ -20,7 +20,7 @@ use crate::model::capability::Capability;
 use crate::model::capacity::{self, Range};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::parameters::{Changes, ReplicaChanges, block_bytes};
-use crate::model::volume::{Condition, State, Volume, VolumeSpec, VolumeType};
+use crate::model::volume::{Condition, State, Volume, VolumeSpec, VolumeType, reason};
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
 
@@ -180,6 +180,14 @@ fn answer_to(
             ),
         );
         return Some(Ok(Answer::Rejected(volume.clone(), refusal)));
+    }
+    // An expansion that ZFS has made does not wait for another change that the agent has put off, such as one of `sync`.
+    if let VolumeChange::Capacity(_) = change
+        && volume.refusal().is_some_and(|c| c.reason == reason::BUSY)
+        && volume.status.actual_capacity >= Some(volume.spec.capacity)
+        && change.is_applied(volume)
+    {
+        return Some(Ok(Answer::Applied(volume.clone())));
     }
     // Success needs both: no condition reports a failure, and one condition reports that this generation is applied.
     let is_confirmed = volume.refusal().is_none()

@@ -204,6 +204,16 @@ fn bench_io_measures_every_path_and_leaves_nothing() {
     };
     let text = stopped_by("KILL");
     assert!(state().contains("tank/zvolt-bench-raw"), "{text}");
+    let doctor = format!("{DRIVER} doctor --output json || true");
+    let (report, remedy) = (
+        storage.ok(&doctor).unwrap(),
+        "bench --io --pool tank --clean",
+    );
+    assert!(report.contains("tank/zvolt-bench-raw"), "{report}");
+    assert!(report.contains(remedy), "{report}");
+    run_zvolt(&fleet, STORAGE, 0, remedy);
+    assert_eq!(state(), before);
+    stopped_by("KILL");
     let text = stopped_by("INT");
     for words in [
         "an earlier run had left",

@@ -33,7 +33,7 @@ use super::status::{self, Changes, Exported};
 use crate::agent::export::nfs::NfsExport;
 use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::export::{Export, HostPhase};
-use crate::agent::host::dataset::Dataset;
+use crate::agent::host::dataset::{Dataset, Format};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
 use crate::agent::host::zfs::DatasetAct;
@@ -195,6 +195,13 @@ fn plan_for_dataset(
     let (preparation, filesystem) = match preconditions::check_format(volume, dataset)? {
         Content::Raw | Content::Directory => (Vec::new(), None),
         Content::Filesystem(uuid) => (source::replay_journal(volume, dataset), Some(uuid)),
+        Content::Converted(uuid) => {
+            let act = DatasetAct::RecordFormat {
+                dataset: volume.dataset(),
+                record: Format::record(volume.spec.fs_type, uuid),
+            };
+            (vec![act], Some(uuid))
+        }
         Content::Unformatted => kind.format(&identity)?,
     };
     if source::may_have_internal_snapshot(volume) {

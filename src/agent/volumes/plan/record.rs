@@ -63,7 +63,8 @@ impl Record {
             owner_node: _,
             // `volsize` or `refquota`.
             capacity: _,
-            // This is only needed for the duration of a call.
+            // These are only needed for the duration of a call.
+            wants_filesystem: _,
             tuning_before: _,
             // The controller chooses the replica's place again, and the property `copy` says how a move has ended.
             replica: _,

@@ -72,7 +72,12 @@ fn volume() -> Value {
             "self.provenance == 'Imported' || (self.provenance == 'Nested') == has(self.baseDataset)",
         ),
         immutable("type"),
-        immutable("volumeMode"),
+        rule(
+            "volumeMode",
+            "is immutable, except that it can become Filesystem after wantsFilesystem was set",
+            "self.volumeMode == oldSelf.volumeMode || \
+             (self.volumeMode == 'Filesystem' && has(oldSelf.wantsFilesystem) && oldSelf.wantsFilesystem)",
+        ),
         immutable("attach"),
         immutable_optional("authentication"),
         rule(
