@@ -1,6 +1,7 @@
 //! Reconciles Volume objects. [`plan`] decides what to do, and this module makes the observations that it asks for.
 
 mod collect;
+mod conversion;
 pub(crate) mod existing;
 mod flushes;
 mod observe;
@@ -113,12 +114,13 @@ impl Reconciled for Volume {
                         .unchecked_records
                         .locked()
                         .remove(&self.metadata.name);
-                    return Ok(None);
+                    return Ok(pass.answer_probe(self)?);
                 }
                 Plan::Run(operation, steps) => {
-                    pass.restore_flushes_before(&steps, self, &seen)
+                    let allowed = pass
+                        .restore_flushes_before(steps, self, &seen)
                         .map_err(ReconcileError::Refused)?;
-                    return Ok(Some(Work::Run(operation, steps)));
+                    return Ok(allowed.map(|steps| Work::Run(operation, steps)));
                 }
                 Plan::Finish(acts) => {
                     return Ok(Some(Work::Finish(operation::DELETE, acts)));
