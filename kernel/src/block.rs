@@ -9,6 +9,7 @@ mod disk;
 mod exports;
 mod holders;
 mod ioctl;
+mod read_ahead;
 mod requests;
 mod stacked;
 
@@ -26,6 +27,7 @@ pub use closings::CloseWatch;
 pub use disk::Disk;
 pub use exports::{Backing, Export, exports};
 pub use holders::{Holder, holders, loops, swaps};
+pub use read_ahead::lower_read_ahead;
 pub use requests::{Requests, Traffic, flush_write_cache, requests, traffic};
 pub use stacked::{Stacked, disks_below, stacked};
 

@@ -24,6 +24,10 @@ use crate::error::{Errno, SysError};
 /// 128 as 0.
 pub(super) const INACCESSIBLE_ANA_GROUP: &str = "127";
 
+/// Up to this size, a host sends a write together with its command. For a larger write, it first waits until the target asks for the data,
+/// which costs a round trip. The kernel's default is 16 KiB. nvmet-tcp allocates for each request, so a larger value reserves no memory.
+const INLINE_BYTES: u32 = 128 * 1024;
+
 /// The configfs tree of the NVMe target.
 #[derive(Debug, Clone)]
 pub struct Target {
@@ -67,6 +71,11 @@ impl Target {
             }
             write_and_read_back(&path, value)?;
             outcome = Outcome::Changed;
+        }
+        // The kernel refuses this for a port in use, which works with any value.
+        if !in_use && port.address.is_some() {
+            let path = dir.join("param_inline_data_size");
+            outcome = outcome.and(converge_attribute(&path, &INLINE_BYTES.to_string())?);
         }
         Ok(outcome)
     }

@@ -77,6 +77,7 @@ impl Tree {
                 ("addr_adrfam", ""),
                 ("addr_traddr", ""),
                 ("addr_trsvcid", ""),
+                ("param_inline_data_size", "-1"),
             ],
             &["subsystems"],
         );

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use tokio::sync::Notify;
 use uuid::Uuid;
 use zvolt_kernel::uevent::{Received, Uevent, UeventSocket};
 use zvolt_kernel::{SysError, nvme};
@@ -42,6 +43,8 @@ pub(super) struct Devices {
     disk_waiters: Waiters<String>,
     zvols: Arc<Zvols>,
     request_limits: Arc<RequestLimits>,
+    /// Notified when a disk may have got the kernel's own read-ahead.
+    pub(super) disks_changed: Notify,
 }
 
 impl Devices {
@@ -59,6 +62,7 @@ impl Devices {
             disk_waiters: Waiters::default(),
             zvols: Zvols::start(sys, dev, ignore_missing)?,
             request_limits: RequestLimits::new(sys, host_nqn),
+            disks_changed: Notify::new(),
         });
         devices.scan()?;
         let follower = Arc::clone(&devices);
@@ -251,6 +255,7 @@ impl Devices {
         self.controller_waiters.notify_all();
         self.disk_waiters.notify_all();
         self.zvols.recheck_all();
+        self.disks_changed.notify_one();
         Ok(())
     }
 
@@ -258,6 +263,9 @@ impl Devices {
         let name = event.devname.as_str();
         let is_removed = event.action == "remove";
         self.zvols.handle_uevent(event);
+        if name.starts_with("nvme") {
+            self.disks_changed.notify_one();
+        }
         match (event.subsystem.as_str(), event.devtype.as_str()) {
             ("block", "disk") if name.starts_with("nvme") => {
                 let uuids = if is_removed {
@@ -327,6 +335,7 @@ mod tests {
     fn a_scan_that_fails_after_an_overrun_is_repeated_at_the_next_event() {
         let root = tempfile::tempdir().unwrap();
         let devices = Devices {
+            disks_changed: Notify::new(),
             sys: root.path().to_owned(),
             host_nqn: String::new(),
             index: Mutex::default(),

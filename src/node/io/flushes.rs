@@ -81,7 +81,9 @@ impl DiskSettings {
     }
 
     fn keep(&self, tag: Tag, block: &str) -> Result<(), SysError> {
-        self.in_turn(tag, || flushes::keep(&self.roots.sys, block))
+        self.in_turn(tag, || flushes::keep(&self.roots.sys, block))?;
+        self.devices.disks_changed.notify_one();
+        Ok(())
     }
 
     /// Turns the flushes of a volume's disk on for good. Blocks.

@@ -1,4 +1,4 @@
-//! The settings of disks that pods use: their limits, and whether they send flushes.
+//! The settings of disks that pods use: their limits, their read-ahead, and whether they send flushes.
 //!
 //! Calls and messages only change a table in memory, so no call waits for a setting or fails because of one. Whenever a volume should have
 //! other settings than before, a thread of its own applies them.
@@ -8,12 +8,14 @@
 //! - `start.rs`: takes over from the previous process.
 //! - `flushes.rs`: turns flushes on for those who have to wait for that (rule 14).
 //! - `lift.rs`: turns limits off while the data of the last pod is written.
+//! - `read_ahead.rs`: lowers the read-ahead, which the kernel raises again and again.
 //! - `metrics.rs`: the metrics of each volume.
 
 mod flushes;
 mod lift;
 mod metrics;
 mod plan;
+mod read_ahead;
 mod start;
 mod worker;
 
@@ -194,6 +196,7 @@ impl DiskSettings {
                 self.has_work.notify_one();
             }
         });
+        self.devices.disks_changed.notify_one();
     }
 
     /// Has the settings of a volume undone. A zvol outlives its unstage, and its rule would slow the agent down.

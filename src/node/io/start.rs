@@ -54,6 +54,7 @@ impl DiskSettings {
         table.unstaged_early = Some(HashSet::new());
         table.policy = policy;
         tokio::spawn(self.clone().run());
+        tokio::spawn(self.clone().keep_read_ahead());
         tokio::spawn(self.clone().adopt_in_background(kubelet_dir));
         FlushGuard(self.clone())
     }
@@ -71,6 +72,7 @@ impl DiskSettings {
             sleep_until(Instant::now() + RETRY_PAUSE).await;
         }
         self.table.locked().unstaged_early = None;
+        self.devices.disks_changed.notify_one();
         self.has_work.notify_one();
     }
 

@@ -13,7 +13,7 @@ use zvolt_kernel::cgroup::{self, Amounts};
 use zvolt_kernel::nvme::{self, flushes};
 
 use super::plan::Settings;
-use super::{DiskSettings, Entry};
+use super::{DiskSettings, Entry, read_ahead};
 use crate::model::names::Tag;
 use crate::node::Error;
 use crate::node::observe::any_live;
@@ -142,6 +142,10 @@ impl DiskSettings {
         }
         if !is_skipping && let Some((uuid, nsid)) = wanted.skip_flushes {
             timeline.step("flushes.skip", || flushes::skip(sys, &block, uuid, nsid))?;
+        }
+        // A change of the flushes resets the read-ahead, and a container may be opening its files right now.
+        if is_skipping != wanted.skip_flushes.is_some() {
+            read_ahead::lower(sys, disk);
         }
         Ok(())
     }

@@ -45,6 +45,7 @@ mod snapshots;
 mod storage;
 mod syscalls;
 mod topology;
+mod tuning;
 mod upgrade;
 
 use std::io::Write;

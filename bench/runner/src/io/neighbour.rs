@@ -10,7 +10,7 @@ use super::volumes::Volumes;
 use crate::bars::{Bar, Figure};
 use crate::measure::NODE;
 
-/// The limit of the neighbour. Emulated machines write some ten times as much without it.
+/// The limit of the neighbour. Emulated machines write some twenty times as much without it.
 const LIMIT: &str = "1Mi";
 
 pub(super) fn measure(volumes: &Volumes<'_>, report: &mut Report) -> Result<()> {

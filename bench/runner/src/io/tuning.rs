@@ -118,7 +118,7 @@ pub(super) fn settings(volumes: &Volumes<'_>, rounds: usize, report: &mut Report
     let biases = ["latency", "throughput"].map(|bias| zvol("logbias", bias));
     trials.compare("logbias", biases, &[COMMIT, LARGE_COMMIT], &[WRITE])?;
 
-    let ahead = [65536, 128, 512, 2048].map(|kib| {
+    let ahead = [65536, 128, 2048, 8192].map(|kib| {
         with_read_ahead(
             volumes.by_hand(&format!("{kib} KiB"), Export::DURABLE)?,
             kib,
@@ -137,8 +137,8 @@ pub(super) fn settings(volumes: &Volumes<'_>, rounds: usize, report: &mut Report
 }
 
 fn with_read_ahead(volume: Mounted<'_>, kib: u32) -> Result<Mounted<'_>> {
-    // The rules of udev set it too, and so does the driver.
-    volume.vm.ok("udevadm settle; sleep 1")?;
+    // The rules of udev set it too.
+    volume.vm.ok("udevadm settle")?;
     volume.set_read_ahead(kib)?;
     Ok(volume)
 }

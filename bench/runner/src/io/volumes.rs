@@ -190,7 +190,8 @@ impl<'a> Volumes<'a> {
         mount(name, self.storage(), &device, number, None)
     }
 
-    /// A zvol on the node, exported on a port of its own and connected by nvme-cli.
+    /// A zvol on the node, exported on a port of its own and connected by nvme-cli. Its requests are limited to 4 MiB, because the
+    /// kernel would send larger ones, which its target refuses.
     pub(super) fn by_hand(&self, name: &str, export: Export<'_>) -> Result<Mounted<'a>> {
         let number = self.next_number();
         let device = self.create_zvol(number, export.zvol)?;
@@ -208,7 +209,8 @@ impl<'a> Volumes<'a> {
         ))?;
         let disk = format!("/dev/disk/by-id/nvme-uuid.{}", uuid.trim());
         self.node.vm().ok(&format!(
-            "nvme connect -t tcp -a {address} -s {port} -n {nqn} {} && udevadm wait --timeout 60 {disk}",
+            "nvme connect -t tcp -a {address} -s {port} -n {nqn} {} && udevadm wait --timeout 60 {disk} && \
+             for queue in /sys/block/$(basename $(realpath {disk}))/device/nvme*/nvme*/queue; do echo 4096 > $queue/max_sectors_kb; done",
             export.connect
         ))?;
         mount(name, self.node.vm(), &disk, number, Some(port))

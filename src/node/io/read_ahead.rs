@@ -1,0 +1,68 @@
+//! Keeps the read-ahead of volumes at a useful size.
+//!
+//! A zvol of OpenZFS 2.3 says that its optimal I/O size is 32 MiB, so Linux reads 64 MiB ahead, and as much around each page fault in a
+//! mapped file. The kernel restores that value whenever it scans a controller, as it does for each namespace that comes or goes. No
+//! event tells the end of a scan, so all volumes are checked a few times after each sign of one.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until, timeout};
+use zvolt_kernel::block;
+
+use super::DiskSettings;
+use crate::ops::Locked;
+
+/// Two requests of the largest size. More does not make sequential reads faster (`cargo lab bench io --only tuning`).
+const READ_AHEAD_KIB: u64 = 2048;
+/// The first check comes after the call that has caused it, and usually before a container has opened its files.
+const FIRST_PAUSE: Duration = Duration::from_millis(200);
+/// The later checks are for scans that take longer, as those of many namespaces do.
+const LATER_PAUSES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(20)];
+
+impl DiskSettings {
+    /// Runs for ever. It has no timer while no disk changes.
+    pub(super) async fn keep_read_ahead(self: Arc<Self>) {
+        let changed = &self.devices.disks_changed;
+        changed.notified().await;
+        'change: loop {
+            sleep_until(Instant::now() + FIRST_PAUSE).await;
+            self.lower_read_ahead().await;
+            for pause in LATER_PAUSES {
+                if timeout(pause, changed.notified()).await.is_ok() {
+                    continue 'change;
+                }
+                self.lower_read_ahead().await;
+            }
+            changed.notified().await;
+        }
+    }
+
+    async fn lower_read_ahead(&self) {
+        let disks: Vec<block::Disk> = {
+            let table = self.table.locked();
+            let published = table
+                .volumes
+                .values()
+                .filter(|entry| entry.facts.is_published);
+            published.filter_map(|entry| entry.facts.disk).collect()
+        };
+        if disks.is_empty() {
+            return;
+        }
+        let sys = self.roots.sys.clone();
+        let lower_all = move || disks.into_iter().for_each(|disk| lower(&sys, disk));
+        // This fails only after a panic, which has been logged.
+        drop(spawn_blocking(lower_all).await);
+    }
+}
+
+pub(super) fn lower(sys: &Path, disk: block::Disk) {
+    if disk.exists(sys)
+        && let Err(error) = block::lower_read_ahead(sys, disk.id, READ_AHEAD_KIB)
+    {
+        tracing::debug!(%error, "the read-ahead of a volume stays as it is");
+    }
+}
