@@ -1729,6 +1729,10 @@ spec:
                 - Filesystem
                 - Block
                 type: string
+              wantsFilesystem:
+                description: Set when a node is to mount a raw volume. If the agent
+                  finds ext4 or XFS on it, the controller changes `volumeMode`.
+                type: boolean
             required:
             - pool
             - capacity
@@ -1773,8 +1777,10 @@ spec:
               message: spec.type is immutable
               rule: self.type == oldSelf.type
             - fieldPath: .volumeMode
-              message: spec.volumeMode is immutable
-              rule: self.volumeMode == oldSelf.volumeMode
+              message: spec.volumeMode is immutable, except that it can become Filesystem
+                after wantsFilesystem was set
+              rule: self.volumeMode == oldSelf.volumeMode || (self.volumeMode == 'Filesystem'
+                && has(oldSelf.wantsFilesystem) && oldSelf.wantsFilesystem)
             - fieldPath: .attach
               message: spec.attach is immutable
               rule: self.attach == oldSelf.attach
@@ -2248,6 +2254,31 @@ spec:
                   address is in brackets.
                 maxLength: 261
                 type: string
+              probe:
+                description: What the agent has found on a raw volume, in answer to
+                  `spec.wantsFilesystem`.
+                properties:
+                  fsType:
+                    description: The filesystem. Absent if there is none that can
+                      be mounted.
+                    enum:
+                    - ext4
+                    - xfs
+                    type: string
+                  generation:
+                    description: The generation of the spec that this answers.
+                    format: int64
+                    minimum: 0
+                    type: integer
+                  otherContent:
+                    description: What the volume holds instead.
+                    maxLength: 1024
+                    type: string
+                  uuid:
+                    description: The UUID of that filesystem.
+                    format: uuid
+                    type: string
+                type: object
               publishedInitiators:
                 description: The host NQNs that the agent has admitted and not yet
                   fenced.

@@ -8,6 +8,13 @@ storageClasses:
   # For claims with volumeMode: Block. Their volumes get no filesystem, whatever the class.
   - name: zvolt-raw
     parameters: {pool: tank, volBlockSize: 16k, provisioning: thick}
+  # The next three are explained in docs/performance.md.
+  - name: zvolt-database
+    parameters: {pool: tank, csi.storage.k8s.io/fstype: ext4, volBlockSize: 16k, compression: lz4, logbias: latency, primarycache: all}
+  - name: zvolt-virtual-machines
+    parameters: {pool: tank, volBlockSize: 16k, compression: lz4, logbias: latency, attach: per-volume}
+  - name: zvolt-large-files
+    parameters: {pool: tank, csi.storage.k8s.io/fstype: xfs, volBlockSize: 128k, compression: lz4, attach: per-volume}
   # For claims with ReadWriteMany. The networks are those of the nodes.
   - name: zvolt-shared
     parameters: {pool: tank, type: filesystem, nfsExportCIDRs: "10.0.0.0/8,fd00::/8"}
@@ -39,3 +46,8 @@ attributesClasses:
     parameters: {logbias: throughput, compression: zstd}
   - name: zvolt-reserved
     parameters: {refreservation: auto}
+  # For block volumes: docs/limits.md.
+  - name: zvolt-limited
+    parameters: {readIOPS: "5000", writeIOPS: "2000", readBandwidth: 200Mi, writeBandwidth: 100Mi}
+  - name: zvolt-unlimited
+    parameters: {readIOPS: none, writeIOPS: none, readBandwidth: none, writeBandwidth: none}

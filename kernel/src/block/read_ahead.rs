@@ -5,17 +5,18 @@
 
 use std::path::Path;
 
-use super::DevId;
+use super::Disk;
 use crate::attr;
 use crate::error::SysError;
 
 /// Lowers the read-ahead to `kib` if the kernel has chosen more. A value that somebody else has set stays. Does nothing if the disk is gone.
-pub fn lower_read_ahead(sys: &Path, disk: DevId, kib: u64) -> Result<(), SysError> {
-    let dir = sys.join(format!("dev/block/{disk}"));
+pub fn lower_read_ahead(sys: &Path, disk: Disk, kib: u64) -> Result<(), SysError> {
+    let dir = sys.join(format!("dev/block/{}", disk.id));
     let read = |path: &Path| attr::parse_if_present(path, |text| text.parse::<u64>().ok());
     let path = dir.join("bdi/read_ahead_kb");
     if let Some(found) = read(&path)?.filter(|found| *found > kib)
         && read(&dir.join("queue/optimal_io_size"))?.is_some_and(|bytes| bytes / 512 == found)
+        && disk.exists(sys)
     {
         attr::write_if_present(&path, &kib.to_string())?;
     }

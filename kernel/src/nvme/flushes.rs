@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::queue::paths_to;
 use super::sysfs::controller_dir;
-use super::{Namespace, is_multipath, namespace};
+use super::{Namespace, is_multipath};
 use crate::attr::{self, check_name};
 use crate::error::SysError;
 use crate::module;
@@ -44,8 +44,10 @@ fn is_head_with_cache(sys: &Path, block: &str) -> Result<bool, SysError> {
 
 /// Whether `block` is a multipath head whose flushes were turned off.
 pub fn are_skipped(sys: &Path, block: &str) -> Result<bool, SysError> {
-    Ok(is_head_with_cache(sys, block)?
-        && attr::read_if_present(&attribute_of(sys, block)?)?.as_deref() == Some(SKIPPED))
+    Ok(
+        attr::read_if_present(&attribute_of(sys, block)?)?.as_deref() == Some(SKIPPED)
+            && is_head_with_cache(sys, block)?,
+    )
 }
 
 /// Turns the flushes off. Does nothing unless `block` is a multipath head with these identifiers.
@@ -56,8 +58,9 @@ pub fn skip(sys: &Path, block: &str, uuid: Uuid, nsid: u32) -> Result<(), SysErr
         .write(true)
         .open(&path)
         .map_err(|e| SysError::io("open", &path, &e))?;
-    let is_meant =
-        namespace(sys, block)?.is_some_and(|found| (found.uuid, found.nsid) == (Some(uuid), nsid));
+    let read = |name: &str| attr::read_if_present(&sys.join("block").join(block).join(name));
+    let is_meant = read("uuid")? == Some(uuid.to_string())
+        && read("nsid")? == Some(nsid.cast_signed().to_string());
     // On a head without a cache, the setting would be invisible, and take effect when a move adds a path with one.
     if is_meant && is_head_with_cache(sys, block)? {
         file.write_all(SKIPPED.as_bytes())

@@ -52,5 +52,7 @@ pub fn is_multipath(sys: &Path, block: &str) -> Result<bool, SysError> {
         .join("block")
         .join(check_name(block)?)
         .join("device/iopolicy");
-    Ok(read_if_present(&policy)?.is_some())
+    policy
+        .try_exists()
+        .map_err(|e| SysError::io("stat", &policy, &e))
 }

@@ -199,7 +199,7 @@ impl DiskSettings {
         self.devices.disks_changed.notify_one();
     }
 
-    /// Has the settings of a volume undone. A zvol outlives its unstage, and its rule would slow the agent down.
+    /// Has the limits of a volume removed. A zvol outlives its unstage, and its rule would slow the agent down.
     pub(super) fn note_unstaged(&self, volume: &str) {
         let tag = names::tag(volume);
         self.change(tag, |table| {

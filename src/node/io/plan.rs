@@ -113,9 +113,6 @@ impl Facts {
 
     /// The settings that the disk should have.
     pub(super) fn settings(&self) -> Settings {
-        if !self.is_published {
-            return Settings::default();
-        }
         let rule = self.rule.unwrap_or_default();
         // A write that has lost its flag FUA could wait for its limit for minutes, where no drain sees it. A lifted limit counts too,
         // because it can come back.
@@ -124,6 +121,13 @@ impl Facts {
         let skip_flushes = permission
             .and_then(|given| Some((given.namespace.as_ref()?.uuid, given.nsid)))
             .filter(|(uuid, _)| !limits_writes && !self.barred.contains_key(uuid));
+        // An unstage leaves the flushes alone. The disk usually goes away next, and the permission with it.
+        if !self.is_published {
+            return Settings {
+                skip_flushes,
+                ..Settings::default()
+            };
+        }
         Settings {
             rule: match self.are_limits_lifted {
                 true => Amounts::default(),

@@ -60,9 +60,7 @@ impl DiskSettings {
 }
 
 pub(super) fn lower(sys: &Path, disk: block::Disk) {
-    if disk.exists(sys)
-        && let Err(error) = block::lower_read_ahead(sys, disk.id, READ_AHEAD_KIB)
-    {
+    if let Err(error) = block::lower_read_ahead(sys, disk, READ_AHEAD_KIB) {
         tracing::debug!(%error, "the read-ahead of a volume stays as it is");
     }
 }
