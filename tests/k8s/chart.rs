@@ -162,8 +162,10 @@ fn the_chart_has_the_version_of_the_driver() {
 fn the_sidecars_are_the_tested_versions() {
     let values = fs::read_to_string(chart::folder().join("values.yaml")).unwrap();
     let values: Value = serde_saphyr::from_str(&values).unwrap();
-    let module = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/k8s/sidecars/go.mod");
-    let module = fs::read_to_string(module).unwrap();
+    let modules = concat!(
+        include_str!("sidecars/go.mod"),
+        include_str!("snapshot-metadata/go.mod")
+    );
     let tags = strings(&values["sidecars"]["tags"]);
     assert_eq!(tags.len(), 5);
     for (name, tag) in tags {
@@ -172,7 +174,7 @@ fn the_sidecars_are_the_tested_versions() {
             "snapshotMetadata" => format!("kubernetes-csi/external-snapshot-metadata {tag}\n"),
             _ => format!("kubernetes-csi/external-{name}/{major} {tag} "),
         };
-        assert!(module.contains(&pinned), "{pinned}");
+        assert!(modules.contains(&pinned), "{pinned}");
     }
 }
 

@@ -9,7 +9,7 @@ use super::Disk;
 use crate::attr;
 use crate::error::SysError;
 
-/// Lowers the read-ahead to `kib` if the kernel has chosen more. A value that somebody else has set stays. Does nothing if the disk is gone.
+/// Lowers the read-ahead to `kib` if the kernel has chosen more. Does nothing to any other value, or if the disk is gone.
 pub fn lower_read_ahead(sys: &Path, disk: Disk, kib: u64) -> Result<(), SysError> {
     let dir = sys.join(format!("dev/block/{}", disk.id));
     let read = |path: &Path| attr::parse_if_present(path, |text| text.parse::<u64>().ok());

@@ -5,6 +5,7 @@
 //! event tells the end of a scan, so all volumes are checked a few times after each sign of one.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ impl DiskSettings {
         changed.notified().await;
         'change: loop {
             sleep_until(Instant::now() + FIRST_PAUSE).await;
+            // This check also covers the changes during the pause.
+            pin!(changed.notified()).enable();
             self.lower_read_ahead().await;
             for pause in LATER_PAUSES {
                 if timeout(pause, changed.notified()).await.is_ok() {

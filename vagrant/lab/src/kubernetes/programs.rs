@@ -74,7 +74,7 @@ pub(crate) const SIDECARS: Programs = Programs {
 
 /// What only the tests of changed blocks need.
 pub(crate) const METADATA: Programs = Programs {
-    module: "tests/k8s/sidecars",
+    module: "tests/k8s/snapshot-metadata",
     prefix: "snapshot-metadata-",
     message: "building the sidecar for changed blocks (once; 1 to 10 minutes)",
     programs: &[
