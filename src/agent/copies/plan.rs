@@ -7,6 +7,7 @@ use zvolt_kernel::zfs::{Bookmark, Properties, Snapshot};
 use super::protocol::{FoundSnapshot, Purpose, Subject};
 use crate::agent::export::nvme::plan::is_for_readers;
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role, parse_snapshot};
+use crate::agent::host::dataset::Format;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{CACHE_LOST_AT, KEY, WRITE_CACHE};
 use crate::agent::host::site::Site;
@@ -36,6 +37,20 @@ pub(super) fn shared_properties(own: &Properties) -> Properties {
         None => NATIVE.contains(&name.as_str()),
     });
     shared
+}
+
+/// Refuses a copy from before the volume's conversion. The filesystem was found on another dataset, and this one may have only its start.
+pub(super) fn check_converted(volume: &Volume, copy: &str, format: &Format) -> Result<(), Failure> {
+    let (Some(uuid), Format::Raw) = (volume.converted_filesystem(), format) else {
+        return Ok(());
+    };
+    let record = Format::record(volume.spec.fs_type, uuid);
+    let message = format!(
+        "{copy} is from before the volume's first mount, and may have only a part of the restored image: restore the backup again, or \
+         name another copy with zvolt volume failover --to; if you know that it is complete, run zfs set \
+         {PROPERTY_PREFIX}:format={record} {copy}"
+    );
+    Err(Failure::permanent(reason::DATASET_MISSING, message))
 }
 
 pub(super) fn describe(snapshot: &Snapshot) -> FoundSnapshot {

@@ -142,6 +142,8 @@ impl Schedule {
                 v.metadata.generation,
                 v.status.was_ready,
                 v.status.arrival.number,
+                // A converted volume gets this after its new format record, which the replica needs for a failover.
+                v.status.filesystem_uuid,
                 states(v),
             )
         };

@@ -8,13 +8,16 @@ use std::time::{Duration, Instant};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
+use uuid::Uuid;
 
 use super::plan;
 use super::protocol::{Action, FoundSnapshot, Purpose, Request, Subject};
 use super::schedule::{Ending, Order, Schedule, Task};
 use crate::agent::host::copy_record::{CopyRecord, Role};
-use crate::model::volume::Volume;
+use crate::agent::host::dataset::Format;
+use crate::model::volume::conversion::Probe;
 use crate::model::volume::copies::{ArrivalKind, MovePhase, MoveStatus, Place};
+use crate::model::volume::{FsType, Volume};
 
 fn place(node: &str) -> Place {
     Place {
@@ -201,4 +204,38 @@ fn rule_12_replica_requests_name_only_datasets_of_volumes() {
             "{base} {handle}"
         );
     }
+}
+
+#[test]
+fn replica_is_updated_when_a_conversion_is_recorded() {
+    let (now, mut volume) = (Instant::now(), volume("v", ""));
+    let mut schedule = Schedule::new("a", now);
+    for (uuid, expected) in [(None, 1), (None, 0), (Some(Uuid::from_u128(9)), 1)] {
+        volume.status.filesystem_uuid = uuid;
+        schedule.note(Arc::new(volume.clone()), now);
+        let mut rounds = 0;
+        while let Some(order) = schedule.start(now).pop() {
+            rounds += usize::from(order.task == Task::Replicate);
+            schedule.finish(&order, Ending::Done, now);
+        }
+        assert_eq!(rounds, expected);
+    }
+}
+
+#[test]
+fn replica_from_before_a_conversion_does_not_take_over() {
+    let (uuid, mut volume) = (Uuid::from_u128(9), volume("v", ""));
+    plan::check_converted(&volume, "tank/v", &Format::Raw).unwrap();
+    volume.status.probe = Some(Box::new(Probe {
+        fs_type: Some(FsType::Ext4),
+        uuid: Some(uuid),
+        ..Probe::default()
+    }));
+    let refused = plan::check_converted(&volume, "tank/v", &Format::Raw).unwrap_err();
+    assert!(
+        refused
+            .message
+            .ends_with(&format!(":format=ext4:{uuid} tank/v"))
+    );
+    plan::check_converted(&volume, "tank/v", &Format::Made(FsType::Ext4, uuid)).unwrap();
 }

@@ -1,6 +1,7 @@
 //! Tests of the whole agent, with a directory store and a simulated host.
 
 mod bases;
+mod conversion;
 mod crashes;
 mod encryption;
 mod events;

@@ -17,16 +17,17 @@ use crate::ops::Step as _;
 use crate::store::Store;
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
-    /// Answers `spec.wantsFilesystem`, if an answer is due. The volume must have no other work left.
+    /// Answers `spec.wantsFilesystem`, if an answer is due. The volume must have no work left but changes of its spec.
     pub(super) fn answer_probe(&mut self, volume: &Volume) -> Result<Planned<Volume>, Failure> {
-        // A current status shows that the dataset was checked to be this volume's after the question was asked.
+        // A change comes first, unless it was refused. The plan has checked that the dataset is this volume's, unless a move holds it.
         let is_due = volume.spec.wants_filesystem
             && volume.filesystem_name().is_none()
             && volume.current_probe().is_none()
             && volume.status.mapped_initiators.is_empty()
             && volume.status.published_initiators.is_empty()
             && status::is_ready(volume)
-            && status::is_current(volume)
+            && (status::is_current(volume) || status::was_refused(volume))
+            && !volume.is_held_for_move()
             && !volume.is_deleting();
         if !is_due {
             return Ok(None);

@@ -108,7 +108,14 @@ impl Reconciled for Volume {
         }
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for _ in 0..MAX_OBSERVATIONS {
-            match plan::plan(self, &seen, &reconciler.site)? {
+            let next = plan::plan(self, &seen, &reconciler.site)?;
+            // A change that is refused again and again must not hold up the first mount.
+            if matches!(next, Plan::Refuse(_) | Plan::Run(operation::MODIFY, _))
+                && let Some(work) = pass.answer_probe(self)?
+            {
+                return Ok(Some(work));
+            }
+            match next {
                 Plan::Nothing => {
                     reconciler
                         .unchecked_records

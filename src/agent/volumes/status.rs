@@ -62,10 +62,7 @@ pub fn ready(volume: &Volume, exported: Exported<'_>, site: &Site, now: &str) ->
     let generation = volume.metadata.generation;
     if exported.changes == Changes::Applied {
         status.observed_generation = generation;
-        let was_refused = volume
-            .condition(APPLIED)
-            .is_some_and(|c| c.status != "True");
-        if old.was_ready && (old.observed_generation != generation || was_refused) {
+        if old.was_ready && (old.observed_generation != generation || was_refused(volume)) {
             let verdict = ("True", reason::RECONCILED, "ZFS has what was changed");
             set(&mut status.conditions, APPLIED, verdict, generation, now);
         }
@@ -194,8 +191,14 @@ pub fn is_ready(volume: &Volume) -> bool {
 
 /// Whether the status says that the newest generation of the spec is applied.
 pub fn is_current(volume: &Volume) -> bool {
-    volume.status.observed_generation == volume.metadata.generation
-        && volume.condition(APPLIED).is_none_or(|c| c.status == "True")
+    volume.status.observed_generation == volume.metadata.generation && !was_refused(volume)
+}
+
+/// Whether the status says that the last attempt to apply a change has failed.
+pub fn was_refused(volume: &Volume) -> bool {
+    volume
+        .condition(APPLIED)
+        .is_some_and(|c| c.status != "True")
 }
 
 /// Adds or replaces a condition, given as its status, its reason and its message.

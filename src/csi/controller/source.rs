@@ -98,7 +98,7 @@ pub(super) struct SourceInfo {
     /// The block size from the source's spec; empty if none is recorded.
     vol_block_size: String,
     volume_type: VolumeType,
-    pub(super) volume_mode: VolumeMode,
+    volume_mode: VolumeMode,
     pub(super) fs_type: FsType,
     /// In bytes.
     pub(super) size: u64,
@@ -132,14 +132,19 @@ impl SourceInfo {
         if wanted.volume_type == VolumeType::Filesystem {
             return Ok(wanted.block.unwrap_or(DEFAULT_BLOCK));
         }
-        if self.volume_mode == VolumeMode::Filesystem
-            && let Some(asked) = wanted.fs_type.filter(|asked| *asked != self.fs_type)
-        {
-            return refuse(format!(
-                "{source} has {}, and a copy inherits it: fsType is {}",
-                self.fs_type.as_str(),
-                asked.as_str()
-            ));
+        if wanted.volume_mode == VolumeMode::Filesystem {
+            if self.volume_mode == VolumeMode::Block {
+                return refuse(format!(
+                    "{source} is a raw device of unknown content, and a copy is not formatted: ask for a raw device"
+                ));
+            }
+            if let Some(asked) = wanted.fs_type.filter(|asked| *asked != self.fs_type) {
+                return refuse(format!(
+                    "{source} has {}, and a copy inherits it: fsType is {}",
+                    self.fs_type.as_str(),
+                    asked.as_str()
+                ));
+            }
         }
         let recorded = Some(self.vol_block_size.as_str()).filter(|text| !text.is_empty());
         let Some(block) = recorded.and_then(block_bytes) else {

@@ -226,7 +226,7 @@ fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Error {
     let owner = object.owner_node();
     let why = match object.problem() {
         Some(problem) => format!("its agent on {owner} says: {problem}"),
-        None => format!("see whether the agent on {owner} is running, then try again"),
+        None => format!("see whether the agent on {owner} is running and upgraded, then try again"),
     };
     Error::deadline_exceeded(format!(
         "{kind} {} {what} in time; {why}",

@@ -57,7 +57,6 @@ pub(super) struct Layout {
     /// `None` gives a volume of type filesystem the default recordsize of ZFS.
     block: Option<u64>,
     bytes: u64,
-    volume_mode: VolumeMode,
     fs_type: FsType,
     /// The `encryptionKeyRef` of the source.
     inherited_key: Option<String>,
@@ -130,14 +129,7 @@ impl WantedVolume {
                 self.fs_type.unwrap_or_default(),
             ),
         };
-        // A copy of a raw volume is raw too, until it is converted for its first mount. Its source may be a restored filesystem claim
-        // that no pod has mounted yet.
-        let source_mode = source_info.map(|info| info.volume_mode);
-        let volume_mode = match source_mode {
-            Some(VolumeMode::Block) => VolumeMode::Block,
-            _ => self.volume_mode,
-        };
-        if source_mode == Some(VolumeMode::Filesystem) && self.volume_type == VolumeType::Block {
+        if source_info.is_some() && self.volume_type == VolumeType::Block {
             // The request need not name the filesystem of a copy, so its mount options may not have been checked yet.
             let filesystem = Filesystem::inherited(fs_type);
             self.capabilities
@@ -147,7 +139,7 @@ impl WantedVolume {
             Some(info) => capacity::copy_size(self.range, block, fs_type, info.size),
             None => capacity::new_volume_size(self.range, block, fs_type),
         };
-        let formatted = (volume_mode == VolumeMode::Filesystem).then_some(fs_type);
+        let formatted = (self.volume_mode == VolumeMode::Filesystem).then_some(fs_type);
         let (block, bytes, fs_type) = match self.volume_type {
             VolumeType::Block => (Some(block), size(block, formatted)?, fs_type),
             // A dataset's quota needs no rounding to a block size.
@@ -156,7 +148,6 @@ impl WantedVolume {
         Ok(Layout {
             block,
             bytes,
-            volume_mode,
             fs_type,
             inherited_key: source_info.and_then(|info| info.encryption_key_ref.clone()),
             nfs_root_user: match (
@@ -217,7 +208,7 @@ impl WantedVolume {
             root_directory: self.sharing.root_directory.clone(),
             fs_type: layout.fs_type,
             vol_block_size: layout.block.map(vol_block_size).unwrap_or_default(),
-            volume_mode: layout.volume_mode,
+            volume_mode: self.volume_mode,
             wants_filesystem: false,
             tuning: self.tuning.clone(),
             tuning_before: None,
@@ -285,8 +276,7 @@ impl WantedVolume {
             _ => (None, None),
         };
         let block = self.block.or(default_block).map(vol_block_size);
-        let is_raw_copy = self.source.is_some() && existing.needs_conversion_for(self.volume_mode);
-        let fs_type = match spec.volume_mode {
+        let fs_type = match self.volume_mode {
             VolumeMode::Filesystem => self.fs_type.or(default_fs_type),
             VolumeMode::Block => None,
         };
@@ -357,7 +347,7 @@ impl WantedVolume {
                 name(spec.authentication),
                 name(self.authentication)
             ))
-        } else if spec.volume_mode != self.volume_mode && !is_raw_copy {
+        } else if spec.volume_mode != self.volume_mode {
             Some(format!(
                 "its mode is {:?}, not {:?}",
                 spec.volume_mode, self.volume_mode

@@ -48,6 +48,9 @@ impl<S: Store> Job<'_, S> {
         // Check before anybody is asked to stop, so that a failover to a useless copy leaves the volume as it is.
         if !volume.is_deleting() {
             copies.check_usable(volume, &copy)?;
+            if arrival.kind == ArrivalKind::Failover {
+                plan::check_converted(volume, &copy.name, &copy.dataset.format)?;
+            }
         }
         if record.role != Role::Served || arrival.kind == ArrivalKind::Failover {
             record.epoch = arrival.number.max(record.epoch.saturating_add(1));

@@ -361,10 +361,14 @@ pub(super) fn check_format(volume: &Volume, dataset: &Dataset) -> Result<Content
     ) {
         (_, VolumeMode::Block, Format::Raw) => return Ok(Content::Raw),
         (_, VolumeMode::Block, Format::Made(kind, _)) => {
-            return refuse(format!(
-                "was formatted as {}, but the volume is raw",
-                kind.as_str()
-            ));
+            let message = format!(
+                "{path} was formatted as {}, but the volume is raw, so it is not exported: if etcd or the store was restored to a time \
+                 before the volume's first mount, run zfs set {}:format={} {path}",
+                kind.as_str(),
+                names::PROPERTY_PREFIX,
+                Format::RAW
+            );
+            return Err(Failure::permanent(reason::DATASET_FOREIGN, message));
         }
         (_, VolumeMode::Block, _) => {
             return refuse("is not recorded as raw, but the volume is".into());

@@ -231,7 +231,7 @@ fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Change, Wait
                 volume.spec.owner_node,
                 volume
                     .why_not_ready()
-                    .unwrap_or("see whether it is running")
+                    .unwrap_or("see whether it is running and upgraded")
             ))),
         };
     }

@@ -227,12 +227,11 @@ async fn rule_01_a_copy_of_a_raw_device_must_be_raw() {
         .unwrap();
     cluster.snapshot("snap-1", "pvc-1").await.unwrap();
     for origin in [from_volume("pvc-1"), from_snapshot("pvc-1@snap-1")] {
-        // A request for a filesystem can be repeated, although its volume stays raw until it is mounted.
-        for _ in 0..2 {
-            cluster.create(&copy(origin.clone())).await.unwrap();
-        }
-        assert_eq!(cluster.copied().await.spec.volume_mode, VolumeMode::Block);
-        cluster.delete("pvc-2").await.unwrap();
+        assert_refused(
+            cluster.create(&copy(origin.clone())).await,
+            ErrorKind::InvalidArgument,
+            "not formatted",
+        );
         let mut request = copy(origin);
         request.volume_capabilities = raw.clone();
         cluster

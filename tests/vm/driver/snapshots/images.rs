@@ -58,16 +58,7 @@ fn changed_blocks_restore_of_an_image_becomes_an_ordinary_filesystem() {
             &[fs_type, "fsType"],
         );
 
-        // This copy is made before any pod has mounted the claim. It names no filesystem, and is attached locally.
         let base = take(&fleet, &restored.id, 1);
-        let early = make_from(
-            &fleet,
-            &wanted("pvc-early", ""),
-            ContentSource::Snapshot(&base),
-        );
-        early.attach_and_mount("storage0");
-        assert_eq!(early.read("storage0"), sum);
-        early.unmount_and_detach("storage0");
 
         // The original has the same UUID, and is still mounted on this node.
         restored.attach_and_mount("node0");
@@ -78,6 +69,18 @@ fn changed_blocks_restore_of_an_image_becomes_an_ordinary_filesystem() {
             &["node0"],
         );
         assert_refused(raw.attach("node0"), Code::InvalidArgument, &["raw device"]);
+        // A snapshot from before the conversion stays raw.
+        let early = ContentSource::Snapshot(&base);
+        let refused = fleet
+            .controller
+            .create_from(&wanted("pvc-early", fs_type), early);
+        assert_refused(refused, Code::InvalidArgument, &["ask for a raw device"]);
+        make_from(
+            &fleet,
+            &wanted("pvc-early", RAW),
+            ContentSource::Snapshot(&base),
+        )
+        .delete();
         let sum = restored.write("node0");
         let next = take(&fleet, &restored.id, 2);
         assert!(!list(&fleet, Some(base.as_str()), &next).is_empty());
@@ -97,7 +100,6 @@ fn changed_blocks_restore_of_an_image_becomes_an_ordinary_filesystem() {
 
         restored.unmount_and_detach("node0");
         original.unmount_and_detach("node0");
-        early.delete();
         image.delete();
         for snapshot in [backup, base, next] {
             fleet.controller.delete_snapshot(&snapshot).unwrap();

@@ -205,6 +205,14 @@ fn rule_01_a_raw_volume_is_never_formatted() {
     ] {
         let refused = failure(&volume, &with_record(format.clone()));
         assert_eq!(refused.reason, reason::DATASET_FOREIGN, "{format:?}");
+        let command = format!(
+            "zfs set zfs.csi.randomvariable.co.uk:format=none {}",
+            volume.dataset()
+        );
+        assert_eq!(
+            refused.message.ends_with(&command),
+            matches!(format, Format::Made(..))
+        );
     }
     volume.spec.volume_mode = VolumeMode::Filesystem;
     let refused = failure(&volume, &now);

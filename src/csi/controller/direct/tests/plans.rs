@@ -152,6 +152,10 @@ fn rule_04_a_raw_volume_is_converted_only_after_its_raw_admission_has_ended() {
     for generation in [current - 1, current] {
         settle(&mut volume, &released, "unused");
         assert!(volume.spec.wants_filesystem && admitted_nodes(&volume).is_empty());
+        assert!(matches!(
+            plan::notice(Some(&volume), &released, "a"),
+            Some(Notice::Waiting(why)) if why.contains("running and upgraded")
+        ));
         volume.status.probe = Some(Box::new(Probe {
             generation,
             fs_type: Some(FsType::Xfs),
