@@ -134,31 +134,22 @@ pub fn subsystem_of(sys: &Path, block: &str) -> Result<Option<Subsystem>, SysErr
     let Some(nqn) = attr::read_if_present(&device.join("subsysnqn"))? else {
         return Ok(None);
     };
-    // The `subsystem` link shows whether `device` is a controller or a subsystem.
-    let (Some(class), Some(target)) = (link_name(&device.join("subsystem"))?, link_name(&device)?)
-    else {
+    let Some(target) = link_name(&device)? else {
         return Ok(None);
     };
-    let controllers = match class.as_str() {
-        "nvme" => vec![target],
-        _ => linked_controllers(&device)?,
+    // The directory of a subsystem has a link to each of its controllers, and a subdirectory for each multipath head.
+    let mut controllers = match is_controller_name(&target) {
+        true => vec![target],
+        false => list_if_present(&device)?,
     };
+    controllers.retain(|name| is_controller_name(name));
     Ok(Some(Subsystem { nqn, controllers }))
 }
 
-/// The controllers of a subsystem. Its directory has a link to each of them, and a subdirectory for
-/// each multipath head.
-fn linked_controllers(subsystem: &Path) -> Result<Vec<String>, SysError> {
-    let mut found = Vec::new();
-    for name in list_if_present(subsystem)? {
-        // The cheap test of the name comes first: there may be a thousand heads beside one or two
-        // controllers.
-        let instance = name.strip_prefix("nvme").unwrap_or_default();
-        if instance.parse::<u32>().is_ok() && link_name(&subsystem.join(&name))?.is_some() {
-            found.push(name);
-        }
-    }
-    Ok(found)
+/// True for `nvme0`, and false for `nvme0n1` and `nvme-subsys0`.
+fn is_controller_name(name: &str) -> bool {
+    name.strip_prefix("nvme")
+        .is_some_and(|instance| instance.parse::<u32>().is_ok())
 }
 
 /// Makes a controller scan for namespaces (`rescan_controller`). Does nothing when the controller
