@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde::Serialize;
+use zvolt_support::progress;
 
 use super::counts::Counts;
 use super::plot;
@@ -81,7 +82,7 @@ impl Report {
     pub(super) fn add_table(&mut self, job: &str, series: &[Series], counts: &[Counts]) {
         let row = |(index, own): (usize, &Series)| Row {
             volume: own.volume.clone(),
-            ratio: own.ratio_to(&series[0])[1],
+            ratio: own.time_against(&series[0]),
             per_second: own.rate(),
             p50_ms: own.milliseconds_at(50.0),
             p99_ms: own.milliseconds_at(99.0),
@@ -92,7 +93,7 @@ impl Report {
             .iter()
             .map(|row| format!("{} {:.2}", row.volume, row.ratio))
             .collect();
-        zvolt_support::progress::note(format!("{job}: {}", ratios.join("; ")));
+        progress::note(format!("{job}: {}", ratios.join("; ")));
         self.tables.push(Table {
             job: job.to_owned(),
             rows,

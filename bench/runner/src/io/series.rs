@@ -51,6 +51,15 @@ impl Series {
         self.latencies.value_at_percentile(percentile) as f64 / 1e6
     }
 
+    /// Its time divided by that of another series. One with another number of rounds has not taken turns with it, so only their medians
+    /// can be compared.
+    pub(super) fn time_against(&self, other: &Self) -> f64 {
+        match self.seconds_per_operation.len() == other.seconds_per_operation.len() {
+            true => self.ratio_to(other)[1],
+            false => other.rate() / self.rate(),
+        }
+    }
+
     /// Divides the time of each round by that of the same round of another series. Gives the quartiles of these ratios.
     pub(super) fn ratio_to(&self, other: &Self) -> [f64; 3] {
         let pairs = self
