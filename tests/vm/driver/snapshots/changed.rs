@@ -1,5 +1,6 @@
 //! The lists of allocated and changed blocks, compared with what was written to the zvols.
 
+use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -331,12 +332,22 @@ fn slow_changed_blocks_of_a_thin_tebibyte() {
             bare = bare.min(time(|| on_storage(&send)));
         }
         let growth = peak_kib().saturating_sub(before);
-        println!("{what}: {ours:?}, zfs send {bare:?}, {growth} KiB more memory");
+        // `println!` would show nothing if the test passes.
+        writeln!(
+            io::stderr(),
+            "{what}: {ours:?}, zfs send {bare:?}, {growth} KiB more memory"
+        )
+        .unwrap();
         ours <= bare.mul_f64(1.2) && growth < (32 << 10)
     };
     let from_snapshot = measure("from a snapshot");
     forget_holes();
-    println!("from a snapshot that was never listed: {:?}", time(delta));
+    writeln!(
+        io::stderr(),
+        "from a snapshot that was never listed: {:?}",
+        time(delta)
+    )
+    .unwrap();
     fleet.controller.delete_snapshot(&base).unwrap();
     let from_bookmark = measure("from a deleted snapshot");
     fleet.controller.delete_snapshot(&target).unwrap();
