@@ -113,6 +113,6 @@ fn commit_figure(name: &str, series: &[Series], counted: &[Counts]) -> Figure {
         name,
         series,
         OTHER_BAR,
-        &format!("{trips}; over {COMMIT_BAR}, but only the write itself is left"),
+        &format!("{trips}; over {COMMIT_BAR}, but only one round trip is left"),
     )
 }
