@@ -477,7 +477,8 @@ fn rule_05_write_protect_holds_for_all_hosts_and_ends_with_the_namespace() {
     let enable = fabric
         .subsystem_dir()
         .join(format!("namespaces/{NSID}/enable"));
-    fs::write(&enable, "0").unwrap();
+    // A plain write would leave out the mark, without which the removal below can leak the namespace.
+    fabric.target.disable_namespace(fabric.nqn(), NSID).unwrap();
     fs::write(&enable, "1").unwrap();
     with_loop_controller(&|controller| assert_eq!(read(controller), WriteProtect::On));
     fabric.target.remove_namespace(fabric.nqn(), NSID).unwrap();
