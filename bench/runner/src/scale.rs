@@ -250,10 +250,11 @@ fn stage(vm: &Vm, socket: &Csi, volumes: &[Volume]) -> Result<()> {
 }
 
 /// How often the driver's threads wake up in a minute, by their voluntary context switches (proc_pid_status(5)).
+/// A node is idle only once it has checked the read-ahead of its volumes for the last time.
 fn count_wake_ups(vm: &Vm) -> Result<u64> {
     let count = "cat /proc/$p/task/*/status | awk '/^voluntary/ { n += $2 } END { print n }'";
     let out = vm.ok(&format!(
-        "p=$(pgrep -x zvolt); {count}; sleep {IDLE_SECONDS}; {count}"
+        "sleep 25; p=$(pgrep -x zvolt); {count}; sleep {IDLE_SECONDS}; {count}"
     ))?;
     let counts: Vec<u64> = out
         .lines()
