@@ -16,7 +16,7 @@ use zvolt_kernel::block;
 use super::DiskSettings;
 use crate::ops::Locked;
 
-/// Two requests of the largest size. More does not make sequential reads faster (`cargo lab bench io --only tuning`).
+/// Two requests of the largest size. In `cargo lab bench io`, sequential reads are as fast with this as with 64 MiB.
 const READ_AHEAD_KIB: u64 = 2048;
 /// The first check comes after the call that has caused it, and usually before a container has opened its files.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
