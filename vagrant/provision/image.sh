@@ -63,7 +63,7 @@ ln -sf ../zvolt-lab-ready.service $wants/zvolt-lab-ready.service
 
 for unit in \
   getty.target getty@tty1.service getty-static.service serial-getty@ttyS0.service systemd-logind.service \
-  systemd-user-sessions.service sshd-keygen.service ssh.socket systemd-timesyncd.service \
+  dbus.service dbus.socket systemd-user-sessions.service sshd-keygen.service ssh.socket systemd-timesyncd.service \
   systemd-networkd.service systemd-resolved.service networking.service \
   ldconfig.service systemd-hwdb-update.service systemd-journal-catalog-update.service systemd-update-done.service \
   systemd-firstboot.service systemd-machine-id-commit.service systemd-binfmt.service \
