@@ -243,7 +243,7 @@ impl Copied<'_> {
         );
     }
 
-    /// Starts the writer that can see lost writes. It has room for about seven minutes of writing.
+    /// Starts the writer that can see lost writes.
     pub(crate) fn start_writer(&self) -> Writer<'static> {
         self.assert_writes(Writer::start(self.hosts.node.vm(), &self.id, &self.target()).unwrap())
     }

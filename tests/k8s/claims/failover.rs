@@ -9,7 +9,7 @@ use zvolt::store::time;
 use super::admissions::{
     assert_exported_only_to, is_published, mapping, volume_of, wait_until_fenced,
 };
-use super::direct::writer::{Writer, last_number};
+use super::direct::writer::{assert_fenced, last_number, start_writer};
 use super::fixture::{Attach, Cluster, DRIVER, NODES, in_release};
 use super::kubelet::{Pod, pod_object};
 use super::objects::{USERS, pod_at};
@@ -34,7 +34,7 @@ fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
     // node1 only renews its NFS lease.
     let idle = Pod::run(&cluster, "shared", "node1");
     let all = [&lost[0], &lost[1], &idle];
-    let writers = lost.each_ref().map(Writer::start);
+    let writers = lost.each_ref().map(start_writer);
     set_finalizers(&lost[1], &json!(["example.com/kept"]));
 
     step("nodes that are not Ready, but connected, keep their pods");
@@ -46,7 +46,9 @@ fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
         assert_untouched(&all);
         assert_eq!(silent_seconds(&cluster), json!({}));
     });
-    writers.iter().for_each(Writer::wait_for_progress);
+    for writer in &writers {
+        writer.wait_for_progress().unwrap();
+    }
 
     step("nothing is done when both fail at once");
     let links = [Cut::of("node1"), Cut::of("node0")];
@@ -79,10 +81,7 @@ fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
     let found = next.each_ref().map(last_number);
     drop(of_node0);
     for ((writer, found), next) in writers.into_iter().zip(found).zip(&next) {
-        let acknowledged = writer.wait_for_failure();
-        // The last write may have arrived without its answer.
-        let is_complete = found == acknowledged || found == acknowledged + 1;
-        assert!(is_complete, "{found} of {acknowledged}");
+        assert_fenced(&writer, found);
         assert_eq!(last_number(next), found, "the old node has written");
     }
 

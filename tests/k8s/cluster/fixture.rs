@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use serde_json::{Value, json};
 use tonic::Status;
 use zvolt_lab::chart::NAMESPACE;
+use zvolt_lab::durability::Writer;
 use zvolt_lab::fleet::{Member, assert_clean, scrub, staging_path, target_path};
 use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::orchestrator::{Csi, Wanted};
@@ -289,47 +290,9 @@ impl Volume<'_> {
             .unwrap();
     }
 
-    /// Starts a process on `node` that appends numbers to a file, each synced before the next, until [`Writer::finish`].
+    /// Starts a process on `node` that writes to the volume all the time.
     pub(super) fn writer(&self, node: &str) -> Writer<'static> {
-        let vm = self.cluster.vm(node);
-        let file = format!("{}/log", self.target());
-        let notes = format!("/run/writer-{}", self.id);
-        let script = format!(
-            "rm -rf {notes}; mkdir {notes}; touch {notes}/on; i=0; \
-             while [ -e {notes}/on ]; do i=$((i+1)); echo $i >> {file} && sync {file} && echo $i > {notes}/last || exit 1; done; \
-             seq 1 $i | cmp - {file}"
-        );
-        Writer {
-            vm,
-            process: vm.spawn(&script).unwrap(),
-            notes,
-        }
-    }
-}
-
-/// A process that writes to a volume as a pod would.
-pub(super) struct Writer<'a> {
-    vm: &'a Vm,
-    process: zvolt_lab::Running<'a>,
-    notes: String,
-}
-
-impl Writer<'_> {
-    /// Waits until more has been written than before the call.
-    pub(super) fn wait_for_progress(&self) {
-        let script = format!(
-            "n() {{ cat {0}/last 2>/dev/null || echo 0; }}; a=$(n); \
-             for t in $(seq 600); do b=$(n); [ ${{b:-0}} -gt $((${{a:-0}}+3)) ] && exit 0; sleep 0.1; done; exit 1",
-            self.notes
-        );
-        self.vm.ok(&script).expect("the writer makes progress");
-    }
-
-    /// Stops the writer. No write may have failed, and each number must be in the file once.
-    pub(super) fn finish(self) {
-        self.vm.ok(&format!("rm {}/on", self.notes)).unwrap();
-        let ended = self.process.wait().unwrap();
-        assert_eq!(ended.status, 0, "{}{}", ended.stdout, ended.stderr);
+        Writer::resume(self.cluster.vm(node), &self.id, &self.target()).unwrap()
     }
 }
 

@@ -8,7 +8,7 @@ use zvolt_lab::fleet::Member;
 use zvolt_lab::orchestrator::{Csi, Wanted, create_request};
 use zvolt_proto::csi;
 
-use super::fixture::{Cluster, Controller, KUBECONFIG, agent_on, install_kubeconfig};
+use super::fixture::{Cluster, Controller, KUBECONFIG, agent_on, install_kubeconfig, lab};
 use crate::plane::plane;
 
 const NETWORK: &str = "topology.zfs.csi.randomvariable.co.uk/network";
@@ -122,11 +122,11 @@ fn two_storage_hosts_serve_their_domains_and_do_not_depend_on_each_other() {
     in_west.attach_and_mount("node0");
     let sum = in_west.write("node0");
     let writer = in_east.writer("node0");
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
 
     // Without its agent a host cannot create volumes. Its exports and the other host are not affected.
     west.kill().unwrap();
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     assert_eq!(
         in_west.read("node0"),
         sum,
@@ -141,7 +141,7 @@ fn two_storage_hosts_serve_their_domains_and_do_not_depend_on_each_other() {
     );
     west.start().unwrap();
     create(controller, "pvc-late", "west").unwrap();
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     assert_eq!(in_west.read("node0"), sum);
 
     in_east.unmount_and_detach("node0");

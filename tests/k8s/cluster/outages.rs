@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 use zvolt_lab::orchestrator::{Csi, Wanted};
 
-use super::fixture::{Cluster, Controller};
+use super::fixture::{Cluster, Controller, lab};
 use crate::plane::plane;
 
 /// Makes a call that may fail because its deadline passes or the server is away, but must end by its deadline.
@@ -47,18 +47,17 @@ fn outage_api_server_under_io() {
     let volume = cluster.create("pvc-busy");
     volume.attach_and_mount("node0");
     let writer = volume.writer("node0");
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     let controller: &Csi = &cluster.controller.csi;
     let late = controller.within(TIMEOUT);
     plane().kill_api_server().unwrap();
     let wanted = Wanted::named("pvc-late");
     assert!(call_in_time(TIMEOUT, || late.create(&wanted)).is_none());
     assert!(call_in_time(TIMEOUT, || late.controller_unpublish(&volume.id, "node1")).is_none());
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     plane().start_api_server().unwrap();
     let made = retry(|| controller.create(&wanted));
-    writer.wait_for_progress();
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     retry(|| controller.delete(&made.volume_id));
     volume.unmount_and_detach("node0");
     volume.delete();
@@ -106,9 +105,9 @@ fn outage_agent_killed_and_started_again() {
     let volume = cluster.create("pvc-agent");
     volume.attach_and_mount("node0");
     let writer = volume.writer("node0");
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     cluster.agent.kill().unwrap();
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     // A volume that is requested while no agent runs is created by the next one.
     let wanted = Wanted::named("pvc-meanwhile");
     let second = Controller::start(&cluster.release);
@@ -120,8 +119,7 @@ fn outage_agent_killed_and_started_again() {
             .unwrap()
             .expect("created by the restarted agent");
     });
-    writer.wait_for_progress();
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     // The first controller can delete what the second one has created.
     drop(second);
     cluster.controller.csi.delete("pvc-meanwhile").unwrap();

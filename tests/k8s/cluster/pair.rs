@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use zvolt_bench::job::RAW;
+use zvolt_lab::Vm;
 use zvolt_lab::chart::NAMESPACE;
+use zvolt_lab::durability::Writer;
 use zvolt_lab::fleet::{Member, scrub};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
-use zvolt_lab::{Running, Vm};
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
 use super::fixture::{Cluster, Volume, agent_on, install_kubeconfig, lab};
@@ -69,7 +69,11 @@ impl Pair {
     }
 
     /// A volume on node0, and a process there that writes to it all the time.
-    pub(super) fn write_to(&self, name: &str, fs_type: &'static str) -> (Volume<'_>, Writer) {
+    pub(super) fn write_to(
+        &self,
+        name: &str,
+        fs_type: &'static str,
+    ) -> (Volume<'_>, Writer<'static>) {
         self.write_in(POOL, name, fs_type)
     }
 
@@ -78,7 +82,7 @@ impl Pair {
         pool: &str,
         name: &str,
         fs_type: &'static str,
-    ) -> (Volume<'_>, Writer) {
+    ) -> (Volume<'_>, Writer<'static>) {
         let mut wanted = Wanted::named(name)
             .fs(fs_type)
             .size(64 << 20)
@@ -91,7 +95,7 @@ impl Pair {
         let made = self.cluster.controller.csi.create(&wanted).unwrap();
         let volume = self.cluster.volume_with(&made.volume_id, fs_type);
         volume.attach_and_mount("node0");
-        let writer = Writer::start(self.cluster.vm("node0"), &volume.target(), name, fs_type);
+        let writer = volume.writer("node0");
         (volume, writer)
     }
 
@@ -182,78 +186,6 @@ pub(super) fn fail_disk(vm: &Vm) {
 /// The command that undoes [`fail_disk`], and resumes the pool.
 pub(super) fn restore_disk() -> String {
     format!("{} && zpool clear {POOL}", load_table("linear"))
-}
-
-/// A process that writes numbers, each synced before the next, and notes when it has written the last one.
-pub(super) struct Writer {
-    vm: &'static Vm,
-    process: Running<'static>,
-    notes: String,
-    target: String,
-    is_raw: bool,
-}
-
-impl Writer {
-    fn start(vm: &'static Vm, target: &str, name: &str, fs_type: &str) -> Self {
-        let (notes, is_raw) = (format!("/run/writer-{name}"), fs_type == RAW);
-        // A raw device gets each number in a block of its own.
-        let write = match is_raw {
-            true => format!(
-                "printf '%08d\\n' $i | dd of={target} bs=4096 seek=$((i % 4096)) conv=notrunc,fsync,sync status=none"
-            ),
-            false => format!("echo $i >> {target}/log && sync {target}/log"),
-        };
-        let script = format!(
-            "rm -rf {notes}; mkdir {notes}; touch {notes}/on; i=0; touch {notes}/pauses; last=${{EPOCHREALTIME/./}}; \
-             while [ -e {notes}/on ]; do i=$((i+1)); {write} && echo $i > {notes}/last || exit 1; \
-               now=${{EPOCHREALTIME/./}}; pause=$((now-last)); last=$now; \
-               if [ $pause -gt 500000 ]; then echo $pause >> {notes}/pauses; fi; \
-             done; echo $i"
-        );
-        Self {
-            vm,
-            process: vm.spawn(&script).unwrap(),
-            notes,
-            target: target.to_owned(),
-            is_raw,
-        }
-    }
-
-    pub(super) fn wait_for_progress(&self) {
-        let script = format!(
-            "n() {{ cat {0}/last 2>/dev/null || echo 0; }}; a=$(n); \
-             for t in $(seq 900); do b=$(n); [ ${{b:-0}} -gt $((${{a:-0}}+3)) ] && exit 0; sleep 0.1; done; exit 1",
-            self.notes
-        );
-        self.vm.ok(&script).expect("the writer makes progress");
-    }
-
-    /// The longest time between two writes since the last call.
-    pub(super) fn take_pause(&self) -> Duration {
-        let read = format!("sort -n {0}/pauses | tail -n 1; : > {0}/pauses", self.notes);
-        let micros = self.vm.ok(&read).unwrap().trim().parse().unwrap_or(0);
-        Duration::from_micros(micros)
-    }
-
-    /// Stops the writer. No write may have failed, and no number may be missing.
-    pub(super) fn finish(self) {
-        self.vm.ok(&format!("rm {}/on", self.notes)).unwrap();
-        let ended = self.process.wait().unwrap();
-        assert_eq!(ended.status, 0, "{}{}", ended.stdout, ended.stderr);
-        let last: u64 = ended.stdout.trim().parse().unwrap();
-        assert!(last > 3, "{last}");
-        let check = match self.is_raw {
-            true => format!(
-                "for n in $(seq $(( {last} > 4000 ? {last} - 4000 : 1 )) {last}); do printf '%08d\\n' $n; done > /run/expected; \
-                 for n in $(cat /run/expected); do dd if={} bs=4096 skip=$((10#$n % 4096)) count=1 iflag=direct status=none | head -c 9; done | cmp - /run/expected",
-                self.target
-            ),
-            false => format!("seq 1 {last} | cmp - {}/log", self.target),
-        };
-        self.vm
-            .ok(&check)
-            .expect("nothing that was acknowledged is lost");
-    }
 }
 
 impl Drop for Pair {

@@ -10,7 +10,7 @@ use zvolt_lab::fleet::{Member, REMOVE_EXPORTS};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::adopt::ADMIN;
-use super::fixture::{FS, Volume};
+use super::fixture::{FS, Volume, lab};
 use super::pair::{
     ADDRESS, MAPPED, POOL, Pair, fail_disk, has_address, has_event, pool_object, restore_disk,
 };
@@ -34,17 +34,21 @@ fn a_pool_moves_there_and_back_while_pods_write() {
     written.push(pair.write_in(&base, "pvc-below", FS));
     for host in ["storage1", "storage0"] {
         for (_, writer) in &written {
-            writer.wait_for_progress();
-            writer.take_pause();
+            writer.wait_for_progress().unwrap();
+            writer.take_pause().unwrap();
         }
         pair.move_to(host);
         for (volume, writer) in &written {
-            writer.wait_for_progress();
-            println!("{} paused for {:?}", volume.id, writer.take_pause());
+            writer.wait_for_progress().unwrap();
+            println!(
+                "{} paused for {:?}",
+                volume.id,
+                writer.take_pause().unwrap()
+            );
         }
     }
     for (volume, writer) in written {
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
         volume.unmount_and_detach("node0");
         volume.delete();
     }
@@ -58,7 +62,7 @@ fn outage_a_pool_is_taken_over_when_its_host_loses_power() {
     let [first, second] = pair.agents.each_ref().map(|agent| agent.vm());
     let has_pool = |vm: &Vm| vm.run(&format!("zpool list {POOL}")).unwrap().status == 0;
     for (_, writer) in &written {
-        writer.wait_for_progress();
+        writer.wait_for_progress().unwrap();
     }
 
     // Both hosts live, and do not see each other. ZFS finds that the first one still writes.
@@ -67,14 +71,18 @@ fn outage_a_pool_is_taken_over_when_its_host_loses_power() {
     assert!(has_pool(first) && !has_pool(second));
     first.restore_network().unwrap();
     for (_, writer) in &written {
-        writer.wait_for_progress();
-        writer.take_pause();
+        writer.wait_for_progress().unwrap();
+        writer.take_pause().unwrap();
     }
 
     first.kill().unwrap();
     for (volume, writer) in &written {
-        writer.wait_for_progress();
-        println!("{} paused for {:?}", volume.id, writer.take_pause());
+        writer.wait_for_progress().unwrap();
+        println!(
+            "{} paused for {:?}",
+            volume.id,
+            writer.take_pause().unwrap()
+        );
     }
     assert!(has_pool(second));
 
@@ -86,8 +94,7 @@ fn outage_a_pool_is_taken_over_when_its_host_loses_power() {
     let listed = first.ok(&list).unwrap();
     assert!(listed.contains("storage1"), "{listed}");
     for (volume, writer) in written {
-        writer.wait_for_progress();
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
         volume.unmount_and_detach("node0");
         volume.delete();
     }
@@ -102,7 +109,11 @@ fn slow_a_move_that_fails_and_a_pool_that_is_suspended_cost_the_pods_nothing() {
         .unwrap();
     let written =
         [("pvc-ext4", FS), ("pvc-nfs", SHARED)].map(|(name, fs_type)| pair.write_to(name, fs_type));
-    let wait_for_progress = || written.iter().for_each(|(_, w)| w.wait_for_progress());
+    let wait_for_progress = || {
+        written
+            .iter()
+            .for_each(|(_, w)| w.wait_for_progress().unwrap())
+    };
     wait_for_progress();
 
     // The export of the pool fails, after all exports of its volumes are gone.
@@ -145,7 +156,7 @@ fn slow_a_move_that_fails_and_a_pool_that_is_suspended_cost_the_pods_nothing() {
     let mut writes = requests.iter().filter(is_about_importer);
     assert!(writes.any(|write| write["responseStatus"]["code"] == 200));
     for (volume, writer) in written {
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
         volume.unmount_and_detach("node0");
         volume.delete();
     }
@@ -156,12 +167,12 @@ fn take_over_from_a_host_that_runs(fail: impl Fn(&Pair, &Vm)) {
     let pair = Pair::on(MAPPED, Member::taking_over);
     let first = pair.agents[0].vm();
     let (volume, writer) = pair.write_to("pvc-raw", RAW);
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     pair.wait_for_host("storage0");
     fail(&pair, first);
     pair.wait_for_host("storage1");
     pair.wait_until("the address is gone", || !has_address(first));
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     // Its agent starts again and finds the address, as if it had died before it could remove that.
     pair.agents[0].kill().unwrap();
     let add = format!("ip address add {ADDRESS}/32 dev lo");
@@ -169,8 +180,7 @@ fn take_over_from_a_host_that_runs(fail: impl Fn(&Pair, &Vm)) {
     pair.agents[0].start().unwrap();
     assert!(!has_address(first), "{}", pair.logs());
     pair.restart(0);
-    writer.wait_for_progress();
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     volume.unmount_and_detach("node0");
     volume.delete();
 }

@@ -80,7 +80,11 @@ fn slow_rule_04_a_host_that_stood_still_cannot_write_to_a_pool_that_was_taken_ov
     let [first, second] = pair.agents.each_ref().map(|agent| agent.vm());
     let writers = || [first, second].map(can_write);
     let written = [("pvc-ext4", FS), ("pvc-raw", RAW)].map(|(name, fs)| pair.write_to(name, fs));
-    let wait_for_progress = || written.iter().for_each(|(_, w)| w.wait_for_progress());
+    let wait_for_progress = || {
+        written
+            .iter()
+            .for_each(|(_, w)| w.wait_for_progress().unwrap())
+    };
     assert_eq!(writers(), [true, true]);
     pair.move_to("storage1");
     wait_for_progress();
@@ -118,7 +122,7 @@ fn slow_rule_04_a_host_that_stood_still_cannot_write_to_a_pool_that_was_taken_ov
     let is_whole = status.contains("repaired 0B") && status.contains("with 0 errors");
     assert!(is_whole, "{status}");
     for (volume, writer) in written {
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
         volume.unmount_and_detach("node0");
         volume.delete();
     }
@@ -140,12 +144,11 @@ fn slow_a_pool_whose_disks_have_no_reservations_stays_with_its_host() {
         .ok(&format!("zpool set multihost=off {POOL}"))
         .unwrap();
     let (volume, writer) = pair.write_to("pvc-ext4", FS);
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     pair.try_move_to("storage1", 1).unwrap_err();
     pair.wait_until("the import is refused", || has_event("has no reservations"));
     pair.wait_until("the pool is back", || has_event("served here again"));
-    writer.wait_for_progress();
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     volume.unmount_and_detach("node0");
     volume.delete();
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::fixture::Cluster;
 use super::pod::{Pod, PodVolume};
-use super::writer::Writer;
+use super::writer::{finish_writer, run_writer};
 use crate::claims::changed_blocks::{next_endpoint, prepare_changed_blocks};
 use crate::claims::snapshot;
 
@@ -17,8 +17,7 @@ fn slow_changed_blocks_cycles_beside_a_pod() {
     let objects = &cluster.objects;
     next_endpoint(objects, &Value::Null);
     objects.claim("data", CLASS, json!({}));
-    let pod = Pod::run(objects, "writer", "node0", &PodVolume::Claim("data"));
-    let writer = Writer::start(&pod);
+    let (pod, writer) = run_writer(objects, "writer", "node0", "data");
     for cycle in 0..cycles {
         let name = format!("backup-{cycle}");
         pod.ok(&format!("echo {name} | dd of=/data/cycle conv=fsync"));
@@ -41,7 +40,7 @@ fn slow_changed_blocks_cycles_beside_a_pod() {
             assert_eq!(operation.error, "", "{} in cycle {cycle}", operation.name);
         }
     }
-    writer.finish();
+    finish_writer(writer, &objects.bound("data"));
     pod.stop();
     objects.delete_claim(&objects.bound("data"));
     cluster.assert_clean();

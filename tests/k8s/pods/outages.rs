@@ -1,37 +1,36 @@
 //! Upgrades and outages while a pod writes.
 
 use serde_json::{Value, json};
+use zvolt_lab::durability::Writer;
 
 use super::fixture::Cluster;
 use super::machine;
-use super::pod::{Pod, PodVolume, container_of, create_pod, pod_spec};
-use super::writer::Writer;
+use super::pod::{Pod, PodVolume, container_of, pod_spec};
+use super::writer::{finish_writer, run_writer};
 use crate::claims::fixture::upgrade;
 use crate::claims::objects::{Bound, USERS, pod_at};
 use crate::cluster::fixture::lab;
 
 const CLASS: &str = "zvolt-ext4";
 
-/// Starts a pod on node0 with a volume of its own.
-fn pod_with_volume<'a>(cluster: &'a Cluster, name: &str) -> (Pod<'a>, Bound) {
+/// Starts a pod on node0 that writes to a volume of its own.
+fn pod_with_volume<'a>(cluster: &'a Cluster, name: &str) -> (Pod<'a>, Writer<'static>, Bound) {
     let objects = &cluster.objects;
     objects.claim(name, CLASS, json!({}));
-    let pod = Pod::run(objects, name, "node0", &PodVolume::Claim(name));
-    (pod, objects.bound(name))
+    let (pod, writer) = run_writer(objects, name, "node0", name);
+    (pod, writer, objects.bound(name))
 }
 
 #[test]
 fn an_upgrade_of_the_driver_interrupts_no_pod() {
     let cluster = Cluster::fresh();
-    let (pod, bound) = pod_with_volume(&cluster, "upgraded");
-    let writer = Writer::start(&pod);
+    let (pod, writer, bound) = pod_with_volume(&cluster, "upgraded");
     let before = cluster.wait_for_drivers(&[]);
     let [node, agent] =
         ["node", "agent"].map(|component| format!("{component}.resources.requests.cpu=15m"));
     upgrade(&["--set", &node, "--set", &agent]);
     cluster.wait_for_drivers(&before);
-    writer.wait_for_progress();
-    writer.finish();
+    finish_writer(writer, &bound);
     // The volume is unmounted and removed by other processes than those that mounted and exported it.
     pod.stop();
     cluster.objects.delete_claim(&bound);
@@ -41,11 +40,9 @@ fn an_upgrade_of_the_driver_interrupts_no_pod() {
 #[test]
 fn a_pod_writes_on_after_a_power_cut_of_its_storage_host() {
     let cluster = Cluster::fresh();
-    let (pod, bound) = pod_with_volume(&cluster, "waiting");
-    let writer = Writer::start(&pod);
+    let (pod, writer, bound) = pod_with_volume(&cluster, "waiting");
     cluster.cut_power("storage0");
-    writer.wait_for_progress();
-    writer.finish();
+    finish_writer(writer, &bound);
     pod.stop();
     cluster.objects.delete_claim(&bound);
     cluster.assert_clean();
@@ -73,7 +70,7 @@ fn a_pod_has_its_data_again_after_a_power_cut_of_its_node() {
     });
     let pod = Pod::wait_until_running(objects, "rebooted", "node0");
     pod.ok("seq 1000 | cmp - /data/before");
-    Writer::start(&pod).finish();
+    pod.write("/data/after");
     pod.stop();
     objects.delete_claim(&bound);
     cluster.assert_clean();
@@ -85,8 +82,7 @@ fn a_pod_has_its_data_again_after_a_power_cut_of_its_node() {
 fn rule_04_a_pod_on_a_node_out_of_service_can_write_no_more() {
     let cluster = Cluster::fresh();
     let objects = &cluster.objects;
-    let (lost, bound) = pod_with_volume(&cluster, "lost");
-    let writer = Writer::start(&lost);
+    let (_, writer, bound) = pod_with_volume(&cluster, "lost");
     machine::stop_kubelet("node0");
     let node = "/api/v1/nodes/node0";
     // The node controller sets this condition only after its grace period.
@@ -99,14 +95,11 @@ fn rule_04_a_pod_on_a_node_out_of_service_can_write_no_more() {
         "key": "node.kubernetes.io/out-of-service", "value": "nodeshutdown", "effect": "NoExecute",
     }]);
     objects.patch(node, &json!({"spec": {"taints": taint}}));
-    create_pod(objects, "next", "node1", &PodVolume::Claim("lost"));
+    let (next, successor) = run_writer(objects, "next", "node1", "lost");
     objects.wait_until_gone(&pod_at("lost"));
-    let next = Pod::wait_until_running(objects, "next", "node1");
-    let acknowledged = writer.wait_for_failure();
-    // One more number may have been written whose acknowledgement was lost.
-    next.ok(&format!(
-        "head -n {acknowledged} /data/log > /log; seq 1 {acknowledged} | cmp - /log"
-    ));
+    let written = writer.wait_for_failure().unwrap();
+    assert!(successor.found().unwrap() >= written.confirmed);
+    finish_writer(successor, &bound);
     cluster.cut_power("node0");
     objects.patch(node, &json!({"spec": {"taints": Value::Null}}));
     cluster.wait_for_node("node0");

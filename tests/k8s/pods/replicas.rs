@@ -8,8 +8,8 @@ use zvolt_lab::fleet::Member;
 
 use super::fixture::Cluster;
 use super::machine::KUBELET_ACCESS;
-use super::pod::{Pod, PodVolume, pod_spec};
-use super::writer::Writer;
+use super::pod::{Pod, PodVolume};
+use super::writer::{finish_writer, writer_of, writer_spec};
 use crate::claims::fixture::{DRIVER, NAMESPACE, driver_objects};
 use crate::claims::objects::{Objects, pod_at};
 use crate::cluster::fixture::lab;
@@ -55,7 +55,7 @@ impl<'a> Workload<'a> {
             "replicated",
             json!({"resources": {"requests": {"storage": "64Mi"}}}),
         );
-        let mut spec = pod_spec(Some("node0"), &PodVolume::Claim("data"));
+        let mut spec = writer_spec("node0", &PodVolume::Claim("data"));
         spec["restartPolicy"] = "Always".into();
         let labels = json!({"app": "writer"});
         let set = json!({
@@ -107,11 +107,11 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     let bound = objects.bound("data");
     let volume = driver_objects(&format!("volumes/{}", bound.handle));
 
-    let writer = Writer::start(&pod);
+    let writer = writer_of(&pod.object(), "node0");
+    writer.wait_for_progress().unwrap();
     let said = run("volume move default/data --to depot --timeout 300");
     assert_eq!(objects.get(&volume)["spec"]["ownerNode"], "node1", "{said}");
-    writer.wait_for_progress();
-    writer.finish();
+    finish_writer(writer, &bound);
 
     let sum = pod.write(FILE);
     let now = clock(vm);

@@ -1,62 +1,70 @@
-//! A program in a pod that stops when a write to its volume fails.
+//! Pods that run the lab's writer from their first moment.
 
-use std::time::{Duration, Instant};
+use serde_json::{Value, json};
+use zvolt_lab::durability::{POD_FOLDER, Writer};
 
-use zvolt_lab::Running;
+use super::pod::{DATA, DEVICE, Pod, PodVolume, pod_spec};
+use crate::claims::objects::{Bound, Objects, USERS};
+use crate::cluster::fixture::lab;
 
-use super::pod::Pod;
-
-/// On emulated machines a lost connection takes long to be restored.
-const TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Appends numbers to a file of the volume, each synced before the next, and records the last acknowledged number on the root
-/// filesystem of the pod. The first error ends the program.
-pub(super) struct Writer<'a> {
-    pod: &'a Pod<'a>,
-    process: Running<'static>,
+/// The spec of such a pod. It takes Perl from its node.
+pub(super) fn writer_spec(node: &str, volume: &PodVolume<'_>) -> Value {
+    let target = match volume {
+        PodVolume::Device(_) => DEVICE,
+        _ => DATA,
+    };
+    let script = Writer::pod_script(lab().vm(node), target).unwrap();
+    let mut spec = pod_spec(Some(node), volume);
+    let container = &mut spec["containers"][0];
+    // Kubernetes turns `$$` into `$`, and leaves the rest alone.
+    container["command"] = json!(["/usr/bin/sh", "-c", script.replace('$', "$$")]);
+    container["env"] =
+        json!([{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}]);
+    let mounts = container["volumeMounts"].as_array().cloned();
+    let more = [
+        json!({"name": "notes", "mountPath": POD_FOLDER}),
+        json!({"name": "programs", "mountPath": "/usr", "readOnly": true}),
+    ];
+    container["volumeMounts"] = mounts.into_iter().flatten().chain(more).collect();
+    spec["volumes"].as_array_mut().unwrap().extend([
+        json!({"name": "notes", "hostPath": {"path": POD_FOLDER}}),
+        json!({"name": "programs", "hostPath": {"path": "/usr"}}),
+    ]);
+    spec
 }
 
-impl<'a> Writer<'a> {
-    pub(super) fn start(pod: &'a Pod<'a>) -> Self {
-        let script = "touch /writing; i=0; while [ -e /writing ]; do i=$((i+1)); \
-                      echo $i | dd of=/data/log oflag=append conv=notrunc,fsync 2>/dev/null || exit 1; \
-                      echo $i > /acknowledged; done";
-        let writer = Self {
-            pod,
-            process: pod.vm().spawn(&pod.command(script)).unwrap(),
-        };
-        writer.wait_for_progress();
-        writer
-    }
+/// The writer of such a pod, which need not run yet.
+pub(super) fn writer_of(pod: &Value, node: &str) -> Writer<'static> {
+    Writer::of_pod(lab().vm(node), pod["metadata"]["uid"].as_str().unwrap())
+}
 
-    fn acknowledged(&self) -> u64 {
-        let recorded = self.pod.ok("cat /acknowledged 2>/dev/null; true");
-        // The file is empty for a moment while it is written.
-        recorded.trim().parse().unwrap_or(0)
-    }
+/// Creates such a pod, without waiting for it.
+pub(super) fn create_writer(
+    objects: &Objects,
+    name: &str,
+    node: &str,
+    volume: &PodVolume<'_>,
+) -> Writer<'static> {
+    let spec = writer_spec(node, volume);
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
+    writer_of(&objects.create(&format!("{USERS}/pods"), &pod), node)
+}
 
-    /// Waits until more is acknowledged than before the call.
-    pub(super) fn wait_for_progress(&self) {
-        let end = Instant::now() + TIMEOUT;
-        let before = self.acknowledged();
-        while self.acknowledged() < before + 3 {
-            assert!(Instant::now() < end, "the pod makes no progress");
-        }
-    }
+/// Creates such a pod, and waits until it writes to the claim's filesystem.
+pub(super) fn run_writer<'a>(
+    objects: &'a Objects,
+    name: &str,
+    node: &'static str,
+    claim: &str,
+) -> (Pod<'a>, Writer<'static>) {
+    let writer = create_writer(objects, name, node, &PodVolume::Claim(claim));
+    let pod = Pod::wait_until_running(objects, name, node);
+    writer.wait_for_progress().unwrap();
+    (pod, writer)
+}
 
-    /// Waits until a write fails. Returns how many numbers were acknowledged before.
-    pub(super) fn wait_for_failure(self) -> u64 {
-        let out = self.process.wait().unwrap();
-        assert_eq!(out.status, 1, "a write must fail: {}", out.stderr);
-        let recorded = self.pod.ok("cat /acknowledged");
-        recorded.trim().parse().unwrap()
-    }
-
-    /// Stops the program. No write may have failed, and each acknowledged number must be in the file once, in order.
-    pub(super) fn finish(self) {
-        self.pod.ok("rm /writing");
-        let out = self.process.wait().unwrap();
-        assert_eq!(out.status, 0, "no write may fail: {}", out.stderr);
-        self.pod.ok("seq 1 $(cat /acknowledged) | cmp - /data/log");
-    }
+/// Stops a writer. No write may have failed, and the pool must have all its records.
+pub(super) fn finish_writer(writer: Writer<'_>, bound: &Bound) {
+    let written = writer.finish().unwrap();
+    written.check_in_pool(lab(), &bound.handle).unwrap();
 }

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tonic::{Code, Status};
+use zvolt_lab::durability::Writer;
 use zvolt_lab::fleet::{
     Member, assert_clean, disconnect_pooled, leftovers, scrub, staging_path, target_path,
 };
@@ -233,6 +234,11 @@ impl TestVolume<'_> {
         self.unpublish(node).unwrap();
         self.unstage(node).unwrap();
         self.detach(node).unwrap();
+    }
+
+    /// Starts a process on `node` that writes to the volume all the time.
+    pub(crate) fn start_writer(&self, node: &str) -> Writer<'static> {
+        Writer::resume(self.fleet.vm(node), &self.id, &self.target()).unwrap()
     }
 
     pub(crate) fn delete(&self) {

@@ -6,8 +6,7 @@ use tonic::Code;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::{Running, Vm};
 
-use crate::fleet::{Fleet, TestVolume};
-use crate::outages::Writer;
+use crate::fleet::{Fleet, TestVolume, lab};
 
 const NODES: [&str; 2] = ["node0", "node1"];
 /// How long a fence may take on a pool that hangs.
@@ -121,16 +120,21 @@ fn fault_a_pool_that_hangs_holds_up_no_other_and_catches_up() {
             )
         })
         .collect();
-    let steady_writer = Writer::start(&steady, "node0");
+    let steady_writer = steady.start_writer("node0");
     let usual = time_usual_calls(&fleet);
-    let writers = stuck.iter().map(|(v, node)| Writer::start(v, node));
+    let writers = stuck.iter().map(|(v, node)| v.start_writer(node));
     let mut writers: Vec<_> = writers.collect();
     let floods: Vec<_> = stuck.iter().map(|(v, node)| flood(v, node)).collect();
     fleet.vm("storage0").ok("sleep 3").unwrap();
 
     hung.hang();
     fleet.vm("storage0").ok("sleep 3").unwrap();
-    let acknowledged = || -> Vec<u64> { writers.iter().map(Writer::acknowledged).collect() };
+    let acknowledged = || -> Vec<u64> {
+        writers
+            .iter()
+            .map(|writer| writer.confirmed().unwrap())
+            .collect()
+    };
     let were = acknowledged();
     fleet.vm("storage0").ok("sleep 3").unwrap();
     assert_eq!(acknowledged(), were, "the disk must not complete writes");
@@ -145,7 +149,7 @@ fn fault_a_pool_that_hangs_holds_up_no_other_and_catches_up() {
     let ratio = meanwhile.as_secs_f64() / usual.as_secs_f64();
     eprintln!("with a hung pool {meanwhile:?}, without {usual:?}: {ratio:.2} times");
     assert!(ratio < 1.5, "{ratio:.2} times: {meanwhile:?} for {usual:?}");
-    steady_writer.wait_for_progress_after(steady_writer.acknowledged());
+    steady_writer.wait_for_progress().unwrap();
     // A call that needs the hung pool fails by its deadline, and succeeds once the pool answers.
     let hasty = fleet.controller.within(Duration::from_secs(5));
     let refused = hasty
@@ -173,12 +177,11 @@ fn fault_a_pool_that_hangs_holds_up_no_other_and_catches_up() {
     }
     drop(writers.remove(0));
     for writer in writers {
-        writer.wait_for_progress_after(writer.acknowledged());
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
     }
     fenced.attach("node1").unwrap();
     fenced.detach("node1").unwrap();
-    steady_writer.finish();
+    steady_writer.finish_and_check(lab()).unwrap();
     for (volume, node) in &stuck {
         volume.unmount_and_detach(node);
         volume.delete();

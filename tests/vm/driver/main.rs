@@ -11,6 +11,7 @@ mod bare_move;
 mod bases;
 mod busy_node;
 mod by_hand;
+mod checker;
 mod closed;
 #[path = "../../copies/mod.rs"]
 mod copies;

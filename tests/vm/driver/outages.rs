@@ -7,76 +7,9 @@ use zvolt_bench::job::RAW;
 use zvolt_lab::durability::Case;
 use zvolt_lab::fleet::REMOVE_EXPORTS;
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::{Running, Vm};
 
 use crate::durability::{Outage, check_and_delete, write_without_syncing};
-use crate::fleet::{Fleet, TestVolume, assert_refused, retry_while_busy};
-
-/// A process that writes like a pod: it appends numbers to a file, each synced before the next, and records the last
-/// acknowledged one on the disk of its machine.
-pub(crate) struct Writer<'a> {
-    vm: &'static Vm,
-    /// The directory on the machine in which the last acknowledged number is recorded.
-    notes: String,
-    file: String,
-    process: Running<'a>,
-}
-
-impl Writer<'_> {
-    pub(crate) fn start(volume: &TestVolume<'_>, node: &str) -> Self {
-        let vm = volume.fleet.vm(node);
-        let file = format!("{}/log", volume.target());
-        let notes = format!("/run/writer-{}", volume.id);
-        vm.ok(&format!(
-            "mkdir -p {notes} && rm -f {notes}/acknowledged && touch {notes}/writing"
-        ))
-        .unwrap();
-        let process = vm
-            .spawn(&format!(
-                "cd {notes}; i=0; while [ -e writing ]; do i=$((i+1)); \
-                 echo $i >> {file} && sync {file} && echo $i > next && mv next acknowledged || exit 1; \
-                 done"
-            ))
-            .unwrap();
-        let writer = Self {
-            vm,
-            notes,
-            file,
-            process,
-        };
-        writer.wait_for_progress_after(0);
-        writer
-    }
-
-    pub(crate) fn acknowledged(&self) -> u64 {
-        let notes = &self.notes;
-        let text = self
-            .vm
-            .ok(&format!("cat {notes}/acknowledged 2>/dev/null || echo 0"));
-        text.unwrap().trim().parse().unwrap()
-    }
-
-    /// Waits until at least three numbers more than `before` have been acknowledged.
-    pub(crate) fn wait_for_progress_after(&self, before: u64) {
-        let deadline = Instant::now() + Duration::from_secs(180);
-        while self.acknowledged() < before + 3 {
-            assert!(Instant::now() < deadline, "the writer does not go on");
-        }
-    }
-
-    /// Stops the process, and compares the file with the acknowledged numbers.
-    pub(crate) fn finish(self) {
-        let notes = self.notes;
-        self.vm.ok(&format!("rm -f {notes}/writing")).unwrap();
-        let out = self.process.wait().unwrap();
-        assert_eq!(out.status, 0, "no write failed: {}", out.stderr);
-        let (vm, file) = (self.vm, self.file);
-        vm.ok(&format!(
-            "a=$(cat {notes}/acknowledged); seq 1 $a | cmp - {file} || {{ tail -n 3 {file}; exit 1; }}"
-        ))
-        .expect("each acknowledged number is there once, in order");
-    }
-}
+use crate::fleet::{Fleet, TestVolume, assert_refused, lab, retry_while_busy};
 
 fn create_and_mount<'a>(fleet: &'a Fleet, name: &str) -> TestVolume<'a> {
     let volume = fleet.create(&Wanted::named(name));
@@ -157,7 +90,7 @@ fn rule_10_a_dead_target_hangs_no_call_in_an_outage_network_cut_for_five_minutes
     const OUTAGE: Duration = Duration::from_secs(300);
     let fleet = Fleet::fresh();
     let used = create_and_mount(&fleet, "pvc-used");
-    let writer = Writer::start(&used, "node0");
+    let writer = used.start_writer("node0");
     let leaving = create_and_mount(&fleet, "pvc-leaving");
     let sum = leaving.write("node0");
     let coming = fleet.create(&Wanted::named("pvc-coming").per_volume());
@@ -198,11 +131,9 @@ fn rule_10_a_dead_target_hangs_no_call_in_an_outage_network_cut_for_five_minutes
         "{status:?}"
     );
     std::thread::sleep(OUTAGE.saturating_sub(cut_at.elapsed()));
-    let before = writer.acknowledged();
     storage.restore_network().unwrap();
 
-    writer.wait_for_progress_after(before);
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     retry_while_busy(|| leaving.unstage("node0"));
     retry_while_busy(|| coming.stage("node0", &context));
     leaving.detach("node0").unwrap();
@@ -228,21 +159,20 @@ fn rule_10_a_dead_target_hangs_no_call_in_an_outage_network_cut_for_five_minutes
 fn outage_agent_killed_under_io_and_outage_node_killed_under_io() {
     let fleet = Fleet::fresh();
     let volume = create_and_mount(&fleet, "pvc-killed");
-    let writer = Writer::start(&volume, "node0");
+    let writer = volume.start_writer("node0");
     fleet.storage.kill().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
+    writer.wait_for_progress().unwrap();
     fleet.storage.start().unwrap();
     let other = fleet.create(&Wanted::named("pvc-other"));
     other.attach_and_mount("node1");
-    writer.wait_for_progress_after(writer.acknowledged());
+    writer.wait_for_progress().unwrap();
     other.unmount_and_detach("node1");
     other.delete();
 
     fleet.node0.kill().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
+    writer.wait_for_progress().unwrap();
     fleet.node0.start().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     unmount_and_delete(&volume);
 }
 

@@ -5,7 +5,6 @@ use zvolt_lab::fleet::Member;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::fleet::{Fleet, TestVolume, lab};
-use crate::outages::Writer;
 
 /// Waits until the subsystem of a volume on node0 has so many live paths.
 fn await_paths(node: &Vm, volume: &TestVolume<'_>, count: usize) {
@@ -42,7 +41,7 @@ fn outage_one_portal_of_two_is_cut_under_io_and_both_are_used() {
         volume.attach_and_mount("node0");
         await_paths(node, volume, 2);
     }
-    let writers = [&pooled, &alone].map(|volume| Writer::start(volume, "node0"));
+    let writers = [&pooled, &alone].map(|volume| volume.start_writer("node0"));
     assert!(
         requests(node).iter().all(|n| *n > 0),
         "both paths are used: {:?}",
@@ -51,20 +50,19 @@ fn outage_one_portal_of_two_is_cut_under_io_and_both_are_used() {
 
     node.ok(cut).unwrap();
     for writer in &writers {
-        writer.wait_for_progress_after(writer.acknowledged());
+        writer.wait_for_progress().unwrap();
     }
     // The first portal does not answer, but the second one does.
     let late = fleet.create(&Wanted::named("pvc-late").size(64 << 20).per_volume());
     late.attach_and_mount("node0");
-    let late_writer = Writer::start(&late, "node0");
+    let late_writer = late.start_writer("node0");
     node.ok(restore).unwrap();
     for volume in [&pooled, &alone, &late] {
         await_paths(node, volume, 2);
     }
     let before = requests(node);
     for writer in writers.into_iter().chain([late_writer]) {
-        writer.wait_for_progress_after(writer.acknowledged());
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
     }
     let after = requests(node);
     assert!(

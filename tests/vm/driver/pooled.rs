@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use zvolt_lab::durability::count_records;
 use zvolt_lab::fleet::{Member, disconnect_pooled, warm};
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::fleet::{Fleet, TestVolume, lab};
 use crate::has_linux;
-use crate::outages::Writer;
 
 fn pooled<'a>(fleet: &'a Fleet, name: &str) -> TestVolume<'a> {
     fleet.create(&Wanted::named(name).parameter("attach", "pooled"))
@@ -63,23 +63,23 @@ fn rule_04_a_node_that_kept_its_mount_is_fenced_and_keeps_its_other_volumes() {
     };
     assert!(is_bounded, "a path has another bound: {bounds}");
     let sum = one.write("node0");
-    let writers = [&two, &alone].map(|volume| Writer::start(volume, "node0"));
-    let fenced = Writer::start(&one, "node0");
+    let writers = [&two, &alone].map(|volume| volume.start_writer("node0"));
+    let fenced = one.start_writer("node0");
     one.detach("node0").unwrap();
-    let last = fenced.acknowledged();
+    let written = fenced.written().unwrap();
     one.assert_takes_no_write("node0");
     one.attach_and_mount("node1");
     assert_eq!(one.read("node1"), sum);
-    let log = format!("[ ! -e {0}/late ] && tail -n 1 {0}/log", one.target());
-    let kept: u64 = fleet.vm("node1").ok(&log).unwrap().trim().parse().unwrap();
+    let no_late_write = format!("[ ! -e {}/late ]", one.target());
+    fleet.vm("node1").ok(&no_late_write).unwrap();
+    let confirmed = fenced.wait_for_failure().unwrap().confirmed;
+    let kept = count_records(fleet.vm("node1"), &one.target()).unwrap();
     assert!(
-        (last..=last + 1).contains(&kept),
-        "what was acknowledged is there, and nothing came later: {last}, {kept}"
+        (confirmed..=written + 1).contains(&kept),
+        "what was confirmed is there, and nothing came later: {confirmed}, {written}, {kept}"
     );
-    drop(fenced);
     for writer in writers {
-        writer.wait_for_progress_after(writer.acknowledged());
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
     }
     one.unmount_and_detach("node1");
     one.unpublish("node0").unwrap();
@@ -225,7 +225,7 @@ fn outage_pooled_volumes_come_back_where_they_were() {
         2,
         "a full subsystem is followed by another"
     );
-    let writers = [&one, &two].map(|volume| Writer::start(volume, "node0"));
+    let writers = [&one, &two].map(|volume| volume.start_writer("node0"));
     let were = pooled_namespaces(&fleet);
     assert_eq!(were.lines().count(), 2, "{were}");
     // Both drivers restart, and the agent then has the usual limit of namespaces.
@@ -235,7 +235,7 @@ fn outage_pooled_volumes_come_back_where_they_were() {
     fleet.node0.start().unwrap();
     assert_eq!(pooled_namespaces(&fleet), were);
     for writer in &writers {
-        writer.wait_for_progress_after(writer.acknowledged());
+        writer.wait_for_progress().unwrap();
     }
     let vm = fleet.vm("storage0");
     vm.reboot_hard().unwrap();
@@ -249,8 +249,7 @@ fn outage_pooled_volumes_come_back_where_they_were() {
         "the namespace IDs and UUIDs must be the same"
     );
     for writer in writers {
-        writer.wait_for_progress_after(writer.acknowledged());
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
     }
     // The connection to the old process ended with the reboot.
     let controller = fleet.storage.csi().unwrap();

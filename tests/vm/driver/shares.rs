@@ -12,8 +12,7 @@ use zvolt_lab::fleet::KUBELET;
 use zvolt_lab::orchestrator::{Csi, SHARED, Wanted};
 use zvolt_lab::snapshots::ContentSource;
 
-use crate::fleet::{Fleet, TestVolume, assert_refused, retry_while_busy};
-use crate::outages::Writer;
+use crate::fleet::{Fleet, TestVolume, assert_refused, lab, retry_while_busy};
 use crate::snapshots::make_from;
 
 const MIB: i64 = 1 << 20;
@@ -142,22 +141,20 @@ fn a_filesystem_volume_continues_after_a_dead_agent_and_a_power_cut_of_its_stora
     for node in ["node0", "node1"] {
         volume.attach_and_mount(node);
     }
-    let writer = Writer::start(&volume, "node0");
+    let writer = volume.start_writer("node0");
     fleet.storage.kill().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
+    writer.wait_for_progress().unwrap();
     fleet.storage.start().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
+    writer.wait_for_progress().unwrap();
     let storage = fleet.vm("storage0");
     storage.reboot_hard().unwrap();
     storage.wait_ready(Duration::from_secs(300)).unwrap();
     storage
         .ok("systemctl start zvolt-lab-pool && udevadm settle && zpool export tank")
         .unwrap();
-    let acknowledged = writer.acknowledged();
     fleet.storage.start().unwrap();
     storage.ok("zpool import -f tank").unwrap();
-    writer.wait_for_progress_after(acknowledged);
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     // The connection to the old process ended with the reboot.
     let controller = fleet.storage.csi().unwrap();
     for node in ["node0", "node1"] {
@@ -331,7 +328,7 @@ fn rule_10_a_dead_nfs_server_hangs_no_call() {
         let found = explain(vm);
         assert!(found.contains("ok") && !found.contains("BROKEN"), "{found}");
     }
-    let writer = Writer::start(&used, "node0");
+    let writer = used.start_writer("node0");
     node.ok(&format!(
         "echo written > {}/closed; mkdir -p {}",
         leaving.target(),
@@ -364,10 +361,8 @@ fn rule_10_a_dead_nfs_server_hangs_no_call() {
     assert_refused(staged, Code::DeadlineExceeded, &["does not answer"]);
     let found = explain(node);
     assert!(found.contains("ServerNotAnswering"), "{found}");
-    let before = writer.acknowledged();
     storage.restore_network().unwrap();
-    writer.wait_for_progress_after(before);
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
 
     leaving.detach("node0").unwrap();
     leaving.attach_and_mount("node1");

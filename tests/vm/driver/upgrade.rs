@@ -13,9 +13,8 @@ use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::quote;
 
-use crate::fleet::{Fleet, TestVolume};
+use crate::fleet::{Fleet, TestVolume, lab};
 use crate::has_linux;
-use crate::outages::Writer;
 
 const NODE: &str = "node0";
 
@@ -88,10 +87,10 @@ fn upgrade_of_a_pooled_volume_and_one_with_a_subsystem_of_its_own_under_io() {
         volume.stage(NODE, context).unwrap();
         volume.publish(NODE, context, false).unwrap();
     }
-    let writers = volumes.each_ref().map(|volume| Writer::start(volume, NODE));
+    let writers = volumes.each_ref().map(|volume| volume.start_writer(NODE));
     let wait_for_progress = || {
         for writer in &writers {
-            writer.wait_for_progress_after(writer.acknowledged());
+            writer.wait_for_progress().unwrap();
         }
     };
 
@@ -110,7 +109,7 @@ fn upgrade_of_a_pooled_volume_and_one_with_a_subsystem_of_its_own_under_io() {
     }
     wait_for_progress();
     for writer in writers {
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
     }
     for (volume, context) in volumes.iter().zip(&contexts) {
         let sum = volume.write(NODE);

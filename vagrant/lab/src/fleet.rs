@@ -531,7 +531,7 @@ const STOP_NFS: &str = "if [ -e /proc/net/rpc/nfsd ]; then \
 pub fn scrub(vm: &Vm) -> Result<()> {
     let (beside, _) = BESIDE_AGENT;
     vm.ok(&format!(
-        "systemctl kill -s KILL {UNIT} {beside} 2>/dev/null; timeout 20 pidwait -x zvolt; \
+        "systemctl kill -s KILL {UNIT} {beside} 2>/dev/null; timeout 20 pidwait -x zvolt; rm -f /run/records-*/run; \
          grep -F ' {KUBELET}/' /proc/self/mountinfo | cut -d' ' -f5 | sort -r | xargs -r -n1 umount -l; \
          for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done; \
          {REMOVE_EXPORTS}; {STOP_NFS}; \

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use zvolt_lab::orchestrator::Csi;
 
-use super::writer::{Writer, last_number, write_unsynced};
+use super::writer::{last_number, start_writer, write_unsynced};
 use super::{new_claim, run, scenarios, wait_until_active, wait_until_ending};
 use crate::claims::admissions::{assert_exported_only_to, wait_until_fenced};
 use crate::claims::fixture::Cluster;
@@ -66,7 +66,7 @@ fn come_back_and_move(cluster: &Cluster, claim: &str) {
 fn the_controller_dies_at_each_step_of_a_move(cluster: &mut Cluster) {
     let volumes = ["moving", "bystander"].map(|name| new_claim(cluster, name));
     let bystander = Pod::run(cluster, "bystander", "node0");
-    let writer = Writer::start(&bystander);
+    let writer = start_writer(&bystander);
     let admission = || {
         (
             wait_until_active(&bystander),
@@ -100,7 +100,7 @@ fn the_controller_dies_at_each_step_of_a_move(cluster: &mut Cluster) {
     replica.restart();
     cluster.replicas.push(replica);
     assert_eq!(admission(), before);
-    writer.finish();
+    writer.finish().unwrap();
     bystander.stop();
     for volume in &volumes {
         cluster.objects.delete_claim(volume);
@@ -167,7 +167,7 @@ fn the_node_dies_at_each_step_of_a_stage_whose_pod_is_then_deleted(cluster: &mut
         let mounts = pod.vm().ok("cat /proc/self/mountinfo").unwrap();
         assert!(!mounts.contains(handle), "after {step}: {mounts}");
     }
-    Writer::start(&connecting).finish();
+    start_writer(&connecting).finish().unwrap();
     connecting.stop();
     for volume in &volumes {
         cluster.objects.delete_claim(volume);

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use zvolt_lab::durability::Writer;
 
-use super::writer::{Writer, last_number, write_unsynced};
+use super::writer::{assert_fenced, last_number, start_writer, write_unsynced};
 use super::{
     A_WHILE, assert_stays_with, new_claim, run, scenarios, wait_for_event, wait_until_ending,
 };
@@ -13,6 +14,7 @@ use crate::claims::drivers::prepare_node;
 use crate::claims::fixture::{Cluster, NODES, create_node};
 use crate::claims::kubelet::{Pod, pod_object};
 use crate::claims::objects::{USERS, pod_at};
+use crate::cluster::fixture::lab;
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
@@ -49,14 +51,14 @@ pub(super) fn taint(cluster: &Cluster) {
 }
 
 /// Runs a pod on node0 that no taint evicts, lets the node seem dead, and creates a pod for the same claim on node1.
-fn lose_node(cluster: &Cluster, claim: &str) -> (Pod, Writer, Pod) {
+fn lose_node(cluster: &Cluster, claim: &str) -> (Pod, Writer<'static>, Pod) {
     new_claim(cluster, claim);
     let mut object = pod_object(claim, claim, Some("node0"));
     object["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
     cluster.objects.create(&format!("{USERS}/pods"), &object);
     let lost = Pod::scheduled(cluster, claim, claim);
     lost.mount();
-    let writer = Writer::start(&lost);
+    let writer = start_writer(&lost);
     cluster.channel.cut("node0");
     set_ready(cluster, "Unknown");
     let next = Pod::create(cluster, &format!("after-{claim}"), claim, "node1");
@@ -64,24 +66,21 @@ fn lose_node(cluster: &Cluster, claim: &str) -> (Pod, Writer, Pod) {
 }
 
 /// The next pod gets all that was acknowledged, and the lost one can write no more.
-fn assert_taken_over(lost: &Pod, writer: Writer, next: &Pod) {
+fn assert_taken_over(lost: &Pod, writer: Writer<'_>, next: &Pod) {
     next.mount();
     assert_exported_only_to(&lost.volume.handle, "node1");
-    let found = last_number(next);
-    let acknowledged = writer.wait_for_failure();
-    // The last write may have arrived without its answer.
-    let is_complete = found == acknowledged || found == acknowledged + 1;
-    assert!(is_complete, "{found} of {acknowledged}");
+    assert_fenced(&writer, last_number(next));
 }
 
 /// The node comes back, and its kubelet cleans up while the next pod writes.
 fn bring_back(cluster: &Cluster, lost: &Pod, next: Pod) {
-    let writer = Writer::start(&next);
+    let writer = start_writer(&next);
     set_taints(cluster, &Value::Null);
     set_ready(cluster, "True");
     cluster.channel.restore("node0");
     lost.unmount();
-    assert_eq!(writer.finish(), last_number(&next));
+    let written = writer.finish().unwrap();
+    written.check_in_pool(lab(), &next.volume.handle).unwrap();
     next.stop();
     cluster.objects.delete_and_wait(&pod_at(&lost.name));
     cluster.objects.delete_claim(&lost.volume);
@@ -94,7 +93,7 @@ fn a_node_that_is_not_ready_is_fenced_only_by_the_taint(cluster: &mut Cluster) {
     wait_for_event(&next, "HeldByAnotherNode", &["node0", OUT_OF_SERVICE]);
     // Long enough for both ends of the channel to give up their connection.
     assert_stays_with(&cluster.objects, &lost.volume, &["node0"], 12 * A_WHILE);
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     taint(cluster);
     assert_taken_over(&lost, writer, &next);
     bring_back(cluster, &lost, next);
@@ -110,7 +109,7 @@ fn a_pod_on_a_tainted_node_is_fenced_once_it_is_terminating(cluster: &mut Cluste
     finalizers(json!(["example.com/kept"]));
     taint(cluster);
     assert_stays_with(&cluster.objects, &lost.volume, &["node0"], A_WHILE);
-    writer.wait_for_progress();
+    writer.wait_for_progress().unwrap();
     cluster.objects.delete(&pod_at(&lost.name));
     assert_taken_over(&lost, writer, &next);
     lost.remove_object();

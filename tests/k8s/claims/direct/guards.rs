@@ -16,7 +16,7 @@ use zvolt_proto::channel::admissions_client::AdmissionsClient;
 use zvolt_proto::channel::notice::State;
 use zvolt_proto::channel::{Notice, Released};
 
-use super::writer::Writer;
+use super::writer::start_writer;
 use super::{
     A_WHILE, assert_stage_waits, assert_stays_with, new_claim, run, scenarios, wait_until_active,
     wait_until_ending,
@@ -154,7 +154,7 @@ fn a_node_learns_and_releases_only_its_own_admissions(cluster: &mut Cluster) {
     let objects = &cluster.objects;
     let volumes = ["active", "ending", "unused", "own"].map(|name| new_claim(cluster, name));
     let [active, ending] = ["active", "ending"].map(|claim| Pod::run(cluster, claim, "node0"));
-    let writer = Writer::start(&ending);
+    let writer = start_writer(&ending);
     let mut client = Client::call(cluster, Some(&own_token(objects).1), OWN).unwrap();
     ending.remove_object();
     let ids = (wait_until_active(&active), wait_until_ending(&ending));
@@ -177,7 +177,7 @@ fn a_node_learns_and_releases_only_its_own_admissions(cluster: &mut Cluster) {
         (wait_until_active(&active), wait_until_ending(&ending)),
         ids
     );
-    writer.finish();
+    writer.finish().unwrap();
     waiting.remove_object();
     assert_eq!(client.next_decision(&ending.volume.handle), None);
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::writer::{Writer, last_number, write_unsynced};
+use super::writer::{last_number, start_writer, write_unsynced};
 use super::{
     A_WHILE, PAST_THE_GRACE, assert_stage_waits, assert_stays_with, new_claim, run, scenarios,
     wait_for_event, wait_until_active, wait_until_ending, wait_until_staging_is_removed,
@@ -39,7 +39,7 @@ fn rule_04_a_pod_that_comes_back_during_the_release_is_not_fenced() {
 fn a_second_node_waits_in_its_stage_and_is_told_who_has_the_volume(cluster: &mut Cluster) {
     let volume = new_claim(cluster, "wanted");
     let first = Pod::run(cluster, "wanted", "node0");
-    let writer = Writer::start(&first);
+    let writer = start_writer(&first);
     let uuid = assert_exported_only_to(&volume.handle, "node0");
     let impatient = Pod::create(cluster, "impatient", "wanted", "node1");
     assert_stage_waits(&impatient);
@@ -51,7 +51,7 @@ fn a_second_node_waits_in_its_stage_and_is_told_who_has_the_volume(cluster: &mut
         let holder = format!("default/{}", first.name);
         wait_for_event(&second, "HeldByAnotherNode", &["node0", &holder]);
         assert_eq!(assert_exported_only_to(&volume.handle, "node0"), uuid);
-        let last = writer.finish();
+        let last = writer.finish().unwrap().confirmed;
         assert!(!stage.is_finished());
         first.stop();
         stage.join().unwrap().expect("the same call succeeds");
@@ -71,13 +71,13 @@ fn a_second_node_waits_in_its_stage_and_is_told_who_has_the_volume(cluster: &mut
 fn a_pod_whose_object_is_gone_keeps_its_volume_until_the_unmount(cluster: &mut Cluster) {
     let volume = new_claim(cluster, "forced");
     let first = Pod::run(cluster, "forced", "node0");
-    let writer = Writer::start(&first);
+    let writer = start_writer(&first);
     first.remove_object();
     let next = Pod::create(cluster, "next", "forced", "node1");
     wait_until_ending(&first);
     assert_stays_with(&cluster.objects, &volume, &["node0"], PAST_THE_GRACE);
     wait_for_event(&next, "HeldByAnotherNode", &["node0", "let go"]);
-    writer.finish();
+    writer.finish().unwrap();
     let last = write_unsynced(&first);
     first.unmount();
     next.mount();
@@ -96,9 +96,9 @@ fn a_node_removes_the_staging_mount_that_kubelet_forgets(cluster: &mut Cluster) 
     let next = Pod::run(cluster, "forgotten", "node1");
     assert_eq!(last_number(&next), last);
     wait_until_staging_is_removed(&first);
-    let writer = Writer::start(&next);
+    let writer = start_writer(&next);
     first.unstage().expect("a late call succeeds");
-    writer.finish();
+    writer.finish().unwrap();
     next.stop();
     cluster.objects.delete_claim(&volume);
 }
@@ -107,14 +107,14 @@ fn a_node_removes_the_staging_mount_that_kubelet_forgets(cluster: &mut Cluster) 
 fn a_filesystem_that_is_in_use_without_a_mount_point_is_not_released(cluster: &mut Cluster) {
     let volume = new_claim(cluster, "hidden");
     let first = Pod::run(cluster, "hidden", "node0");
-    let writer = Writer::start(&first);
+    let writer = start_writer(&first);
     let detach = format!("umount --lazy {} {}", first.target(), first.staging());
     first.vm().ok(&detach).unwrap();
     first.remove_object();
     let next = Pod::create(cluster, "after-hidden", "hidden", "node1");
     wait_until_ending(&first);
     assert_stays_with(&cluster.objects, &volume, &["node0"], PAST_THE_GRACE);
-    let last = writer.finish();
+    let last = writer.finish().unwrap().confirmed;
     next.mount();
     assert_eq!(last_number(&next), last);
     first.unmount();
@@ -167,7 +167,7 @@ fn back_while_the_volume_is_staged(cluster: &mut Cluster) {
     back.vm().ok(&is_staged).unwrap();
     back.publish().unwrap();
     assert_eq!(last_number(&back), last);
-    Writer::start(&back).finish();
+    start_writer(&back).finish().unwrap();
     assert_eq!(assert_exported_only_to(&volume.handle, "node0"), uuid);
     back.stop();
     cluster.objects.delete_claim(&volume);
@@ -192,9 +192,9 @@ fn back_while_the_nodes_word_is_on_its_way(cluster: &mut Cluster) {
     // kubelet believes that the volume is staged.
     back.publish().unwrap();
     assert_eq!(last_number(&back), last);
-    let writer = Writer::start(&back);
+    let writer = start_writer(&back);
     assert_stays_with(&cluster.objects, &volume, &["node0"], A_WHILE);
-    writer.finish();
+    writer.finish().unwrap();
     assert_eq!(wait_until_active(&back), id);
     assert_eq!(assert_exported_only_to(&volume.handle, "node0"), uuid);
     back.stop();
@@ -210,7 +210,7 @@ fn back_after_the_fence_with_a_kubelet_that_does_not_stage(cluster: &mut Cluster
     let back = Pod::create(cluster, "back-late", "late", "node0");
     back.publish().unwrap();
     assert_eq!(last_number(&back), last);
-    Writer::start(&back).finish();
+    start_writer(&back).finish().unwrap();
     assert_ne!(assert_exported_only_to(&volume.handle, "node0"), uuid);
     back.stop();
     cluster.objects.delete_claim(&volume);
@@ -221,7 +221,7 @@ fn back_at_any_moment_after_the_unstage(cluster: &mut Cluster) {
     let volume = new_claim(cluster, "racing");
     let mut pod = Pod::run(cluster, "racing", "node0");
     for pause in [0, 10, 25, 50, 100, 200, 400, 800] {
-        let last = Writer::start(&pod).finish();
+        let last = start_writer(&pod).finish().unwrap().confirmed;
         pod.unmount();
         pod.remove_object();
         thread::sleep(Duration::from_millis(pause));
@@ -229,7 +229,7 @@ fn back_at_any_moment_after_the_unstage(cluster: &mut Cluster) {
         pod.mount();
         assert_eq!(last_number(&pod), last, "after {pause} ms");
     }
-    Writer::start(&pod).finish();
+    start_writer(&pod).finish().unwrap();
     pod.stop();
     cluster.objects.delete_claim(&volume);
 }

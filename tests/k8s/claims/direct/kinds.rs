@@ -1,9 +1,10 @@
 //! Every kind of volume and of claim.
 
 use serde_json::{Value, json};
+use zvolt_lab::durability::Writer;
 use zvolt_lab::quote;
 
-use super::writer::{Writer, last_number, last_number_in, write_unsynced};
+use super::writer::{last_number, start_writer, write_unsynced};
 use super::{
     A_WHILE, assert_stays_with, new_claim, new_claim_of, run_on, scenarios, wait_until_ending,
 };
@@ -86,13 +87,13 @@ fn every_kind_of_volume_is_admitted_and_released() {
 
 /// Lets a pod write, and hands the volume to one that waits on another node. The first pod's object is gone before its unmount.
 fn hand_over(cluster: &Cluster, first: &Pod, next_node: &str) {
-    let writer = Writer::start(first);
+    let writer = start_writer(first);
     let name = format!("after-{}", first.name);
     let next = Pod::create(cluster, &name, &first.volume.claim, next_node);
     first.remove_object();
     wait_until_ending(first);
     assert_stays_with(&cluster.objects, &first.volume, &[first.node], A_WHILE);
-    writer.finish();
+    writer.finish().unwrap();
     let last = write_unsynced(first);
     first.unmount();
     next.mount();
@@ -128,17 +129,24 @@ fn two_nodes_write_over_nfs_and_one_leaves(cluster: &mut Cluster) {
     let many = json!({"accessModes": ["ReadWriteMany"]});
     let volume = new_claim_of(cluster, "shared", "shared", many);
     let [leaving, staying] = ["node0", "node1"].map(|node| Pod::run(cluster, "shared", node));
-    let writers = (Writer::start(&leaving), Writer::start_in(&staying, "other"));
+    let folder = format!("{}/other", staying.target());
+    staying.vm().ok(&format!("mkdir {folder}")).unwrap();
+    let other = Writer::resume(staying.vm(), "other", &folder).unwrap();
+    let writer = start_writer(&leaving);
     leaving.remove_object();
     wait_until_ending(&leaving);
     assert_stays_with(&cluster.objects, &volume, &["node0", "node1"], A_WHILE);
-    let last = writers.0.finish();
+    let last = writer.finish().unwrap().confirmed;
     // Without NodeUnstageVolume.
     leaving.unpublish().unwrap();
     wait_until_fenced(&cluster.objects, &volume.handle, "node0");
-    assert_eq!(writers.1.finish(), last_number_in(&staying, "other"));
+    let written = other.finish().unwrap();
     assert_eq!(last_number(&staying), last);
     staying.stop();
+    let reader = Pod::run(cluster, "shared", "node0");
+    let folder = format!("{}/other", reader.target());
+    written.check(reader.vm(), &folder).unwrap();
+    reader.stop();
     cluster.objects.delete_claim(&volume);
 }
 
@@ -209,7 +217,7 @@ fn an_ephemeral_volume_outlives_its_pod_until_the_unmount(cluster: &mut Cluster)
     create_ephemeral_pod(cluster, "brief");
     let pod = Pod::scheduled(cluster, "brief", "brief-data");
     pod.mount();
-    let writer = Writer::start(&pod);
+    let writer = start_writer(&pod);
     pod.remove_object();
     objects.wait_until_gone(&claim_at("brief-data"));
     let refusals = format!(
@@ -223,7 +231,7 @@ fn an_ephemeral_volume_outlives_its_pod_until_the_unmount(cluster: &mut Cluster)
             .then_some(())
     });
     assert_stays_with(objects, &pod.volume, &["node0"], A_WHILE);
-    writer.finish();
+    writer.finish().unwrap();
     pod.unmount();
     objects.wait_until_gone(&volume_at(&pod.volume.volume));
     objects.wait_until_gone(&volume_of(&pod.volume.handle));

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::writer::{Writer, last_number, write_unsynced};
+use super::writer::{last_number, start_writer, write_unsynced};
 use super::{A_WHILE, new_claim, run, scenarios, wait_until_active, wait_until_ending};
 use crate::claims::admissions::{assert_exported_only_to, wait_until_fenced};
 use crate::claims::fixture::{CONSUMERS, Cluster};
@@ -96,11 +96,11 @@ fn move_through(cluster: &mut Cluster, claim: &str, outage: &Outage) {
     first.stage().unwrap();
     outage.during(cluster, |_| ());
     first.publish().unwrap();
-    let writer = Writer::start(&first);
+    let writer = start_writer(&first);
     let uuid = assert_exported_only_to(handle, "node0");
     let assert_untouched = || {
         thread::sleep(A_WHILE);
-        writer.wait_for_progress();
+        writer.wait_for_progress().unwrap();
         assert_eq!(assert_exported_only_to(handle, "node0"), uuid);
     };
     outage.during(cluster, |_| assert_untouched());
@@ -111,7 +111,7 @@ fn move_through(cluster: &mut Cluster, claim: &str, outage: &Outage) {
     });
     wait_until_ending(&first);
     assert_untouched();
-    writer.finish();
+    writer.finish().unwrap();
 
     let last = write_unsynced(&first);
     let has_driver = !matches!(outage, Outage::Driver);
@@ -166,7 +166,7 @@ fn every_part_is_away_for_ten_minutes(cluster: &mut Cluster) {
     const ABSENCE: Duration = Duration::from_secs(600);
     let volumes = ["living", "leaving"].map(|name| new_claim(cluster, name));
     let pods = [0, 1].map(|at| Pod::run(cluster, &volumes[at].claim, CONSUMERS[at]));
-    let writers = pods.each_ref().map(Writer::start);
+    let writers = pods.each_ref().map(start_writer);
     let exports = || {
         pods.each_ref()
             .map(|pod| assert_exported_only_to(&pod.volume.handle, pod.node))
@@ -184,7 +184,9 @@ fn every_part_is_away_for_ten_minutes(cluster: &mut Cluster) {
         let end = Instant::now() + ABSENCE;
         while Instant::now() < end {
             thread::sleep(ABSENCE / 20);
-            writers.iter().for_each(Writer::wait_for_progress);
+            for writer in &writers {
+                writer.wait_for_progress().unwrap();
+            }
             assert_eq!(exports(), uuids);
         }
     });
@@ -200,7 +202,7 @@ fn every_part_is_away_for_ten_minutes(cluster: &mut Cluster) {
     }
     assert_eq!((exports(), wait_until_active(living)), (uuids, id));
 
-    let lasts = writers.map(Writer::finish);
+    let lasts = writers.map(|writer| writer.finish().unwrap().confirmed);
     leaving.unmount();
     next.mount();
     assert_eq!([last_number(living), last_number(&next)], lasts);

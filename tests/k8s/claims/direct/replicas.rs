@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use super::writer::{Writer, last_number, write_unsynced};
+use super::writer::{last_number, start_writer, write_unsynced};
 use super::{
     A_WHILE, assert_stays_with, new_claim, run_on, scenarios, wait_until_active, wait_until_ending,
 };
@@ -62,12 +62,12 @@ fn a_release_goes_on_at_the_other_replica(cluster: &mut Cluster) {
     give_each_node_its_own_replica(cluster);
     let volume = new_claim(cluster, "inherited");
     let first = Pod::run(cluster, "inherited", "node0");
-    let writer = Writer::start(&first);
+    let writer = start_writer(&first);
     cluster.replicas[0].driver().kill();
     first.remove_object();
     let next = Pod::placed(cluster, "heir", "inherited", "node1");
     wait_until_ending(&first);
-    let last = writer.finish();
+    let last = writer.finish().unwrap().confirmed;
     first.unmount();
     assert_stays_with(&cluster.objects, &volume, &["node0"], A_WHILE);
     cluster.channel.point_to("node0", &cluster.replicas[1]);
@@ -88,7 +88,7 @@ fn a_replica_that_was_cut_off_undoes_nothing(cluster: &mut Cluster) {
     cluster.channel.point_to("node0", &cluster.replicas[1]);
     first.stop();
     let next = Pod::run(cluster, "stale", "node1");
-    let writer = Writer::start(&next);
+    let writer = start_writer(&next);
     let admission = || {
         (
             wait_until_active(&next),
@@ -101,7 +101,7 @@ fn a_replica_that_was_cut_off_undoes_nothing(cluster: &mut Cluster) {
     way.restore();
     assert_stays_with(&cluster.objects, &volume, &["node1"], 2 * A_WHILE);
     assert_eq!(admission(), before);
-    let last = writer.finish();
+    let last = writer.finish().unwrap().confirmed;
     next.stop();
     let again = Pod::run(cluster, "stale", "node0");
     assert_eq!(last_number(&again), last);

@@ -140,7 +140,7 @@ fn check_pod_gets_it_again(volume: &TestVolume<'_>, context: &HashMap<String, St
     assert!(explained.contains("cache was lost"), "{explained}");
     let path = match volume.fs_type.as_str() {
         RAW => volume.target(),
-        _ => format!("{}/data", volume.target()),
+        _ => format!("{}/records", volume.target()),
     };
     let reopen = format!("dd if=/dev/zero of={path} bs=4k count=1 conv=notrunc,fsync");
     assert_ne!(node.run(&reopen).unwrap().status, 0, "{}", volume.id);

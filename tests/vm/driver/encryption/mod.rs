@@ -16,7 +16,6 @@ use zvolt_lab::snapshots::ContentSource;
 
 use crate::crash::kill_during;
 use crate::fleet::{Fleet, TestVolume, assert_refused, lab, retry_until_explained};
-use crate::outages::Writer;
 use crate::shares;
 use crate::snapshots::changed::{MIB, list, take, write_mebibyte};
 use crate::snapshots::make_from;
@@ -99,7 +98,7 @@ fn outage_storage_power_cut_while_the_key_server_is_sealed() {
     for volume in [&secret, &plain] {
         volume.attach_and_mount("node0");
     }
-    let writers = [&secret, &plain].map(|volume| Writer::start(volume, "node0"));
+    let writers = [&secret, &plain].map(|volume| volume.start_writer("node0"));
     let storage = fleet.vm("storage0");
     storage.reboot_hard().unwrap();
     server.set_mode(Mode::Sealed);
@@ -108,10 +107,10 @@ fn outage_storage_power_cut_while_the_key_server_is_sealed() {
     storage
         .ok("systemctl start zvolt-lab-pool && udevadm settle")
         .unwrap();
-    let acknowledged = writers.each_ref().map(Writer::acknowledged);
+    let acknowledged = writers.each_ref().map(|writer| writer.confirmed().unwrap());
     fleet.storage.start().unwrap();
-    writers[1].wait_for_progress_after(acknowledged[1]);
-    assert_eq!(writers[0].acknowledged(), acknowledged[0], "it waits");
+    writers[1].wait_for_progress().unwrap();
+    assert_eq!(writers[0].confirmed().unwrap(), acknowledged[0], "it waits");
     let log = fleet.storage.log().unwrap();
     assert!(log.contains("is sealed"), "{log}");
     server.set_mode(Mode::Refusing);
@@ -127,8 +126,10 @@ fn outage_storage_power_cut_while_the_key_server_is_sealed() {
     let rules = storage.ok("sleep 2; ip rule; ip -6 rule").unwrap();
     assert!(rules.contains("blackhole"), "the portal is silent: {rules}");
     server.set_mode(Mode::Active);
-    writers[0].wait_for_progress_after(acknowledged[0]);
-    writers.into_iter().for_each(Writer::finish);
+    writers[0].wait_for_progress().unwrap();
+    for writer in writers {
+        writer.finish_and_check(lab()).unwrap();
+    }
     let controller = fleet.storage.csi().unwrap();
     for volume in [&secret, &plain] {
         volume.unmount_and_delete_by(&controller, "node0");
@@ -208,7 +209,7 @@ fn a_key_is_changed_under_io_and_all_sources_give_theirs_again() {
     let volumes = wanted.each_ref().map(|wanted| fleet.create(wanted));
     for volume in &volumes {
         volume.attach_and_mount("node0");
-        let writer = Writer::start(volume, "node0");
+        let writer = volume.start_writer("node0");
         let location = || {
             let command = format!(
                 "zfs get -H -o value keylocation $(zfs list -H -o name -r tank | grep '/{}$')",
@@ -219,8 +220,7 @@ fn a_key_is_changed_under_io_and_all_sources_give_theirs_again() {
         let before = location();
         volume.modify("keyRotation", "2026-12").unwrap();
         assert_ne!(location(), before);
-        writer.wait_for_progress_after(writer.acknowledged());
-        writer.finish();
+        writer.finish_and_check(lab()).unwrap();
         volume.unmount_and_detach("node0");
     }
     forget_keys(&fleet);
@@ -228,7 +228,7 @@ fn a_key_is_changed_under_io_and_all_sources_give_theirs_again() {
         assert_eq!(key_status(volume), "unavailable");
         volume.attach_and_mount("node0");
         assert_eq!(key_status(volume), "available");
-        let read = format!("test -s {}/log", volume.target());
+        let read = format!("test -s {}/records", volume.target());
         fleet.vm("node0").ok(&read).unwrap();
         volume.unmount_and_detach("node0");
         volume.delete();

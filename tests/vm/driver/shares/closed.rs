@@ -7,7 +7,6 @@ use zvolt_lab::fleet::{Member, scrub};
 use super::host::{SERVER, wait_until};
 use super::wanted;
 use crate::fleet::{Fleet, lab};
-use crate::outages::Writer;
 
 /// A fleet whose NFS server is stopped, because a running one keeps its listeners.
 fn fleet_without_server(access: Option<&'static str>) -> Fleet {
@@ -62,7 +61,7 @@ fn closed_a_share_refuses_another_machine_and_waits_for_a_new_address_of_its_nod
     assert!(refused.contains("No such file"), "{refused}");
 
     // The node reconnects from an address that its driver cannot report.
-    let writer = Writer::start(&volume, "node0");
+    let writer = volume.start_writer("node0");
     fleet.node0.stop().unwrap();
     let address = "10.77.0.121";
     node.ok(&format!(
@@ -77,8 +76,7 @@ fn closed_a_share_refuses_another_machine_and_waits_for_a_new_address_of_its_nod
         .ok(&format!("sleep 2; ! {}", has_entry("")))
         .unwrap();
     fleet.node0.start().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     storage.ok(&has_entry("")).unwrap();
 
     let driver = fleet.node0.csi().unwrap();
@@ -99,7 +97,7 @@ fn closed_shares_are_closed_and_opened_under_a_running_writer() {
     let volume = fleet.create(&wanted("pvc-shared"));
     let context = volume.attach_and_mount("node0");
     let sum = volume.write("node0");
-    let writer = Writer::start(&volume, "node0");
+    let writer = volume.start_writer("node0");
     assert_eq!(listeners()[0], "0.0.0.0:2049");
     assert_eq!(read_by_hand("node1", &context).as_ref(), Ok(&sum));
     let serves_stranger = format!(
@@ -110,13 +108,12 @@ fn closed_shares_are_closed_and_opened_under_a_running_writer() {
 
     restart_agent(&fleet, "closed");
     wait_until(storage, &format!("! {serves_stranger}"));
-    writer.wait_for_progress_after(writer.acknowledged());
+    writer.wait_for_progress().unwrap();
     storage.ok(&format!("! {serves_stranger}")).unwrap();
 
     restart_agent(&fleet, "open");
     assert_eq!(read_by_hand("node1", &context), Ok(sum));
-    writer.wait_for_progress_after(writer.acknowledged());
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     volume.unmount_and_delete_by(&fleet.storage.csi().unwrap(), "node0");
     fleet.assert_clean();
 }

@@ -5,7 +5,6 @@ use zvolt_lab::fleet::{Member, STORE, scrub};
 
 use super::{LAB, mount_another, shared, wanted};
 use crate::fleet::{Fleet, TestVolume, lab};
-use crate::outages::Writer;
 
 /// The files that control the server.
 pub(super) const SERVER: &str = "/run/zvolt/nfsd";
@@ -56,7 +55,7 @@ fn an_agent_takes_over_its_server_with_empty_caches_and_applies_the_networks_of_
         volume.attach_and_mount("node0");
         volume.write("node0");
     }
-    let writer = Writer::start(&kept, "node0");
+    let writer = kept.start_writer("node0");
     fleet.storage.stop().unwrap();
     storage
         .ok(&format!(
@@ -69,8 +68,7 @@ fn an_agent_takes_over_its_server_with_empty_caches_and_applies_the_networks_of_
     fleet.storage.stop().unwrap();
     storage.ok(EMPTY_CACHES).unwrap();
     fleet.storage.start().unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     let controller = fleet.storage.csi().unwrap();
     let next = mount_another(&fleet, &controller, "pvc-next");
     // Without this, Linux 6.1 has room for the connections of 95 nodes.
@@ -104,7 +102,7 @@ fn rule_04_a_stopped_server_keeps_no_node_from_being_fenced_and_comes_back_with_
         .ok(&format!("[ -z \"$(ls {STORE}/nfs)\" ]"))
         .unwrap();
     hold_lock(&volume);
-    let writer = Writer::start(&volume, "node0");
+    let writer = volume.start_writer("node0");
     let node = fleet.vm("node0");
     let (address, server) = ("10.77.0.120", storage.ipv4());
     node.ok(&format!(
@@ -114,8 +112,7 @@ fn rule_04_a_stopped_server_keeps_no_node_from_being_fenced_and_comes_back_with_
 
     storage.ok(&format!("echo 0 > {SERVER}/threads")).unwrap();
     fenced.detach("node1").unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     storage
         .ok(&format!("grep {address} /proc/net/rpc/nfsd.fh/content"))
         .unwrap();
@@ -138,13 +135,12 @@ fn fault_a_dataset_that_is_unmounted_comes_back_and_another_nfs_daemon_is_named(
     let storage = fleet.vm("storage0");
     let volume = shared(&fleet, "pvc-shared", LAB);
     volume.attach_and_mount("node0");
-    let writer = Writer::start(&volume, "node0");
+    let writer = volume.start_writer("node0");
     // As `zfs unmount -a` does it, but also while the node has a file open.
     storage
         .ok(&format!("umount --lazy /run/zvolt/nfs/* && {EMPTY_CACHES}"))
         .unwrap();
-    writer.wait_for_progress_after(writer.acknowledged());
-    writer.finish();
+    writer.finish_and_check(lab()).unwrap();
     storage.ok("mountpoint /run/zvolt/nfs/*").unwrap();
 
     let sum = volume.write("node0");

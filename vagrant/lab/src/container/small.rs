@@ -104,8 +104,11 @@ pub(crate) fn small(folder: &Path, agnhost: Option<&Path>) -> Result<Small> {
     for tool in TOOLS {
         symlink("busybox", bin.join(tool)).with_context(|| format!("link {tool}"))?;
     }
-    // Many pods start /bin/sh.
-    symlink("usr/bin", root.join("bin")).context("link bin")?;
+    // Many pods start /bin/sh, and some mount their node's /usr.
+    for folder in ["bin", "lib", "lib64"] {
+        symlink(format!("usr/{folder}"), root.join(folder))
+            .with_context(|| format!("link {folder}"))?;
+    }
     let mut images = vec![image(folder, &root, NAME, &PAUSE)?];
     if let Some(program) = agnhost {
         let place = root.join(AGNHOST.trim_start_matches('/'));

@@ -4,19 +4,20 @@
 //! does: many records, past the page cache and through it, and one fsync later. Everything that an fsync has confirmed must be
 //! there, or the program must have been told of an error.
 
-use std::thread;
-use std::time::{Duration, Instant};
+mod check;
+mod writer;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use zvolt_bench::job::RAW;
+use zvolt_support::cache::key_of;
 
 use crate::orchestrator::{SHARED, Wanted};
-use crate::{Running, Vm, quote};
+use crate::{Vm, quote};
+pub use check::{Written, count_records};
+pub use writer::{POD_FOLDER, Writer, write_unsynced};
 
-const PROGRAM: &str = "/run/records.pl";
-
-/// How long a writer may wait for its storage host.
-const PATIENCE: Duration = Duration::from_secs(400);
+/// It is in [`POD_FOLDER`], where pods find it too.
+const PROGRAM: &str = "/run/records-pods/records.pl";
 
 /// A kind of volume.
 #[derive(Debug, Clone, Copy)]
@@ -100,127 +101,20 @@ fn set_transaction_timeout(host: &Vm, seconds: u32) -> Result<()> {
     host.ok(&set).map(drop)
 }
 
-/// A process that writes records to a volume.
-#[derive(Debug)]
-pub struct Writer<'a> {
-    vm: &'a Vm,
-    /// The folder with its flags and counts.
-    notes: String,
-    process: Running<'a>,
-}
-
-/// What a writer was told.
-#[derive(Debug, Clone)]
-pub struct Written {
-    /// How many records an fsync has confirmed.
-    pub confirmed: u64,
-    /// The error that ended it.
-    pub error: Option<String>,
-}
-
-impl<'a> Writer<'a> {
-    /// Starts to write to `target`, a pod's folder or device, and waits for the first fsync. It then rests until
-    /// [`Self::stop_syncing`], to leave the processor to other writers that start.
-    pub fn start(vm: &'a Vm, name: &str, target: &str) -> Result<Self> {
-        let notes = format!("/run/records-{name}");
-        install(vm)?;
-        vm.ok(&format!(
-            "rm -rf {notes}; mkdir {notes}; cd {notes}; touch run sync rest; echo 0 | tee written confirmed"
-        ))?;
-        let process = vm.spawn(&format!("perl {PROGRAM} write {target} {notes}"))?;
-        let mut writer = Self { vm, notes, process };
-        if !writer.wait_for("confirmed", 1, PATIENCE)? {
-            bail!("the writer of {name} has failed: {:?}", writer.stop()?);
-        }
-        Ok(writer)
-    }
-
-    /// Lets it write without an fsync from now on, and waits until the storage host has acknowledged some such writes.
-    pub fn stop_syncing(&mut self) -> Result<()> {
-        self.vm
-            .ok(&format!("cd {} && rm -f sync rest", self.notes))?;
-        // An fsync may still be on its way.
-        let written = self.written()?;
-        let goes_on = self.wait_for("written", written + 10, PATIENCE)?;
-        ensure!(goes_on, "the writer in {} has ended", self.notes);
-        Ok(())
-    }
-
-    /// Lets it call fsync again, and waits until that has confirmed all that was written so far, or has failed.
-    pub fn sync(&mut self) -> Result<()> {
-        let written = self.written()?;
-        self.vm.ok(&format!("touch {}/sync", self.notes))?;
-        self.wait_for("confirmed", written + 1, PATIENCE).map(drop)
-    }
-
-    /// Lets it write and call fsync from now on, and waits until a new record is confirmed. Returns `false` if the writer ends first.
-    pub fn advance(&mut self, patience: Duration) -> Result<bool> {
-        self.vm
-            .ok(&format!("cd {} && : > sync && rm -f rest", self.notes))?;
-        let written = self.written()?;
-        self.wait_for("confirmed", written + 1, patience)
-    }
-
-    /// Lets it write and call fsync at a quarter of its usual pace, so that an emulated machine can bear dozens of writers.
-    pub fn write_slowly(&self) -> Result<()> {
-        self.vm
-            .ok(&format!("cd {} && : > slow && rm -f rest", self.notes))
-            .map(drop)
-    }
-
-    /// How many records it has written so far.
-    pub fn written(&self) -> Result<u64> {
-        self.count("written")
-    }
-
-    /// How many records an fsync has confirmed so far.
-    pub fn confirmed(&self) -> Result<u64> {
-        self.count("confirmed")
-    }
-
-    /// Ends it.
-    pub fn stop(self) -> Result<Written> {
-        self.vm.ok(&format!("rm {}/run", self.notes))?;
-        let confirmed = self.count("confirmed")?;
-        let ended = self.process.wait()?;
-        Ok(Written {
-            confirmed,
-            error: (ended.status != 0).then_some(ended.stderr),
-        })
-    }
-
-    fn count(&self, name: &str) -> Result<u64> {
-        let text = self.vm.ok(&format!("echo $(< {}/{name})", self.notes))?;
-        text.trim().parse().context("a count of the writer")
-    }
-
-    /// Waits until a count has reached this number. Gives `false` if the writer ends first.
-    fn wait_for(&mut self, name: &str, number: u64, patience: Duration) -> Result<bool> {
-        let end = Instant::now() + patience;
-        while self.count(name)? < number {
-            if self.process.is_done()? {
-                return Ok(false);
-            }
-            ensure!(Instant::now() < end, "the writer in {} hangs", self.notes);
-            thread::sleep(Duration::from_millis(500));
-        }
-        Ok(true)
-    }
-}
-
-impl Written {
-    /// Fails unless the volume at `target` has all records that were confirmed.
-    pub fn check(&self, vm: &Vm, target: &str) -> Result<()> {
-        install(vm)?;
-        vm.ok(&format!("perl {PROGRAM} check {target} {}", self.confirmed))
-            .map(drop)
-    }
+/// Runs a script that uses the program and prints a number of records.
+fn run_program(vm: &Vm, script: &str) -> Result<u64> {
+    install(vm)?;
+    vm.ok(script)?.trim().parse().context("a number of records")
 }
 
 fn install(vm: &Vm) -> Result<()> {
-    let text = quote(include_str!("records.pl"));
-    vm.ok(&format!(
-        "printf %s {text} > {PROGRAM}.$$ && mv {PROGRAM}.$$ {PROGRAM}"
-    ))
-    .map(drop)
+    let text = include_str!("records.pl");
+    let mark = format!("{PROGRAM}.{}", key_of(&[text]));
+    if vm.run(&format!("[ -e {mark} ]"))?.status != 0 {
+        vm.ok(&format!(
+            "mkdir -p {POD_FOLDER} && rm -f {PROGRAM}.* && printf %s {} > {PROGRAM}-$$ && mv {PROGRAM}-$$ {PROGRAM} && : > {mark}",
+            quote(text)
+        ))?;
+    }
+    Ok(())
 }
