@@ -22,7 +22,7 @@ pub(crate) fn create_second_pool(vm: &Vm) {
     vm.ok(&format!("{PREPARE}; {create}")).unwrap();
 }
 
-pub(super) fn import_second_pool(vm: &Vm) {
+pub(crate) fn import_second_pool(vm: &Vm) {
     vm.ok(&format!(
         "{PREPARE}; zpool import -f -o cachefile=none -d ${{disk%/*}} depot; udevadm settle"
     ))

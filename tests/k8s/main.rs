@@ -21,6 +21,7 @@ mod outage;
 mod plane;
 mod pods;
 mod release;
+mod scenarios;
 mod store;
 mod tutorial;
 mod workloads;

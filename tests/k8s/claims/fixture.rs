@@ -349,12 +349,13 @@ fn start_controller(from: &str, name: &str, arguments: &[&str], folder: &Path) -
     Process::start(name, command, folder)
 }
 
-/// Requests the token that kubelet would give to this pod. Without audiences it is for the API server.
+/// Requests the token that kubelet would give to this pod. Without audiences it is for the API server. It lasts for a year,
+/// so that it needs no renewal in a cluster that is left running.
 pub(super) fn token_of(objects: &Objects, pod: &Value, audiences: &[&str]) -> String {
     let metadata = &pod["metadata"];
     let request = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
-        "spec": {"audiences": audiences, "boundObjectRef": {
+        "spec": {"audiences": audiences, "expirationSeconds": 365 * 24 * 3600, "boundObjectRef": {
             "apiVersion": "v1", "kind": "Pod", "name": metadata["name"], "uid": metadata["uid"],
         }},
     });

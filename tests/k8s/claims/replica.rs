@@ -104,6 +104,11 @@ impl Replica {
         });
     }
 
+    /// Whether the process of a container has ended.
+    pub(crate) fn has_lost_a_container(&mut self) -> bool {
+        self.processes.iter_mut().any(Process::has_ended)
+    }
+
     /// Kills all containers, and starts them again.
     pub(crate) fn restart(&mut self) {
         self.restart_driver(&[]);

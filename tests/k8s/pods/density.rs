@@ -19,6 +19,7 @@ fn name_of(number: usize) -> String {
 #[test]
 fn pods_with_a_volume_each_start_until_the_node_is_full() {
     let cluster = Cluster::fresh();
+    super::neighbours::remove(&cluster.objects);
     let objects = &cluster.objects;
     let node = driver_on(NODE);
     let create = |number| {

@@ -1,5 +1,6 @@
 //! The cluster: the control plane on this machine, kubelets in the lab's machines, and the chart.
 
+use std::path::Path;
 use std::time::Duration;
 use std::{env, thread};
 
@@ -8,7 +9,7 @@ use zvolt_lab::fleet::{KUBELET, leftovers, warm};
 use zvolt_lab::orchestrator::Csi;
 
 use super::heartbeat::Heartbeat;
-use super::machine;
+use super::{machine, neighbours};
 use crate::claims::fixture::{
     Attach, DRIVER, Replica, controller_pods, create_node, driver_objects, forbidden_requests,
     in_release, install, reset, start_controllers, upgrade,
@@ -137,6 +138,7 @@ impl Cluster {
             &node,
         ];
         install(objects, attach, &[&values, more].concat());
+        neighbours::create(objects);
         self.assert_mode(mode);
         self.wait_for_drivers(&[]);
         for name in CONSUMERS {
@@ -151,6 +153,7 @@ impl Cluster {
             "reported",
             |node| (!node["status"]["pools"].is_null()).then_some(()),
         );
+        neighbours::wait_until_running(objects);
         // The controller starts last, because external-provisioner asks for the capacity of network domains when it starts,
         // and then only once a minute.
         let pods = controller_pods(objects, 1);
@@ -195,6 +198,26 @@ impl Cluster {
         });
     }
 
+    /// Kills all containers of the controller, and starts them again.
+    pub(super) fn restart_controller(&mut self) {
+        self.controller.as_mut().unwrap().0.restart();
+    }
+
+    /// Starts the controller again if it has ended, or if its Deployment has a new pod.
+    pub(super) fn keep_controller_running(&mut self) {
+        let pods = "pods?labelSelector=app.kubernetes.io/component=controller";
+        if self.objects.items(&in_release("/api/v1", pods)).len() == 2 {
+            self.replace_controller();
+        } else if self.controller.as_mut().unwrap().0.has_lost_a_container() {
+            self.restart_controller();
+        }
+    }
+
+    /// The folder with the logs of all controllers.
+    pub(super) fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
     /// Does kubelet's part in a rolling update of the controller.
     fn replace_controller(&mut self) {
         let at = |name: &str| in_release("/api/v1", &format!("pods/{name}"));
@@ -224,7 +247,14 @@ impl Cluster {
 
     /// Boots a machine that is off.
     pub(super) fn power_on(&self, name: &str) {
-        machine::power_on(name);
+        lab().vm(name).start().unwrap();
+        self.reconnect(name);
+        machine::start_kubelet(name);
+    }
+
+    /// Waits until a machine has booted, and lets it reach the API server and the controller again.
+    pub(super) fn reconnect(&self, name: &str) {
+        machine::reconnect(name);
         let (_, channel) = self.controller.as_ref().unwrap();
         channel.forward(&self.objects, name);
     }
@@ -321,6 +351,7 @@ impl Drop for Cluster {
             eprintln!("{}", machine::logs());
         }
         self.controller = None;
+        neighbours::remove(&self.objects);
         reset(&self.objects);
         machine::stop_all();
         // Until then, the controllers have recreated the pods that were deleted.

@@ -135,16 +135,20 @@ fn needs(vm: &Vm, image: &str) -> bool {
     file.starts_with("zvolt-lab-small-") || is_for_agents == (vm.name() == "storage0")
 }
 
-/// Boots a machine that is off, and starts what would start with the boot.
-pub(super) fn power_on(name: &str) {
+/// Whether a machine runs, and kubelet has not been started since its boot.
+pub(super) fn has_rebooted(name: &str) -> bool {
+    let script = format!("[ ! -e {KUBELET_VARIABLES} ]");
+    lab().vm(name).ok(&script).is_ok()
+}
+
+/// Waits until a machine has booted, and lets it reach the API server again.
+pub(super) fn reconnect(name: &str) {
     let vm = lab().vm(name);
-    vm.start().unwrap();
     vm.wait_ready(BOOT_TIMEOUT).unwrap();
     vm.reverse_forward(plane().port()).unwrap();
     forward_api_service(vm);
     // The machine may be reached before it has imported its pool. This waits for that, and does nothing on a node.
     vm.ok("systemctl start zvolt-lab-pool").unwrap();
-    start(vm);
 }
 
 /// Stops kubelet, but not its containers, as a crash of kubelet would.

@@ -1,41 +1,22 @@
-//! A pod's volume moves to a second storage host, and fails over from there. That host is node1, whose agent runs outside a pod.
-
-use std::thread;
+//! A pod's volume moves to a second storage host, and fails over from there.
 
 use serde_json::json;
 use zvolt::model::volume::copies::parse_moment;
-use zvolt_lab::fleet::Member;
 
 use super::fixture::Cluster;
-use super::machine::KUBELET_ACCESS;
 use super::pod::{Pod, PodVolume};
+use super::second_host::SecondHost;
 use super::writer::{finish_writer, writer_of, writer_spec};
 use crate::claims::fixture::{DRIVER, NAMESPACE, driver_objects};
 use crate::claims::objects::{Objects, pod_at};
-use crate::cluster::fixture::lab;
 use crate::cluster::two_pools::zvolt_command;
-use crate::copies::machines::{clock, create_second_pool, remove_second_pool};
+use crate::copies::machines::clock;
 use crate::copies::wait_until;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
 const POD: &str = "writer-0";
 const FILE: &str = "/data/file";
-
-/// Dropping the value makes the machine a plain node again.
-struct SecondHost(Member<'static>);
-
-impl Drop for SecondHost {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            eprintln!(
-                "--- the agent of node1\n{}",
-                self.0.log().unwrap_or_default()
-            );
-        }
-        let _ = remove_second_pool(self.0.vm());
-    }
-}
 
 /// A StatefulSet on node0 whose claim `data` has a replica. Dropping the value deletes the set and the class, which would outlive the
 /// cluster.
@@ -85,23 +66,11 @@ fn run(arguments: &str) -> String {
 
 #[test]
 fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts() {
-    let agent =
-        Member::agent(lab(), "node1", NAMESPACE, KUBELET_ACCESS).with_access(Some("closed"));
-    let second = SecondHost(agent.with_options("--copy-port 4418"));
-    let vm = second.0.vm();
-    remove_second_pool(vm).unwrap();
+    let second = SecondHost::prepare();
+    let vm = second.agent.vm();
     let cluster = Cluster::fresh();
-    create_second_pool(vm);
-    second.0.start().unwrap();
+    second.start();
     let objects = &cluster.objects;
-    Objects::new().wait_for(
-        &driver_objects("storagenodes/node1"),
-        "ready for copies",
-        |host| {
-            let status = &host["status"];
-            (status["copies"].is_object() && status["pools"][0]["name"] == "depot").then_some(())
-        },
-    );
     let workload = Workload::create(objects);
     let pod = Pod::wait_until_running(objects, POD, "node0");
     let bound = objects.bound("data");
@@ -139,5 +108,5 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     });
     cluster.assert_clean();
     // Otherwise the agent would outlive the cluster, and could report its host again.
-    second.0.stop().unwrap();
+    second.agent.stop().unwrap();
 }

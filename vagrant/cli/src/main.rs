@@ -19,6 +19,8 @@ use zvolt_bench_runner::pods::{self, Part};
 use zvolt_bench_runner::{self as bench, Effort, copies};
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
+use zvolt_lab::kubernetes::standing;
+use zvolt_lab::machine::machines_that_fit;
 use zvolt_lab::{Lab, Started, chart, demo, forecast, keeper, machines, remove_stale, vagrant};
 use zvolt_lab_cli::tiers::{self, Scope, Tier};
 use zvolt_release::container;
@@ -54,7 +56,7 @@ struct Cli {
 enum Verb {
     /// Start the machines and leave them running
     #[command(
-        after_help = "Examples:\n  cargo lab up\n  cargo lab up --nodes 3\n  ZVOLT_LAB_RUN=/tmp/lab2 cargo lab up"
+        after_help = "Examples:\n  cargo lab up\n  cargo lab up --nodes 3\n  cargo lab up --kubernetes\n  ZVOLT_LAB_RUN=/tmp/lab2 cargo lab up"
     )]
     Up {
         #[command(flatten)]
@@ -187,6 +189,9 @@ struct Size {
     /// Number of nodes, which use the volumes
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=9))]
     nodes: u8,
+    /// Also start Kubernetes with zvolt's chart: real kubelets, the pool `tank` on storage0, and `depot` on node1
+    #[arg(long, conflicts_with_all = ["storage", "nodes"])]
+    kubernetes: bool,
 }
 
 #[derive(Args)]
@@ -422,7 +427,10 @@ fn print<T: Serialize + ?Sized>(
 }
 
 fn up(size: &Size, format: Format) -> Result<()> {
-    let machines = machines(size.storage, size.nodes);
+    let machines = match size.kubernetes {
+        true => machines_that_fit(size.storage, size.nodes),
+        false => machines(size.storage, size.nodes),
+    };
     if Lab::attach().is_err() {
         let names: Vec<&str> = machines.iter().map(|m| m.name.as_str()).collect();
         forecast::print(&format!(
@@ -432,9 +440,19 @@ fn up(size: &Size, format: Format) -> Result<()> {
     }
     let started = Started::new(&run_dir(), &machines)?;
     let state = started.lab().state().clone();
+    let cluster = size.kubernetes.then(|| standing::start(started.lab()));
+    let variables = cluster.transpose()?;
     started.keep()?;
     show(&state, format)?;
-    if std::io::stderr().is_terminal() {
+    if let Some(variables) = variables {
+        eprintln!(
+            "\nThe cluster runs until `cargo lab down`. Pods can use the image {}. To use it from this shell:\n  \
+             . {}\n  \
+             kubectl get pods --all-namespaces",
+            zvolt_lab::container::small_image(),
+            variables.display()
+        );
+    } else if std::io::stderr().is_terminal() {
         eprintln!(
             "\nThe machines run until you stop them:\n  \
              cargo lab ssh storage0   opens a shell on one of them\n  \

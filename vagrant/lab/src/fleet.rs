@@ -471,6 +471,7 @@ pub fn leftovers(vm: &Vm) -> Result<Vec<String>> {
            else echo \"controller ${{c##*/}}\"; fi; \
          done; \
          for d in /sys/block/nvme*; do [[ ${{d##*/}} =~ ^nvme[0-9]+n ]] && echo \"device ${{d##*/}}\"; done; \
+         for d in /sys/block/dm-*/dm/name; do read -r n < $d; [[ $n == zvolt-* ]] && echo \"layer $n\"; done; \
          while read -r _ _ _ _ at _; do [[ $at == {KUBELET}/* ]] && echo \"mount $at\"; done < /proc/self/mountinfo; \
          for s in {SHARES}/*; do echo \"share $s\"; done; \
          for t in {KUBELET}/pods/**; do [[ -f $t || ${{t##*/}} == mount ]] && echo \"target $t\"; done; \
@@ -534,6 +535,7 @@ pub fn scrub(vm: &Vm) -> Result<()> {
         "systemctl kill -s KILL {UNIT} {beside} 2>/dev/null; timeout 20 pidwait -x zvolt; rm -f /run/records-*/run; \
          grep -F ' {KUBELET}/' /proc/self/mountinfo | cut -d' ' -f5 | sort -r | xargs -r -n1 umount -l; \
          for c in /sys/class/nvme/nvme*; do [ -e $c ] && echo 1 > $c/delete_controller; done; \
+         grep -hs ^zvolt- /sys/block/dm-*/dm/name | xargs -r -n1 dmsetup remove --deferred; \
          {REMOVE_EXPORTS}; {STOP_NFS}; \
          zfs list -H -o name -t snapshot -r tank 2>/dev/null | grep -F @copy. | xargs -r -n1 zfs release zvolt-copy 2>/dev/null; \
          zfs list -H -o name -r tank 2>/dev/null | grep -E '^tank/(csi|.+/csi-[0-9a-f]+)/(block|fs|deleted|replicas)/' | xargs -r -n1 zfs destroy -R 2>/dev/null; \

@@ -1,6 +1,4 @@
 //! Direct attach: the controller admits a node when a pod is bound to it, and fences it when it has let go.
-//!
-//! Starting a cluster takes longer than most scenarios, so a test runs several of them on one cluster.
 
 mod crashes;
 mod dead_nodes;
@@ -13,7 +11,6 @@ mod write_back;
 pub(super) mod writer;
 
 use std::collections::HashSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,48 +25,27 @@ use super::kubelet::Pod;
 use super::objects::{Bound, Objects};
 use crate::cluster::fixture::MACHINES;
 use crate::plane::open;
+use crate::scenarios::{Scenario, run_each, scenarios};
 
 /// How long a test watches to see that something does not happen.
 const A_WHILE: Duration = Duration::from_secs(3);
 /// Longer than a node leaves a staging mount to kubelet.
 const PAST_THE_GRACE: Duration = Duration::from_secs(14);
-/// The variable with parts of names, separated by commas. If it is set, only those scenarios run.
-const ONLY: &str = "ZVOLT_K8S_SCENARIOS";
-
-/// It leaves no pod and no claim behind.
-type Scenario = (&'static str, fn(&mut Cluster));
-
-macro_rules! scenarios {
-    ($($name:ident),+ $(,)?) => { &[$((stringify!($name), $name as fn(&mut Cluster))),+] };
-}
-use scenarios;
 
 /// Runs scenarios on a new cluster with one replica.
-fn run(all: &[Scenario]) {
+fn run(all: &[Scenario<Cluster>]) {
     run_on(Cluster::fresh_in(Attach::Direct, 1), all);
 }
 
 /// Runs the scenarios, also those after one that fails. In none may two nodes have had a volume that is for one, and in the end
 /// nothing may be left.
-fn run_on(mut cluster: Cluster, all: &[Scenario]) {
+fn run_on(mut cluster: Cluster, all: &[Scenario<Cluster>]) {
     let history = History::start(&cluster.objects);
-    let only = std::env::var(ONLY).unwrap_or_default();
-    let mut failed = Vec::new();
-    for (name, scenario) in all {
-        if !only.split(',').any(|part| name.contains(part)) {
-            continue;
+    let failed = run_each(&mut cluster, all, |cluster| {
+        for machine in MACHINES {
+            cluster.channel.restore(machine);
         }
-        let begin = Instant::now();
-        let outcome = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster)));
-        let word = if outcome.is_ok() { "passed" } else { "FAILED" };
-        crate::print_uncaptured(&format!("{name}: {word} after {:.0?}", begin.elapsed()));
-        if outcome.is_err() {
-            failed.push(name);
-            for machine in MACHINES {
-                cluster.channel.restore(machine);
-            }
-        }
-    }
+    });
     history.assert_never_two_writers();
     assert!(failed.is_empty(), "{failed:?}");
     cluster.assert_clean();

@@ -50,6 +50,7 @@ fn measure(mode: Mode) {
         false => &[],
     };
     let cluster = Cluster::bare_with(&[]).with_release(mode, values);
+    super::neighbours::remove(&cluster.objects);
     // That kubelet has no part in any figure, and would only take processor time from the others.
     let _heartbeat = Heartbeat::start("storage0");
     machine::stop_kubelet("storage0");

@@ -3,6 +3,7 @@
 mod images;
 mod oldest;
 pub(crate) mod programs;
+pub mod standing;
 pub mod test_groups;
 
 pub use images::{ProgramImage, images_in, write_images};

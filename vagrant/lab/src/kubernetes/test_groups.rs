@@ -11,7 +11,7 @@ use std::{env, fs, iter};
 
 use anyhow::{Context, Result};
 use zvolt_release::program;
-use zvolt_support::command::killed_with_parent;
+use zvolt_support::command::{killed_with_parent, run};
 use zvolt_support::folders::{TemporaryFolder, workspace};
 use zvolt_support::host::{Tool, tool};
 use zvolt_support::{host, progress};
@@ -22,10 +22,10 @@ use crate::control_plane::{
     SIDECARS_IN, SNAPSHOT_MANIFESTS_IN, SUITE_IN,
 };
 use crate::install::{DRIVER, install_everywhere};
-use crate::kubernetes::oldest;
 use crate::kubernetes::programs::{
     AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, METADATA, RUNTIMES, SERVERS, SIDECARS, SUITES,
 };
+use crate::kubernetes::{oldest, standing};
 use crate::machine::{large_machines, machines_that_fit};
 use crate::programs::Programs;
 use crate::started::with_lab;
@@ -61,7 +61,7 @@ pub enum Kubernetes {
 
 /// What a test needs besides the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Needs {
+pub(super) struct Needs {
     machines: bool,
     /// Two storage hosts that share a disk.
     two_hosts: bool,
@@ -81,7 +81,7 @@ struct Needs {
 }
 
 impl Needs {
-    fn of(test: &str) -> Self {
+    pub(super) fn of(test: &str) -> Self {
         let has = |module: &str| test.starts_with(module);
         let tutorial = has("tutorial::");
         let pods = has("pods::");
@@ -110,7 +110,7 @@ impl Needs {
                     .any(has),
             agnhost: has("pods::suite::"),
             tutorial,
-            release: tutorial || pods || measures(test),
+            release: tutorial || (pods && test != standing::ENTRY) || measures(test),
         }
     }
 }
@@ -123,7 +123,6 @@ pub fn for_each_group(
     mut run: impl FnMut(Command, Option<&Lab>) -> Result<()>,
 ) -> Result<()> {
     let tests = test_programs::build("k8s")?;
-    host::require(TOOLS)?;
     let mut groups: BTreeMap<Needs, Vec<String>> = BTreeMap::new();
     for name in test_programs::names(&tests)? {
         if is_wanted(&name) {
@@ -148,6 +147,33 @@ fn run_group(
     run: impl FnOnce(Command, Option<&Lab>) -> Result<()>,
 ) -> Result<()> {
     let data = TemporaryFolder::new("k8s")?;
+    let Some(driver) = prepare(&mut command, kubernetes, needs, data.path())? else {
+        return run(command, None);
+    };
+    let specs = match (needs.release, needs.driver) {
+        (true, true) if needs.kubelets => machines_that_fit(1, 2),
+        (true, true) if !needs.two_hosts => large_machines(1, 2),
+        // The tutorial has two machines.
+        (true, false) => machines_that_fit(1, 1),
+        _ => machines(1 + u8::from(needs.two_hosts), 2),
+    };
+    with_lab(&specs, |lab| {
+        if needs.driver {
+            copy_driver(lab, &driver)?;
+        }
+        command.env("ZVOLT_LAB_RUN", lab.run_dir());
+        run(command, Some(lab))
+    })
+}
+
+/// Builds what the tests need, and tells them by variables where it is. Returns the driver's program if they need machines.
+pub(super) fn prepare(
+    command: &mut Command,
+    kubernetes: Kubernetes,
+    needs: Needs,
+    data: &Path,
+) -> Result<Option<PathBuf>> {
+    host::require(TOOLS)?;
     let folder_of = |pinned: &Programs| match kubernetes {
         Kubernetes::Pinned => pinned.ensure(),
         Kubernetes::Oldest => oldest::ensure(),
@@ -155,7 +181,7 @@ fn run_group(
     command
         .env(PROGRAMS_IN, folder_of(&SERVERS)?)
         .env(HELM_IN, Helm::ensure()?.folder())
-        .env(DATA, data.path())
+        .env(DATA, data)
         .current_dir(workspace());
     if needs.controllers {
         command
@@ -166,9 +192,15 @@ fn run_group(
         command.env(METADATA_IN, METADATA.ensure()?);
     }
     if !needs.machines {
-        return run(command, None);
+        return Ok(None);
     }
-    let driver = driver(needs)?;
+    let mut driver = driver(needs)?;
+    if needs.kubelets {
+        // A debug build would make the images several times as large, and emulated machines import them slowly.
+        let stripped = data.join("zvolt");
+        run(Command::new("strip").arg("-o").args([&stripped, &driver]))?;
+        driver = stripped;
+    }
     command.env(DRIVER_HERE, &driver);
     if needs.suite {
         command.env(SUITE_IN, SUITES.ensure()?);
@@ -178,27 +210,18 @@ fn run_group(
     }
     if needs.kubelets {
         prepare_kubelets(
-            &mut command,
+            command,
             needs.driver.then_some(driver.as_path()),
-            data.path(),
+            data,
             needs.agnhost,
         )?;
     }
-    let specs = match (needs.release, needs.driver) {
-        (true, true) if needs.kubelets => machines_that_fit(1, 2),
-        (true, true) if !needs.two_hosts => large_machines(1, 2),
-        // The tutorial has two machines.
-        (true, false) => machines_that_fit(1, 1),
-        _ => machines(1 + u8::from(needs.two_hosts), 2),
-    };
-    with_lab(&specs, |lab| {
-        if needs.driver {
-            progress::part("copying the driver to the machines", || {
-                install_everywhere(lab, &driver, DRIVER)
-            })?;
-        }
-        command.env("ZVOLT_LAB_RUN", lab.run_dir());
-        run(command, Some(lab))
+    Ok(Some(driver))
+}
+
+pub(super) fn copy_driver(lab: &Lab, driver: &Path) -> Result<()> {
+    progress::part("copying the driver to the machines", || {
+        install_everywhere(lab, driver, DRIVER)
     })
 }
 
