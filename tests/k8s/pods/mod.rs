@@ -11,6 +11,7 @@ mod density;
 mod direct;
 mod domains;
 mod fixture;
+mod heal;
 mod heartbeat;
 mod kubectl;
 mod life;
