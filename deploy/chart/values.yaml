@@ -47,7 +47,18 @@ attach:
   mode: auto
   # After a node has been dead for this many seconds, zvolt fences it and deletes its pods that have volumes (docs/failover.md).
   # Must be at least 30, and needs direct attach. 0 turns this off: the pods then wait for the node or for an administrator.
-  failoverAfterSeconds: 0
+  # `auto` is 300 if `unattended` is on, and otherwise 0.
+  failoverAfterSeconds: auto
+
+# Whether pods come back without a person (docs/healing.md). zvolt then deletes the pods of dead mounts and of dead nodes, and fences
+# a dead node that has not released a volume after six minutes. `true` needs direct attach. With `auto`, `helm install` turns it on,
+# an upgrade keeps what the cluster has, and tools that only render the chart leave it off.
+unattended: auto
+
+# Which pods are deleted when their mount is dead.
+healing:
+  # The kinds of owners, as `Kind.group`, whose pods come back unharmed. Other pods must opt in.
+  owners: [ReplicaSet.apps, StatefulSet.apps, DaemonSet.apps, Cluster.postgresql.cnpg.io]
 
 # Who may connect to the storage hosts (docs/access.md).
 access:

@@ -83,6 +83,12 @@ pub(super) struct Controller {
     /// Default: off
     #[arg(long, value_name = "SECONDS", env = "ZVOLT_FAILOVER_AFTER", requires = "direct_attach", value_parser = clap::value_parser!(u64).range(Failover::LEAST_SECONDS..=86_400))]
     pub(super) failover_after: Option<u64>,
+    /// Delete the pods of a mount that its node reports as dead, so that they start again
+    #[arg(long, env = "ZVOLT_HEAL", requires = "direct_attach")]
+    pub(super) heal: bool,
+    /// The kinds of owners whose pods --heal deletes, separated by commas. Other pods must opt in
+    #[arg(long, value_name = "KIND.GROUP", env = "ZVOLT_HEAL_OWNERS", value_delimiter = ',', default_value = crate::model::healing::OWNERS)]
+    pub(super) heal_owners: Vec<String>,
     #[command(flatten)]
     pub(super) changed_blocks: ChangedBlocksSwitch,
     /// Socket on which CSI calls are served

@@ -14,7 +14,7 @@ use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource
 use super::check::{self, PublishCall, StageCall};
 use super::controller::WantedVolume;
 use super::keys::{Host, TicketFile, moves, volume_io};
-use super::notice::Notice;
+use super::notice::{MountReport, Notice};
 use super::topology;
 use crate::channel::messages::{decode_login, encode_login};
 use crate::channel::{PublicKey, ServerKey};
@@ -234,12 +234,24 @@ pub fn channel(data: &[u8]) {
             Some((login, ports))
         );
     }
-    drop(zvolt_proto::channel::Released::decode(data));
+    let mount = zvolt_proto::channel::Released::decode(data)
+        .ok()
+        .and_then(|message| message.mount);
+    if let Some((volume, report)) = mount.and_then(MountReport::decode) {
+        let message = report.clone().encode(volume.clone());
+        assert!(message.volume.is_empty() && message.id.is_empty());
+        assert_eq!(
+            message.mount.and_then(MountReport::decode),
+            Some((volume, report))
+        );
+    }
     let Ok(mut message) = zvolt_proto::channel::Notice::decode(data) else {
         return;
     };
-    // `Notice` does not include the waits, so they would not survive the round trip.
+    // `Notice` does not include these fields, so they would not survive the round trip.
     message.waits = None;
+    message.question = 0;
+    message.is_node_not_ready = false;
     let (volume, notice) = Notice::decode(message.clone());
     if let Some(Notice::Admitted { context, .. }) = &notice {
         drop(Published::from_context(context));

@@ -24,7 +24,7 @@ use super::topology;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::publish::Published;
 use crate::node::health::{HealthProblem, Severity};
-use crate::node::{KubeletDir, Node, StageRequest, Stats};
+use crate::node::{KubeletDir, Node, PublishRequest, StageRequest, Stats, kubelet};
 
 const CAPABILITIES: [Rpc; 6] = [
     Rpc::StageUnstageVolume,
@@ -79,6 +79,7 @@ impl NodeService {
         let work = Work::on_volume(volume.clone(), move |deadline| async move {
             if !admissions.is_connected() {
                 let volume = volume.clone();
+                let path = path.clone();
                 let is_done = move |node: &Arc<Node>, _| node.has_volume_at(&volume, &path);
                 if run_blocking(node.clone(), deadline, is_done).await? {
                     return Ok(T::default());
@@ -86,10 +87,13 @@ impl NodeService {
             }
             let permit = tokio::select! {
                 biased;
-                permit = admissions.permit(&volume, &context, deadline) => permit?,
+                permit = admissions.permit(&volume, kubelet::pod_of_path(&path), &context, deadline) => permit?,
                 _ = caller => return Err(Error::aborted("the caller has gone")),
             };
-            run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await
+            let id = permit.admission();
+            let outcome =
+                run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await;
+            outcome.inspect_err(|error| admissions.note_failure(&volume, id, error))
         });
         // Lock the path too, because an unpublish that its caller has abandoned may still be about to unmount it.
         work.and_on_path(&locked_path)
@@ -101,6 +105,7 @@ impl NodeService {
         let (id, target) = (volume.clone(), path.clone());
         let unmount = move |node: &Arc<Node>, deadline| {
             node.unpublish(&id, &target, deadline)?;
+            node.note_path(&target, None);
             Ok(csi::NodeUnpublishVolumeResponse {})
         };
         let Some(admissions) = self.admissions.clone() else {
@@ -164,7 +169,18 @@ fn stage(
     deadline: Instant,
 ) -> Result<(), Error> {
     node.stage(request, deadline)?;
+    node.note_path(&request.staging_path, Some(&request.volume));
     node.clone().add_paths(request);
+    Ok(())
+}
+
+fn publish(
+    node: &Node,
+    request: &PublishRequest<Published>,
+    deadline: Instant,
+) -> Result<(), Error> {
+    node.publish(request, deadline)?;
+    node.note_path(&request.target_path, Some(&request.stage.volume));
     Ok(())
 }
 
@@ -304,6 +320,7 @@ impl csi::node_server::Node for NodeService {
                 )?;
                 Ok(self.on_volume(volume.clone(), move |node, deadline| {
                     node.unstage(&volume, &path, deadline)?;
+                    node.note_path(&path, None);
                     Ok(csi::NodeUnstageVolumeResponse {})
                 }))
             })
@@ -336,7 +353,7 @@ impl csi::node_server::Node for NodeService {
                         if newer.is_some() {
                             stage_again(node, &request.stage, deadline)?;
                         }
-                        node.publish(&request, deadline)?;
+                        publish(node, &request, deadline)?;
                         Ok(csi::NodePublishVolumeResponse {})
                     }));
                 };
@@ -349,7 +366,7 @@ impl csi::node_server::Node for NodeService {
                         stage_again(node, &request.stage, deadline)?;
                         permit.set_staged();
                     }
-                    node.publish(&request, deadline)?;
+                    publish(node, &request, deadline)?;
                     Ok(csi::NodePublishVolumeResponse {})
                 };
                 Ok(self.when_admitted(admissions, asked, caller, act))

@@ -21,6 +21,7 @@ use super::write_cache;
 
 mod copies;
 pub mod failover;
+pub mod healing;
 
 /// Reasons that appear only in Events. All other Events use the reason of a condition.
 pub mod reason {
@@ -57,7 +58,16 @@ pub mod reason {
         /// So many nodes have failed at once that the failover policy does nothing.
         FAILOVER_WITHHELD = "FailoverWithheld", on "Node",
             remedy "repair the network, or give nodes that are shut down the taint `out-of-service`";
-        /// The failover policy has deleted the pod, because its volume has lost its write cache.
+        /// A node's kernel says that its mount of the volume is [dead](healing.md).
+        MOUNT_DEAD = "MountDead", on "Volume, claim, pod",
+            remedy "nothing, unless `HealingWithheld` follows";
+        /// An ext4 has met errors. It takes no new pod, and is checked when its pods have ended.
+        FILESYSTEM_ERRORS = "FilesystemErrors", on "Volume, claim, pod",
+            remedy "delete its pods when it suits you";
+        /// A mount that has failed is not replaced, or not yet.
+        HEALING_WITHHELD = "HealingWithheld", on "Volume, claim, pod",
+            remedy "read the message";
+        /// The controller has deleted the pod, because its mount is dead or its volume has lost its write cache.
         POD_RESTARTED = "PodRestarted", on "pod",
             remedy "nothing";
         /// The ext4 filesystem had errors. It was repaired after the last node stopped using it.

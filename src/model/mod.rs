@@ -13,6 +13,7 @@ mod earlier_formats;
 pub mod encryption;
 pub(crate) mod error;
 pub mod event;
+pub mod healing;
 pub mod host_access;
 pub mod io_limits;
 pub mod login;

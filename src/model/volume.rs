@@ -1,7 +1,7 @@
 //! The Volume API: the desired and the observed state of one volume.
 //!
-//! The group is `zfs.csi.randomvariable.co.uk`, the version `v1alpha1`. The controller writes `spec` and
-//! `status.mappedInitiators`; the agent writes everything else in `status`.
+//! The group is `zfs.csi.randomvariable.co.uk`, the version `v1alpha1`. The controller writes `spec`,
+//! `status.mappedInitiators` and `status.restarts`; the agent writes everything else in `status`.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -9,6 +9,7 @@ use uuid::Uuid;
 use self::copies::{ArrivalStatus, CopyStatus, MoveStatus};
 use super::access::AccessMode;
 use super::earlier_formats;
+use super::healing::{MountFault, Restarts};
 use super::names::{self, Identity};
 pub use super::object::{Condition, Metadata};
 use super::object::{Object, object_parts};
@@ -43,7 +44,7 @@ pub struct Volume {
     pub metadata: Metadata,
     /// The desired state. The controller writes it.
     pub spec: VolumeSpec,
-    /// The observed state. The agent writes all of it except `mappedInitiators`.
+    /// The observed state. The agent writes all of it except `mappedInitiators` and `restarts`.
     #[serde(default)]
     pub status: VolumeStatus,
 }
@@ -110,6 +111,9 @@ pub struct DirectAdmission {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(length(max = 32), inner(length(max = 45))))]
     pub addresses: Vec<String>,
+    /// Set if the node's mount has failed. No new pod joins the admission, and it ends with the last pod that has this mount.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<Box<MountFault>>,
 }
 
 impl DirectAdmission {
@@ -138,7 +142,7 @@ pub enum WriteProtect {
     On,
 }
 
-/// Observed state. The agent writes all of it except `mapped_initiators`.
+/// Observed state. The agent writes all of it except `mapped_initiators` and `restarts`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
@@ -180,6 +184,9 @@ pub struct VolumeStatus {
     /// The nodes that are meant to have access. The controller writes this list.
     #[cfg_attr(test, schemars(length(max = 8192)))]
     pub mapped_initiators: Vec<MappedInitiator>,
+    /// How often mounts of the volume were replaced after a fault. The controller writes this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restarts: Option<Box<Restarts>>,
     /// The host NQNs that the agent has admitted and not yet fenced.
     #[cfg_attr(test, schemars(length(max = 8192), inner(length(max = 223))))]
     pub published_initiators: Vec<String>,
@@ -428,6 +435,7 @@ mod tests {
             pod: PodRef::default(),
             ending: false,
             addresses: Vec::new(),
+            fault: None,
         };
         for net in [1, 2, 3, 3] {
             direct.add_addresses(&reported(net));

@@ -41,8 +41,10 @@ pub struct Pod {
     pub is_terminating: bool,
     /// Whether it was deleted without a grace period, and only a finalizer keeps it.
     pub is_deleted_by_force: bool,
-    /// Whether a controller, such as a StatefulSet, recreates the pod when it is deleted.
-    pub has_controller: bool,
+    /// The kind of the object that controls the pod, with its API group: `StatefulSet.apps`.
+    pub owner_kind: Option<String>,
+    /// What its [annotation](super::healing::ANNOTATION) says, if it has it.
+    pub allows_healing: Option<bool>,
     /// Whether the pod's spec has an inline volume (one without a PVC) on writable network storage.
     pub has_inline_storage: bool,
     /// The claims of its volumes.

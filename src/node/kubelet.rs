@@ -79,6 +79,11 @@ pub(super) fn parse_path(path: &Path) -> KubeletPath<'_> {
     KubeletPath { role, pod, name }
 }
 
+/// The UID of the pod for which a volume is published on this path.
+pub(crate) fn pod_of_path(path: &Path) -> Option<&str> {
+    parse_path(path).pod
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeData {

@@ -61,6 +61,7 @@ pub use attach::nvme::metrics::Controllers;
 pub use config::NodeConfig;
 pub use devices::udev::RULES_DIR;
 
+pub use inspect::faults::FaultMetrics;
 pub use inspect::stats::Stats;
 pub use inspect::{health, holders, orphans, survey};
 pub use logins::{KeyRequest, Logins, PoolLogin};
@@ -94,6 +95,7 @@ pub struct Node {
     write_backs: write_back::WriteBacks,
     /// The portals that are used for multipath. Each is added as a path to the connected subsystems that it lists.
     path_portals: Mutex<BTreeSet<SocketAddr>>,
+    probes: inspect::faults::Probes,
     /// Serializes the creation of NFS clients.
     new_clients: Turns,
     journal: Journal,
@@ -133,6 +135,7 @@ impl Node {
             flushes: Locks::default(),
             write_backs: Default::default(),
             path_portals: Mutex::default(),
+            probes: Default::default(),
             new_clients: Turns::default(),
             journal,
         }))

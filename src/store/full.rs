@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::time;
 use crate::model::access::AccessMode;
 use crate::model::authentication::{Authentication, Guest, Method};
+use crate::model::healing::{Cause, MountFault, Restarts};
 use crate::model::host_access::{AccessLevel, AccessStatus, Gap, gap};
 use crate::model::io_limits::IoLimits;
 use crate::model::names::host_nqn;
@@ -174,8 +175,21 @@ pub fn volume(name: &str) -> Volume {
                     },
                     ending: true,
                     addresses: vec!["192.0.2.1".into(), "2001:db8::1".into()],
+                    fault: Some(Box::new(MountFault {
+                        cause: Cause::DeviceGone,
+                        since: time::now(),
+                        pods: vec![PodRef {
+                            namespace: "shop".into(),
+                            name: "db-0".into(),
+                            uid: "77".into(),
+                        }],
+                    })),
                 }),
             }],
+            restarts: Some(Box::new(Restarts {
+                count: 2,
+                last: time::now(),
+            })),
             published_initiators: vec![host_nqn("node0")],
             admissions: vec![Admission::Namespace(admission())],
             key_status: Some("Available".into()),

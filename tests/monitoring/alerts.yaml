@@ -69,6 +69,19 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltFailoverWithheld",alertstate="firing",instance="c",severity="critical"}', value: 1}
 
+  - name: one mount heals, one stays dead, and one has errors
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_mount_faults{instance="n",volume="healed",cause="DeviceGone"}', values: _x3 1 stale}
+      - {series: 'zvolt_mount_faults{instance="n",volume="a",cause="StaleRoot"}', values: 1x5}
+      - {series: 'zvolt_mount_faults{instance="n",volume="b",cause="FilesystemErrors"}', values: 1x5}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltMountDead",alertstate="firing",cause="StaleRoot",instance="n",severity="critical",volume="a"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltFilesystemErrors",alertstate="firing",cause="FilesystemErrors",instance="n",severity="warning",volume="b"}', value: 1}
+
   - name: a pool has lost a disk
     interval: 1m
     input_series:

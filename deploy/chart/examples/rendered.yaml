@@ -3,6 +3,7 @@
 # docs/direct-attach.md.
 attach:
   mode: direct
+unattended: true
 access:
   mode: closed
 storageClasses:

@@ -30,6 +30,22 @@ groups:
           runbook: >-
             Running pods go on. Does a controller run? On the node, zvolt doctor says why the connection fails. The node has to reach
             the Service zvolt-channel from its host's network.
+      - alert: ZvoltMountDead
+        expr: zvolt_mount_faults{cause!="FilesystemErrors"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mount of {{ $labels.volume }} on {{ $labels.instance }} is dead ({{ $labels.cause }}): its pods get errors"
+          runbook: >-
+            With direct attach, the claim's Event HealingWithheld says why the pods are not replaced. Otherwise delete them.
+      - alert: ZvoltFilesystemErrors
+        expr: zvolt_mount_faults{cause="FilesystemErrors"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The ext4 of {{ $labels.volume }} on {{ $labels.instance }} has met errors, and takes no new pod"
+          runbook: >-
+            Delete its pods when it suits you. The filesystem is checked once no node has it.
       - alert: ZvoltFailoverWithheld
         expr: max by (instance) (zvolt_failover_nodes{state="withheld"}) > 0
         labels: {severity: critical}

@@ -23,9 +23,24 @@ of releases that had no other, and nothing is checked. */}}
 {{- if ne (include "zvolt.attach-mode" .) "attacher" }}yes{{ end }}
 {{- end }}
 
+{{/* Not empty if dead mounts heal and dead nodes lose their volumes. That deletes pods, so an upgrade never turns it on by itself. */}}
+{{- define "zvolt.is-unattended" -}}
+{{- $isDirect := include "zvolt.has-direct-attach" . }}
+{{- $wanted := toString .Values.unattended }}
+{{- $wasOn := dig "metadata" "annotations" (printf "%s/unattended" (include "zvolt.driver" .)) "" .cluster.controller }}
+{{- $isNew := and .cluster.isReal .Release.IsInstall (not .cluster.controller) }}
+{{- if and (eq $wanted "true") (not $isDirect) }}
+{{- fail "unattended needs direct attach, but the mode is attacher. Set it to auto, or change the mode: docs/direct-attach.md" }}
+{{- else if and $isDirect (ne $wanted "false") (or (eq $wanted "true") $wasOn $isNew) }}yes{{ end }}
+{{- end }}
+
 {{/* The seconds after which the pods of a dead node are failed over; empty if they are not. */}}
 {{- define "zvolt.failover-after" -}}
-{{- with int (dig "failoverAfterSeconds" 0 (.Values.attach | default dict)) }}
+{{- $seconds := dig "failoverAfterSeconds" "auto" (.Values.attach | default dict) }}
+{{- if eq (toString $seconds) "auto" }}
+{{- $seconds = empty (include "zvolt.is-unattended" .) | ternary 0 300 }}
+{{- end }}
+{{- with int $seconds }}
 {{- if not (include "zvolt.has-direct-attach" $) }}
 {{- fail "attach.failoverAfterSeconds needs direct attach, but the mode is attacher. Set it to 0, or change the mode: docs/direct-attach.md" }}
 {{- else if lt . 30 }}

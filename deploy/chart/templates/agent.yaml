@@ -110,7 +110,7 @@ spec:
             - --tls-port={{ . }}
             {{- end }}
             {{- end }}
-            {{- if include "zvolt.failover-after" $ }}
+            {{- if or (include "zvolt.failover-after" $) (include "zvolt.is-unattended" $) }}
             - --report-connections
             {{- end }}
             {{- if $.Values.metrics.enabled }}

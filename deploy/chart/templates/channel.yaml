@@ -66,8 +66,8 @@ rules:
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   # Events about pods that wait for a volume.
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
-  {{- if include "zvolt.failover-after" . }}
-  # Failover deletes the pods of a node that it has fenced.
+  {{- if or (include "zvolt.failover-after" .) (include "zvolt.is-unattended" .) }}
+  # Failover deletes the pods of a node that it has fenced, and healing those of a dead mount.
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
   {{- end }}
 ---

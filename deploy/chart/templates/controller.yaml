@@ -5,6 +5,9 @@
 {{- if $isDirect -}}
 {{- $_ := set $modes (printf "%s/attach-mode" (include "zvolt.driver" .)) (include "zvolt.attach-mode" .) -}}
 {{- end -}}
+{{- if include "zvolt.is-unattended" . -}}
+{{- $_ := set $modes (printf "%s/unattended" (include "zvolt.driver" .)) "true" -}}
+{{- end -}}
 {{- if include "zvolt.has-tickets" . -}}
 {{- $_ := set $modes (printf "%s/access-mode" (include "zvolt.driver" .)) (include "zvolt.access-mode" .) -}}
 {{- end -}}
@@ -82,6 +85,12 @@ spec:
             - --direct-attach=:9813
             {{- else if $hasChannel }}
             - --channel=:9813
+            {{- end }}
+            {{- if include "zvolt.is-unattended" . }}
+            - --heal
+            {{- if hasKey (.Values.healing | default dict) "owners" }}
+            - --heal-owners={{ join "," .Values.healing.owners }}
+            {{- end }}
             {{- end }}
             {{- with include "zvolt.failover-after" . }}
             - --failover-after={{ . }}

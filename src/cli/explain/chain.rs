@@ -515,7 +515,7 @@ fn place_link(link: &'static str, handle: &str, place: &VolumePath) -> Link {
 }
 
 /// The command that deletes the first pod whose name is known. If no name is known, the command that shows what holds the volume.
-fn stop_pods(handle: &str, places: &[VolumePath]) -> String {
+pub(super) fn stop_pods(handle: &str, places: &[VolumePath]) -> String {
     let mut pods = places.iter().filter_map(|place| place.pod.as_ref());
     let named = pods.find_map(|pod| pod.name.as_ref()?.split_once('/'));
     match named {

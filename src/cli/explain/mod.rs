@@ -3,6 +3,7 @@
 
 mod admission;
 mod chain;
+mod dead;
 mod plan;
 mod portal;
 #[cfg(test)]
@@ -101,6 +102,9 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     let mut explanations = Vec::new();
     for volume in &volumes {
         let mut chain = check_volume(&machine, volume, probe_portal);
+        if let Some(here) = volume.node {
+            dead::add_dead_filesystem(&mut chain, here);
+        }
         if let Some(channel) = &channel {
             add_admission(&mut chain, channel, volume);
         }

@@ -12,6 +12,7 @@ mod examine;
 mod fuzz;
 mod lists;
 mod machines;
+mod mounts;
 mod objects;
 mod problems;
 mod redact;

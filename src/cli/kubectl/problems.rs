@@ -6,9 +6,9 @@ use std::fmt::Display;
 use serde::Serialize;
 
 use super::cluster::Cluster;
-use super::lists;
 use super::objects::{Claim, DriverPod, Id, Pod, Role, seconds};
 use super::views::{format_age, round_size};
+use super::{lists, mounts};
 use crate::cli::output::wrap;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::SnapshotState;
@@ -272,6 +272,7 @@ fn volumes(cluster: &Cluster) -> Vec<Problem> {
         if own.is_empty() {
             own.extend(stalled(cluster, volume));
         }
+        own.extend(mounts::failed(volume));
         own.extend(copies(volume));
         for mut problem in own {
             if let Some(claim) = cluster.claim_of(handle) {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::cluster::Cluster;
+use super::mounts;
 use super::objects::{Id, Role, seconds};
 use super::problems::failed_conditions;
 use crate::cli::output::{format_size, table};
@@ -251,7 +252,9 @@ impl VolumeRow {
             (Some(condition), _) => condition.reason.clone(),
             (None, State::Ready | State::ReadyToPublish) => {
                 let is_released = persistent.is_some_and(|volume| volume.is_released);
-                if is_released { "Released" } else { "Ready" }.to_owned()
+                let state = if is_released { "Released" } else { "Ready" };
+                let failed = mounts::failed(volume).min_by_key(|problem| problem.severity);
+                failed.map_or_else(|| state.to_owned(), |problem| problem.reason)
             }
             (None, other) => format!("{other:?}"),
         };

@@ -9,8 +9,8 @@ use super::{code, format_table};
 use crate::agent::Pools;
 use crate::csi::{AgentMetrics, Failover, NodeChannel};
 use crate::model::storage_node::PoolStatus;
-use crate::node::Controllers;
 use crate::node::io::VolumeMetrics;
+use crate::node::{Controllers, FaultMetrics};
 use crate::ops::{Journal, Timeline};
 
 pub(super) fn table() -> String {
@@ -57,6 +57,7 @@ fn report() -> String {
     let channel = NodeChannel::new("/nowhere".into(), journal);
     let metrics = metrics
         .with_collector(channel)
+        .with_collector(FaultMetrics::Example)
         .with_collector(VolumeMetrics::Example);
     let failover = Failover::after(std::time::Duration::MAX).metrics();
     metrics.with_collector(failover).encode().unwrap()

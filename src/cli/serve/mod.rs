@@ -41,9 +41,10 @@ use crate::csi::{
     AgentMetrics, DirectOptions, Failover, NodeChannel, follow_moves, follow_moves_with_peers,
     follow_owners, keys, serve_channel,
 };
+use crate::model::healing::Owners;
 use crate::model::portals;
 use crate::node::io::{FlushGuard, VolumeMetrics};
-use crate::node::{Controllers, KubeletDir, Node};
+use crate::node::{Controllers, FaultMetrics, KubeletDir, Node};
 use crate::ops::Journal;
 use crate::store::dir::{DirStore, MemberFolder};
 use crate::store::kube::{KubeStore, Reporter, token_expiry};
@@ -123,6 +124,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             Some(agent.pools()),
             Some(replicas),
         )
+        .with_collector(FaultMetrics::Of(node.node.clone()))
         .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let services = services(
             Some(controller),
@@ -152,6 +154,7 @@ pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
         let (journal, node, _flush_guard) = start_node(&options).await?;
         let kubelet_dir = node.node.kubelet_dir().clone();
         let mut metrics = metrics(&journal, Some(controllers()), None, None)
+            .with_collector(FaultMetrics::Of(node.node.clone()))
             .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let channel = channel.map(|folder| NodeChannel::new(folder, journal.clone()));
         if let Some(channel) = &channel {
@@ -227,10 +230,11 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             .await?;
         if let Some(address) = options.direct_attach.as_ref().or(options.channel.as_ref()) {
             let listener = listen(address, "--direct-attach or --channel").await?;
-            let direct = options
-                .direct_attach
-                .is_some()
-                .then_some(DirectOptions { failover, journal });
+            let direct = options.direct_attach.is_some().then_some(DirectOptions {
+                failover,
+                healing: options.heal.then_some(Owners::Kinds(options.heal_owners)),
+                journal,
+            });
             side_services.add(serve_channel(
                 store,
                 listener,

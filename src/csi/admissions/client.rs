@@ -13,10 +13,10 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use zvolt_proto::channel::admissions_client::AdmissionsClient;
 
-use super::{Admissions, Link, release};
+use super::{Admissions, Link, mounts, release};
 use crate::channel::ADDRESSES_KEY;
 use crate::csi::calls::Running;
-use crate::csi::notice::Notice;
+use crate::csi::notice::{MOUNT_REPORTS_KEY, Notice};
 use crate::csi::to_controller::{self, WELCOME_TIMEOUT, pause_after};
 use crate::model::io_limits::IoLimits;
 use crate::model::names::is_handle;
@@ -98,14 +98,27 @@ async fn follow_once(
     let failed = |status: Status| anyhow!("{address}: {}", status.message());
     let welcome = timeout(WELCOME_TIMEOUT, client.follow(request)).await;
     let welcome = welcome.with_context(|| format!("{address} does not answer"))?;
-    let mut notices = welcome.map_err(failed)?.into_inner();
+    let (metadata, mut notices, _) = welcome.map_err(failed)?.into_parts();
     tracing::info!(%address, "connected to the controller");
     admissions.progress.clear();
+    admissions.looks.clear();
     admissions.link.send_replace(Link::Up(HashMap::new()));
+    let mut reporter = JoinSet::new();
+    if metadata.contains_key(MOUNT_REPORTS_KEY) {
+        reporter.spawn(mounts::report(
+            admissions.clone(),
+            node.clone(),
+            answers.clone(),
+        ));
+    }
 
     // Dropping this set aborts the releases when the connection ends. After a reconnect, the controller resends the ending admissions.
     let mut releases = JoinSet::new();
     while let Some(mut message) = notices.message().await.map_err(failed)? {
+        if message.question != 0 {
+            admissions.looks.ask(&message.volume, message.question);
+            continue;
+        }
         let waits = message.waits.take().unwrap_or_default();
         let (volume, notice) = Notice::decode(message);
         ensure!(

@@ -5,6 +5,7 @@
 //! holds the turn. So nothing can be mounted between a release and the fence (rule 4).
 
 mod client;
+mod mounts;
 mod progress;
 mod release;
 mod report;
@@ -40,6 +41,7 @@ pub(super) struct Admissions {
     slots: Mutex<HashMap<String, Arc<Slot>>>,
     journal: Journal,
     progress: Progress,
+    looks: mounts::Looks,
 }
 
 #[derive(Debug)]
@@ -94,6 +96,11 @@ impl Permit {
         self.id.is_some()
     }
 
+    /// The ID by which the controller knows the admission, which is the same after a failover.
+    pub(super) fn admission(&self) -> Option<String> {
+        self.id.as_ref()?.split('/').next().map(str::to_owned)
+    }
+
     pub(super) fn set_staged(&mut self) {
         self.turn.staged.clone_from(&self.id);
     }
@@ -108,6 +115,7 @@ impl Admissions {
             slots: Mutex::default(),
             journal,
             progress: Progress::default(),
+            looks: mounts::Looks::default(),
         }
     }
 
@@ -119,10 +127,11 @@ impl Admissions {
     /// kubelet backs off longer after each failure.
     ///
     /// `given` is the publish context in the request. It is used only if the controller has sent no notice about the volume, because with
-    /// direct attach the context from a VolumeAttachment may be stale.
+    /// direct attach the context from a VolumeAttachment may be stale. `pod` is the UID of the pod for which a publish is made.
     pub(super) async fn permit(
         &self,
         volume: &str,
+        pod: Option<&str>,
         given: &HashMap<String, String>,
         deadline: Instant,
     ) -> Result<Permit, Error> {
@@ -130,18 +139,21 @@ impl Admissions {
         let mut waiting: Option<Timeline> = None;
         let outcome = loop {
             let mut turn = self.turn(volume, deadline).await?;
-            let (end, refusal) = match usable_admission(&link.borrow_and_update(), volume, given) {
-                Ok((id, context)) => {
-                    // Forget the staged admission, since a call with the context from a VolumeAttachment may replace the staging mount.
-                    turn.staged.take_if(|_| id.is_none());
-                    break Ok(Permit { context, id, turn });
-                }
-                Err(_) if self.is_stopping() => (began, "the driver stops: try again".to_owned()),
-                Err(WaitReason::Because(why)) => (deadline, why),
-                Err(WaitReason::Unconnected(since, why)) => {
-                    (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
-                }
-            };
+            let (end, refusal) =
+                match usable_admission(&link.borrow_and_update(), volume, pod, given) {
+                    Ok((id, context)) => {
+                        // Forget the staged admission, since a call with the context from a VolumeAttachment may replace the staging mount.
+                        turn.staged.take_if(|_| id.is_none());
+                        break Ok(Permit { context, id, turn });
+                    }
+                    Err(_) if self.is_stopping() => {
+                        (began, "the driver stops: try again".to_owned())
+                    }
+                    Err(WaitReason::Because(why)) => (deadline, why),
+                    Err(WaitReason::Unconnected(since, why)) => {
+                        (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
+                    }
+                };
             drop(turn);
             waiting.get_or_insert_with(|| {
                 Timeline::start("node.await-admission", volume, Some(&self.journal))
@@ -266,6 +278,7 @@ enum WaitReason {
 fn usable_admission(
     link: &Link,
     volume: &str,
+    pod: Option<&str>,
     given: &HashMap<String, String>,
 ) -> Result<(Option<String>, HashMap<String, String>), WaitReason> {
     let notice = match link {
@@ -273,7 +286,16 @@ fn usable_admission(
         Link::Down(..) | Link::Closed => None,
     };
     let why = match (notice, link) {
-        (Some(Notice::Admitted { id, context }), _) => {
+        (
+            Some(Notice::Admitted {
+                only_for: Some(pods),
+                ..
+            }),
+            _,
+        ) if pod.is_some_and(|pod| !pods.iter().any(|uid| uid == pod)) => {
+            "its mount here has failed, and a new one is made when the pods that have the old one are gone"
+        }
+        (Some(Notice::Admitted { id, context, .. }), _) => {
             // An admission keeps its ID through a failover, but the volume has to be staged again.
             let id = match arrival_in(context) {
                 0 => id.clone(),

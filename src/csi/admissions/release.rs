@@ -45,7 +45,13 @@ pub(super) async fn run(
         let outcome = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
         admissions.progress.take_note_of_release(&volume, &outcome);
         match outcome {
-            Ok(()) => return Some(Released { volume, id }),
+            Ok(()) => {
+                return Some(Released {
+                    volume,
+                    id,
+                    ..Released::default()
+                });
+            }
             Err(why) if staging == StagingMount::Remove && why != last_logged => {
                 tracing::warn!(
                     volume,

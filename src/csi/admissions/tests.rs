@@ -24,12 +24,15 @@ fn admitted(id: &str) -> Option<Notice> {
     Some(Notice::Admitted {
         id: id.into(),
         context: context(id),
+        only_for: None,
     })
 }
 
 async fn permit_within(admissions: &Admissions, millis: u64) -> Result<Permit, Error> {
     let deadline = Instant::now() + Duration::from_millis(millis);
-    admissions.permit(VOLUME, &HashMap::new(), deadline).await
+    admissions
+        .permit(VOLUME, None, &HashMap::new(), deadline)
+        .await
 }
 
 /// Ends the admission, and starts its release.
@@ -109,7 +112,12 @@ fn the_publish_context_of_a_call_is_used_only_if_there_is_no_notice() {
     let given = context("attachment");
     let with = |notice: Option<Notice>| {
         let notices = notice.map(|notice| (VOLUME.to_owned(), notice));
-        usable_admission(&Link::Up(notices.into_iter().collect()), VOLUME, &given)
+        usable_admission(
+            &Link::Up(notices.into_iter().collect()),
+            VOLUME,
+            None,
+            &given,
+        )
     };
     assert_eq!(with(None), Ok((None, given.clone())));
     assert_eq!(with(admitted("1")), Ok((Some("1".into()), context("1"))));
@@ -156,4 +164,16 @@ async fn a_driver_that_stops_waits_only_for_the_release_of_what_was_just_unmount
     );
     let refusal = permit_within(&admissions, 60_000).await.unwrap_err();
     assert!(refusal.message.contains("stops"), "{refusal}");
+}
+
+#[test]
+fn a_failed_mount_is_published_again_to_its_pods_but_to_no_new_one() {
+    let notice = Notice::Admitted {
+        id: "1".into(),
+        context: context("1"),
+        only_for: Some(vec!["old".into()]),
+    };
+    let link = Link::Up([(VOLUME.to_owned(), notice)].into());
+    let may_go = |pod| usable_admission(&link, VOLUME, pod, &context("attacher")).is_ok();
+    assert!(may_go(None) && may_go(Some("old")) && !may_go(Some("new")));
 }

@@ -51,7 +51,7 @@ reasons! {
         remedy "restore the secret; see [encryption](encryption.md#on-the-network)";
     /// The storage host stopped without flushing a [write-back volume](outages.md#write-caches). Its pods get I/O errors.
     WRITE_CACHE_LOST = "WriteCacheLost", on "Volume, claim",
-        remedy "delete the pods, so that they start again";
+        remedy "delete the pods that [healing](healing.md) does not replace";
     /// The volume has a write-back cache, but this ZFS release ignores flushes. A power cut loses writes that fsync has confirmed.
     FLUSH_IGNORED = "FlushIgnored", on "Volume, claim",
         remedy "upgrade ZFS to the release named in the message, or change `sync` to `always`";
@@ -60,7 +60,7 @@ reasons! {
         remedy "point the volume at that copy with [`zvolt volume failover --to`](replicas.md#failover)";
     /// The volume has [failed over](replicas.md#failover) while it was attached. Its pods get I/O errors.
     OLDER_DATA = "OlderData", on "Volume, claim",
-        remedy "delete the pods, so that they start again";
+        remedy "delete the pods that [healing](healing.md) does not replace";
     /// The agent of another storage host does not answer, or refuses a request. The agent tries again.
     PEER = "PeerFailed", on "Volume, claim",
         remedy "read the message";

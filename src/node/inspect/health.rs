@@ -1,6 +1,5 @@
 //! Health checks for a volume, and for this node's access to the storage hosts. They only read the kernel's state.
 
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -8,6 +7,7 @@ use zvolt_kernel::mount::{self, Options, Shown};
 use zvolt_kernel::nvme;
 use zvolt_kernel::preflight::{self, Finding};
 
+use super::faults::has_aborted;
 use crate::node::attach::nfs::ask_server;
 use crate::node::error::not_found_at;
 use crate::node::observe::{AttachedVolume, PathState, Source, any_live};
@@ -62,7 +62,7 @@ struct VolumeState {
 #[derive(Debug)]
 struct MountedFilesystem {
     options: Options,
-    /// Whether `statx` succeeds on it. It fails after the filesystem has shut down.
+    /// False if the filesystem has shut down, or has aborted its journal.
     answers: bool,
     /// Number of errors that ext4 has counted.
     errors: u64,
@@ -117,6 +117,22 @@ impl Node {
         let Some(mount_point) = ours.next() else {
             return Ok(None);
         };
+        // Unlike the question below, this leaves no further thread behind with each call while the server is silent.
+        if let Some(server) = self.observer().server_of(device)?
+            && self
+                .is_stale(server, &mount_point)
+                .is_err_and(|error| error.kind == ErrorKind::Unavailable)
+        {
+            let message = format!(
+                "the NFS server of {} does not answer: is the storage host up and reachable?",
+                mount_point.path.display()
+            );
+            return Ok(Some(vec![HealthProblem::new(
+                Severity::Inaccessible,
+                "ServerNotAnswering",
+                message,
+            )]));
+        }
         let Err(error) = ask_server(&mount_point, Instant::now() + ANSWER_TIMEOUT) else {
             return Ok(Some(Vec::new()));
         };
@@ -153,11 +169,16 @@ impl Node {
         }
         if let (PathState::Mount(_), Some(found)) = (&state.path_state, &state.volume) {
             let roots = &self.config.roots;
-            let seen = mount::state_at(mount_point.parent.as_fd(), &mount_point.name)?;
+            let options = mount_point.options(&roots.proc)?;
+            let errors = mount::ext4_errors(&roots.sys, &found.block)?.unwrap_or(0);
+            let is_dead = has_aborted(&options, errors)
+                || self
+                    .has_shut_down(&found.block, &mount_point)
+                    .unwrap_or(false);
             state.mounted = Some(MountedFilesystem {
-                options: mount_point.options(&roots.proc)?,
-                answers: seen.is_none_or(|seen| seen.answers),
-                errors: mount::ext4_errors(&roots.sys, &found.block)?.unwrap_or(0),
+                options,
+                answers: !is_dead,
+                errors,
             });
         }
         Ok(())
@@ -233,8 +254,8 @@ fn find_problems(volume: &str, state: &VolumeState) -> Option<Vec<HealthProblem>
                 Degraded,
                 "FilesystemErrors",
                 format!(
-                    "the ext4 on /dev/{device} has counted {} errors: unpublish the volume everywhere, then run e2fsck -p \
-                     on its zvol on the storage host",
+                    "the ext4 on /dev/{device} has counted {} errors: unpublish the volume everywhere, and its agent checks \
+                     it. If it is imported, run e2fsck -p on its zvol yourself",
                     mounted.errors
                 ),
             ));

@@ -147,6 +147,28 @@ fn failover_is_off_by_default_and_needs_direct_attach() {
 }
 
 #[test]
+fn one_value_turns_healing_and_failover_on_in_a_rendered_chart() {
+    for (values, heals, fails_over) in [
+        ("unattended=auto", false, false),
+        ("unattended=false", false, false),
+        ("unattended=true", true, true),
+        ("unattended=true,healing=null", true, true),
+        ("unattended=true,attach.failoverAfterSeconds=0", true, false),
+    ] {
+        let objects = with(&format!("attach.mode=direct,{values}"));
+        let driver = &pod(&objects, "Deployment", "zvolt-controller")["spec"]["containers"][0];
+        assert_eq!(has_option(driver, "--heal"), heals, "{values}");
+        assert_eq!(
+            has_option(driver, "--failover-after=300"),
+            fails_over,
+            "{values}"
+        );
+        let rules = &named(&objects, "ClusterRole", "zvolt-direct-attach")["rules"];
+        assert_eq!(rules.to_string().contains("delete"), heals, "{values}");
+    }
+}
+
+#[test]
 fn every_sidecar_has_the_request_limits_of_the_values() {
     let lower = with("sidecars.kubeApiQps=5,sidecars.kubeApiBurst=10");
     for (objects, rate, burst) in [(objects(&[]), 50, 100), (lower, 5, 10)] {

@@ -16,6 +16,7 @@ mod closed;
 #[path = "../../copies/mod.rs"]
 mod copies;
 mod crash;
+mod dead_mounts;
 mod doctor;
 mod durability;
 mod encryption;

@@ -172,3 +172,17 @@ fn what_cannot_be_read_is_reported_and_not_taken_for_missing() {
         after(|scene| scene.objects(lists::VOLUMES)[0]["status"]["state"] = "New".into());
     assert_eq!(problems, ["Warning list volumes Unreadable"]);
 }
+
+#[test]
+fn a_dead_mount_is_a_fault_and_an_ext4_with_errors_is_a_warning() {
+    for (cause, expected) in [
+        ("StaleRoot", "Fault volume pvc-1 MountDead"),
+        ("FilesystemErrors", "Warning volume pvc-1 FilesystemErrors"),
+    ] {
+        let problems = after(|scene| {
+            let pod = json!({"namespace": "shop", "name": "web-0", "uid": "1"});
+            scene.get(lists::VOLUMES, "pvc-1")["status"]["mappedInitiators"][0]["direct"] = json!({"id": "1", "pod": pod, "fault": {"cause": cause, "since": NOW, "pods": [pod]}});
+        });
+        assert_eq!(problems, [expected]);
+    }
+}

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use super::plan::{Failover, Plan};
 use crate::cli::output::Output;
 use crate::cli::volume::say;
+use crate::model::healing::Owners;
 use crate::model::volume::reason;
 use crate::model::workload::{ClusterUpdate, Deletion, OUT_OF_SERVICE, Pod, Update};
 use crate::model::write_cache::LOST_CONDITION;
@@ -131,12 +132,10 @@ pub(super) async fn delete(
             )),
             Turn::Afterwards => None,
         });
-        if !pod.has_controller {
+        if let Some(why) = Owners::Any.obstacle(pod) {
             say(
                 output,
-                &format!(
-                    "! Pod {id} on {node} has no controller that would replace it: delete it and create it again yourself."
-                ),
+                &format!("! Pod {id} on {node} {why}: delete it and create it again yourself."),
             )?;
             continue;
         }

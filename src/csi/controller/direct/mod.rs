@@ -6,6 +6,7 @@
 
 mod bindings;
 mod failover;
+mod healing;
 mod plan;
 mod reconcile;
 mod service;
@@ -27,6 +28,7 @@ use self::plan::{Facts, NodeFacts};
 use self::service::Connection;
 use self::view::View;
 use super::channel::{Reviews, wait_until_cut_off};
+use crate::model::healing::Owners;
 use crate::model::volume::Volume;
 use crate::model::workload::ClusterUpdate;
 use crate::ops::Journal;
@@ -40,6 +42,8 @@ const PARALLEL_VOLUMES: usize = 24;
 pub struct DirectOptions {
     /// The policy for dead nodes, if there is one.
     pub failover: Option<Failover>,
+    /// Whose pods are deleted when their mounts are dead; `None` if dead mounts are only reported.
+    pub healing: Option<Owners>,
     /// Where the timelines of admissions are recorded.
     pub journal: Journal,
 }
@@ -49,11 +53,16 @@ pub(super) fn prepare(
     store: Arc<KubeStore>,
     reviews: Arc<Reviews>,
     consumers: BTreeSet<String>,
-    DirectOptions { failover, journal }: DirectOptions,
+    DirectOptions {
+        failover,
+        healing,
+        journal,
+    }: DirectOptions,
 ) -> (AdmissionsServer<impl Admissions>, impl Future<Output = ()>) {
     let direct = Arc::new(DirectAttach {
         store: store.clone(),
         consumers,
+        healing,
         journal,
         state: Mutex::default(),
         is_complete: watch::Sender::new(false),
@@ -80,6 +89,7 @@ struct DirectAttach {
     store: Arc<KubeStore>,
     /// The nodes that may use volumes; empty allows every node.
     consumers: BTreeSet<String>,
+    healing: Option<Owners>,
     journal: Journal,
     state: Mutex<State>,
     /// Becomes true once every kind of object in the view has been listed.
@@ -102,6 +112,7 @@ struct State {
     tasks: HashMap<String, mpsc::Sender<()>>,
     /// The nodes that the failover policy has given up.
     given_up: HashMap<String, GivenUp>,
+    healed: healing::Recent,
 }
 
 impl State {

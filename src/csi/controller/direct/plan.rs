@@ -5,7 +5,8 @@
 //!                            ▲──a pod comes back: new ID──┘
 //! ```
 //!
-//! Only an ending admission is ever fenced, and none becomes active again under the same ID (rule 4).
+//! Only an ending admission is ever fenced, and none becomes active again under the same ID (rule 4). An admission that is marked with a
+//! fault counts only the pods that have its mount. Any other pod waits for the next admission, and so gets a new mount.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use crate::csi::notice::Notice;
 use crate::model::access::{AccessMode, ReadOnly};
 use crate::model::capability::{self, Capability, Form};
 use crate::model::event::reason;
+use crate::model::healing::MountFault;
 use crate::model::volume::{DirectAdmission, MappedInitiator, Volume, VolumeMode, VolumeSpec};
 use crate::model::workload::{Node, OUT_OF_SERVICE, PersistentVolume, PodRef};
 
@@ -63,8 +65,8 @@ pub(super) enum Change {
     Admit(MappedInitiator, PodRef),
     /// Reuses the node's admission for a pod, under a new ID. The admission was ending, or was created by ControllerPublishVolume.
     Keep(String, PodRef),
-    /// Marks the node's admission as ending. The pod is the one for which the node was admitted.
-    End(String, PodRef),
+    /// Marks the node's admission as ending. The pods must be gone: the one for which the node was admitted, or those of a failed mount.
+    End(String, Vec<PodRef>),
     /// Removes the ending admission of a node, so that the agent fences it.
     Fence(String, FenceReason),
     /// Adds addresses to the admission of a node.
@@ -101,6 +103,7 @@ impl Change {
             pod: pod.clone(),
             ending: false,
             addresses: Vec::new(),
+            fault: None,
         };
         let own = mapped.iter_mut().find(|m| m.node_name == self.node());
         match (self, own) {
@@ -150,12 +153,20 @@ pub(super) fn changes(volume: &Volume, facts: &Facts) -> Vec<Change> {
 fn change_of(volume: &Volume, mapping: &MappedInitiator, facts: &Facts) -> Option<Change> {
     let name = mapping.node_name.clone();
     let node = facts.node(&name);
-    // A pod that is to mount a raw volume must not keep its admission alive, because the conversion waits for the end of it.
-    let is_raw = volume.needs_conversion_for(VolumeMode::Filesystem);
+    // A pod that needs the volume converted must not keep its admission alive, because the conversion waits for the end of it.
+    let mode = |user: &User| match user.source.is_raw {
+        true => VolumeMode::Block,
+        false => VolumeMode::Filesystem,
+    };
     let users = facts
         .users
         .iter()
-        .filter(|user| user.pod.node == name && (user.source.is_raw || !is_raw));
+        .filter(|user| user.pod.node == name && !volume.needs_conversion_for(mode(user)));
+    let fault = mapping
+        .direct
+        .as_ref()
+        .and_then(|direct| direct.fault.as_ref());
+    let users = users.filter(|user| fault.is_none_or(|fault| fault.pods.contains(&user.pod.id)));
     let user = users.min_by_key(|user| user.pod.is_terminating);
     let keep = |user: &User| {
         node.is_connected
@@ -169,9 +180,8 @@ fn change_of(volume: &Volume, mapping: &MappedInitiator, facts: &Facts) -> Optio
         return Some(Change::AddAddresses(name, node.addresses));
     }
     if !direct.ending {
-        return user
-            .is_none()
-            .then(|| Change::End(name, direct.pod.clone()));
+        let pods = || fault.map_or_else(|| vec![direct.pod.clone()], |fault| fault.pods.clone());
+        return user.is_none().then(|| Change::End(name, pods()));
     }
     if node.released.as_ref() == Some(&direct.id) {
         return Some(Change::Fence(name, FenceReason::Released));
@@ -179,7 +189,7 @@ fn change_of(volume: &Volume, mapping: &MappedInitiator, facts: &Facts) -> Optio
     if let Some(user) = user {
         // Reuse the admission only if the pod needs the same access. Otherwise the pod gets a new admission after this one has ended.
         let is_same = |wanted: Consumer| wanted.has_access_of(mapping);
-        return keep(user).filter(|_| consumer_of(user).is_ok_and(is_same));
+        return keep(user).filter(|_| fault.is_none() && consumer_of(user).is_ok_and(is_same));
     }
     let reason = match node.object {
         None => FenceReason::NodeDeleted,
@@ -308,6 +318,11 @@ pub(super) fn mapping_of<'a>(volume: &'a Volume, node: &str) -> Option<&'a Mappe
     mapped.find(|mapping| mapping.node_name == node)
 }
 
+/// The mark of the node's admission, if its mount has failed.
+pub(super) fn fault_of<'a>(volume: &'a Volume, node: &str) -> Option<&'a MountFault> {
+    mapping_of(volume, node)?.direct.as_ref()?.fault.as_deref()
+}
+
 /// The notice that `node` should get about the volume; `None` if the node has neither a usable admission nor a pod that needs one.
 pub(super) fn notice(volume: Option<&Volume>, facts: &Facts, node: &str) -> Option<Notice> {
     let mapped = volume.and_then(|volume| Some((volume, mapping_of(volume, node)?)));
@@ -337,6 +352,18 @@ pub(super) fn wait(volume: Option<&Volume>, facts: &Facts, user: &User) -> Optio
     let Some(mapping) = mapping_of(volume, node) else {
         return may_admit(volume, facts, user).err();
     };
+    if let Some(fault) = fault_of(volume, node).filter(|fault| !fault.pods.contains(&user.pod.id))
+        && let Some(holder) = facts
+            .users
+            .iter()
+            .find(|other| fault.pods.contains(&other.pod.id))
+    {
+        return Some(Wait::new(format!(
+            "the mount of volume {handle} on node {node} takes no new pod, because {}: a new one is made when pod {} is gone",
+            fault.cause.describe(),
+            holder.pod.id
+        )));
+    }
     match mapping.direct.as_ref()? {
         direct if direct.ending => Some(Wait::new(format!(
             "node {node} has not let go of its last admission to volume {handle} yet"
@@ -363,7 +390,9 @@ fn admitted(volume: &Volume, mapping: &MappedInitiator, id: &str) -> Result<Noti
     };
     let mut consumer = Consumer::new(&mapping.node_name, capability, false);
     consumer.read_only = ReadOnly::of(mapping.access_mode, mapping.read_only);
+    let uids = |fault: &MountFault| fault.pods.iter().map(|pod| pod.uid.clone()).collect();
     Ok(Notice::Admitted {
+        only_for: fault_of(volume, &mapping.node_name).map(uids),
         id: id.to_owned(),
         context: publish_context(volume, &consumer).map_err(Wait::new)?,
     })

@@ -97,6 +97,9 @@ impl Task<'_> {
         'read: loop {
             let connected_before = self.direct.lock().connections_made;
             let mut volume = self.direct.store.volumes().get(self.handle).await?;
+            if let Some(volume) = &mut volume {
+                self.direct.heal(volume).await;
+            }
             'plan: loop {
                 let facts = self.direct.facts(self.handle, volume.as_ref());
                 self.send_notices(volume.as_ref(), &facts, connected_before);
@@ -216,7 +219,14 @@ impl Task<'_> {
             Change::Admit(_, pod) | Change::Keep(_, pod) | Change::Convert(_, pod, _) => {
                 store.pod(pod).await?.is_some()
             }
-            Change::End(_, pod) => !store.pod(pod).await?.is_some_and(is_live),
+            Change::End(_, pods) => {
+                for pod in pods {
+                    if store.pod(pod).await?.is_some_and(is_live) {
+                        return Ok(false);
+                    }
+                }
+                true
+            }
             Change::Fence(_, FenceReason::Released) | Change::AddAddresses(..) => true,
             Change::Fence(node, reason) => match (store.node(node).await?, reason) {
                 (None, _) => true,

@@ -1,4 +1,4 @@
-//! Direct attach's service on the channel. It sends notices to the nodes, and receives their releases.
+//! Direct attach's service on the channel. It sends notices to the nodes, and receives their releases and their reports about mounts.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,20 +10,23 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status, Streaming};
 use zvolt_proto::channel as proto;
 use zvolt_proto::channel::admissions_server::{Admissions, AdmissionsServer};
 
 use super::DirectAttach;
 use super::bindings::Waits;
+use super::healing::Exchange;
 use crate::channel::ADDRESSES_KEY;
-use crate::csi::controller::channel::{CONNECTION_MAX, MESSAGE_MAX, Reviews, WELCOME_TIMEOUT};
-use crate::csi::notice::Notice;
+use crate::csi::controller::channel::{CONNECTION_MAX, Reviews, WELCOME_TIMEOUT};
+use crate::csi::notice::{MOUNT_REPORTS_KEY, MountReport, Notice};
 use crate::model::volume::DirectAdmission;
 
 /// How many notices may be queued for a node. If the queue overflows, the connection is closed.
 const BACKLOG_MAX: usize = 8192;
+/// The maximum size of a message from a node, in bytes. A report names all pods of a mount.
+const MESSAGE_MAX: usize = 64 << 10;
 
 /// The connection to one node. Dropping it ends the gRPC call.
 pub(super) struct Connection {
@@ -35,6 +38,10 @@ pub(super) struct Connection {
     told: HashMap<String, (Notice, bool)>,
     /// For each volume, the time of the newest pod binding that was sent to the node.
     told_bindings: HashMap<String, Instant>,
+    /// The mounts that the node has reported, by volume.
+    pub(super) mounts: HashMap<String, Exchange>,
+    /// The number of questions so far. It also serves to number them.
+    questions: u64,
     _open: oneshot::Sender<()>,
 }
 
@@ -70,11 +77,38 @@ impl Connection {
             Some(notice) => self.told.insert(handle.to_owned(), (notice.clone(), false)),
             None => self.told.remove(handle),
         };
+        if matches!(notice, None | Some(Notice::Waiting(_))) {
+            self.mounts.remove(handle);
+        }
         let message = proto::Notice {
             waits: Some(waits.encode()),
             ..Notice::encode(handle, notice)
         };
         self.notices.try_send(message).is_ok()
+    }
+
+    /// Asks the node to look again at a mount that it has reported. If the question is lost, the next report leads to another.
+    pub(super) fn ask(&mut self, handle: &str) {
+        let Some(exchange) = self.mounts.get_mut(handle) else {
+            return;
+        };
+        self.questions += 1;
+        exchange.asked = Some((self.questions, Instant::now()));
+        let _ = self.notices.try_send(proto::Notice {
+            question: self.questions,
+            ..Notice::encode(handle, None)
+        });
+    }
+
+    /// Records a message of the node. Returns the volume that has to be reconciled because of it.
+    fn hear(&mut self, mut message: proto::Released) -> Option<String> {
+        let Some(mount) = message.mount.take() else {
+            return self.release(&message).then_some(message.volume);
+        };
+        let (handle, report) =
+            MountReport::decode(mount).filter(|(handle, _)| self.knows(handle))?;
+        self.mounts.entry(handle.clone()).or_default().report = Some(report);
+        Some(handle)
     }
 
     /// Records a release. Returns false if it is a duplicate, or does not match an admission of this node that is ending.
@@ -145,9 +179,12 @@ impl Admissions for Service {
             }
             tracing::info!(node, "the connection of a node has ended");
         });
-        Ok(Response::new(Box::pin(
-            ReceiverStream::new(outgoing).map(Ok),
-        )))
+        let notices: BoxStream<_> = Box::pin(ReceiverStream::new(outgoing).map(Ok));
+        let mut response = Response::new(notices);
+        response
+            .metadata_mut()
+            .insert(MOUNT_REPORTS_KEY, MetadataValue::from_static("1"));
+        Ok(response)
     }
 }
 
@@ -169,6 +206,8 @@ impl DirectAttach {
             notices,
             told: HashMap::new(),
             told_bindings: HashMap::new(),
+            mounts: HashMap::new(),
+            questions: 0,
             _open: open,
         };
         state.connections.insert(node.to_owned(), connection);
@@ -186,9 +225,12 @@ impl DirectAttach {
     ) {
         while let Ok(Some(released)) = releases.message().await {
             let mut state = self.lock();
-            let connection = state.connections.get_mut(node);
-            if connection.is_some_and(|c| c.number == number && c.release(&released)) {
-                self.wake(&mut state, released.volume);
+            let connection = state
+                .connections
+                .get_mut(node)
+                .filter(|c| c.number == number);
+            if let Some(handle) = connection.and_then(|c| c.hear(released)) {
+                self.wake(&mut state, handle);
             }
         }
     }

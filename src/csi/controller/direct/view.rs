@@ -7,7 +7,7 @@ use std::mem::{Discriminant, discriminant};
 
 use crate::model::names::is_handle;
 use crate::model::workload::{
-    Claim, ClusterUpdate, Node, PersistentVolume, Pod, PodClaim, Update, VolumeSummary,
+    Claim, ClusterUpdate, Node, PersistentVolume, Pod, PodClaim, PodRef, Update, VolumeSummary,
 };
 
 /// How many kinds of objects are watched.
@@ -136,6 +136,12 @@ impl View {
 
     pub(super) fn volumes(&self) -> impl Iterator<Item = (&String, &VolumeSummary)> {
         self.volumes.iter()
+    }
+
+    pub(super) fn has_pod(&self, id: &PodRef) -> bool {
+        self.pods
+            .get(&id.to_string())
+            .is_some_and(|pod| pod.id == *id)
     }
 
     pub(super) fn pods_on(&self, node: &str) -> impl Iterator<Item = &Pod> {

@@ -308,6 +308,7 @@ async fn adopt(cluster: &Cluster, ending: bool) {
     cluster.publish("node0").await.unwrap();
     let adopt = |volume: &mut Volume| {
         volume.status.mapped_initiators[0].direct = Some(DirectAdmission {
+            fault: None,
             id: "1".into(),
             pod: Default::default(),
             ending,

@@ -52,6 +52,14 @@ pub(super) struct Metadata {
     deletion_timestamp: Option<String>,
     deletion_grace_period_seconds: Option<i64>,
     owner_references: Vec<Owner>,
+    annotations: Annotations,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Annotations {
+    #[serde(rename = "zfs.csi.randomvariable.co.uk/heal")]
+    heal: Option<String>,
 }
 
 impl Metadata {
@@ -61,10 +69,22 @@ impl Metadata {
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Owner {
+    api_version: String,
+    kind: String,
     uid: String,
     controller: bool,
+}
+
+impl Owner {
+    /// The kind with its group, because many projects have a `Cluster` or a `StatefulSet` of their own.
+    fn qualified_kind(&self) -> String {
+        match self.api_version.split_once('/') {
+            Some((group, _)) => format!("{}.{group}", self.kind),
+            None => self.kind.clone(),
+        }
+    }
 }
 
 pub(super) type ApiPod = Object<PodSpec, PodStatus>;
@@ -161,7 +181,12 @@ impl ApiObject for ApiPod {
             is_terminating: metadata.deletion_timestamp.is_some(),
             is_deleted_by_force: metadata.deletion_grace_period_seconds == Some(0),
             has_inline_storage,
-            has_controller: metadata.owner_references.iter().any(|o| o.controller),
+            owner_kind: metadata
+                .owner_references
+                .iter()
+                .find(|o| o.controller)
+                .map(Owner::qualified_kind),
+            allows_healing: metadata.annotations.heal.map(|value| value == "true"),
             claims,
         })
     }
@@ -360,6 +385,24 @@ mod tests {
             let mut other = pod.clone();
             *other.pointer_mut(field).unwrap() = value;
             assert_eq!(summary::<ApiPod>(&other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_pod_says_who_controls_it_and_whether_it_allows_healing() {
+        use crate::model::healing::ANNOTATION;
+
+        for (value, allows) in [("true", true), ("false", false), ("never", false)] {
+            let pod = summary::<ApiPod>(&json!({
+                "metadata": {"annotations": {ANNOTATION: value, "other": "x"}, "ownerReferences": [
+                    {"apiVersion": "apps/v1", "kind": "StatefulSet"},
+                    {"apiVersion": "batch/v1", "kind": "Job", "controller": true},
+                ]},
+                "spec": {"nodeName": "a", "volumes": [{"persistentVolumeClaim": {}}]},
+            }));
+            let pod = pod.unwrap();
+            assert_eq!(pod.owner_kind.as_deref(), Some("Job.batch"));
+            assert_eq!(pod.allows_healing, Some(allows));
         }
     }
 

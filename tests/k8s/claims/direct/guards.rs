@@ -139,7 +139,13 @@ impl Client {
 
     fn release(&self, handle: &str, id: &str) {
         let [volume, id] = [handle, id].map(str::to_owned);
-        self.releases.send(Released { volume, id }).unwrap();
+        self.releases
+            .send(Released {
+                volume,
+                id,
+                ..Released::default()
+            })
+            .unwrap();
     }
 }
 

@@ -4,6 +4,7 @@ mod crashes;
 mod dead_nodes;
 mod guards;
 mod handover;
+mod healing;
 mod kinds;
 mod outages;
 mod replicas;

@@ -1,4 +1,6 @@
 //! Restarts the pods of a volume that has lost its write cache, because all their I/O fails (rule 14).
+//!
+//! This is for clusters without healing. It goes by the Volume's condition, so it also works for nodes that report no mounts.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -9,6 +11,7 @@ use super::super::DirectAttach;
 use super::super::view::View;
 use super::policy::LOOK_PERIOD;
 use crate::model::event::failover as event;
+use crate::model::healing::Owners;
 use crate::model::workload::{Deletion, PodRef};
 use crate::store::Store as _;
 
@@ -35,7 +38,7 @@ impl HandledCacheLosses {
             }
             for pod in view.users(handle).into_iter().map(|user| user.pod) {
                 let is_affected = loss.writers.contains(&pod.node) && pod.created < loss.found;
-                if is_affected && pod.has_controller && !pod.is_terminating {
+                if is_affected && Owners::Any.obstacle(&pod).is_none() && !pod.is_terminating {
                     pods.push((pod.id, handle.clone()));
                 }
             }
@@ -45,6 +48,9 @@ impl HandledCacheLosses {
 }
 
 pub(super) async fn run(direct: &DirectAttach) {
+    if direct.healing.is_some() {
+        return;
+    }
     let mut changes = direct.view_changes.subscribe();
     let (mut losses, mut due) = (HandledCacheLosses::default(), HashMap::new());
     loop {

@@ -72,7 +72,7 @@ impl Cluster {
             },
             node: "a".into(),
             created: BEFORE.into(),
-            has_controller: true,
+            owner_kind: Some("Job.batch".into()),
             claims: claims.iter().map(claim).collect(),
             ..Pod::default()
         };
@@ -181,7 +181,7 @@ fn a_lost_write_cache_restarts_the_affected_pods_once() {
     let mut losses = HandledCacheLosses::default();
     cluster.volume("v", unchanged);
     cluster.pod("old", &["v"], unchanged);
-    cluster.pod("bare", &["v"], |pod| pod.has_controller = false);
+    cluster.pod("bare", &["v"], |pod| pod.owner_kind = None);
     cluster.pod("reader", &["v"], |pod| pod.node = "b".into());
     assert_eq!(restarted(&mut losses, &cluster), [""; 0]);
     lose(&mut cluster, FOUND);

@@ -1,5 +1,6 @@
 //! Tests of the view and the plan. The tests with an API server and real kernels are in `tests/k8s/claims/`.
 
+mod healing;
 mod model;
 mod plans;
 mod views;
@@ -7,6 +8,7 @@ mod views;
 use super::plan::{Facts, NodeFacts};
 use super::view::User;
 use crate::csi::controller::tests::make_ready;
+use crate::model::storage_node::PoolStatus;
 use crate::model::volume::Volume;
 use crate::model::workload::{Node, PersistentVolume, Pod, PodClaim, PodRef};
 use crate::store::conformance;
@@ -23,6 +25,14 @@ fn ready_volume() -> Volume {
     let mut volume = conformance::volume(HANDLE);
     make_ready(&mut volume);
     volume
+}
+
+fn roomy_pool() -> PoolStatus {
+    PoolStatus {
+        health: "ONLINE".into(),
+        available: 1 << 30,
+        ..PoolStatus::default()
+    }
 }
 
 /// Simulates the agent: admits the nodes that are mapped, and fences all others.
@@ -42,7 +52,8 @@ fn pod(name: &str, node: &str) -> Pod {
         created: name.into(),
         is_terminating: false,
         is_deleted_by_force: false,
-        has_controller: false,
+        owner_kind: Some("StatefulSet.apps".into()),
+        allows_healing: None,
         has_inline_storage: false,
         claims: vec![PodClaim {
             key: CLAIM.into(),

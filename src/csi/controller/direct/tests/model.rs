@@ -2,16 +2,18 @@
 //!
 //! Everything that can lag does. A replica's list of pods is stale, and the replica never checks it against the API server. A write can
 //! come long after its read, messages wait in queues, and any process can die. kubelet mounts volumes for pods that are gone, and may
-//! forget to unstage.
+//! forget to unstage. A mount can die, and stays dead until it is unstaged.
 
 use std::collections::VecDeque;
 
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
+use super::super::healing::plan::{self as healing, Situation, Step};
 use super::super::plan::{self, Change};
 use super::*;
-use crate::csi::notice::Notice;
+use crate::csi::notice::{MountReport, Notice};
+use crate::model::healing::{Cause, MountState, Owners};
 use crate::model::names::host_nqn;
 
 const NODES: [&str; 2] = ["a", "b"];
@@ -35,6 +37,8 @@ struct Connection {
     to_controller: VecDeque<String>,
     /// The last notice that the node has received.
     received: Option<Notice>,
+    /// The node's last report, until the replica acts on it.
+    report: Option<MountReport>,
 }
 
 #[derive(Default)]
@@ -42,6 +46,9 @@ struct Machine {
     connection: Option<Connection>,
     is_staged: bool,
     is_published: bool,
+    is_dead: bool,
+    /// The UIDs of the pods that have the mount.
+    holders: Vec<String>,
 }
 
 struct World {
@@ -53,6 +60,9 @@ struct World {
     /// The source of numbers for pods, connections and IDs.
     count: u64,
     fences: u64,
+    restarts: u64,
+    /// Seconds since 1970.
+    now: i64,
 }
 
 impl World {
@@ -61,10 +71,10 @@ impl World {
         self.count
     }
 
-    /// Injects a random event: a pod is created or deleted, a connection breaks, a replica restarts, or kubelet mounts the volume.
+    /// Injects a random event: a pod is created or deleted, a connection breaks, a replica restarts, a mount dies, or kubelet mounts the volume.
     fn disturb(&mut self, random: &mut ChaCha8Rng) {
         let index = random.random_range(0..2);
-        match random.random_range(0..6) {
+        match random.random_range(0..7) {
             0 | 1 if self.pods.len() < 3 => {
                 let name = format!("{:05}", self.number());
                 self.pods.push(pod(&name, NODES[index]));
@@ -79,6 +89,7 @@ impl World {
                     machine.connection.take_if(|c| c.replica == index);
                 }
             }
+            6 => self.machines[index].is_dead = self.machines[index].is_staged,
             // kubelet has not noticed yet that the pod is gone.
             _ => self.mount(index),
         }
@@ -87,7 +98,8 @@ impl World {
     /// One step of one process.
     fn step(&mut self, random: &mut ChaCha8Rng) {
         let index = random.random_range(0..2);
-        match random.random_range(0..11) {
+        self.now += 600;
+        match random.random_range(0..12) {
             0 => self.replicas[index].pods.clone_from(&self.pods),
             1..=4 => self.reconcile(index),
             5 => self.agent(),
@@ -101,10 +113,18 @@ impl World {
             6 | 7 => self.deliver(index),
             8 if self.pods.iter().any(|pod| pod.node == NODES[index]) => self.mount(index),
             // kubelet unpublishes the volume, and may forget to unstage it.
-            8 | 9 if self.pods.iter().all(|pod| pod.node != NODES[index]) => {
-                self.machines[index].is_published = false;
-                self.machines[index].is_staged &= random.random::<bool>();
+            8 | 9 => {
+                let machine = &mut self.machines[index];
+                machine
+                    .holders
+                    .retain(|uid| self.pods.iter().any(|pod| pod.id.uid == *uid));
+                machine.is_published = !machine.holders.is_empty();
+                // It never unstages a volume that another pod already wants.
+                let is_wanted = self.pods.iter().any(|pod| pod.node == NODES[index]);
+                machine.is_staged &= is_wanted || random.random::<bool>();
+                machine.is_dead &= machine.is_staged;
             }
+            10 => self.report(index),
             _ => self.release(index),
         }
     }
@@ -140,6 +160,66 @@ impl World {
         if let Some(change) = plan::changes(&volume, &facts).into_iter().next() {
             self.replicas[replica].read = Some((volume, version, connected_before));
             self.replicas[replica].planned = Some(change);
+        } else if version == self.version {
+            (0..2).for_each(|node| self.heal(replica, node, &facts));
+        }
+    }
+
+    fn report(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        if let Some(c) = &mut machine.connection
+            && let Some(Notice::Admitted { id, .. } | Notice::Ending(id)) = &c.received
+            && (machine.is_dead || machine.is_published)
+        {
+            let state = MountState {
+                cause: machine.is_dead.then_some(Cause::FilesystemShutDown),
+                pods: machine.holders.clone(),
+            };
+            c.report = Some(MountReport {
+                id: id.clone(),
+                state,
+                question: 0,
+            });
+        }
+    }
+
+    /// Acts on a report, however old it is. A deleted pod gets a successor on the same node.
+    fn heal(&mut self, replica: usize, node: usize, facts: &Facts) {
+        let connection = self.machines[node].connection.as_mut();
+        let Some(report) = connection
+            .filter(|c| c.replica == replica)
+            .and_then(|c| c.report.take())
+        else {
+            return;
+        };
+        let seen = Situation {
+            node: NODES[node],
+            report: &report,
+            is_confirmed: true,
+            owners: Some(&Owners::Any),
+            pool: Some(&roomy_pool()),
+            allowance: 1,
+            now: self.now,
+        };
+        let deleted = loop {
+            match healing::next(&self.volume, facts, &seen) {
+                Some(Step::Mark(fault)) => healing::mark(&mut self.volume, seen.node, fault),
+                Some(Step::Count(count)) => self.volume.status.restarts = Some(Box::new(count)),
+                Some(Step::Delete(pods, _)) => break pods,
+                _ => return,
+            }
+            self.version += 1;
+        };
+        if let Some(at) = self.pods.iter().position(|pod| deleted.contains(&pod.id)) {
+            let uid = self.pods.remove(at).id.uid;
+            let machine = &self.machines[node];
+            assert!(
+                machine.is_dead && machine.holders.contains(&uid),
+                "a healthy pod was deleted"
+            );
+            let name = format!("{:05}", self.number());
+            self.pods.push(pod(&name, NODES[node]));
+            self.restarts += 1;
         }
     }
 
@@ -172,8 +252,14 @@ impl World {
             .connection
             .as_ref()
             .and_then(|c| c.received.as_ref());
-        if let Some(Notice::Admitted { .. }) = received {
-            (machine.is_staged, machine.is_published) = (true, true);
+        if let Some(Notice::Admitted { only_for, .. }) = received {
+            machine.is_staged = true;
+            machine.is_published |= only_for.is_none();
+            for pod in self.pods.iter().filter(|pod| pod.node == NODES[node]) {
+                if only_for.is_none() && !machine.holders.contains(&pod.id.uid) {
+                    machine.holders.push(pod.id.uid.clone());
+                }
+            }
         }
     }
 
@@ -185,6 +271,7 @@ impl World {
             && !c.to_controller.contains(id)
         {
             machine.is_staged = false;
+            machine.is_dead = false;
             c.to_controller.push_back(id.clone());
         }
     }
@@ -211,7 +298,7 @@ impl World {
     }
 
     fn run_without_faults(&mut self, random: &mut ChaCha8Rng, seed: u64) {
-        for _ in 0..1500 {
+        for _ in 0..3000 {
             self.step(random);
             self.check(seed);
         }
@@ -221,6 +308,7 @@ impl World {
 #[test]
 fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission() {
     let mut fences = 0;
+    let mut restarts = 0;
     for seed in 0..100 {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut world = World {
@@ -231,6 +319,8 @@ fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission()
             machines: Default::default(),
             count: 0,
             fences: 0,
+            restarts: 0,
+            now: jiff::Timestamp::now().as_second(),
         };
         for _ in 0..4000 {
             match random.random_ratio(1, 4 << (seed % 4)) {
@@ -242,9 +332,11 @@ fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission()
         fences += world.fences;
 
         world.run_without_faults(&mut random, seed);
+        restarts += world.restarts;
         let has_pod = |node: &str| world.pods.iter().any(|pod| pod.node == node);
         let mut machines = NODES.into_iter().zip(&world.machines);
-        let runs = machines.any(|(name, machine)| machine.is_published && has_pod(name));
+        let runs = machines
+            .any(|(name, machine)| machine.is_published && !machine.is_dead && has_pod(name));
         assert_eq!(
             runs,
             !world.pods.is_empty(),
@@ -258,4 +350,5 @@ fn rule_04_no_order_gives_two_writers_or_fences_a_mount_or_leaves_an_admission()
         assert!(is_free, "seed {seed}: an admission was not cleaned up");
     }
     assert!(fences > 100, "only {fences} admissions have ended");
+    assert!(restarts > 20, "only {restarts} pods were restarted");
 }

@@ -1,0 +1,41 @@
+//! Asks a mounted filesystem whether it has stopped working. Nothing is written.
+
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use rustix::fs::{AtFlags, StatxFlags, getxattr, statx};
+use rustix::io::Errno;
+
+use super::attach::clone_mount;
+use super::{Access, failed_at, info, open_at};
+use crate::error::SysError;
+
+/// Whether the ext4 or XFS on `name` in `parent` has shut down. In rare cases this reads a block, and so waits for the device.
+///
+/// XFS then fails `statx`. An ext4 of Linux 6.12 still answers that and `statfs`, and says `rw`, but refuses to look for an extended
+/// attribute (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options).
+pub fn has_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
+    let root = open_at(parent, name)?;
+    // `fgetxattr` does not take a descriptor with `O_PATH`.
+    let path = info::descriptor_path(&root);
+    let answer = statx(&root, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)
+        .and_then(|_| getxattr(&path, "trusted.zvolt", &mut [0_u8; 1][..]));
+    match answer {
+        Err(Errno::IO) => Ok(true),
+        Ok(_) | Err(Errno::NODATA | Errno::RANGE | Errno::NOTSUP) => Ok(false),
+        Err(errno) => Err(failed_at("getxattr", parent, name, errno)),
+    }
+}
+
+/// Whether the NFS server calls the root of the mount on `name` in `parent` stale. This waits for the server without a time limit, but on
+/// a clone of the mount, so that the mount itself can be removed meanwhile.
+pub fn is_stale_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
+    let clone = clone_mount(open_at(parent, name)?.as_fd(), Access::ReadWrite);
+    let clone = clone.map_err(|(call, error)| failed_at(call, parent, name, error))?;
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    match statx(&clone, "", flags, StatxFlags::BASIC_STATS) {
+        Ok(_) => Ok(false),
+        Err(Errno::STALE) => Ok(true),
+        Err(errno) => Err(failed_at("statx", parent, name, errno)),
+    }
+}

@@ -1,0 +1,145 @@
+//! What a node finds out about mounts that have failed, and about mounts that only wait.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use zvolt_lab::Vm;
+use zvolt_lab::orchestrator::{RAW, Wanted};
+use zvolt_proto::csi;
+
+use crate::fleet::{Fleet, TestVolume, retry_while_busy};
+use crate::metrics::{ADDRESS, scrape};
+use crate::shares;
+
+const NODE: &str = "node0";
+
+fn fleet_with_metrics() -> Fleet {
+    let fleet = Fleet::fresh();
+    for member in [&fleet.storage, &fleet.node0] {
+        member.stop().unwrap();
+        member.start_with(&[("ZVOLT_METRICS", ADDRESS)]).unwrap();
+    }
+    Fleet::fresh()
+}
+
+fn mounted<'a>(fleet: &'a Fleet, wanted: &Wanted, node: &str) -> TestVolume<'a> {
+    let volume = fleet.create(wanted);
+    volume.attach_and_mount(node);
+    volume
+}
+
+fn faults(vm: &Vm) -> Vec<String> {
+    let text = scrape(vm);
+    let samples = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("zvolt_mount_faults"));
+    samples.map(str::to_owned).collect()
+}
+
+/// Waits until this is the node's only fault, and checks that `explain` agrees.
+fn wait_for_fault(volume: &TestVolume<'_>, node: &str, cause: &str) {
+    let vm = volume.fleet.vm(node);
+    let expected = [format!("{{volume=\"{}\",cause=\"{cause}\"}} 1", volume.id)];
+    let end = Instant::now() + Duration::from_secs(60);
+    while faults(vm) != expected {
+        assert!(Instant::now() < end, "{expected:?}: {:?}", faults(vm));
+        thread::sleep(Duration::from_millis(500));
+    }
+    let explained = vm.run(&format!(
+        "/usr/local/bin/zvolt explain {} --output json | jq -r .[0].reason",
+        volume.id
+    ));
+    assert_eq!(explained.unwrap().stdout.trim(), cause);
+}
+
+fn is_inaccessible(volume: &TestVolume<'_>, node: &str) -> bool {
+    let socket = &volume.fleet.nodes[node];
+    let request = socket.request(csi::NodeGetVolumeHealthRequest {
+        volume_id: volume.id.clone(),
+        staging_target_path: volume.staging(),
+        volume_publish_path: volume.target(),
+    });
+    let health = socket.call(socket.node().node_get_volume_health(request));
+    let problems = health.unwrap().volume_health.unwrap().health_statuses;
+    problems
+        .iter()
+        .any(|problem| problem.status() == csi::VolumeHealthErrorType::Inaccessible)
+}
+
+fn remove(volume: &TestVolume<'_>, node: &str) {
+    volume.unpublish(node).unwrap();
+    retry_while_busy(|| volume.unstage(node));
+    volume.detach(node).unwrap();
+    volume.delete();
+}
+
+#[test]
+fn fault_a_filesystem_that_has_shut_down_is_told_from_one_with_errors() {
+    let fleet = fleet_with_metrics();
+    for node in [NODE, "storage0"] {
+        let volume = mounted(&fleet, &Wanted::named(&format!("aborted-{node}")), node);
+        let path = volume.staging();
+        for (reaction, cause) in [
+            ("continue", "FilesystemErrors"),
+            ("remount-ro", "FilesystemShutDown"),
+        ] {
+            let error = format!(
+                "mount -o remount,errors={reaction} {path} && echo test > /sys/fs/ext4/$(basename $(findmnt -no SOURCE {path}))/trigger_fs_error"
+            );
+            fleet.vm(node).ok(&error).unwrap();
+            wait_for_fault(&volume, node, cause);
+            assert_eq!(is_inaccessible(&volume, node), reaction != "continue");
+        }
+        remove(&volume, node);
+    }
+    let volume = fleet.create(&Wanted::named("shut").fs("xfs").size(320 << 20));
+    let context = volume.attach_and_mount(NODE);
+    assert_eq!(faults(fleet.vm(NODE)), [""; 0]);
+    fleet
+        .vm(NODE)
+        .ok(&format!("xfs_io -x -c shutdown {}", volume.target()))
+        .unwrap();
+    wait_for_fault(&volume, NODE, "FilesystemShutDown");
+    drop(context);
+    remove(&volume, NODE);
+    fleet.assert_clean();
+}
+
+#[test]
+fn fault_a_mount_that_waits_is_not_dead_but_a_fenced_one_is() {
+    let fleet = fleet_with_metrics();
+    let vm = fleet.vm(NODE);
+    let volumes = [
+        (Wanted::named("gone"), "DeviceGone"),
+        (Wanted::named("gone-raw").fs(RAW), "DeviceGone"),
+        (shares::wanted("stale-1"), "StaleRoot"),
+        (shares::wanted("stale-2"), "StaleRoot"),
+    ];
+    let volumes = volumes.map(|(wanted, cause)| (mounted(&fleet, &wanted, NODE), cause));
+    vm.cut_network().unwrap();
+    crate::closed::wait_until(vm, "grep -q connecting /sys/class/nvme/*/state");
+    for _ in 0..3 {
+        assert_eq!(faults(vm), [""; 0]);
+    }
+    let probes = vm.ok("cat /proc/$(pgrep -xo zvolt)/task/*/comm | grep -c mount-probe");
+    assert_eq!(probes.unwrap().trim(), "1", "one waits for the NFS server");
+    vm.restore_network().unwrap();
+    for (volume, cause) in &volumes {
+        let data = format!(
+            r#"{{"driverName":"{}","volumeHandle":"{}"}}"#,
+            zvolt::model::DRIVER_NAME,
+            volume.id
+        );
+        vm.ok(&format!(
+            "echo '{data}' > $(dirname {})/vol_data.json",
+            volume.target()
+        ))
+        .unwrap();
+        volume.detach(NODE).unwrap();
+        wait_for_fault(volume, NODE, cause);
+        vm.ok(&format!("rm $(dirname {})/vol_data.json", volume.target()))
+            .unwrap();
+        remove(volume, NODE);
+    }
+    fleet.assert_clean();
+}
