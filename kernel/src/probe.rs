@@ -46,6 +46,9 @@ pub struct Superblock {
     pub has_errors: bool,
     /// The journal needs replay (ext4 `EXT4_FEATURE_INCOMPAT_RECOVER`); always false on XFS, whose superblock does not record this.
     pub needs_recovery: bool,
+    /// Changes when the filesystem is mounted for writing: at once on ext4 (`s_mtime`), and at the latest with the unmount on XFS
+    /// (`sb_lsn`, which format V4 lacks).
+    pub mount_stamp: u64,
 }
 
 /// What the first 4 KiB of a device contain.
@@ -149,6 +152,7 @@ fn classify_ext(head: &[u8; 4096]) -> Content {
         size_bytes,
         has_errors: le16(head, EXT_SUPERBLOCK + 58) & ERROR_FS != 0,
         needs_recovery: incompat & INCOMPAT_RECOVER != 0,
+        mount_stamp: le32(head, EXT_SUPERBLOCK + 44).into(),
     })
 }
 
@@ -176,6 +180,7 @@ fn classify_xfs(head: &[u8; 4096]) -> Content {
         size_bytes,
         has_errors: false,
         needs_recovery: false,
+        mount_stamp: be64(head, 240),
     })
 }
 

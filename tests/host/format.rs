@@ -390,12 +390,15 @@ fn a_filesystem_with_the_error_flag_is_repaired_and_keeps_its_identity() {
         &["-w", "-R", "set_super_value state 2", device.name()],
     );
     assert!(filesystem(device.probe()).has_errors);
-    // e2fsck creates `lost+found`, which a new filesystem lacks, and reports by its exit code that it changed something.
-    let output = format::repair_ext4(&device.device).unwrap();
-    assert!(output.contains("lost+found"), "{output}");
+    let outcome = format::repair_ext4(&device.device).unwrap();
+    assert!(
+        matches!(outcome, format::Repair::Repaired(_)),
+        "{outcome:?}"
+    );
     let repaired = filesystem(device.probe());
     assert!(!repaired.has_errors && repaired.uuid == uuid);
-    let error = format::repair_ext4(Path::new("/dev/null")).unwrap_err();
+    let blank = LoopDevice::new(64 * MIB);
+    let error = format::repair_ext4(&blank.device).unwrap_err();
     assert!(
         matches!(&error, format::Error::Program { name: "e2fsck", output, .. } if !output.is_empty()),
         "{error}"

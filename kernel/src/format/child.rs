@@ -1,6 +1,6 @@
 //! Runs `mkfs.xfs` and `e2fsck` as child processes, because no library can replace them.
 //!
-//! They run without a shell, with an empty environment, and with an absolute device path as the last
+//! They run without a shell, without our environment, and with an absolute device path as the last
 //! argument. The kernel kills them when the agent exits. Otherwise, a program that has not opened its
 //! device yet could write to it later, while a node uses the volume. Both programs open the device with
 //! `O_EXCL`. So if a killed run is still exiting, the next run fails with "busy" and cannot write at
@@ -8,6 +8,7 @@
 
 mod ffi;
 
+use std::fs::File;
 use std::io::{PipeReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -38,15 +39,38 @@ pub(super) struct ProgramOutput {
     pub(super) text: String,
 }
 
+/// A configuration file without a name, and the variable in which a program expects its path.
+#[derive(Debug)]
+pub(super) struct Configuration {
+    pub(super) variable: &'static str,
+    pub(super) file: File,
+}
+
 impl Program {
     /// Runs the program on `device` and waits for it to exit.
     pub(super) fn run(self, arguments: &[String], device: &Path) -> Result<ProgramOutput, Error> {
-        run(self.name, &self.path()?, arguments, Some(device))
+        run(self.name, &self.path()?, arguments, Some(device), None)
+    }
+
+    /// Like [`Self::run`], with a configuration file, which the program gets as its standard input.
+    pub(super) fn run_with(
+        self,
+        configuration: Configuration,
+        arguments: &[String],
+        device: &Path,
+    ) -> Result<ProgramOutput, Error> {
+        run(
+            self.name,
+            &self.path()?,
+            arguments,
+            Some(device),
+            Some(configuration),
+        )
     }
 
     /// The usage text, which the program prints when it runs without arguments.
     pub(super) fn usage(self) -> Result<String, Error> {
-        run(self.name, &self.path()?, &[], None).map(|output| output.text)
+        run(self.name, &self.path()?, &[], None, None).map(|output| output.text)
     }
 
     fn path(self) -> Result<PathBuf, Error> {
@@ -70,6 +94,7 @@ fn run(
     program: &Path,
     arguments: &[String],
     device: Option<&Path>,
+    configuration: Option<Configuration>,
 ) -> Result<ProgramOutput, Error> {
     if let Some(device) = device
         && !device.is_absolute()
@@ -90,6 +115,9 @@ fn run(
         .stdin(Stdio::null())
         .stdout(writer)
         .stderr(stderr);
+    if let Some(Configuration { variable, file }) = configuration {
+        command.env(variable, "/proc/self/fd/0").stdin(file);
+    }
     kill_with_parent(&mut command);
     let mut child = command.spawn().map_err(|e| failed("execve", e))?;
     // `command` holds the write ends of the pipe. Close them, or the read below would never see EOF.
@@ -142,7 +170,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let program = script(dir.path(), "echo \"$@\"; echo \"home=$HOME\"; pwd");
         let arguments = ["-q".to_owned(), "a b".to_owned()];
-        let output = run("program", &program, &arguments, Some(Path::new("/dev/zd0"))).unwrap();
+        let output = run(
+            "program",
+            &program,
+            &arguments,
+            Some(Path::new("/dev/zd0")),
+            None,
+        )
+        .unwrap();
         assert!(output.status.success());
         assert_eq!(output.text, "-q a b /dev/zd0; home=; /");
     }
@@ -155,7 +190,7 @@ mod tests {
             dir.path(),
             "i=0; while [ $i -lt 20000 ]; do echo line >&2; i=$((i+1)); done; echo 'cannot open' >&2; exit 3",
         );
-        let output = run("program", &program, &[], Some(Path::new("/dev/zd0"))).unwrap();
+        let output = run("program", &program, &[], Some(Path::new("/dev/zd0")), None).unwrap();
         assert_eq!(output.status.code(), Some(3));
         assert!(
             output.text.ends_with("line; cannot open"),
@@ -167,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_relative_device_path_is_refused() {
-        let error = run("x", Path::new("/no/such"), &[], Some(Path::new("-d"))).unwrap_err();
+        let error = run("x", Path::new("/no/such"), &[], Some(Path::new("-d")), None).unwrap_err();
         assert!(
             matches!(&error, Error::Sys(e) if e.errno == Errno::EINVAL),
             "{error}"

@@ -54,6 +54,7 @@ fn ext4_is_read_with_uuid_size_and_state() {
         size_bytes: ((1 << 32) + 3) * 4096,
         has_errors: false,
         needs_recovery: false,
+        mount_stamp: 0,
     };
     let mut head = ext4_head();
     assert_eq!(classify(&head), Content::Filesystem(expected));
@@ -110,6 +111,7 @@ fn xfs_is_read_with_uuid_and_size_unless_its_mkfs_did_not_finish() {
             size_bytes: 81920 * 4096,
             has_errors: false,
             needs_recovery: false,
+            mount_stamp: 0,
         })
     );
     head[126] = 1;

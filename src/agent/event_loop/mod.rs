@@ -36,13 +36,13 @@ use crate::agent::host::machine::HostEvent;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::reconcile::error::{Error, ReconcileError};
 use crate::agent::reconcile::{Effects, Reconciler};
+use crate::model::names;
 use crate::model::pool::Pool;
 use crate::model::readiness::Readiness;
 use crate::model::snapshot::Snapshot;
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
 use crate::model::volume_import::{ImportState, VolumeImport};
-use crate::model::{event, names};
 use crate::ops::Locked as _;
 use crate::store::{Change, Store, Watch};
 
@@ -175,13 +175,6 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             HostEvent::Access => self.report_within(report_schedule::SOON),
             HostEvent::Datasets => self.report_within(report_schedule::PERIOD),
             HostEvent::Shares => self.volumes.reconcile_where(|volume| !volume.is_zvol()),
-            HostEvent::FilesystemRepaired(dataset) => {
-                let name = names::handle_of_any_zvol(dataset).unwrap_or_default();
-                let repaired = self.volumes.latest(&name).map(event::filesystem_repaired);
-                for event in repaired.into_iter().flatten() {
-                    self.reconciler.store.publish_event(event);
-                }
-            }
         }
         Ok(())
     }

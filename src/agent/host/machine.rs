@@ -22,8 +22,6 @@ pub enum HostEvent {
     Shares,
     /// The keys of nodes were updated, which may have changed the gaps that this host reports.
     Access,
-    /// The filesystem on this zvol had errors, and was repaired.
-    FilesystemRepaired(String),
 }
 
 /// Sends the storage host's events to the agent, once the agent has subscribed.

@@ -4,6 +4,7 @@
 //! implements the traits on the real kernel, and `tests::sim` simulates them.
 
 pub(crate) mod access;
+pub(crate) mod checks;
 pub(crate) mod claim;
 pub(crate) mod config;
 pub(crate) mod copy_record;
@@ -24,6 +25,7 @@ pub(crate) mod snapshots;
 pub(crate) mod space;
 pub(crate) mod zfs;
 
+use self::checks::Filesystems;
 use self::keys::KeyHost;
 use self::machine::Machine;
 use self::nfs::NfsServer;
@@ -34,11 +36,27 @@ use self::zfs::{Datasets, ZvolDevices};
 
 /// A storage host: all that the agent observes and changes.
 pub trait Host:
-    Machine + Datasets + ZvolDevices + Snapshots + NvmeTarget + NfsServer + KeyHost + PoolHost
+    Machine
+    + Datasets
+    + ZvolDevices
+    + Filesystems
+    + Snapshots
+    + NvmeTarget
+    + NfsServer
+    + KeyHost
+    + PoolHost
 {
 }
 
 impl<T> Host for T where
-    T: Machine + Datasets + ZvolDevices + Snapshots + NvmeTarget + NfsServer + KeyHost + PoolHost
+    T: Machine
+        + Datasets
+        + ZvolDevices
+        + Filesystems
+        + Snapshots
+        + NvmeTarget
+        + NfsServer
+        + KeyHost
+        + PoolHost
 {
 }

@@ -151,13 +151,6 @@ pub enum DatasetAct {
         /// Full dataset name.
         dataset: String,
     },
-    /// Repair the ext4 of a volume that nobody uses, if its superblock says that it has errors.
-    RepairFilesystem {
-        /// Full dataset name.
-        dataset: String,
-        /// The UUID of the volume's filesystem.
-        uuid: Uuid,
-    },
     /// Destroy the dataset, never recursively.
     Destroy {
         /// Full dataset name.
@@ -215,7 +208,6 @@ impl ops::Step for DatasetAct {
             Self::CheckUnused { .. } => "zvol.released",
             Self::CheckImportable { .. } => "import.check-users",
             Self::CheckEnd { .. } => "import.check-end",
-            Self::RepairFilesystem { .. } => "zvol.mend",
             Self::Destroy { .. } => "zfs.destroy",
             Self::Clone { .. } => "zfs.clone",
             Self::Promote { .. } => "zfs.promote",

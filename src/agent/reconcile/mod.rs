@@ -2,6 +2,7 @@
 
 mod access;
 pub(crate) mod error;
+pub(crate) mod filesystems;
 pub(crate) mod listing;
 pub(crate) mod object;
 pub(crate) mod operation;
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use self::error::ReconcileError;
+use self::filesystems::KnownFilesystems;
 use self::object::Reconciled;
 use self::pass::Pass;
 use self::pool_gates::PoolGates;
@@ -104,6 +106,7 @@ pub(crate) struct Reconciler<S, H> {
     /// How the controllers reach this agent.
     pub(crate) changed_blocks_endpoint: Option<CopyEndpoint>,
     pub(crate) scans: Scans,
+    pub(crate) filesystems: KnownFilesystems,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
@@ -142,6 +145,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             copy_endpoint: None,
             changed_blocks_endpoint: None,
             scans: Scans::default(),
+            filesystems: KnownFilesystems::default(),
             pool_gates: PoolGates::default(),
             claims: Claims::default(),
             store_identity: OnceLock::new(),
@@ -198,6 +202,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 self.doomed_snapshots.locked().insert(snapshot.clone());
                 self.host.act_on_snapshots(act)?;
                 self.doomed_snapshots.locked().remove(snapshot);
+            }
+            VolumeAct::Snapshot(act @ SnapshotAct::Take { names, .. }) => {
+                for snapshot in names {
+                    self.filesystems.allow_snapshot(snapshot)?;
+                }
+                self.host.act_on_snapshots(act)?;
             }
             VolumeAct::Snapshot(act) => self.host.act_on_snapshots(act)?,
             VolumeAct::Key(act) => self.keys().act(act, deadline)?,

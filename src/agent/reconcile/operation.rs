@@ -6,6 +6,8 @@ pub(crate) const CREATE: &str = "agent.create";
 pub(crate) const PUBLISH: &str = "agent.publish";
 /// Nodes lose their access to a volume.
 pub(crate) const FENCE: &str = "agent.fence";
+/// An ext4 is checked between two admissions.
+pub(crate) const CHECK: &str = "agent.check";
 /// A volume is deleted.
 pub(crate) const DELETE: &str = "agent.delete";
 /// An export is repaired.

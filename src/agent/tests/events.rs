@@ -1,10 +1,8 @@
 //! Tests of the agent's Kubernetes Events: one for every transition, and none for a retry.
 
-use super::rig::config;
 use super::sim::agent::SimAgent;
 use super::*;
-use crate::model::event::{Event, reason as event_reason};
-use crate::model::volume_import::VolumeImport;
+use crate::model::event::reason as event_reason;
 
 impl SimAgent {
     /// Reconciles `v` several times. Returns the reasons of the events.
@@ -80,69 +78,4 @@ fn a_pool_has_one_event_for_each_transition() {
     assert_eq!(agent.events_of_report(), [""; 0]);
     agent.import("tank", pool.unwrap());
     assert_eq!(agent.events_of_report(), ["PoolOnline"]);
-}
-
-/// A store that forwards its events to the test.
-struct EventStore(DirStore, mpsc::UnboundedSender<Event>);
-
-impl Store for EventStore {
-    fn volumes(&self) -> &impl Objects<Volume> {
-        self.0.volumes()
-    }
-
-    fn snapshots(&self) -> &impl Objects<Snapshot> {
-        self.0.snapshots()
-    }
-
-    fn storage_nodes(&self) -> &impl Objects<StorageNode> {
-        self.0.storage_nodes()
-    }
-
-    fn pools(&self) -> &impl Objects<Pool> {
-        self.0.pools()
-    }
-
-    fn imports(&self) -> &impl Objects<VolumeImport> {
-        self.0.imports()
-    }
-
-    async fn identity(&self) -> Result<String, store::Error> {
-        self.0.identity().await
-    }
-
-    fn publish_event(&self, event: Event) {
-        self.1.send(event).unwrap();
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repaired_filesystem_has_an_event() {
-    let dir = tempfile::tempdir().unwrap();
-    let (sender, mut events) = mpsc::unbounded_channel();
-    let store = Arc::new(EventStore(DirStore::open(dir.path()).unwrap(), sender));
-    store.volumes().create(volume("v")).await.unwrap();
-    let host = SimHost::with_pool();
-    let agent = Agent::with_host(host.clone(), config(), store, Journal::new(8)).unwrap();
-    let ((ready, is_ready), stop) = (oneshot::channel(), watch::channel(false));
-    let agent = tokio::spawn(agent.run(ready, stop.1));
-    soon(is_ready).await.unwrap();
-    let receiver = host.event_receiver.lock().unwrap().clone().unwrap();
-    receiver
-        .send(HostEvent::FilesystemRepaired(
-            "tank/csi/block/stranger".into(),
-        ))
-        .unwrap();
-    receiver
-        .send(HostEvent::FilesystemRepaired("tank/csi/block/v".into()))
-        .unwrap();
-    let event = soon(events.recv()).await.unwrap();
-    assert_eq!(event.reason, event_reason::REPAIRED);
-    assert_eq!(event.subject.name, "v");
-    stop.0.send_replace(true);
-    soon(agent).await.unwrap().unwrap();
-    assert_eq!(
-        events.recv().await,
-        None,
-        "there is no event for another volume"
-    );
 }

@@ -1,5 +1,6 @@
 //! Reconciles Volume objects. [`plan`] decides what to do, and this module makes the observations that it asks for.
 
+mod check;
 mod collect;
 mod conversion;
 pub(crate) mod existing;
@@ -80,6 +81,7 @@ impl Reconciled for Volume {
     }
 
     fn note_forgotten<S: Store, H: Host>(name: &str, reconciler: &Reconciler<S, H>) {
+        reconciler.filesystems.forget(name);
         if let Some(access) = &reconciler.access {
             access.forget_volume(name);
         }
@@ -107,8 +109,13 @@ impl Reconciled for Volume {
             pass.volume_lock = Some(reconciler.lock_volume(&self.metadata.name, pass.deadline)?);
         }
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
-        for _ in 0..MAX_OBSERVATIONS {
+        for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;
+            if round == 0
+                && let Some(work) = pass.check_filesystem(self, &seen, &next)?
+            {
+                return Ok(Some(work));
+            }
             // A change that is refused again and again must not hold up the first mount.
             if matches!(next, Plan::Refuse(_) | Plan::Run(operation::MODIFY, _))
                 && let Some(work) = pass.answer_probe(self)?

@@ -22,9 +22,12 @@ reasons! {
     /// The dataset that the parameter `pool` names does not exist, so the volume cannot be created.
     BASE_MISSING = "BaseDatasetMissing", on "Volume",
         remedy "correct the parameter, or [create the dataset](datasets.md)";
-    /// The pool or a quota is full, so the volume cannot be created.
-    NO_SPACE = "NoSpace", on "Volume",
+    /// The pool or a quota is full, so the volume cannot be created, or its ext4 cannot be checked.
+    NO_SPACE = "NoSpace", on "Volume, claim",
         remedy "free some space, or request a smaller volume";
+    /// The volume's ext4 has errors that the automatic check does not repair. No node gets the volume.
+    NEEDS_REPAIR = "NeedsRepair", on "Volume, claim",
+        remedy "[repair it by hand](troubleshooting.md#an-ext4-has-errors), or restore a backup";
     /// ZFS rejects a property, so the volume cannot be created.
     BAD_PROPERTY = "BadProperty", on "Volume",
         remedy "correct the parameter named in the message";

@@ -12,6 +12,7 @@ mod bases;
 mod busy_node;
 mod by_hand;
 mod checker;
+mod checks;
 mod closed;
 #[path = "../../copies/mod.rs"]
 mod copies;

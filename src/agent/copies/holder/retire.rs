@@ -5,6 +5,7 @@ use zvolt_kernel::zfs::{Properties, Snapshot};
 use super::{Held, Visit, foreign};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{Copies, busy, deadline, plan};
+use crate::agent::host::checks::is_for_check;
 use crate::agent::host::copy_record::Role;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
@@ -122,6 +123,9 @@ impl<S: Store> Visit<'_, S> {
                 .is_none_or(|root| *root == copy.name);
         for snapshot in copies.host().snapshots(&copy.name)? {
             is_alone &= snapshot.clones.is_empty() && !copies.stays(&snapshot)?;
+            if is_for_check(&snapshot) {
+                copies.destroy_snapshot(&snapshot)?;
+            }
         }
         if !is_alone {
             return self.step("copy.destroy", |copies| copies.destroy(&copy));
@@ -174,7 +178,7 @@ impl<S: Store> Copies<S> {
         Ok(match plan::describe(snapshot).purpose {
             Purpose::Round(_) => false,
             Purpose::Object => self.snapshot_object(snapshot)?.is_some(),
-            Purpose::Other => true,
+            Purpose::Other => !is_for_check(snapshot),
         })
     }
 

@@ -101,7 +101,10 @@ impl<S: Store> Job<'_, S> {
 
     /// Takes a snapshot for each route, all in one transaction group, and returns their moment.
     pub(super) fn take_snapshots(&self, routes: &mut [Route]) -> Result<i64, Failure> {
-        self.for_each(routes, |route| self.check_room(&route.source))?;
+        self.for_each(routes, |route| {
+            self.check_not_in_repair(&route.source)?;
+            self.check_room(&route.source)
+        })?;
         let (moment, names) = next_snapshots(routes);
         let taken = self.step("copy.snapshot", || {
             self.copies.act(SnapshotAct::Take {

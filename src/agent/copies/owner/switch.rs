@@ -42,6 +42,7 @@ impl<S: Store> Job<'_, S> {
         self.refresh(&mut route.volume)?;
         route.source = self.observe_source(&route.volume)?;
         self.check_unchanged(route, admissions)?;
+        self.check_not_in_repair(&route.source)?;
         self.check_room(&route.source)?;
         self.send_records(route, None)?;
         let (name, mode) = (route.source.name.clone(), route.volume.spec.volume_mode);

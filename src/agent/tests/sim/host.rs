@@ -425,10 +425,7 @@ impl Datasets for SimHost {
     fn flush_ended(&self, _deadline: Instant) {}
 
     fn act_on_dataset(&self, act: &DatasetAct, deadline: Instant) -> Result<(), Failure> {
-        // Do not record repairs, because any plan for a detached volume may begin with one.
-        if !matches!(act, DatasetAct::RepairFilesystem { .. }) {
-            self.record(act.name().into())?;
-        }
+        self.record(act.name().into())?;
         match act {
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline)?,
             DatasetAct::Create {
@@ -499,7 +496,7 @@ impl Datasets for SimHost {
                 zvol.properties
                     .insert(property_name("format"), record.clone());
             }
-            DatasetAct::RepairFilesystem { .. } | DatasetAct::ReplayJournal { .. } => {}
+            DatasetAct::ReplayJournal { .. } => {}
             DatasetAct::CreateFilesystem { .. } | DatasetAct::SetRoot { .. } => {
                 panic!("no filesystem volume is simulated: {act:?}")
             }

@@ -3,6 +3,7 @@
 //! An elementary act is one change, such as creating a zvol or linking a port. Tests can make an act fail, or kill the agent before it.
 
 pub(crate) mod agent;
+mod filesystems;
 mod host;
 mod keys;
 pub(crate) mod store;

@@ -9,7 +9,7 @@ use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
-use crate::model::volume::{FsType, State, Volume};
+use crate::model::volume::{State, Volume};
 
 /// Fences the hosts that must no longer access the volume; `None` if there are none. The local consumer is removed last, in a separate
 /// plan. The agent cannot cut it off and has to wait until it closes the zvol, which must not delay fencing other hosts.
@@ -45,23 +45,7 @@ pub(super) fn fence(
         status.state = State::Deleting;
     }
     steps.push(VolumeStep::status(status));
-    steps.extend(repair_filesystem(volume).filter(|_| is_only_local_leaving));
     Some(steps)
-}
-
-/// Repairs an ext4 filesystem that has recorded errors, once no host uses the volume. The cause, such as a full pool, may be gone, and the
-/// next user should get a clean filesystem. The repair runs after the status is written, so that the fence does not wait for it. Imported
-/// volumes are never repaired.
-pub(super) fn repair_filesystem(volume: &Volume) -> Option<VolumeStep> {
-    let is_ext4 = volume.filesystem_on_zvol() == Some(FsType::Ext4);
-    let is_unused = volume.status.mapped_initiators.is_empty() && !volume.is_deleting();
-    let uuid = volume.status.filesystem_uuid;
-    let uuid = uuid.filter(|_| is_ext4 && is_unused && !volume.is_imported())?;
-    let dataset = volume.dataset();
-    Some(VolumeStep::of(DatasetAct::RepairFilesystem {
-        dataset,
-        uuid,
-    }))
 }
 
 /// Admits the consumer on the storage host itself. It needs no export, so the status is all that changes.

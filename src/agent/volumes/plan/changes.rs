@@ -1,6 +1,7 @@
 //! Plans changes to an existing volume, by comparing its spec with its ZFS properties.
 
 use super::{bad_property, kind, quota, record};
+use crate::agent::host::checks::CHECKED;
 use crate::agent::host::dataset::{Dataset, Reserved};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{KEY_RETENTION, KEY_ROTATION, property_name};
@@ -147,6 +148,8 @@ fn zvol_sizing(
             volsize: wanted,
             block,
         })),
+        // The snapshot of a check has borrowed the rest, and the check gives it back.
+        (true, Reserved::Part) if volume.condition(CHECKED).is_some() => {}
         (true, Reserved::Nothing | Reserved::Part) => steps.push(set("refreservation", "auto")),
         (false, Reserved::Part | Reserved::All) if !volume.is_imported() => {
             steps.push(set("refreservation", "none"));

@@ -24,9 +24,7 @@ use std::collections::BTreeSet;
 
 use zvolt_kernel::zfs::PoolState;
 
-use self::access::{
-    admit_local_consumer, check_not_mounted_here, fence, mapped_hosts, repair_filesystem,
-};
+use self::access::{admit_local_consumer, check_not_mounted_here, fence, mapped_hosts};
 use self::observed::ObservedVolume;
 use self::preconditions::Content;
 use super::status::{self, Changes, Exported};
@@ -106,9 +104,7 @@ fn plan_with(
     }
     let removal = export.remove_fenced();
     if !removal.is_empty() {
-        let mut steps: Vec<VolumeStep> = steps_of(removal).collect();
-        steps.extend(repair_filesystem(volume));
-        return Ok(Plan::Run(operation::FENCE, steps));
+        return Ok(Plan::Run(operation::FENCE, steps_of(removal).collect()));
     }
     // `agent::copies` changes the status when it is done.
     if volume.is_held_for_move() || (volume.is_deleting() && !volume.status.copies.is_empty()) {

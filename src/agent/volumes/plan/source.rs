@@ -43,7 +43,7 @@ pub enum Source {
 }
 
 /// Whether the volume is made from a snapshot or another volume.
-pub(super) fn has_source(volume: &Volume) -> bool {
+pub(crate) fn has_source(volume: &Volume) -> bool {
     volume.spec.source_snapshot_id.is_some() || volume.spec.source_volume_id.is_some()
 }
 

@@ -184,8 +184,10 @@ impl ExpectedDevice<'_> {
         if found.has_errors {
             return Err(self.refuse(
                 path,
-                "its superblock says that the filesystem has errors: unpublish the volume everywhere, then run \
-                 e2fsck -p on its zvol on the storage host",
+                &format!(
+                    "its superblock says that the filesystem has errors: {}",
+                    super::how_it_is_repaired(self.volume)
+                ),
             ));
         }
         Ok(found)

@@ -205,7 +205,7 @@ fn crash_and_repeat(fleet: &Fleet, call: Call, point: &str, (id, fs_type): (&str
     fleet.assert_clean();
 }
 
-/// Steps that change nothing. `zvol.mend` repairs only a filesystem that has errors.
+/// Steps that change nothing. `zvol.mend` only reads the superblock.
 pub(crate) const STEPS_WITHOUT_CHANGES: [&str; 17] = [
     "observe",
     "nfs.observe",

@@ -8,14 +8,17 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Instant;
 
 use uuid::Uuid;
 use zvolt_kernel::error::Errno;
-use zvolt_kernel::format::{self, OldContent, Options};
-use zvolt_kernel::probe::{self, Content, FsKind};
+use zvolt_kernel::format::{self, OldContent, Options, Repair};
+use zvolt_kernel::probe::{self, Content, FsKind, Superblock};
 use zvolt_kernel::{SysError, block};
 
+use crate::agent::host::checks::Filesystems;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::real::KernelHost;
 use crate::model::volume::reason;
 
 /// Whether the content of a zvol allows formatting it.
@@ -94,25 +97,32 @@ pub fn is_blank(device: &Path) -> Result<bool, Failure> {
     probe::is_blank(&file, device).map_err(Failure::kernel)
 }
 
-/// Repairs the ext4 with this UUID on `device`, if its superblock reports errors. The device must be unused, and must belong to the zvol
-/// `dataset`. Returns the output of e2fsck; `None` if there was nothing to repair.
-pub fn repair_ext4(device: &Path, dataset: &str, uuid: Uuid) -> Result<Option<String>, Failure> {
-    let file = block::open(device)?;
-    let owner = block::zvol_name(&file, device)?;
-    if owner != dataset {
-        return Ok(None);
+impl Filesystems for KernelHost {
+    fn superblock(&self, dataset: &str, deadline: Instant) -> Result<Option<Superblock>, Failure> {
+        let zvol = match self.zvols.find(dataset)? {
+            Some(zvol) => zvol,
+            None => self.zvols.appear(dataset, deadline)?,
+        };
+        let file = block::open(&zvol.device)?;
+        // Drop the page cache first. The target's writes bypass it, so it may contain blocks from before a node's last writes.
+        block::flush(&file, &zvol.device)?;
+        Ok(match probe::superblock(&file, &zvol.device)? {
+            Content::Filesystem(found) => Some(found),
+            Content::Zeros | Content::Foreign(_) => None,
+        })
     }
-    // Drop the page cache first. The target keeps the device open, so the cache may contain blocks from before a node's last writes.
-    block::flush(&file, device)?;
-    match probe::superblock(&file, device)? {
-        Content::Filesystem(found)
-            if found.kind == FsKind::Ext4 && found.uuid == uuid && found.has_errors => {}
-        _ => return Ok(None),
+
+    fn is_held(&self, dataset: &str) -> Result<bool, Failure> {
+        Ok(block::is_held(&self.zvols.device_of(dataset)?)?)
     }
-    let output =
-        format::repair_ext4(device).map_err(|e| Failure::kernel(format!("{dataset}: {e}")))?;
-    block::flush(&file, device)?;
-    Ok(Some(output))
+
+    fn repair_ext4(&self, dataset: &str) -> Result<Repair, Failure> {
+        // While the zvol is open, no other can take the name of its device.
+        let zvol = self.zvols.find(dataset)?;
+        let zvol =
+            zvol.ok_or_else(|| Failure::kernel(format!("zvol {dataset} has lost its device")))?;
+        format::repair_ext4(&zvol.device).map_err(|e| Failure::kernel(format!("{dataset}: {e}")))
+    }
 }
 
 /// Replays the journal of the filesystem with this UUID on `device`. The device must belong to the zvol `dataset`, which must be a new

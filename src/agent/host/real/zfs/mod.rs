@@ -19,7 +19,6 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Instant;
 
-use uuid::Uuid;
 use zvolt_kernel::SysError;
 use zvolt_kernel::mount::{self, Access, FsMount};
 use zvolt_kernel::zfs::{self, DatasetProperties, PoolState, Zfs};
@@ -32,7 +31,6 @@ use super::zfs_errors::{succeed_if_gone, zfs_failure};
 use crate::agent::host::dataset::{Dataset, Reserved, Storage, pool_of};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost as _;
-use crate::agent::host::machine::HostEvent;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::zfs::{DatasetAct, Datasets};
 use crate::model::names;
@@ -198,10 +196,6 @@ impl Datasets for KernelHost {
                 .zfs
                 .set_property(dataset, &property_name("format"), record)
                 .map_err(zfs_failure),
-            DatasetAct::RepairFilesystem { dataset, uuid } => {
-                self.repair_filesystem(dataset, *uuid);
-                Ok(())
-            }
             DatasetAct::ReplayJournal { dataset, uuid } => {
                 format::replay_journal(&self.zvols.device_of(dataset)?, dataset, *uuid)
             }
@@ -316,30 +310,6 @@ impl KernelHost {
                 ),
             )),
             _ => Ok(()),
-        }
-    }
-
-    /// Repairs the filesystem if it has errors. A repair that fails is only logged, because the node that mounts the
-    /// filesystem reports its errors anyway.
-    fn repair_filesystem(&self, dataset: &str, uuid: Uuid) {
-        let repaired = self
-            .zvols
-            .device_of(dataset)
-            .and_then(|device| format::repair_ext4(&device, dataset, uuid));
-        match repaired {
-            Ok(None) => {}
-            Ok(Some(output)) => {
-                tracing::info!(
-                    dataset,
-                    output,
-                    "its filesystem had errors, and was repaired"
-                );
-                self.host_events
-                    .send(HostEvent::FilesystemRepaired(dataset.to_owned()));
-            }
-            Err(error) => {
-                tracing::warn!(dataset, %error, "its filesystem could not be checked for errors or repaired")
-            }
         }
     }
 }

@@ -303,7 +303,7 @@ fn the_consumer_on_the_storage_host_needs_no_export_and_is_removed_last() {
     volume.status.published_initiators.push(local);
     assert_eq!(
         run(&volume, &seen(None, None)).1,
-        ["zvol.released", "store.status", "zvol.mend"]
+        ["zvol.released", "store.status"]
     );
 }
 

@@ -30,11 +30,3 @@ fn an_import_grows_only_on_request_and_after_its_end_is_checked() {
     volume.spec.volume_mode = VolumeMode::Block;
     assert_eq!(planned(&volume), ["zfs.set"]);
 }
-
-#[test]
-fn the_filesystem_of_an_import_is_not_repaired() {
-    let mut volume = imported(&[], &[]);
-    volume.status.published_initiators = vec![volume.local_host()];
-    let (_, steps) = run(&volume, &seen(None, None));
-    assert_eq!(steps, ["zvol.released", "store.status"]);
-}

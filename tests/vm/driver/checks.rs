@@ -1,0 +1,198 @@
+//! The check of an ext4 between two admissions, and the errors of mounts that fail.
+
+use std::time::Duration;
+
+use zvolt_lab::Vm;
+use zvolt_lab::durability::{Writer, Written};
+use zvolt_lab::orchestrator::Wanted;
+
+use crate::copies::wait_until;
+use crate::fleet::{Fleet, TestVolume};
+
+const ZVOL: &str = "small/csi/block/pvc-checked";
+
+/// A script that leaves the pool this many MiB.
+fn leave(mebibytes: u32) -> String {
+    format!(
+        "zfs set reservation=none small/taken && zpool sync small && \
+         zfs set reservation=$(($(zfs get -Hpo value available small) - ({mebibytes} << 20))) small/taken"
+    )
+}
+
+/// A volume with confirmed data that is mounted on node0, in a pool of its own.
+fn in_use<'a>(fleet: &'a Fleet, provisioning: &str) -> (TestVolume<'a>, Written) {
+    let create = "truncate -s 1G /var/tmp/small.img && zpool create -f small /var/tmp/small.img && \
+         zfs create -o mountpoint=none small/taken";
+    fleet.vm("storage0").ok(create).unwrap();
+    let wanted = Wanted::named("pvc-checked")
+        .size(128 << 20)
+        .parameter("pool", "small");
+    let volume = fleet.create(&wanted.parameter("provisioning", provisioning));
+    volume.attach_and_mount("node0");
+    let writer = Writer::start(fleet.vm("node0"), &volume.id, &volume.target());
+    (volume, writer.unwrap().stop().unwrap())
+}
+
+fn finish(volume: &TestVolume<'_>) {
+    volume.delete();
+    on_host(volume, "zpool destroy small; rm /var/tmp/small.img");
+    volume.fleet.assert_clean();
+}
+
+fn on_host(volume: &TestVolume<'_>, script: &str) -> String {
+    volume.fleet.vm("storage0").ok(script).unwrap()
+}
+
+fn has_snapshot(volume: &TestVolume<'_>) -> bool {
+    on_host(volume, &format!("zfs list -Ho name -t snapshot {ZVOL}")).contains("@check.")
+}
+
+fn record_error(volume: &TestVolume<'_>) {
+    let script = "for e in /sys/fs/ext4/nvme*/trigger_fs_error; do echo 1 > $e; done";
+    volume.fleet.vm("node0").ok(script).unwrap();
+}
+
+/// Fills the pool, and writes until the journal is aborted.
+fn abort_in_full_pool(volume: &TestVolume<'_>) {
+    on_host(volume, &leave(0));
+    let write = format!(
+        "cd {} && head -c 1M /dev/urandom > $RANDOM; sync -f .; touch x",
+        volume.target()
+    );
+    wait_until("the journal is aborted", || {
+        volume.fleet.vm("node0").run(&write).unwrap().status != 0
+    });
+}
+
+/// Asks for the volume until the refusal has these words. The node goes on waiting.
+fn assert_waits(volume: &TestVolume<'_>, words: &str) {
+    let controller = volume.fleet.controller.within(Duration::from_secs(4));
+    wait_until(words, || {
+        let refusal = controller.controller_publish(&volume.id, "node0", "ext4");
+        refusal.unwrap_err().message().contains(words)
+    });
+}
+
+/// Mounts the checked volume, reads and writes it, and takes it from the node again.
+fn assert_recovers(volume: &TestVolume<'_>, written: &Written) {
+    wait_until("the node is admitted", || volume.attach("node0").is_ok());
+    assert!(has_snapshot(volume), "no mount has worked yet");
+    volume.attach_and_mount("node0");
+    written
+        .check(volume.fleet.vm("node0"), &volume.target())
+        .unwrap();
+    volume.write("node0");
+    wait_until("the snapshot is destroyed", || !has_snapshot(volume));
+    volume.unmount_and_detach("node0");
+}
+
+/// Makes the pool run full just when e2fsck starts.
+struct FillingE2fsck(&'static Vm);
+
+impl FillingE2fsck {
+    fn install(host: &'static Vm) -> Self {
+        let script = format!(
+            "#!/bin/bash\nPATH=/usr/sbin:/usr/bin\n{}\nexec /var/tmp/e2fsck \"$@\"\n",
+            leave(0)
+        );
+        host.ok(&format!(
+            "cp /usr/sbin/e2fsck /var/tmp/ && printf %s {} > /var/tmp/filling && chmod +x /var/tmp/filling && \
+             mount --bind /var/tmp/filling /usr/sbin/e2fsck",
+            zvolt_lab::quote(&script)
+        ))
+        .unwrap();
+        Self(host)
+    }
+}
+
+impl Drop for FillingE2fsck {
+    fn drop(&mut self) {
+        drop(
+            self.0
+                .run("umount -l /usr/sbin/e2fsck; rm /var/tmp/e2fsck /var/tmp/filling"),
+        );
+    }
+}
+
+#[test]
+fn fault_a_check_waits_for_room_and_is_undone_if_its_writes_fail() {
+    let fleet = Fleet::fresh();
+    let (volume, written) = in_use(&fleet, "thin");
+    abort_in_full_pool(&volume);
+    volume.unmount_and_detach("node0");
+    assert_waits(&volume, "pool small on storage0, or a quota in it, is full");
+    let checksum = format!("dd if=/dev/zvol/{ZVOL} bs=1M iflag=direct status=none | cksum");
+    let before = on_host(&volume, &checksum);
+
+    let filling = FillingE2fsck::install(fleet.vm("storage0"));
+    on_host(&volume, &leave(20));
+    assert_waits(&volume, "was undone");
+    drop(filling);
+    assert_eq!(on_host(&volume, &checksum), before);
+
+    on_host(&volume, &leave(200));
+    assert_recovers(&volume, &written);
+    finish(&volume);
+}
+
+#[test]
+fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice() {
+    let fleet = Fleet::fresh();
+    let (volume, written) = in_use(&fleet, "thick");
+    let reservation = || {
+        on_host(
+            &volume,
+            &format!("zfs get -Hpo value refreservation {ZVOL}"),
+        )
+    };
+    let before = reservation();
+    let fill = format!(
+        "dd if=/dev/urandom of={}/fill bs=1M count=20 conv=fsync status=none",
+        volume.target()
+    );
+    fleet.vm("node0").ok(&fill).unwrap();
+    on_host(&volume, &leave(12));
+    record_error(&volume);
+    volume.unmount_and_detach("node0");
+    assert_recovers(&volume, &written);
+    let root = on_host(&volume, &format!("debugfs -R ls /dev/zvol/{ZVOL}"));
+    assert!(
+        root.contains("fill") && !root.contains("lost+found"),
+        "{root}"
+    );
+    wait_until("the volume is thick again", || reservation() == before);
+    finish(&volume);
+}
+
+#[test]
+fn fault_an_ext4_beyond_repair_is_checked_once_and_waits_for_a_person() {
+    let mut fleet = Fleet::fresh();
+    let (volume, written) = in_use(&fleet, "thin");
+    volume.write("node0");
+    record_error(&volume);
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+    on_host(
+        &volume,
+        &format!(
+            "blockdev --flushbufs /dev/zvol/{ZVOL} && debugfs -w -R 'unlink data' /dev/zvol/{ZVOL}"
+        ),
+    );
+    volume.detach("node0").unwrap();
+    let remedy = format!("e2fsck -f /dev/zvol/{ZVOL}");
+    assert_waits(&volume, &remedy);
+
+    let TestVolume { id, fs_type, .. } = volume;
+    fleet.storage.kill().unwrap();
+    fleet.start_storage();
+    let volume = TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type,
+    };
+    assert_waits(&volume, &remedy);
+    assert!(!on_host(&volume, "zvolt trace --output json").contains("zvol.e2fsck"));
+    on_host(&volume, &format!("{remedy} -y || [ $? = 1 ]"));
+    assert_recovers(&volume, &written);
+    finish(&volume);
+}
