@@ -75,6 +75,19 @@ fn rule_of(limits: IoLimits) -> Amounts {
     }
 }
 
+/// Leaves out a limit on requests that is far above what the bandwidth lets through.
+///
+/// Linux multiplies that limit by the time that a request has waited, and holds the request for good once the product exceeds 31 bits
+/// (`tg_within_iops_limit`). A request has less than 4 GiB, so with 16 bytes for each allowed request the product stays within 28 bits.
+fn without_needless_limits(mut rule: Amounts) -> Amounts {
+    for (requests, bytes) in rule.requests.iter_mut().zip(rule.bytes) {
+        if bytes > 0 && *requests > bytes / 16 {
+            *requests = 0;
+        }
+    }
+    rule
+}
+
 impl Facts {
     /// Replaces the instruction of a sender. `None` withdraws it.
     pub(super) fn instruct(&mut self, sender: &Sender, instruction: Option<Instruction>) {
@@ -131,7 +144,7 @@ impl Facts {
         Settings {
             rule: match self.are_limits_lifted {
                 true => Amounts::default(),
-                false => rule,
+                false => without_needless_limits(rule),
             },
             is_marked_unlimited: rule.is_empty() && self.may_context_limit,
             skip_flushes,
@@ -185,6 +198,26 @@ mod tests {
             limits: writes(write_iops),
             may_skip_flushes: true,
         })
+    }
+
+    #[test]
+    fn io_limit_that_would_overflow_in_the_kernel_is_not_set_or_kept() {
+        for (iops, write_bandwidth, set) in [
+            (1_000_000_000, 1 << 20, 0),
+            (1_000_000_000, 0, 1_000_000_000),
+            (500, 64 << 10, 500),
+        ] {
+            let limits = IoLimits {
+                write_bandwidth,
+                ..writes(iops)
+            };
+            for inherited in [None, Some(rule_of(limits))] {
+                let mut facts = Facts::default();
+                facts.publish(DISK, namespace(1), inherited, Some(limits));
+                assert_eq!(facts.settings().rule.requests, [0, set]);
+                assert_eq!(facts.settings().rule.bytes, [0, write_bandwidth]);
+            }
+        }
     }
 
     #[test]

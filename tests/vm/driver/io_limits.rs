@@ -198,3 +198,23 @@ fn io_limit_stays_removed_after_a_restart_without_the_agent() {
     volume.delete();
     fleet.assert_clean();
 }
+
+#[test]
+fn io_limit_of_a_billion_requests_does_not_hang_a_write_that_waits_for_bandwidth() {
+    let fleet = Fleet::fresh();
+    let vm = fleet.vm("node0");
+    let _pods = make_group_of_pods(vm);
+    let wanted = Wanted::named("pvc-billion")
+        .fs(RAW)
+        .parameter("writeIOPS", "1000000000");
+    let volume = fleet.create(&wanted.parameter("writeBandwidth", "64Ki"));
+    volume.attach_and_mount("node0");
+    wait_until(
+        vm,
+        &format!("grep 'wbps=65536 riops=max wiops=max' {RULES}"),
+    );
+    vm.ok(&format!("systemd-run --quiet --scope --slice=kubepods.slice dd if=/dev/zero of={} bs=256k count=1 oflag=direct", volume.target())).unwrap();
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
+}
