@@ -48,7 +48,7 @@ pub(crate) struct Hosts {
     pub(crate) agents: [Member<'static>; 2],
     pub(crate) node: Member<'static>,
     control: Box<dyn Control>,
-    key_server: OpenBao,
+    pub(crate) key_server: OpenBao,
     /// The volumes to show if the test fails.
     ids: RefCell<BTreeSet<String>>,
     began: Instant,

@@ -9,10 +9,12 @@
 //! | `owner` | the jobs: rounds of increments, moves, arrivals, and the removal of copies |
 //! | `holder` | what an agent does with a copy in one of its pools |
 //! | `peers`, `protocol` | how agents find each other, and what they say |
+//! | `key_search` | asks other agents for the users of a key |
 //! | `plan` | what to send, and what to keep; pure |
 
 mod dispatch;
 mod holder;
+mod key_search;
 mod owner;
 mod peers;
 mod plan;
@@ -108,6 +110,8 @@ pub(super) fn prepare<S: Store>(
             syncs: Mutex::default(),
             has_notes: AtomicBool::new(true),
         });
+        let other_hosts = Arc::downgrade(&copies);
+        copies.reconciler.other_hosts.get_or_init(|| other_hosts);
         // The volumes of this host must be served even if another program has the port.
         if let Err(error) = copies.peers.serve(copies.clone()) {
             tracing::error!(%error, "this host receives no copies");

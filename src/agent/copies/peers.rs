@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::CopySettings;
@@ -95,14 +96,26 @@ impl Peers {
         action: Action,
         upload: Option<Upload>,
     ) -> Result<Call, Failure> {
-        let node = &subject.place.node;
+        let request = Request {
+            subject: subject.clone(),
+            action,
+        };
+        self.send(&subject.source.node, &subject.place.node, &request, upload)
+    }
+
+    /// Sends any message from this host, which is called `own`, to the agent of `node`.
+    pub(super) fn send(
+        &self,
+        own: &str,
+        node: &str,
+        request: &impl Serialize,
+        upload: Option<Upload>,
+    ) -> Result<Call, Failure> {
         let missing = |message: String| Failure::transient(reason::PEER, message);
-        let links = self.links.as_ref().ok_or_else(|| {
-            missing(format!(
-                "the agent of {} runs without --copy-port",
-                subject.source.node
-            ))
-        })?;
+        let links = self
+            .links
+            .as_ref()
+            .ok_or_else(|| missing(format!("the agent of {own} runs without --copy-port")))?;
         let peer = self.find(node).ok_or_else(|| {
             missing(format!("storage host {node} is not known: start its agent with --copy-port, or name it with --peer if it is standalone"))
         })?;
@@ -111,10 +124,7 @@ impl Peers {
         {
             return Err(failure.clone());
         }
-        let request = serde_json::to_vec(&Request {
-            subject: subject.clone(),
-            action,
-        });
+        let request = serde_json::to_vec(request);
         Ok(links.call(&peer, request.map_err(Failure::kernel)?, upload))
     }
 

@@ -266,6 +266,10 @@ pub(crate) fn fuzz(text: &str) {
         let unneeded = super::plan::unneeded(&found.snapshots, &BTreeSet::new(), Some(i64::MAX));
         assert!(unneeded.len() < found.snapshots.len().max(1));
     }
+    let _ = serde_json::from_str::<crate::agent::keys::elsewhere::KeySearch>(text);
+    if let Ok(searched) = serde_json::from_str::<Vec<_>>(text) {
+        crate::agent::keys::verdict::from_other_pools(&searched, &[], &Default::default());
+    }
     let record = CopyRecord::parse(text);
     assert_eq!(CopyRecord::parse(&record.to_text()), record);
     let _ = crate::agent::host::copy_record::parse_snapshot(text);

@@ -3,6 +3,7 @@
 //! To delete a key, the agent writes a [note](notes) to the pool, destroys the dataset, deletes the key, and removes the note. A missing
 //! dataset does not prove that it was destroyed, so without the note the key is kept.
 
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -10,6 +11,7 @@ use tokio::runtime::Handle;
 use zvolt_kernel::zfs::SUSPENDED;
 
 use super::acts::{DatasetFate, KeyAct, OwnKey, is_own};
+use super::elsewhere::{OtherHosts, UNSEARCHED};
 use super::notes::{self, OldVersions};
 use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
@@ -28,6 +30,9 @@ const CHECKPOINT: &str = "its pool has a checkpoint, whose datasets may need it"
 /// The reason that we report for keeping a key, or its old versions, that a standalone peer has got.
 const SHARED: &str = "another standalone host may have a copy that needs it";
 
+/// The seconds for which old versions stay at least, if another pool cannot be searched.
+const SEARCH_PAUSE: u64 = 600;
+
 /// Whether a pool's notes still ask for any work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notes {
@@ -43,6 +48,8 @@ pub(crate) struct KeyKeeper<'a, S, H> {
     /// The name of this host's node.
     pub(crate) node: &'a str,
     pub(crate) pool_locks: &'a PoolLocks,
+    /// `None` on a simulated host.
+    pub(crate) other_hosts: Option<&'a Weak<dyn OtherHosts>>,
     /// Set when work is left for a later [`Self::collect`].
     pub(crate) needs_collection: &'a AtomicBool,
 }
@@ -147,25 +154,31 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
     }
 
-    /// Decides whether a key may be deleted, by searching the whole pool and then the store for its users.
+    /// Decides whether a key may be deleted, by searching the whole pool, the store and then all other pools for its users.
     fn judge(&self, key: &OwnKey) -> Result<Verdict, Failure> {
         let found = self.host.key_users(&key.pool, &key.reference);
         self.check_pool_of(key)?;
-        let verdict = match found.map(|found| verdict::from_datasets(&found)) {
+        let referrers = match found.map(|found| verdict::from_datasets(&found)) {
             // Postpone the decision instead of failing, so that one damaged dataset does not block the deletion of all other volumes.
-            Err(error) => Verdict::Later(format!("its pool cannot be searched: {error}")),
-            Ok(Some(verdict)) => verdict,
-            Ok(None) => self
-                .referrers(&key.reference)?
-                .verdict((self.node, &key.pool)),
+            Err(error) => {
+                return Ok(Verdict::Later(format!(
+                    "its pool cannot be searched: {error}"
+                )));
+            }
+            Ok(Some(verdict)) => return Ok(verdict),
+            Ok(None) => self.referrers(&key.reference)?,
         };
-        if verdict == Verdict::Delete && self.is_shared(&key.pool, &key.reference)? {
+        let verdict = referrers.verdict((self.node, &key.pool));
+        if verdict != Verdict::Delete {
+            return Ok(verdict);
+        }
+        if self.is_shared(&key.pool, &key.reference)? {
             return Ok(Verdict::Keep(SHARED.to_owned()));
         }
-        if verdict == Verdict::Delete && self.host.has_checkpoint(&key.pool)? {
+        if self.host.has_checkpoint(&key.pool)? {
             return Ok(Verdict::Later(CHECKPOINT.to_owned()));
         }
-        Ok(verdict)
+        self.judge_elsewhere(&key.pool, &key.reference, &referrers)
     }
 
     fn carry_out(&self, key: &OwnKey, verdict: &Verdict, deadline: Instant) -> Result<(), Failure> {
@@ -178,6 +191,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                 self.host.shred_key(reference, deadline)?;
                 let old = notes::old_name(reference);
                 self.host.write_key_note(pool, &old, None)?;
+                self.forget_other_pools(pool, reference)?;
             }
         }
         self.host.write_key_note(pool, &key.note, None)
@@ -223,7 +237,8 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let now = now();
-        old.until.retain(|_, until| *until > now);
+        old.until
+            .retain(|version, until| *version != 0 && *until > now);
         let reference = &old.reference;
         let found = self.host.key_users(pool, reference)?;
         let checkpoint = self
@@ -243,7 +258,18 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             {
                 kept.extend(oldest..newest);
             }
-            self.host.retire_key(&newest.to_string(), kept, deadline)?;
+            match self.judge_elsewhere(pool, reference, referrers)? {
+                Verdict::Delete => self.host.retire_key(&newest.to_string(), kept, deadline)?,
+                Verdict::Shared => {}
+                Verdict::Keep(why) => {
+                    self.report_kept(reference, &format!("keeps its old versions: {why}"))
+                }
+                Verdict::Later(why) => {
+                    self.report_kept(reference, &format!("keeps its old versions for now: {why}"));
+                    // No key has the version 0. When its time is over, all versions are looked at again.
+                    old.until.insert(0, now + SEARCH_PAUSE);
+                }
+            }
         }
         self.write_old_versions(pool, &old)?;
         // Some versions are still retained, so ask for another garbage collection to check them again.
@@ -291,9 +317,13 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         match self.host.key_notes(pool) {
             Err(error) => count(Err(error)),
             Ok(notes) => {
+                // A search of the other pools that fails for one key would fail for all.
+                let mut can_search = true;
                 for (name, text) in notes {
-                    if notes::is_unused(&name) {
-                        count(self.collect_unused(pool, &name));
+                    if notes::is_unused(&name) && can_search {
+                        let outcome = self.collect_unused(pool, &name);
+                        can_search = !outcome.as_ref().is_err_and(|e| e.reason == reason::PEER);
+                        count(outcome);
                     } else if notes::is_old(&name) {
                         count(self.collect_old(pool, &text));
                     }
@@ -326,6 +356,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         let verdict = self.judge(&key)?;
         self.carry_out(&key, &verdict, deadline)?;
         Ok(match verdict {
+            Verdict::Later(why) if why.starts_with(UNSEARCHED) => {
+                return Err(Failure::transient(reason::PEER, why));
+            }
             Verdict::Later(_) => Notes::Left,
             _ => Notes::Done,
         })
@@ -364,7 +397,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         })
     }
 
-    fn pool_guid(&self, pool: &str) -> Result<u64, Failure> {
+    pub(super) fn pool_guid(&self, pool: &str) -> Result<u64, Failure> {
         let found = self.host.pool(pool)?;
         found.map(|found| found.guid).ok_or_else(|| went_away(pool))
     }

@@ -9,6 +9,7 @@ use crate::agent::host::properties::property_name;
 
 const UNUSED: &str = "unused-key.";
 const SHARED: &str = "shared-key.";
+const OTHER_POOL: &str = "key-in-pool.";
 const OLD: &str = "old-versions.";
 
 /// The name of the note that says the agent is destroying this owner's dataset. Its value is the dataset's `encryptionKeyRef`.
@@ -24,6 +25,11 @@ pub(crate) fn old_name(reference: &str) -> String {
 /// The name of the note that says that a host with another store may need a key. Its value is the `encryptionKeyRef`.
 pub(crate) fn shared_name(reference: &str) -> String {
     name(SHARED, reference)
+}
+
+/// The start of the names of the notes that say that another pool has users of a key. That pool's GUID follows.
+pub(crate) fn other_pool_prefix(reference: &str) -> String {
+    name(OTHER_POOL, reference) + "."
 }
 
 /// Uses a digest of `subject`, which may contain characters that are not allowed in property names.

@@ -405,3 +405,41 @@ fn rule_15_old_versions_stay_for_the_longest_time_that_a_volume_of_the_key_asks_
     assert_eq!(agent.retired(), [1, 2]);
     assert!(!agent.has_notes());
 }
+
+/// Adds the pool `depot`, with a retained volume that has the key of `a`.
+fn add_retained_in_depot(agent: &SimAgent) {
+    agent
+        .world()
+        .pools
+        .insert("depot".into(), (99, "ONLINE".into()));
+    agent.add_foreign_root("depot/csi/block/moved", 1);
+}
+
+#[test]
+fn rule_15_a_key_and_its_versions_stay_for_a_retained_volume_that_has_moved() {
+    let agent = with_a();
+    add_retained_in_depot(&agent);
+    agent.rotate("a", "1", "");
+    assert_eq!(agent.remove("a"), None);
+    agent.collect();
+    assert!(agent.has_key() && agent.retired().is_empty());
+    assert!(agent.kept().contains("depot/csi/block/moved"));
+}
+
+#[test]
+fn rule_15_a_key_waits_for_the_pool_to_which_it_has_gone() {
+    let agent = with_a();
+    agent.make(clone_of_a("b"));
+    add_retained_in_depot(&agent);
+    let keys = agent.reconciler.keys();
+    keys.note_parting("tank", KEY, |search| keys.search_here(search, Some("tank")))
+        .unwrap();
+    let depot = agent.world().pools.remove("depot").unwrap();
+    assert_eq!(agent.remove("b").or(agent.remove("a")), None);
+    agent.collect();
+    assert!(agent.has_key() && agent.kept().contains("GUID 99"));
+    agent.world().zvols.clear();
+    agent.world().pools.insert("depot".into(), depot);
+    agent.collect();
+    assert!(!agent.has_key() && !agent.has_notes());
+}

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use zvolt_kernel::zfs::KeyUser;
 
+use super::elsewhere::SearchedPool;
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::snapshots::is_ours;
 use crate::model::encryption::retention_seconds;
@@ -32,6 +33,36 @@ pub(crate) fn from_datasets(found: &[KeyUser]) -> Option<Verdict> {
         true => Verdict::Shared,
         false => Verdict::Keep(format!("{first} is encrypted with it")),
     })
+}
+
+/// The verdict after a search of other pools. `noted` are the GUIDs of those that must be among them.
+pub(crate) fn from_other_pools(
+    searched: &[SearchedPool],
+    noted: &[String],
+    referrers: &KeyReferrers,
+) -> Verdict {
+    let mut verdict = Verdict::Delete;
+    for pool in searched {
+        for user in &pool.users {
+            // The copies of a volume that has an object share its fate, and its status says which versions they need.
+            let handle = user.dataset.rsplit('/').next().unwrap_or_default();
+            if referrers.volumes.iter().any(|v| v.metadata.name == handle) {
+                continue;
+            }
+            let why = format!("{} on {} is encrypted with it", user.dataset, pool.host);
+            if !user.is_copy {
+                return Verdict::Keep(why);
+            }
+            verdict = Verdict::Later(why);
+        }
+    }
+    let is_missing = |guid: &&String| searched.iter().all(|pool| pool.guid != **guid);
+    match noted.iter().find(is_missing) {
+        Some(guid) => Verdict::Later(format!(
+            "the pool with GUID {guid} has had a volume with it, and no storage host has imported that pool"
+        )),
+        None => verdict,
+    }
 }
 
 /// The Volumes and Snapshots in the store that refer to one key.

@@ -15,7 +15,7 @@ pub(crate) mod steps;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
@@ -39,6 +39,7 @@ use crate::agent::host::real::access::Access;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
+use crate::agent::keys::elsewhere::OtherHosts;
 use crate::agent::keys::keeper::KeyKeeper;
 use crate::model::host_access::AccessStatus;
 use crate::model::names;
@@ -103,6 +104,8 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) doomed_snapshots: Mutex<HashSet<String>>,
     /// How other agents reach this one.
     pub(crate) copy_endpoint: Option<CopyEndpoint>,
+    /// How this agent reaches the others. It is set before the first reconcile.
+    pub(crate) other_hosts: OnceLock<Weak<dyn OtherHosts>>,
     /// How the controllers reach this agent.
     pub(crate) changed_blocks_endpoint: Option<CopyEndpoint>,
     pub(crate) scans: Scans,
@@ -143,6 +146,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             volume_locks: PoolLocks::default(),
             doomed_snapshots: Mutex::default(),
             copy_endpoint: None,
+            other_hosts: OnceLock::new(),
             changed_blocks_endpoint: None,
             scans: Scans::default(),
             filesystems: KnownFilesystems::default(),
@@ -237,6 +241,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             runtime: &self.runtime,
             node: &self.site.node,
             pool_locks: &self.pool_locks,
+            other_hosts: self.other_hosts.get(),
             needs_collection: &self.full_collection_requested,
         }
     }

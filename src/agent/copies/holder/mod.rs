@@ -81,10 +81,13 @@ impl<S: Store> Handler for Copies<S> {
     }
 
     fn answer(&self, peer: &str, request: &[u8], stream: Option<OwnedFd>) -> Vec<u8> {
-        let answer = Request::parse(request).and_then(|request| {
-            let volume = self.authorize(peer, &request)?;
-            self.carry_out(&request.subject, volume.as_deref(), request.action, stream)
-        });
+        let answer = match serde_json::from_slice(request) {
+            Ok(search) => self.answer_key_search(peer, &search),
+            Err(_) => Request::parse(request).and_then(|request| {
+                let volume = self.authorize(peer, &request)?;
+                self.carry_out(&request.subject, volume.as_deref(), request.action, stream)
+            }),
+        };
         // Serializing a JSON value cannot fail.
         serde_json::to_vec(&answer.map_err(Refusal::from)).unwrap_or_default()
     }

@@ -37,6 +37,7 @@ impl<S: Store> Job<'_, S> {
         admissions: &[NamespaceAdmission],
     ) -> Result<(), Failure> {
         let (copies, handle) = (self.copies, route.subject.handle.clone());
+        copies.note_moving_key(&route.volume, &route.subject.place);
         let _copy = copies.lock_copy(&handle, &route.subject.source)?;
         let _volume = copies.reconciler.lock_volume(&handle, deadline())?;
         self.refresh(&mut route.volume)?;

@@ -1,0 +1,91 @@
+//! Carries the [search for the users of a key](crate::agent::keys::elsewhere) to the other agents of the cluster.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::{Copies, busy};
+use crate::agent::host::failure::Failure;
+use crate::agent::keys::elsewhere::{KeySearch, OtherHosts, SearchedPool};
+use crate::model::volume::Volume;
+use crate::model::volume::copies::Place;
+use crate::store::{Objects, Store};
+
+/// How long a deletion waits for the other agents. After that the key is left for later.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+impl<S: Store> OtherHosts for Copies<S> {
+    fn search(&self, search: &KeySearch) -> Result<Vec<SearchedPool>, Failure> {
+        if self.reconciler.copy_endpoint.is_none() {
+            return Ok(Vec::new());
+        }
+        let listed = self.stored(self.store().storage_nodes().list())?;
+        if let Some(name) = listed.unreadable.first() {
+            return Err(busy(format!("the StorageNode {name} cannot be read")));
+        }
+        let own = listed
+            .objects
+            .iter()
+            .find(|host| host.spec.node_name == self.node());
+        let own_domain = own.and_then(|own| own.status.network_domain.as_ref());
+        let mut nodes = Vec::new();
+        for host in &listed.objects {
+            // No volume leaves its network domain, and the hosts of two domains may not reach each other.
+            let domains = own_domain.zip(host.status.network_domain.as_ref());
+            let is_apart = domains.is_some_and(|(own, other)| own != other);
+            if host.spec.node_name != self.node() && host.status.copies.is_some() && !is_apart {
+                nodes.push(host.spec.node_name.as_str());
+            }
+        }
+        self.search_on(&nodes, search)
+    }
+}
+
+impl<S: Store> Copies<S> {
+    fn search_on(&self, nodes: &[&str], search: &KeySearch) -> Result<Vec<SearchedPool>, Failure> {
+        let end = Instant::now() + ANSWER_LIMIT;
+        let calls = nodes
+            .iter()
+            .map(|node| self.peers.send(self.node(), node, search, None));
+        let calls = calls.collect::<Result<Vec<_>, _>>()?;
+        let mut searched = Vec::new();
+        for (node, mut call) in nodes.iter().zip(calls) {
+            let answer = call.wait(end.saturating_duration_since(Instant::now()));
+            let answer = answer.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
+            searched.extend(self.peers.parse_answer::<Vec<SearchedPool>>(node, answer)?);
+        }
+        Ok(searched)
+    }
+
+    pub(super) fn answer_key_search(
+        &self,
+        peer: &str,
+        search: &KeySearch,
+    ) -> Result<Value, Failure> {
+        if self.peers.is_foreign(peer) {
+            return Err(busy(
+                "only an agent with the same store may search its pools",
+            ));
+        }
+        let searched = self.reconciler.keys().search_here(search, None)?;
+        serde_json::to_value(searched).map_err(Failure::kernel)
+    }
+
+    /// Notes that a volume takes its key to another pool. A failure is only logged, because a volume must be able to leave a full pool,
+    /// and to move to an older agent.
+    pub(super) fn note_moving_key(&self, volume: &Volume, to: &Place) {
+        let reference = volume.spec.encryption_key_ref.as_ref();
+        let Some(reference) = reference.filter(|_| !self.peers.is_foreign(&to.node)) else {
+            return;
+        };
+        let ask = |search: &KeySearch| self.search_on(&[&to.node], search);
+        if let Err(error) = self
+            .reconciler
+            .keys()
+            .note_parting(&volume.spec.pool, reference, ask)
+        {
+            tracing::warn!(%error, reference, "keep both pools imported while volumes with this key are deleted");
+        }
+    }
+}
