@@ -21,6 +21,7 @@ pub mod format;
 pub mod fuzz;
 pub mod helper;
 pub mod keyring;
+pub mod kmsg;
 pub mod module;
 pub mod mount;
 pub mod net;
@@ -36,6 +37,7 @@ pub mod reservation;
 pub mod systemd;
 pub mod udev;
 pub mod uevent;
+pub mod users;
 pub mod zfs;
 
 pub use error::SysError;

@@ -246,7 +246,7 @@ fn resize_failed(call: &'static str, device: &Path, errno: impl Into<io::Error>)
     let hint = match error.errno {
         Errno::EROFS => "the filesystem is mounted read-only",
         Errno::EPERM => {
-            "the filesystem has errors (dmesg; e2fsck), or CAP_SYS_RESOURCE or CAP_SYS_ADMIN is missing"
+            "the filesystem has errors and needs e2fsck, or CAP_SYS_RESOURCE or CAP_SYS_ADMIN is missing"
         }
         Errno::EBUSY | Errno::EWOULDBLOCK => {
             "another resize of this filesystem is running: try again"

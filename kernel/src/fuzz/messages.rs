@@ -149,3 +149,10 @@ fn connect_options() -> ConnectOptions {
         keep_alive_tmo: None,
     }
 }
+
+/// Records of the kernel's log, one on each line.
+pub fn kmsg(data: &[u8]) {
+    let log = String::from_utf8_lossy(data);
+    let quoted = crate::kmsg::select(log.lines().map(str::to_owned), &["nvme0n1"]);
+    assert!(quoted.concat().chars().count() <= 800);
+}

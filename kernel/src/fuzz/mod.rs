@@ -10,16 +10,19 @@ use std::fs;
 use std::path::Path;
 
 pub use files::{mountinfo, nfs_upcall, procfs, sysfs};
-pub use messages::{connections, discovery, fabrics, nfs_requests, superblock, uevent, zfs_label};
+pub use messages::{
+    connections, discovery, fabrics, kmsg, nfs_requests, superblock, uevent, zfs_label,
+};
 
 /// A fuzz target's name and function. Its folder of seeds has the same name.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// The targets of this crate that any machine can replay. [`zfs_label`] is left out, because it needs the ZFS libraries.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     ("connections", connections),
     ("discovery", discovery),
     ("fabrics", fabrics),
+    ("kmsg", kmsg),
     ("mountinfo", mountinfo),
     ("nfs_requests", nfs_requests),
     ("nfs_upcall", nfs_upcall),

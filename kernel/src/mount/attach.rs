@@ -16,6 +16,7 @@ use rustix::mount::{
 use super::paths::open_entry;
 use super::{Access, FsMount, check_entry, failed_at, failed_at_root, ffi, open_detached, path_of};
 use crate::error::SysError;
+use crate::{kmsg, users};
 
 /// How a mount option is applied.
 #[derive(Debug, PartialEq, Eq)]
@@ -181,9 +182,7 @@ pub fn mount_detached(
     let failed = |call, about: &str, errno| {
         let messages = read_log(&context);
         let detail = match (about.is_empty(), messages.is_empty()) {
-            (_, true) if call == "fsconfig(create)" => {
-                "the kernel log has the reason: dmesg | tail".to_owned()
-            }
+            _ if call == "fsconfig(create)" => explain(mount, errno, messages),
             (true, _) => messages,
             (false, true) => about.to_owned(),
             (false, false) => format!("{about}: {messages}"),
@@ -213,6 +212,24 @@ pub fn mount_detached(
     fsconfig_create(context.as_fd()).map_err(|e| failed("fsconfig(create)", "", e))?;
     fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
         .map_err(|e| failed("fsmount", "", e))
+}
+
+/// Says why a filesystem was not mounted. `messages` are those of its context, to which ext4 and XFS write little but bad options.
+fn explain(mount: &FsMount<'_>, errno: rustix::io::Errno, messages: String) -> String {
+    if errno == rustix::io::Errno::BUSY
+        && let Some(users) = users::of_device(mount.source)
+    {
+        return format!("the device is held by {users}");
+    }
+    let device = mount
+        .source
+        .strip_prefix("/dev")
+        .ok()
+        .and_then(|name| name.to_str());
+    match device {
+        Some(name) if messages.is_empty() => kmsg::quote(&[name]),
+        _ => messages,
+    }
 }
 
 /// Sets owner, group and mode of the root directory of a detached mount.

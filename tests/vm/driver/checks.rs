@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use tonic::Code;
 use zvolt_lab::Vm;
 use zvolt_lab::durability::{Writer, Written};
+use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::copies::wait_until;
-use crate::fleet::{Fleet, TestVolume};
+use crate::fleet::{Fleet, TestVolume, assert_refused, lab};
 
 const ZVOL: &str = "small/csi/block/pvc-checked";
 
@@ -195,4 +197,77 @@ fn fault_an_ext4_beyond_repair_is_checked_once_and_waits_for_a_person() {
     on_host(&volume, &format!("{remedy} -y || [ $? = 1 ]"));
     assert_recovers(&volume, &written);
     finish(&volume);
+}
+
+#[test]
+fn fault_a_failed_mount_or_deletion_names_the_holder_or_the_full_pool() {
+    let fleet = Fleet::fresh();
+    let (volume, _) = in_use(&fleet, "thin");
+    let node = fleet.vm("node0");
+    let disk = node
+        .ok(&format!("findmnt -no source {}", volume.staging()))
+        .unwrap();
+    let hold = |device: &str| {
+        format!("modprobe dm-mod && dmsetup create squatter --table '0 8 linear {device} 0'")
+    };
+    let release = "dmsetup remove --retry squatter";
+    let context = volume.attach("node0").unwrap();
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+
+    node.ok(&hold(disk.trim())).unwrap();
+    let staged = volume.stage("node0", &context);
+    node.ok(release).unwrap();
+    assert_refused(
+        staged,
+        Code::FailedPrecondition,
+        &["device-mapper squatter"],
+    );
+
+    on_host(&volume, &leave(0));
+    assert_refused(
+        volume.stage("node0", &context),
+        Code::Internal,
+        &["pool small on storage0 is full"],
+    );
+    on_host(&volume, &leave(200));
+    volume.detach("node0").unwrap();
+
+    wait_until("the zvol is held", || {
+        fleet
+            .vm("storage0")
+            .ok(&hold(&format!("/dev/zvol/{ZVOL}")))
+            .is_ok()
+    });
+    let controller = fleet.controller.within(Duration::from_secs(6));
+    wait_until("the deletion names the holder", || {
+        controller
+            .delete(&volume.id)
+            .unwrap_err()
+            .message()
+            .contains("device-mapper squatter")
+    });
+    on_host(&volume, release);
+    finish(&volume);
+}
+
+#[test]
+fn upgrade_taken_back_deletes_a_volume_with_the_snapshot_of_a_check() {
+    let mut fleet = Fleet::fresh();
+    let (volume, _) = in_use(&fleet, "thin");
+    record_error(&volume);
+    volume.unmount_and_detach("node0");
+    volume.attach("node0").unwrap();
+    volume.detach("node0").unwrap();
+    assert!(has_snapshot(&volume));
+    let TestVolume { id, fs_type, .. } = volume;
+    fleet.storage.stop().unwrap();
+    let _earlier = EarlierDriver::install(lab(), "ab42570").unwrap();
+    fleet.start_storage();
+    finish(&TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type,
+    });
+    fleet.storage.stop().unwrap();
 }

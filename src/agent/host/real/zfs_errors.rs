@@ -1,6 +1,6 @@
 //! Converts ZFS errors into failures of a volume.
 
-use zvolt_kernel::zfs;
+use zvolt_kernel::{users, zfs};
 
 use crate::agent::host::failure::Failure;
 use crate::model::volume::reason;
@@ -27,10 +27,16 @@ pub(crate) fn zfs_failure(error: zfs::Error) -> Failure {
         zfs::Error::BadProperty { .. } => {
             Failure::permanent(reason::BAD_PROPERTY, error.to_string())
         }
-        zfs::Error::Busy { .. } => Failure::transient(
-            reason::BUSY,
-            format!("{error}; the agent destroys nothing that depends on it, and tries again"),
-        ),
+        zfs::Error::Busy { name, .. } => {
+            let users = users::of_dataset(name).map(|users| format!("; it is held by {users}"));
+            let users = users.unwrap_or_default();
+            Failure::transient(
+                reason::BUSY,
+                format!(
+                    "{error}{users}; the agent destroys nothing that depends on it, and tries again"
+                ),
+            )
+        }
         zfs::Error::NotFound { name } if !name.contains('/') => {
             Failure::permanent(reason::POOL_NOT_FOUND, format!("pool {error}: import it"))
         }

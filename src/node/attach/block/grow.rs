@@ -50,11 +50,16 @@ pub(crate) fn grow(
         return Ok(());
     }
     Err(Error::internal(format!(
-        "the {} on {} has {size} bytes after it was grown, and {} has {}: call again; dmesg may have the reason",
+        "the {} on {} has {size} bytes after it was grown, and {} has {}: call again; {}",
         kind.name(),
         mount_point.path.display(),
         device.path.display(),
-        extent.bytes
+        extent.bytes,
+        zvolt_kernel::kmsg::quote(&[&device
+            .path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()])
     )))
 }
 

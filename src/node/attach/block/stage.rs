@@ -4,6 +4,7 @@
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use zvolt_kernel::SysError;
 use zvolt_kernel::block::DevId;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Access, FsMount};
@@ -11,8 +12,8 @@ use zvolt_kernel::mount::{self, Access, FsMount};
 use super::stage_plan::StageState;
 use super::verify::{NEEDS_REPLAY, VerifiedDevice};
 use super::{ExpectedDevice, grow};
-use crate::model::mount_options;
 use crate::model::volume::FsType;
+use crate::model::{mount_options, names};
 use crate::node::attach::nvme::connection::Entrance;
 use crate::node::attach::{Stage, labels};
 use crate::node::observe::{DeviceKind, PathState, mount_access};
@@ -98,7 +99,10 @@ impl<'a> StagedDevice<'a> {
                 Errno::EBUSY => ErrorKind::FailedPrecondition,
                 _ => ErrorKind::Internal,
             };
-            Error::new(kind, error.to_string())
+            match advice(&error, &request.target.dataset, &request.target.owner_node) {
+                Some(advice) => Error::new(kind, format!("{advice}: {error}")),
+                None => Error::new(kind, error.to_string()),
+            }
         })?;
         self.is_mounted = true;
         self.check_mounted_device(id, &source)
@@ -154,4 +158,20 @@ impl<'a> StagedDevice<'a> {
         let stage = self.stage;
         grow::grow(stage.node, &stage.request.volume, &stage.staging, size)
     }
+}
+
+/// What a failed mount of the zvol `dataset` on `host` means, and what to do about it.
+fn advice(error: &SysError, dataset: &str, host: &str) -> Option<String> {
+    let pool = names::pool_of(dataset);
+    let remedy = format!("free space there (zfs list -r -o space,quota {pool})");
+    // ext4 returns EIO for every failed write, but the block layer logs the target's "capacity exceeded" in these words.
+    let is_full = error.errno == Errno::ENOSPC || error.detail.contains("space allocation error");
+    Some(match error.errno {
+        Errno::EBUSY => "end the other use of the device, and keep multipathd and LVM away from it as zvolt doctor says".to_owned(),
+        Errno::EIO | Errno::ENOSPC if is_full => format!("pool {pool} on {host} is full: {remedy}"),
+        // ZFS gives a zvol the same error for an exceeded quota as for a broken disk.
+        Errno::EIO => format!("pool {pool} on {host}, or a quota in it, is full, unless its disks or the connection have failed: {remedy}, or see zpool status {pool}"),
+        Errno::EUCLEAN | Errno::EBADMSG => format!("the filesystem is damaged: stop its pods, take a snapshot, and run xfs_repair or e2fsck on /dev/zvol/{dataset} on {host}"),
+        _ => return None,
+    })
 }

@@ -175,7 +175,7 @@ fn explain(server: SocketAddr, error: &SysError, has_flags: bool) -> Error {
             ErrorKind::InvalidArgument,
             "the kernel may not know a mount option".to_owned(),
         ),
-        _ => (ErrorKind::Internal, "the kernel log has the reason (dmesg | grep -i nfs)".to_owned()),
+        _ => (ErrorKind::Internal, zvolt_kernel::kmsg::quote(&["NFS", "NFS4", "nfs", "RPC"])),
     };
     Error::new(kind, format!("{error}; {meaning}"))
 }

@@ -103,8 +103,9 @@ impl Node {
             events.wait(Instant::now() + POLL_INTERVAL);
         }
         Err(Error::deadline_exceeded(format!(
-            "no path through {} has appeared: see the node's kernel log (dmesg | grep nvme)",
-            asked.portal
+            "no path through {} has appeared: {}",
+            asked.portal,
+            zvolt_kernel::kmsg::quote(&["nvme"])
         )))
     }
 

@@ -245,7 +245,8 @@ impl<'a> StageRun<'a> {
             ),
             _ => format!(
                 "the target at {portal} refused this host, or does not know the subsystem: has ControllerPublishVolume \
-                 succeeded for this node? The kernel log has the reason (dmesg | grep nvme){ticket}"
+                 succeeded for this node? ({}){ticket}",
+                zvolt_kernel::kmsg::quote(&["nvme"])
             ),
         };
         format!("{error}; {meaning}")

@@ -99,7 +99,8 @@ impl Loopback {
         {
             WriteProtect::On => Ok(()),
             WriteProtect::Off => Err(Failure::kernel(format!(
-                "write protection of namespace {nsid} was switched on, but the target reports that it is off: see the kernel log"
+                "write protection of namespace {nsid} was switched on, but the target reports that it is off: {}",
+                zvolt_kernel::kmsg::quote(&["nvmet"])
             ))),
         }
     }

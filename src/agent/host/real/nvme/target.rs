@@ -192,7 +192,7 @@ impl KernelTarget {
         let size = block::size_bytes(&file, &device)?;
         if size != bytes {
             return Err(Failure::kernel(format!(
-                "{} has {size} bytes, but volsize of {dataset} is {bytes}: see the kernel log",
+                "{} has {size} bytes, but volsize of {dataset} is {bytes}: ZFS has not resized the device yet, and the agent tries again",
                 device.display()
             )));
         }

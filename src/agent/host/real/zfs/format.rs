@@ -14,7 +14,7 @@ use uuid::Uuid;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::format::{self, OldContent, Options, Repair};
 use zvolt_kernel::probe::{self, Content, FsKind, Superblock};
-use zvolt_kernel::{SysError, block};
+use zvolt_kernel::{SysError, block, users};
 
 use crate::agent::host::checks::Filesystems;
 use crate::agent::host::failure::Failure;
@@ -62,8 +62,8 @@ pub fn make_filesystem(
         format::Error::Sys(e) if e.errno == Errno::EBUSY => Failure::transient(
             reason::BUSY,
             format!(
-                "{dataset}: {error}: something holds the new device; see /sys/block/*/holders, and exclude zd* in the \
-                 configuration of LVM and multipath"
+                "{dataset}: {error}: {} holds the new device; exclude zd* in the configuration of LVM and multipath",
+users::of_device(device).unwrap_or("something".into())
             ),
         ),
         _ if *options != Options::plain(kind) && is_about_options(&error) => Failure::permanent(

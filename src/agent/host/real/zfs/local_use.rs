@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::{self, CloseWatch};
-use zvolt_kernel::{process, zfs};
+use zvolt_kernel::{process, users, zfs};
 
 use super::check_guid;
 use crate::agent::host::failure::Failure;
@@ -70,8 +70,9 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
     let path = device.display();
     if block::is_held(&device)? {
         return Err(busy(format!(
-            "{path} is mounted or held: unpublish and unstage it, or unmount it (findmnt {path}; ls \
-             /sys/block/*/holders)"
+            "{path} is mounted or held by {}: unpublish and unstage it, or end that use",
+            users::of_device(&device)
+                .unwrap_or("a mount that no process sees, or a part of the kernel".into())
         )));
     }
     if mode == VolumeMode::Filesystem {

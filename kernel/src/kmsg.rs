@@ -1,0 +1,108 @@
+//! Reads the kernel's log (`/dev/kmsg`, `Documentation/ABI/testing/dev-kmsg`, Linux 3.5), which needs `CAP_SYSLOG`.
+//!
+//! Filesystems and drivers often return a bare errno, and say why only there. Each record takes a system call, so this is for the paths of
+//! failures. Reading removes nothing from the log.
+
+use std::fs::OpenOptions;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::OpenOptionsExt;
+
+use nix::libc;
+
+/// Messages that are this many microseconds older than the last one belong to another incident.
+const INCIDENT_MICROS: u64 = 5_000_000;
+const MOST_MESSAGES: usize = 5;
+const MOST_CHARACTERS: usize = 160;
+/// Ends the reading of a log that grows as fast as it is read.
+const MOST_RECORDS: usize = 200_000;
+
+/// The last messages that have one of these words, oldest first; none if the log cannot be read. The name of an NVMe disk also stands
+/// for its paths.
+pub fn about(words: &[&str]) -> Vec<String> {
+    let opened = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/kmsg");
+    let Ok(mut log) = opened else {
+        return Vec::new();
+    };
+    let mut record = [0; 8192];
+    let records = (0..MOST_RECORDS).map_while(|_| match log.read(&mut record) {
+        Ok(length @ 1..) => Some(String::from_utf8_lossy(&record[..length]).into_owned()),
+        // The next record was overwritten, and the read after this one continues behind it.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Some(String::new()),
+        _ => None,
+    });
+    select(records, words)
+}
+
+/// [`about`] as a clause for an error message.
+pub fn quote(words: &[&str]) -> String {
+    match about(words).as_slice() {
+        [] => {
+            "the kernel has logged nothing about it that this process may read (dmesg)".to_owned()
+        }
+        messages => format!("the kernel has last said: {}", messages.join("; ")),
+    }
+}
+
+pub(crate) fn select(records: impl Iterator<Item = String>, words: &[&str]) -> Vec<String> {
+    let mut found: Vec<(u64, String)> = Vec::new();
+    for record in records {
+        let Some((micros, text)) = parse(&record).filter(|(_, text)| has_word(text, words)) else {
+            continue;
+        };
+        let text: String = text.chars().take(MOST_CHARACTERS).collect();
+        // Of messages that differ only in their numbers, such as those about failed sectors, the last one is enough.
+        found.retain(|(then, earlier)| {
+            micros.saturating_sub(*then) < INCIDENT_MICROS && letters(earlier).ne(letters(&text))
+        });
+        if found.len() == MOST_MESSAGES {
+            found.remove(0);
+        }
+        found.push((micros, text));
+    }
+    found.into_iter().map(|(_, text)| text).collect()
+}
+
+/// The time and the text of `PRIORITY,NUMBER,MICROSECONDS,FLAGS;TEXT`, unless a process has written it, which makes the priority 8 or more.
+fn parse(record: &str) -> Option<(u64, &str)> {
+    let (head, text) = record.lines().next()?.split_once(';')?;
+    let mut numbers = head.split(',').map(|field| field.parse::<u64>().ok());
+    let priority = numbers.next()??;
+    (priority < 8).then_some((numbers.nth(1)??, text))
+}
+
+fn letters(text: &str) -> impl Iterator<Item = char> {
+    text.chars().filter(char::is_ascii_alphabetic)
+}
+
+fn has_word(text: &str, words: &[&str]) -> bool {
+    text.split(|c: char| !c.is_ascii_alphanumeric())
+        .any(|word| words.contains(&disk_of_path(word).as_deref().unwrap_or(word)))
+}
+
+/// `nvme1n3` for `nvme1c2n3`.
+fn disk_of_path(word: &str) -> Option<String> {
+    let (subsystem, rest) = word.strip_prefix("nvme")?.split_once('c')?;
+    let (_, namespace) = rest.split_once('n')?;
+    Some(format!("nvme{subsystem}n{namespace}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_incident_of_this_disk_is_quoted() {
+        let log = include_str!("../../tests/fuzz/seeds/kmsg/full-pool");
+        let expected = [
+            "critical space allocation error, dev nvme0c1n1, sector 8",
+            "EXT4-fs (nvme0n1): mount failed",
+        ];
+        assert_eq!(
+            select(log.lines().map(str::to_owned), &["nvme0n1"]),
+            expected
+        );
+    }
+}
