@@ -203,6 +203,8 @@ pub fn volume(name: &str) -> Volume {
                 fs_type: Some(FsType::Xfs),
                 uuid: Some(Uuid::from_u128(2)),
                 other_content: "unknown data".into(),
+                mount_stamp: Some("7".into()),
+                may_be_mounted: true,
             })),
             write_protect: WriteProtect::Changing,
             was_ready: true,

@@ -3,8 +3,12 @@
 use zvolt_kernel::block;
 use zvolt_kernel::probe::{self, Content};
 
+use super::plan::observed::ObservedVolume;
+use super::plan::{Plan, preconditions};
+use super::startup_pools::StartupPools;
 use super::status;
 use crate::agent::host::Host;
+use crate::agent::host::dataset::Format;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::object::Planned;
@@ -17,6 +21,75 @@ use crate::ops::Step as _;
 use crate::store::Store;
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
+    /// Keeps track of whether a converted volume was ever mounted, and records that it is raw again. Returns what must precede `next`.
+    pub(super) fn follow_conversion(
+        &mut self,
+        volume: &Volume,
+        next: &Plan,
+    ) -> Result<Planned<Volume>, Failure> {
+        let Some(probe) = volume
+            .status
+            .probe
+            .as_deref()
+            .filter(|probe| probe.mount_stamp.is_some())
+        else {
+            return Ok(None);
+        };
+        if volume.current_probe().is_some()
+            || !volume.status.published_initiators.is_empty()
+            || matches!(next, Plan::Run(operation::FENCE, _))
+            || volume.is_held_for_move()
+            || volume.is_deleting()
+        {
+            return Ok(None);
+        }
+        let reconciler = self.reconciler;
+        let name = volume.dataset();
+        let timeline = &mut self.operation.timeline;
+        let seen = reconciler.observe_storage(
+            volume,
+            ObservedVolume::default(),
+            &StartupPools::default(),
+            timeline,
+        )?;
+        let storage = seen.storage.unwrap_or_default();
+        let (_, dataset) = preconditions::check_identity(volume, &storage, &reconciler.site)?;
+        let Some(dataset) = dataset else {
+            return Ok(None);
+        };
+        let run = |step| Work::Run(operation::PUBLISH, vec![step]);
+        if volume.filesystem_on_zvol().is_none() {
+            let is_recorded = dataset
+                .filesystem()
+                .is_some_and(|uuid| Some(uuid) == probe.uuid);
+            let act = DatasetAct::RecordFormat {
+                dataset: name,
+                record: Format::RAW.to_owned(),
+            };
+            return Ok(is_recorded.then(|| run(VolumeStep::of(act))));
+        }
+        let mut now = Probe {
+            may_be_mounted: !volume.status.mapped_initiators.is_empty(),
+            ..probe.clone()
+        };
+        if probe.may_be_mounted {
+            // The volume's plan loads the key.
+            if dataset.locked_by.is_some() {
+                return Ok(None);
+            }
+            let found = timeline.step("zvol.probe", || {
+                reconciler.host.superblock(&name, self.deadline)
+            })?;
+            if found.map(|found| found.mount_stamp.to_string()) != probe.mount_stamp {
+                now.mount_stamp = None;
+                now.may_be_mounted = false;
+            }
+        }
+        let mut wanted = volume.status.clone();
+        wanted.probe = Some(Box::new(now));
+        Ok((wanted != volume.status).then(|| run(VolumeStep::status(wanted))))
+    }
+
     /// Answers `spec.wantsFilesystem`, if an answer is due. The volume must have no work left but changes of its spec.
     pub(super) fn answer_probe(&mut self, volume: &Volume) -> Result<Planned<Volume>, Failure> {
         // A change comes first, unless it was refused. The plan has checked that the dataset is this volume's, unless a move holds it.
@@ -79,9 +152,22 @@ fn read_probe(host: &impl Host, volume: &Volume) -> Result<Probe, Failure> {
                 found.size_bytes
             );
         }
+        // The first mount grows the filesystem over whatever lies behind it.
         Content::Filesystem(found) => {
-            answer.fs_type = FsType::parse(found.kind.name());
-            answer.uuid = Some(found.uuid);
+            match probe::find_data_at_end(&file, &zvol.device, found.size_bytes..bytes)? {
+                Some(at) => {
+                    answer.other_content = format!(
+                        "a filesystem that ends at byte {}, and other data at byte {at}, such as the metadata of md or DRBD (zero \
+                     the rest of the device if nothing needs that)",
+                        found.size_bytes
+                    );
+                }
+                None => {
+                    answer.fs_type = FsType::parse(found.kind.name());
+                    answer.uuid = Some(found.uuid);
+                    answer.mount_stamp = Some(found.mount_stamp.to_string());
+                }
+            }
         }
     }
     Ok(answer)

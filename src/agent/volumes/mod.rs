@@ -112,6 +112,11 @@ impl Reconciled for Volume {
         for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;
             if round == 0
+                && let Some(work) = pass.follow_conversion(self, &next)?
+            {
+                return Ok(Some(work));
+            }
+            if round == 0
                 && let Some(work) = pass.check_filesystem(self, &seen, &next)?
             {
                 return Ok(Some(work));

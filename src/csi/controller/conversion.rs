@@ -20,6 +20,9 @@ pub(super) fn next_spec(
     let handle = &volume.metadata.name;
     capability.check_type(volume.spec.volume_type)?;
     check_ready(volume)?;
+    if capability.volume_mode == VolumeMode::Block {
+        return raw_spec(volume);
+    }
     if let Some(node) = holders(volume).first() {
         return Err(Error::failed_precondition(format!(
             "volume {handle} cannot be mounted while node {node} has it as a raw device: stop using it there, and try again"
@@ -53,8 +56,27 @@ pub(super) fn next_spec(
     Ok(Some(spec))
 }
 
+/// The spec that takes a conversion back; `None` until the agent has found that the last node has not mounted the filesystem.
+fn raw_spec(volume: &Volume) -> Result<Option<VolumeSpec>, Error> {
+    if let Some(node) = holders(volume).first() {
+        return Err(Error::invalid(format!(
+            "volume_capability asks for a raw device, but volume {} is used as a filesystem by node {node}",
+            volume.metadata.name
+        )));
+    }
+    let is_unmounted = volume
+        .status
+        .probe
+        .as_ref()
+        .is_some_and(|probe| !probe.may_be_mounted);
+    Ok(is_unmounted.then(|| VolumeSpec {
+        volume_mode: VolumeMode::Block,
+        ..volume.spec.clone()
+    }))
+}
+
 impl<S: Store> Controller<S> {
-    /// Converts a raw volume for ControllerPublishVolume, and returns its new state.
+    /// Converts a volume for ControllerPublishVolume, and returns its new state.
     pub(super) async fn convert(
         &self,
         handle: &str,

@@ -124,7 +124,10 @@ pub(super) fn check_capability(capability: &Capability, volume: &Volume) -> Resu
     let (handle, spec) = (&volume.metadata.name, &volume.spec);
     if capability.volume_mode != spec.volume_mode {
         let (asked, has) = match spec.volume_mode {
-            VolumeMode::Filesystem => ("a raw device", "a filesystem"),
+            VolumeMode::Filesystem => (
+                "a raw device",
+                "a filesystem: make a clone of it with volumeMode Block",
+            ),
             VolumeMode::Block => ("a filesystem", "a raw device"),
         };
         return Err(Error::invalid(format!(

@@ -3,9 +3,10 @@
 //!
 //! 1. When a node is to mount a raw volume that no node holds, the controller sets `spec.wantsFilesystem`.
 //! 2. The agent reads the superblock, and answers in `status.probe`. It drops the answer if it admits a node to the raw device again.
-//! 3. If the filesystem is the requested one, the controller changes `spec.volumeMode` and `spec.fsType`. Until this write, the volume
-//!    can still be used as a raw device.
+//! 3. If the filesystem is the requested one, the controller changes `spec.volumeMode` and `spec.fsType`.
 //! 4. The agent writes the format record, before it admits a node.
+//! 5. After each admission, the agent looks whether the superblock shows a mount. Until it does, the controller changes the mode back
+//!    for a node that asks for the raw device, so that a pod can repair or rewrite an image that cannot be mounted.
 //!
 //! None of these steps writes to the device.
 
@@ -32,14 +33,33 @@ pub struct Probe {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 1024)))]
     pub other_content: String,
+    /// What the superblock says about the last mount. Absent once a node has mounted the volume for writing, which makes its conversion
+    /// final.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(length(max = 20)))]
+    pub mount_stamp: Option<String>,
+    /// Whether a node may have mounted the volume since the agent has compared `mountStamp`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_mounted: bool,
 }
 
 impl Volume {
     /// Whether the volume has to be converted before it can be used in this mode. An imported zvol is never converted, because its
     /// VolumeImport says how it is used.
     pub fn needs_conversion_for(&self, mode: VolumeMode) -> bool {
-        (self.spec.volume_mode, mode) == (VolumeMode::Block, VolumeMode::Filesystem)
-            && !self.is_imported()
+        match mode {
+            VolumeMode::Filesystem => {
+                self.spec.volume_mode == VolumeMode::Block && !self.is_imported()
+            }
+            VolumeMode::Block => self.can_become_raw(),
+        }
+    }
+
+    /// Whether the volume was converted, and no mount is known to have worked.
+    pub fn can_become_raw(&self) -> bool {
+        let probe = self.status.probe.as_ref();
+        self.converted_filesystem().is_some()
+            && probe.is_some_and(|probe| probe.mount_stamp.is_some())
     }
 
     /// The agent's answer to the present spec. An older one may be about another copy of the volume.

@@ -61,7 +61,11 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         if is_admitted {
             filesystems.set(volume, Known::Used);
         }
-        if matches!(next, Plan::Run(operation::FENCE, _)) || volume.is_held_for_move() {
+        // An image that no node has mounted yet stays as it was written.
+        if matches!(next, Plan::Run(operation::FENCE, _))
+            || volume.can_become_raw()
+            || volume.is_held_for_move()
+        {
             return Ok(None);
         }
         let may_check = !is_admitted && !volume.is_deleting();

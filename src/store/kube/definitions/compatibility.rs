@@ -49,7 +49,9 @@ fn changed(earlier: &Checks, current: &Checks) -> Vec<String> {
         if let Some(rules) = new.get_mut(RULES).and_then(Value::as_array_mut) {
             rules.retain(|rule| {
                 let field = rule["fieldPath"].as_str().unwrap_or_default();
-                earlier.contains_key(&format!("{path}{field}"))
+                // A part of the rule for `volumeMode` has moved up from `spec`, to where it sees the status. It rejects nothing new.
+                let has_moved = path == "Volume" && field == ".spec.volumeMode";
+                earlier.contains_key(&format!("{path}{field}")) && !has_moved
             });
             for (now, before) in rules
                 .iter_mut()

@@ -54,6 +54,12 @@ fn volume() -> Value {
         ),
         "message": "spec.moveTo cannot change once the move is Switching or Released",
         "fieldPath": ".spec.moveTo",
+    }, {
+        // The rule of `spec` leaves the change to Block to this one, because it cannot see the status.
+        "rule": "self.spec.volumeMode == oldSelf.spec.volumeMode || self.spec.volumeMode == 'Filesystem' || \
+                 (has(oldSelf.status) && has(oldSelf.status.probe) && has(oldSelf.status.probe.mountStamp))",
+        "message": "spec.volumeMode is immutable, except that a converted volume can become Block again until it was mounted",
+        "fieldPath": ".spec.volumeMode",
     }]);
     let spec = &mut schema["properties"]["spec"];
     spec[RULES] = json!([
@@ -75,8 +81,8 @@ fn volume() -> Value {
         rule(
             "volumeMode",
             "is immutable, except that it can become Filesystem after wantsFilesystem was set",
-            "self.volumeMode == oldSelf.volumeMode || \
-             (self.volumeMode == 'Filesystem' && has(oldSelf.wantsFilesystem) && oldSelf.wantsFilesystem)",
+            "self.volumeMode == oldSelf.volumeMode || self.volumeMode == 'Block' || \
+             (has(oldSelf.wantsFilesystem) && oldSelf.wantsFilesystem)",
         ),
         immutable("attach"),
         immutable_optional("authentication"),

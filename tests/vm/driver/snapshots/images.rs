@@ -132,6 +132,10 @@ fn changed_blocks_restore_of_other_data_is_refused_and_stays_raw() {
             "mkfs.ext4 -qF $device >&2; debugfs -w -R 'ssv state 3' $device >&2",
             "needs e2fsck",
         ),
+        (
+            "mkfs.ext4 -qF $device 8M >&2; echo md | dd of=$device bs=4k seek=4094 status=none",
+            "md or DRBD",
+        ),
     ] {
         let sum = run(script);
         assert_refused(
@@ -142,5 +146,51 @@ fn changed_blocks_restore_of_other_data_is_refused_and_stays_raw() {
         assert_eq!(run("true"), sum);
     }
     raw.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn an_image_that_cannot_be_mounted_can_be_written_again() {
+    let fleet = Fleet::fresh();
+    for (fs_type, mkfs, damage) in [
+        ("ext4", "mkfs.ext4 -qF", "debugfs -w -R 'clri <2>'"),
+        (
+            "xfs",
+            "mkfs.xfs -qfK",
+            "xfs_db -x -c 'sb 0' -c 'addr rootino' -c 'write -d core.magic 0'",
+        ),
+    ] {
+        let raw = fleet.create(&Wanted::named("pvc-raw").size(320 << 20).fs(RAW));
+        let write = |programs: &[&str]| {
+            raw.attach_and_mount("storage0");
+            for program in programs {
+                fleet
+                    .vm("storage0")
+                    .ok(&format!("{program} {}", raw.target()))
+                    .unwrap();
+            }
+            raw.unmount_and_detach("storage0");
+        };
+        write(&[mkfs, damage]);
+        let restored = with_fs(&raw, fs_type);
+        let context = restored.attach("node0").unwrap();
+        assert_refused(
+            restored.stage("node0", &context),
+            Code::Internal,
+            &["is damaged", "the kernel has last said"],
+        );
+        restored.detach("node0").unwrap();
+
+        write(&[mkfs]);
+        restored.attach_and_mount("node0");
+        restored.write("node0");
+        restored.unmount_and_detach("node0");
+        assert_refused(
+            raw.attach("node0"),
+            Code::InvalidArgument,
+            &["raw device", "clone"],
+        );
+        raw.delete();
+    }
     fleet.assert_clean();
 }
