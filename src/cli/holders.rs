@@ -8,7 +8,7 @@ use super::machine::{Kubelet, inspect};
 use super::output::{Output, align_columns, print, print_json};
 use super::subject::{Subject, SubjectArgs};
 use crate::node;
-use crate::node::holders::{Holder, holders};
+use crate::node::holders::holders;
 use crate::node::survey::State;
 
 /// Options of `zvolt holders`.
@@ -50,42 +50,12 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         Output::Json => print_json(&found)?,
         Output::Table if found.is_empty() => print("nothing holds it\n")?,
         Output::Table => {
-            let rows: Vec<_> = found.iter().map(|holder| row(holder).to_vec()).collect();
+            let rows: Vec<_> = found
+                .iter()
+                .map(|holder| holder.describe().to_vec())
+                .collect();
             print(&align_columns(&rows))?;
         }
     }
     Ok(Exit::success_if(found.is_empty()))
-}
-
-/// The holder, and what it holds.
-fn row(holder: &Holder) -> [String; 2] {
-    let of_pod = |pod: &Option<node::kubelet::Pod>| match pod {
-        Some(pod) => format!(" of pod {pod}"),
-        None => String::new(),
-    };
-    match holder {
-        Holder::Process {
-            pid,
-            command,
-            pod,
-            how,
-            path,
-            paths: path_count,
-        } => {
-            let more = match path_count - 1 {
-                0 => String::new(),
-                more => format!(", and {more} more"),
-            };
-            [
-                format!("process {pid}, {command}{}", of_pod(pod)),
-                format!("{how} {}{more}", path.display()),
-            ]
-        }
-        Holder::Mount { path, pid, pod } => [
-            format!("mount namespace of process {pid}{}", of_pod(pod)),
-            format!("mounted {}", path.display()),
-        ],
-        Holder::Device { name, what } => [format!("/dev/{name}"), what.clone()],
-        Holder::Swap { path } => ["swap".into(), path.display().to_string()],
-    }
 }

@@ -4,12 +4,14 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use zvolt_kernel::SysError;
 
 use crate::model::DRIVER_NAME;
 
-/// Where kubelet keeps container logs. The names of its subdirectories are our only local source of pod names.
-const POD_LOGS: &str = "/var/log/pods";
+/// Where kubelet keeps container logs. The names of its subdirectories are our only local source of pod names. The driver's pod does not
+/// mount it, and gets there through the root of the host's first process.
+const POD_LOGS: [&str; 2] = ["/var/log/pods", "/proc/1/root/var/log/pods"];
 /// The file in which kubelet saves the driver and the handle of a volume, next to the volume's mount point
 /// (`pkg/volume/csi/csi_util.go`).
 const VOLUME_DATA: &str = "vol_data.json";
@@ -82,6 +84,17 @@ pub(super) fn parse_path(path: &Path) -> KubeletPath<'_> {
 /// The UID of the pod for which a volume is published on this path.
 pub(crate) fn pod_of_path(path: &Path) -> Option<&str> {
     parse_path(path).pod
+}
+
+/// Where kubelet stages the filesystem of a volume (`makeDeviceMountPath`).
+pub(super) fn staging_path(kubelet_dir: &Path, volume: &str) -> PathBuf {
+    let digest = Sha256::digest(volume);
+    let digits: Vec<_> = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let drivers = kubelet_dir.join("plugins/kubernetes.io/csi");
+    drivers
+        .join(DRIVER_NAME)
+        .join(digits.concat())
+        .join("globalmount")
 }
 
 #[derive(Deserialize)]
@@ -163,7 +176,8 @@ pub(super) fn living_pods(sys: &Path) -> Option<HashSet<String>> {
 
 /// The names of pods by UID, as `namespace/name`.
 pub(super) fn pod_names() -> HashMap<String, String> {
-    let names = entries(POD_LOGS.into()).filter_map(|path| pod_name(path.file_name()?.to_str()?));
+    let logs = POD_LOGS.iter().flat_map(|logs| entries(logs.into()));
+    let names = logs.filter_map(|path| pod_name(path.file_name()?.to_str()?));
     names.collect()
 }
 

@@ -92,6 +92,9 @@ pub struct Node {
     usage_queries: Locks,
     /// Devices with a flush that has not returned yet.
     flushes: Locks,
+    /// Volumes with a search for their users that has not returned yet.
+    user_searches: Locks,
+    recent_filesystems: detach::RecentFilesystems,
     write_backs: write_back::WriteBacks,
     /// The portals that are used for multipath. Each is added as a path to the connected subsystems that it lists.
     path_portals: Mutex<BTreeSet<SocketAddr>>,
@@ -133,6 +136,8 @@ impl Node {
             devices,
             usage_queries: Locks::default(),
             flushes: Locks::default(),
+            user_searches: Locks::default(),
+            recent_filesystems: Default::default(),
             write_backs: Default::default(),
             path_portals: Mutex::default(),
             probes: Default::default(),

@@ -4,10 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use zvolt_kernel::block::DevId;
+use zvolt_kernel::block::{self, DevId};
 use zvolt_kernel::mount::Shown;
 
 use super::attach::nvme::refused;
+use super::detach::Caller;
 use super::kubelet::{self, Role};
 use super::{Error, Node};
 use crate::ops::locks::Held;
@@ -62,12 +63,35 @@ impl Node {
         // Unmount the path below our kubelet directory. Any other staging mounts are propagated copies, which disappear with it.
         let mut ours = mounts.iter();
         let staging = ours.find(|path| self.paths.kubelet_dir.below(path).is_some());
-        let path = staging.cloned().unwrap_or_else(|| self.no_staging_path());
-        self.run_unstage("node.release", volume, &path, deadline)?;
+        // Without a mount here, kubelet's staging directory may still have copies in other mount namespaces.
+        let usual = || kubelet::staging_path(&self.config.kubelet_dir, volume);
+        let path = staging.cloned().unwrap_or_else(usual);
+        self.run_unstage(Caller::Release, volume, &path, deadline)?;
         match mounts.is_empty() {
-            true => Ok(()),
+            true => self.check_zvol_unused(volume, deadline),
             // Check again that no mount is left. For a local zvol, the unstage succeeds even if one is.
             false => self.release(volume, StagingMount::Keep, deadline),
+        }
+    }
+
+    /// Fails while a local zvol is in use. The agent would wait for that too, but by then no new pod could take the admission over.
+    fn check_zvol_unused(&self, volume: &str, deadline: Instant) -> Result<(), Error> {
+        // If the volume is attached over NVMe, a zvol of its name is a copy, or is used only by the target.
+        if !self.devices.blocks(volume).is_empty() {
+            return Ok(());
+        }
+        let Some((zvol, _)) = self.observer().find_zvol(volume)? else {
+            return Ok(());
+        };
+        let name = block::kernel_name(&self.config.roots.sys, zvol)?;
+        if block::is_held(&self.config.roots.dev.join(&name))? {
+            return Err(Error::failed_precondition(format!(
+                "/dev/{name} is still in use, by a mount or by a device that is built on it"
+            )));
+        }
+        match self.recent_filesystems.has(volume) {
+            true => Ok(()),
+            false => self.check_closed([name], deadline),
         }
     }
 

@@ -103,7 +103,7 @@ fn unmount(path: &Path, flags: UnmountFlags) -> Result<(), Errno> {
     sys_mount::unmount(path, no_follow | flags).map_err(|error| errno_of(&error))
 }
 
-fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), SysError> {
+pub(super) fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), SysError> {
     std::thread::Builder::new()
         .name("umount".into())
         .spawn(work)

@@ -2,6 +2,7 @@
 
 pub(super) mod plan;
 mod unstage;
+mod users;
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -9,10 +10,12 @@ use std::time::Instant;
 
 use zvolt_kernel::mount;
 
-use super::{Error, Node};
+use super::{Error, ErrorKind, Node};
 use crate::ops;
 
 use plan::UnpublishStep;
+pub(super) use unstage::Caller;
+pub(super) use users::RecentFilesystems;
 
 impl Node {
     /// Unmounts the volume from the pod's path and removes the path.
@@ -45,7 +48,17 @@ impl Node {
         staging_path: &Path,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.run_unstage("NodeUnstageVolume", volume, staging_path, deadline)
+        let outcome = self.run_unstage(Caller::Orchestrator, volume, staging_path, deadline);
+        outcome.map_err(|mut error| {
+            if matches!(
+                error.kind,
+                ErrorKind::FailedPrecondition | ErrorKind::Unavailable
+            ) && let Some(users) = self.name_users(volume, deadline)
+            {
+                error.message = format!("{error}; it is held by {users}");
+            }
+            error
+        })
     }
 
     /// A dummy staging path below the kubelet directory, used to unstage a volume that is not mounted. It does not exist.

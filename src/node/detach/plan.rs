@@ -100,6 +100,8 @@ pub(crate) enum UnstageStep {
     AllowWrites(DevId),
     /// Unmounts within the deadline.
     Unmount,
+    /// Drops the copies of the staging mount in other mount namespaces.
+    DropCopies,
     /// Writes the dirty pages of this local zvol, and drops its clean ones.
     FlushZvol(DevId),
     /// Checks that nothing else uses the volume's namespaces.
@@ -115,6 +117,7 @@ impl ops::Step for UnstageStep {
         match self {
             Self::AllowWrites(_) => "zvol.access",
             Self::Unmount => "mount.detach",
+            Self::DropCopies => "mount.drop-copies",
             Self::FlushZvol(_) => "zvol.flush",
             Self::CheckUnused => "device.released",
             Self::Flush => "device.flush",
@@ -156,7 +159,7 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
         plan.push(UnstageStep::AllowWrites(zvol));
     }
     if is_mounted {
-        plan.push(UnstageStep::Unmount);
+        plan.extend([UnstageStep::Unmount, UnstageStep::DropCopies]);
     }
     // Flush explicitly: the NVMe target keeps the zvol open, so the last local close does not write back its dirty pages. If they were
     // written later, they would overwrite what another node has written in the meantime.

@@ -11,21 +11,35 @@ use zvolt_kernel::nvme;
 
 use super::plan::{self, UnstageState, UnstageStep};
 use crate::node::attach::nvme::{disconnect, refused};
-use crate::node::observe::{Attachment, Observer, PathState, filesystem_root_mounts, mount_access};
+use crate::node::observe::{
+    Attachment, MountedDevice, Observer, PathState, filesystem_root_mounts, mount_access,
+};
 use crate::node::paths::MountPoint;
 use crate::node::{Error, ErrorKind, Node};
 use crate::ops::bounded::bounded;
 use crate::ops::{self, RunError, Step as _};
 
+/// Who asks for an unstage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::node) enum Caller {
+    Orchestrator,
+    /// The node itself, because its admission ends.
+    Release,
+}
+
 impl Node {
-    /// Unstages the volume, and records that in the journal under `operation_name`.
+    /// Unstages the volume, and records that in the journal.
     pub(in crate::node) fn run_unstage(
         &self,
-        operation_name: &'static str,
+        caller: Caller,
         volume: &str,
         staging_path: &Path,
         deadline: Instant,
     ) -> Result<(), Error> {
+        let operation_name = match caller {
+            Caller::Orchestrator => "NodeUnstageVolume",
+            Caller::Release => "node.release",
+        };
         self.run_operation(operation_name, volume, deadline, |timeline| {
             let staging = self.paths.resolve_if_present(staging_path)?;
             let observe = || self.observer().for_unstage(volume, staging.as_ref());
@@ -39,17 +53,39 @@ impl Node {
             {
                 observed = timeline.step("observe", observe)?;
             }
+            // An earlier call may have ended between the unmount and the next step.
+            if let Some(staging) = &staging
+                && self.may_have_only_copies(&observed)?
+            {
+                timeline.step(UnstageStep::DropCopies.name(), || {
+                    staging.drop_copies(deadline)
+                })?;
+                observed = timeline.step("observe", observe)?;
+            }
             let plan = plan::unstage(volume, &observed)?;
+            let is_filesystem = observed.staging.device().is_some()
+                || (caller == Caller::Release && self.recent_filesystems.has(volume));
             let outcome = ops::run(timeline, deadline, &plan, |step| match step {
                 UnstageStep::AllowWrites(zvol) => allow_writes(self, *zvol),
                 UnstageStep::Unmount => {
                     if let Some(mounted) = observed.staging.device() {
                         self.lift_limits(volume, mounted.dev, None);
                     }
+                    self.recent_filesystems.add(volume);
                     staging.as_ref().map_or(Ok(()), |at| at.unmount(deadline))
                 }
+                UnstageStep::DropCopies => match (&staging, observed.staging.device()) {
+                    (Some(staging), Some(mounted)) => {
+                        self.drop_copies(volume, staging, mounted, deadline)
+                    }
+                    _ => Ok(()),
+                },
                 UnstageStep::FlushZvol(zvol) => flush_device(self, volume, *zvol, deadline),
-                UnstageStep::CheckUnused => disconnect::check_unused(self, volume),
+                UnstageStep::CheckUnused if is_filesystem => disconnect::check_unused(self, volume),
+                UnstageStep::CheckUnused => {
+                    disconnect::check_unused(self, volume)?;
+                    self.check_closed(self.devices.blocks(volume), deadline)
+                }
                 UnstageStep::Flush => flush_volume(self, volume, deadline),
                 UnstageStep::Disconnect => {
                     disconnect::disconnect_all(self, &observed.controllers, deadline)
@@ -72,6 +108,46 @@ impl Node {
             })
         })?;
         self.disk_settings.note_unstaged(volume);
+        Ok(())
+    }
+
+    /// Whether the kernel still holds the volume, although its staging directory has no mount.
+    fn may_have_only_copies(&self, observed: &UnstageState) -> Result<bool, Error> {
+        if observed.staging != PathState::Directory {
+            return Ok(false);
+        }
+        if observed.is_nfs_busy || !observed.busy_devices.is_empty() {
+            return Ok(true);
+        }
+        let Some((zvol, _)) = observed.zvol else {
+            return Ok(false);
+        };
+        let roots = &self.config.roots;
+        Ok(block::is_held(
+            &block::node(&roots.sys, &roots.dev, zvol)?.path,
+        )?)
+    }
+
+    /// Drops the copies of a mount that was just removed. The directory is the caller's, so it is replaced only if there may be a copy.
+    fn drop_copies(
+        &self,
+        volume: &str,
+        staging: &MountPoint,
+        mounted: &MountedDevice,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        if !self.may_outlive_unmount(volume, mounted)? {
+            return Ok(());
+        }
+        staging.drop_copies(deadline)?;
+        // A share has no device for a later step to check. The NFS client keeps it for a moment after any unmount, so only a user counts.
+        if self.observer().share_of(volume)?.is_some()
+            && self.name_users(volume, deadline).is_some()
+        {
+            return Err(Error::failed_precondition(format!(
+                "volume {volume} is still in use: stop what holds it, and call again"
+            )));
+        }
         Ok(())
     }
 

@@ -60,6 +60,41 @@ pub enum Holder {
     },
 }
 
+impl Holder {
+    /// The holder, and what it holds.
+    pub fn describe(&self) -> [String; 2] {
+        let of_pod = |pod: &Option<Pod>| match pod {
+            Some(pod) => format!(" of pod {pod}"),
+            None => String::new(),
+        };
+        match self {
+            Self::Process {
+                pid,
+                command,
+                pod,
+                how,
+                path,
+                paths: path_count,
+            } => {
+                let more = match path_count - 1 {
+                    0 => String::new(),
+                    more => format!(", and {more} more"),
+                };
+                [
+                    format!("process {pid}, {command}{}", of_pod(pod)),
+                    format!("{how} {}{more}", path.display()),
+                ]
+            }
+            Self::Mount { path, pid, pod } => [
+                format!("mount namespace of process {pid}{}", of_pod(pod)),
+                format!("mounted {}", path.display()),
+            ],
+            Self::Device { name, what } => [format!("/dev/{name}"), what.clone()],
+            Self::Swap { path } => ["swap".into(), path.display().to_string()],
+        }
+    }
+}
+
 /// Finds what uses the block devices `names` (kernel names), or the filesystems mounted on `paths`. Returns `None` if
 /// none of these devices or mounts exists.
 pub fn holders(
@@ -67,7 +102,6 @@ pub fn holders(
     names: &[String],
     paths: &[PathBuf],
 ) -> Result<Option<Vec<Holder>>, SysError> {
-    let namespaces = process::mount_namespaces(&roots.proc)?;
     let our_mounts = mount::mounts(&roots.proc.join("self"))?;
     let mut devices = Vec::new();
     for name in names {
@@ -80,6 +114,13 @@ pub fn holders(
     if devices.is_empty() {
         return Ok(None);
     }
+    holders_of(roots, devices).map(Some)
+}
+
+/// Finds what uses the block devices or the filesystems with these numbers.
+pub(crate) fn holders_of(roots: &Roots, mut devices: Vec<DevId>) -> Result<Vec<Holder>, SysError> {
+    let namespaces = process::mount_namespaces(&roots.proc)?;
+    let our_mounts = mount::mounts(&roots.proc.join("self"))?;
     let mut found = stacked_devices(roots, &mut devices)?;
     for path in block::swaps(&roots.proc)? {
         if is_on(&path, &devices) {
@@ -104,7 +145,7 @@ pub fn holders(
         let pod = pod(&process.cgroup);
         process_holder(process, pod)
     }));
-    Ok(Some(found))
+    Ok(found)
 }
 
 /// Finds the block devices that are stacked on `devices`, directly or indirectly. Also appends them to `devices`, because whatever uses a

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use zvolt_kernel::SysError;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Access, Options, Unmounted};
 
@@ -37,7 +38,23 @@ impl MountPoint {
 
     /// Unmounts within the deadline. If the filesystem is still busy by then, detaches it lazily and returns an error (rule 10).
     pub(crate) fn unmount(&self, deadline: Instant) -> Result<(), Error> {
-        match mount::unmount_at(&self.parent, &self.name, deadline) {
+        self.explain(mount::unmount_at(&self.parent, &self.name, deadline))
+    }
+
+    /// Drops the copies that other mount namespaces have of what was mounted on this directory. A pod that mounts the host's `/var/lib`
+    /// gets such copies, and they would keep the filesystem for as long as it runs.
+    pub(crate) fn drop_copies(&self, deadline: Instant) -> Result<(), Error> {
+        self.explain(mount::drop_copies_at(&self.parent, &self.name, deadline))
+    }
+
+    /// Unmounts a filesystem that is to be mounted anew. While a copy is left, the kernel would hand out the old filesystem again.
+    pub(crate) fn unmount_with_copies(&self, deadline: Instant) -> Result<(), Error> {
+        self.unmount(deadline)?;
+        self.drop_copies(deadline)
+    }
+
+    fn explain(&self, outcome: Result<Unmounted, SysError>) -> Result<(), Error> {
+        match outcome {
             Ok(Unmounted::Clean | Unmounted::NotMounted) => Ok(()),
             Ok(Unmounted::DetachedStillBusy) => Err(Error::deadline_exceeded(format!(
                 "{} was detached, but its filesystem still waits for the target with data to write: bring the \

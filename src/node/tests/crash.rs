@@ -258,7 +258,7 @@ impl Simulated for UnstageStep {
             Self::AllowWrites(_) => world.set_access(Access::ReadWrite),
             Self::Unmount => world.mounted = false,
             Self::Disconnect => world.disconnect(),
-            Self::FlushZvol(_) | Self::CheckUnused | Self::Flush => {}
+            Self::DropCopies | Self::FlushZvol(_) | Self::CheckUnused | Self::Flush => {}
         }
     }
 }

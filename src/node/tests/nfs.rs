@@ -205,7 +205,7 @@ fn unstage_waits_for_pods_and_for_data_that_is_not_written() {
     let mut observed = unstage_state(share("pvc-1", 50), vec![]);
     assert_eq!(
         unstage("pvc-1", &observed).expect("a plan"),
-        [UnstageStep::Unmount]
+        [UnstageStep::Unmount, UnstageStep::DropCopies]
     );
     observed.nfs_published_at = vec![POD.into()];
     assert_refused(

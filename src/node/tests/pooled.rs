@@ -80,7 +80,11 @@ fn rule_04_unstage_keeps_a_shared_controller() {
     let released = UnstageStep::CheckUnused;
     assert_eq!(
         unstage("pvc-1", &observed(PathState::Mount(mounted()))).expect("a plan"),
-        [UnstageStep::Unmount, released.clone()]
+        [
+            UnstageStep::Unmount,
+            UnstageStep::DropCopies,
+            released.clone()
+        ]
     );
     assert_eq!(
         unstage("pvc-1", &observed(PathState::Directory)).expect("a plan"),

@@ -13,6 +13,7 @@ fn unstage_unmounts_before_it_disconnects_and_leaves_foreign_mounts() {
         .expect("a plan"),
         [
             UnstageStep::Unmount,
+            UnstageStep::DropCopies,
             UnstageStep::CheckUnused,
             UnstageStep::Disconnect
         ]
@@ -65,6 +66,7 @@ fn unstage_makes_a_read_only_zvol_writable_again() {
         [
             UnstageStep::AllowWrites(ZVOL),
             UnstageStep::Unmount,
+            UnstageStep::DropCopies,
             UnstageStep::FlushZvol(ZVOL)
         ]
     );

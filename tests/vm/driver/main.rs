@@ -35,6 +35,7 @@ mod metrics;
 mod model;
 mod modes;
 mod mount_options;
+mod neighbours;
 mod outages;
 mod parameters;
 mod paths;

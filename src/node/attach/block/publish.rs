@@ -30,7 +30,7 @@ pub(crate) fn publish(
         timeline.step(RESTAGE, || {
             // If the mount's device is gone, leave the mount in place. The stage replaces it after it has attached the volume.
             if !observed.staging.is_gone() {
-                staging.unmount(deadline)?;
+                staging.unmount_with_copies(deadline)?;
             }
             let published = Published::Device(request.stage.target.clone());
             node.stage(&request.stage.with_target(published), deadline)

@@ -67,7 +67,7 @@ impl Attach for Nfs {
         // We do not use `ops::run`, because it would prefix error messages with the step's name.
         plan.iter().try_for_each(|step| {
             timeline.step(step.name(), || match step {
-                StageStep::Unmount => stage.staging.unmount(stage.deadline),
+                StageStep::Unmount => stage.staging.unmount_with_copies(stage.deadline),
                 StageStep::Mount => {
                     stage
                         .node
@@ -84,7 +84,7 @@ impl Attach for Nfs {
         let plan = plan::publish(publish.request, &observed)?;
         plan.iter().try_for_each(|step| {
             timeline.step(step.name(), || match step {
-                PublishStep::Unmount => publish.target.unmount(publish.deadline),
+                PublishStep::Unmount => publish.target.unmount_with_copies(publish.deadline),
                 PublishStep::MakeDirectory => publish.target.make_directory(),
                 PublishStep::Bind(access) => publish.staging.bind_on(&publish.target, *access),
             })
