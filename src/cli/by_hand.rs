@@ -21,6 +21,7 @@ use crate::model::publish::{Content, Published};
 use crate::node::survey::State;
 use crate::node::{self, Node, PublishRequest, StageRequest};
 use crate::ops::Journal;
+use crate::zvols::by_hand;
 
 /// How long a call may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -122,12 +123,20 @@ pub(super) fn attach(options: &Attach) -> Result<Exit> {
         target,
     };
     let outcome = caller.node.stage(&request, Instant::now() + TIMEOUT);
+    if outcome.is_ok()
+        && let Published::Device(device) = &request.target
+        && device.content == Content::Raw
+        && device.owner_node == caller.node_id
+    {
+        by_hand::mark(&common.volume)?;
+    }
     // Check again, and unmount if the check fails: the agent may have admitted a node before our mount was complete.
     if outcome.is_ok()
         && matches!(request.target, Published::Device(_))
         && let Err(error) = inspect_for(common)
             .and_then(|machine| refuse_if_nodes_allowed(&machine, &common.volume))
     {
+        by_hand::unmark(&common.volume)?;
         let deadline = Instant::now() + TIMEOUT;
         let undone = caller
             .node
@@ -197,7 +206,14 @@ pub(super) fn detach(options: &Detach) -> Result<Exit> {
     // Without its parent directory, nothing can be mounted on the path.
     let staging = resolve_parent(&path).unwrap_or_else(|_| path.clone());
     let deadline = Instant::now() + TIMEOUT;
+    if by_hand::is_marked(volume)? {
+        let unused = caller.node.check_zvol_closed(volume, deadline);
+        unused.with_context(|| format!("{volume} stays attached; see zvolt holders {volume}"))?;
+    }
     let outcome = caller.node.unstage(volume, &staging, deadline);
+    if outcome.is_ok() {
+        by_hand::unmark(volume)?;
+    }
     if outcome.is_ok() && options.path.is_none() {
         // Remove the default mount point, which `zvolt attach` created. If somebody has put files there, this fails and they are kept.
         drop(fs::remove_dir(&path));

@@ -3,6 +3,7 @@
 //! udev's links below `/dev/zvol` may appear late or point to another zvol, and the number in `zdN` changes with every pool import. So we
 //! only use a device after asking the kernel for its dataset name (`BLKZNAME`).
 
+pub mod by_hand;
 mod links;
 mod wait;
 

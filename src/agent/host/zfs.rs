@@ -141,6 +141,11 @@ pub enum DatasetAct {
         /// How the volume is used.
         mode: VolumeMode,
     },
+    /// Fail while `zvolt attach` has this raw zvol.
+    CheckNotAttachedByHand {
+        /// Full dataset name.
+        dataset: String,
+    },
     /// Fail while somebody else exports, mounts or uses a zvol or dataset that is to be imported.
     CheckImportable {
         /// Full dataset name.
@@ -205,7 +210,7 @@ impl ops::Step for DatasetAct {
             Self::Format { .. } => "zvol.format",
             Self::RecordFormat { .. } => "zfs.record-format",
             Self::ReplayJournal { .. } => "zvol.replay",
-            Self::CheckUnused { .. } => "zvol.released",
+            Self::CheckUnused { .. } | Self::CheckNotAttachedByHand { .. } => "zvol.released",
             Self::CheckImportable { .. } => "import.check-users",
             Self::CheckEnd { .. } => "import.check-end",
             Self::Destroy { .. } => "zfs.destroy",

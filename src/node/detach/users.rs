@@ -89,6 +89,17 @@ impl Node {
         Ok(())
     }
 
+    /// Fails while another process has the volume's zvol open, if that is on this machine.
+    pub fn check_zvol_closed(&self, volume: &str, deadline: Instant) -> Result<(), Error> {
+        let Some((zvol, _)) = self.observer().find_zvol(volume)? else {
+            return Ok(());
+        };
+        self.check_closed(
+            [block::kernel_name(&self.config.roots.sys, zvol)?],
+            deadline,
+        )
+    }
+
     /// Names what uses the volume on this machine; `None` if nothing is found in time. This reads the files, mappings and mounts of every
     /// process, so it is only for a volume that is known to be stuck.
     pub fn name_users(&self, volume: &str, deadline: Instant) -> Option<String> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tonic::Code;
+use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::quote;
 
@@ -52,6 +53,31 @@ fn rule_04_no_node_is_admitted_while_the_zvol_is_mounted_by_hand() {
     assert_eq!(fleet.vm(NODE).ok(&note).unwrap(), "rescued\n");
     let refused = run_zvolt(&fleet, STORAGE, 1, "attach pvc-rescued");
     assert!(refused.contains("node1 is let in"), "{refused}");
+    volume.unmount_and_detach(NODE);
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
+    let fleet = Fleet::fresh();
+    let volume = fleet.create(&Wanted::named("pvc-raw-rescued").fs(RAW));
+    run_zvolt(&fleet, STORAGE, 0, "attach pvc-raw-rescued");
+    let hasty = fleet.controller.within(Duration::from_secs(3));
+    // On a busy host, the client's own timer can end the call before the answer arrives.
+    let publish = || retry_until_explained(|| hasty.controller_publish(&volume.id, NODE, RAW));
+    let mut attempts = std::iter::repeat_with(publish).take(10);
+    let refused = attempts
+        .find(|outcome| !matches!(outcome, Err(status) if status.code() == Code::Cancelled))
+        .expect("the controller answers");
+    assert_refused(refused, Code::DeadlineExceeded, &["zvolt detach"]);
+    let while_open = format!(
+        "udevadm settle; exec 3<> /dev/zvol/tank/csi/block/pvc-raw-rescued; ! {DRIVER} detach pvc-raw-rescued 2>&1"
+    );
+    let refused = fleet.vm(STORAGE).ok(&while_open).unwrap();
+    assert!(refused.contains("has it open"), "{refused}");
+    run_zvolt(&fleet, STORAGE, 0, "detach pvc-raw-rescued");
+    volume.attach_and_mount(NODE);
     volume.unmount_and_detach(NODE);
     volume.delete();
     fleet.assert_clean();

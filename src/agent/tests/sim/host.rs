@@ -508,7 +508,9 @@ impl Datasets for SimHost {
                 let zvol = world.zvols.get_mut(dataset).unwrap();
                 zvol.set("refreservation", &full(*volsize).to_string());
             }
-            DatasetAct::CheckUnused { dataset, .. } | DatasetAct::CheckImportable { dataset } => {
+            DatasetAct::CheckUnused { dataset, .. }
+            | DatasetAct::CheckNotAttachedByHand { dataset }
+            | DatasetAct::CheckImportable { dataset } => {
                 let world = self.world.lock().unwrap();
                 if world.held_here.contains(dataset) {
                     let message = format!("{dataset} is mounted on this host: unmount it");

@@ -9,7 +9,7 @@ use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
-use crate::model::volume::{State, Volume};
+use crate::model::volume::{State, Volume, VolumeType};
 
 /// Fences the hosts that must no longer access the volume; `None` if there are none. The local consumer is removed last, in a separate
 /// plan. The agent cannot cut it off and has to wait until it closes the zvol, which must not delay fencing other hosts.
@@ -65,12 +65,17 @@ pub(super) fn admit_local_consumer(volume: &Volume) -> Plan {
 }
 
 /// Before the first host is admitted, checks that the zvol is not mounted on the storage host. Someone may have mounted it by hand, for
-/// example to rescue files, and would be a second writer (rule 4). Raw volumes are not checked, because tools such as LVM open any zvol on
-/// which they recognise their data, without writing to it.
+/// example to rescue files, and would be a second writer (rule 4). For a raw volume only `zvolt attach` counts, because tools such as LVM
+/// open any zvol on which they recognise their data, without writing to it.
 pub(super) fn check_not_mounted_here(volume: &Volume) -> Option<VolumeStep> {
     let is_first = volume.status.published_initiators.is_empty();
-    let is_mountable = volume.filesystem_on_zvol().is_some();
-    (is_first && is_mountable).then(|| check_unused_here(volume))
+    let is_zvol = volume.spec.volume_type == VolumeType::Block;
+    (is_first && is_zvol).then(|| match volume.filesystem_on_zvol() {
+        Some(_) => check_unused_here(volume),
+        None => VolumeStep::of(DatasetAct::CheckNotAttachedByHand {
+            dataset: volume.dataset(),
+        }),
+    })
 }
 
 /// Checks that nobody on the storage host uses the zvol.

@@ -11,8 +11,9 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
 use crate::agent::host::zfs::Datasets as _;
+use crate::model::names;
 use crate::model::volume::{VolumeMode, reason};
-use crate::zvols::Zvols;
+use crate::zvols::{Zvols, by_hand};
 
 /// In a container, `/proc` shows all processes of the host only if the container is in the host's PID namespace.
 const PROC: &str = "/proc";
@@ -54,6 +55,20 @@ pub(crate) fn destroy(
     }
 }
 
+/// Fails while `zvolt attach` has this raw zvol.
+pub(crate) fn check_not_attached_by_hand(dataset: &str) -> Result<(), Failure> {
+    match names::handle_of_any_zvol(dataset) {
+        Some(handle) if by_hand::is_marked(&handle)? => Err(Failure::transient(
+            reason::BUSY,
+            format!(
+                "{dataset} is still used on this host, the storage host: it was attached by hand; when that work is done, run there: \
+                 zvolt detach {handle}"
+            ),
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Fails while somebody on this host uses the zvol.
 pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Result<(), Failure> {
     let found = zvols.find(dataset)?;
@@ -78,6 +93,7 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
     if mode == VolumeMode::Filesystem {
         return Ok(());
     }
+    check_not_attached_by_hand(dataset)?;
     if !process::sees_all_processes(Path::new(PROC))? {
         return Err(Failure::transient(
             reason::BUSY,

@@ -63,8 +63,8 @@ fn rule_04_the_zvol_must_be_unmounted_here_before_the_first_node_is_admitted() {
         ..dataset()
     };
     let now = seen(Some(now.export), Some(storage(Some(zvol))));
-    // A raw volume is not checked: LVM and the like may have it open without writing.
-    assert_eq!(run(&raw, &now).1, ADMISSION[1..]);
+    // For a raw volume, the check looks for the mark of `zvolt attach`.
+    assert_eq!(run(&raw, &now).1, ADMISSION);
 }
 
 /// A node may be unmapped and mapped again before the agent has recorded its fence.
