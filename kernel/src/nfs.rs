@@ -91,6 +91,17 @@ pub fn shut_down(sys: &Path, device: DevId) -> Result<(), SysError> {
     attr::write_if_present(&sys.join(path), "1")
 }
 
+/// Makes this machine's NFS client send its reads and writes through the server, even if that is on the same machine. With LOCALIO it
+/// bypasses the server. The kernel looks at the setting for each request (`nfs_server_is_local`), so this also reaches open files. Does
+/// nothing on a kernel without LOCALIO.
+pub fn turn_off_local_io(sys: &Path) -> Result<(), SysError> {
+    let path = sys.join("module/nfs/parameters/localio_enabled");
+    match attr::read_if_present(&path)?.as_deref() {
+        None | Some("N") => Ok(()),
+        Some(_) => attr::write(&path, "N"),
+    }
+}
+
 /// Parses a line such as `v4 0a4d000a 801 0:58 1a2b:3c4d no` (`nfs_volume_list_show`).
 fn parse(line: &str) -> Option<Mounted> {
     let mut words = line.split_whitespace().skip(3);
@@ -106,6 +117,17 @@ fn parse(line: &str) -> Option<Mounted> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rule_04_local_io_is_turned_off_where_the_kernel_has_it() {
+        let sys = tempfile::tempdir().unwrap();
+        turn_off_local_io(sys.path()).unwrap();
+        let setting = sys.path().join("module/nfs/parameters/localio_enabled");
+        fs::create_dir_all(setting.parent().unwrap()).unwrap();
+        fs::write(&setting, "Y\n").unwrap();
+        turn_off_local_io(sys.path()).unwrap();
+        assert_eq!(attr::read(&setting).unwrap(), "N");
+    }
 
     #[test]
     fn the_traffic_of_a_mount_includes_both_kinds_of_reads() {

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::error::Errno;
+use zvolt_kernel::nfs;
 use zvolt_kernel::nfsd::{self, Handle, Request, Upcalls};
 
 use super::answers::{KEPT, REFUSED};
@@ -21,6 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 impl KernelServer {
     /// Makes the kernel refuse all further requests for the share, and waits for the requests that it has already accepted.
     pub(super) fn withdraw(&self, share: &Share) -> Result<(), Failure> {
+        turn_off_local_io();
         // Start with the handles that we remember. The kernel may have dropped a handle from its cache while a request still uses it.
         let mut shares = self.shares.locked();
         shares.withdraw(share);
@@ -67,6 +71,15 @@ impl KernelServer {
             self.unfinished.locked().insert(share.clone(), unfinished);
         }
         outcome
+    }
+}
+
+/// With LOCALIO, a pod on this host could write to its open files after its fence. The periodic checks call this too, so that such writes
+/// have normally ended long before. A failure must not hold up the fences of other nodes.
+pub(super) fn turn_off_local_io() {
+    static WARNING: Once = Once::new();
+    if let Err(error) = nfs::turn_off_local_io(Path::new("/sys")) {
+        WARNING.call_once(|| tracing::warn!(%error, "pods on this host may write to filesystem volumes after a fence: set the module option nfs.localio_enabled=0"));
     }
 }
 

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use zvolt_kernel::{SysError, mount};
 
 use super::answers::NfsdHandle;
+use super::fence::turn_off_local_io;
 use super::server::KernelServer;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::machine::HostEvent;
@@ -59,6 +60,7 @@ impl KernelServer {
             while let Some(rest) = next.checked_duration_since(Instant::now()) {
                 thread::park_timeout(rest);
             }
+            turn_off_local_io();
             for outcome in [self.check_mounts(), self.check_server()] {
                 if let Err(error) = outcome {
                     tracing::warn!(%error, "the NFS server could not be checked: it is tried again");
