@@ -190,6 +190,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
         if let Some(access) = &self.reconciler.access {
             admitted.ports.extend(access.tls_ports().values());
+            admitted.add_drivers(access.addresses_of_drivers());
         }
         if let Some(sampler) = &mut self.sampler {
             sampler.sample(admitted);

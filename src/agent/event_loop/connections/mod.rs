@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 use zvolt_kernel::{net, nfsd};
 
 use self::silence::{AdmittedNode, TrafficTracker};
+use crate::model::names;
 use crate::model::volume::{Admission, Volume, VolumeType};
 use crate::store::connections::{Findings, Reporter, SAMPLE_PERIOD};
 
@@ -24,6 +25,8 @@ use crate::store::connections::{Findings, Reporter, SAMPLE_PERIOD};
 #[derive(Debug, Default)]
 pub(crate) struct Admitted {
     nodes: BTreeMap<String, AdmittedNode>,
+    /// The addresses of the nodes without a volume here. They connect ahead of their first one.
+    idle: BTreeSet<IpAddr>,
     /// The TCP ports to which these nodes connect.
     pub(super) ports: BTreeSet<u16>,
 }
@@ -49,6 +52,20 @@ impl Admitted {
                 self.ports.insert(nfsd::PORT);
             }
             node.is_kept_waiting |= !is_served || !volume.is_published(&mapping.initiator_id);
+        }
+    }
+
+    /// Adds the addresses that drivers have reported to this agent, by node label. Call it after the last volume was added.
+    pub(crate) fn add_drivers(&mut self, drivers: Vec<(String, BTreeSet<IpAddr>)>) {
+        let nodes = self.nodes.iter_mut();
+        let mut by_label: BTreeMap<_, _> = nodes
+            .map(|(name, node)| (names::node_label(name), node))
+            .collect();
+        for (label, addresses) in drivers {
+            match by_label.get_mut(&label) {
+                Some(node) => node.addresses.extend(addresses),
+                None => self.idle.extend(addresses),
+            }
         }
     }
 }
@@ -87,15 +104,15 @@ async fn report(mut samples: mpsc::Receiver<Admitted>, reporter: Reporter) {
     drop(samples.try_recv());
     let (mut listener, mut has_warned) = (TrafficTracker::new(inherited), false);
     let mut strangers = BTreeSet::new();
-    while let Some(Admitted { nodes, ports }) = samples.recv().await {
+    while let Some(Admitted { nodes, idle, ports }) = samples.recv().await {
         let ports: Vec<u16> = ports.into_iter().collect();
         let listed = spawn_blocking(move || (net::connections(&ports), Instant::now())).await;
         match listed {
             Ok((Ok(connections), now)) => {
-                let findings = listener.observe(&nodes, &connections, now);
+                let findings = listener.observe(&nodes, &idle, &connections, now);
                 let before = std::mem::replace(&mut strangers, listener.strangers());
                 for address in strangers.difference(&before) {
-                    tracing::info!(%address, "no admitted node has told this address: while it uses volumes, a silent node may count as connected");
+                    tracing::info!(%address, "no node has told this address: while it uses volumes, a silent node may count as connected");
                 }
                 reporter.findings.send_if_modified(|last| {
                     let is_same =

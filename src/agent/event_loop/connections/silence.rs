@@ -41,7 +41,7 @@ struct Peer {
     /// Whether the connections may be used for volumes: they go to the NFS port, or there are several of them. An NVMe controller has one
     /// connection per queue, while discovery uses a single one.
     has_volumes: bool,
-    /// Whether an admitted node has reported the peer's address. This stays set, because a node keeps its connections after its last volume
+    /// Whether a node has reported the peer's address. This stays set, because a node keeps its connections after its last volume
     /// is detached.
     is_known: bool,
 }
@@ -76,10 +76,11 @@ impl TrafficTracker {
         }
     }
 
-    /// Processes one sample of this host's connections, and returns the silent nodes.
+    /// Processes one sample of this host's connections, and returns the silent nodes. `idle` has the addresses of the other nodes.
     pub(super) fn observe(
         &mut self,
         admitted: &BTreeMap<String, AdmittedNode>,
+        idle: &BTreeSet<IpAddr>,
         connections: &[Connection],
         now: Instant,
     ) -> Findings {
@@ -87,7 +88,11 @@ impl TrafficTracker {
         let has_gap = last_look.is_none_or(|last| now.duration_since(last) > SAMPLE_LIFETIME);
         // How many nodes have reported each address.
         let mut nodes_per_address = BTreeMap::<IpAddr, usize>::new();
-        for address in admitted.values().flat_map(|node| &node.addresses) {
+        for address in admitted
+            .values()
+            .flat_map(|node| &node.addresses)
+            .chain(idle)
+        {
             *nodes_per_address.entry(*address).or_default() += 1;
         }
         self.update_peers(connections, &nodes_per_address, now);

@@ -13,6 +13,7 @@ const PORTAL: &str = "192.0.2.10:4420";
 struct Host {
     listener: TrafficTracker,
     nodes: BTreeMap<String, AdmittedNode>,
+    idle: BTreeSet<IpAddr>,
     now: Instant,
     last: Option<Findings>,
 }
@@ -33,6 +34,7 @@ impl Host {
         Self {
             listener: TrafficTracker::new(BTreeSet::new()),
             nodes: [node("a", "192.0.2.1"), node("b", "192.0.2.2")].into(),
+            idle: BTreeSet::new(),
             now: Instant::now(),
             last: None,
         }
@@ -62,7 +64,11 @@ impl Host {
         while self.now < begin + Duration::from_secs(seconds) {
             self.now += SAMPLE_PERIOD;
             let connections = list(self.now - begin);
-            self.last = Some(self.listener.observe(&self.nodes, &connections, self.now));
+            self.last =
+                Some(
+                    self.listener
+                        .observe(&self.nodes, &self.idle, &connections, self.now),
+                );
         }
         let silence = self.last.as_ref()?.silences.of("a");
         silence.map(|silence| silence.as_secs())
@@ -153,6 +159,23 @@ fn an_unknown_address_may_be_the_node_unless_both_were_active_at_once() {
     );
     assert_eq!(host.run(10, &["192.0.2.1", "192.0.2.77"]), None);
     assert_eq!(host.run(60, &["192.0.2.77"]), Some(58));
+}
+
+#[test]
+fn an_idle_node_that_reconnects_does_not_hide_a_silent_node() {
+    for (owner, silence) in [("idle", Some(118)), ("a", None)] {
+        let mut host = Host::connected();
+        assert_eq!(host.run(60, &[]), Some(58));
+        let mut admitted = Admitted {
+            nodes: host.nodes.clone(),
+            ..Admitted::default()
+        };
+        let address = IpAddr::from([192, 0, 2, 77]);
+        admitted.add_drivers(vec![(names::node_label(owner), [address].into())]);
+        host.nodes = admitted.nodes;
+        host.idle = admitted.idle;
+        assert_eq!(host.run(60, &["192.0.2.77"]), silence, "{owner}");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The nodes that are connected to this agent: what they have said, and what they have been told.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tokio::sync::{mpsc, oneshot};
 use zvolt_proto::access::VolumeIo;
@@ -243,6 +243,13 @@ impl Access {
             (session.node.clone(), answered)
         };
         drivers.map(ask).collect()
+    }
+
+    /// The addresses that the connected drivers have reported, each with the label of its node.
+    pub(crate) fn addresses_of_drivers(&self) -> Vec<(String, BTreeSet<IpAddr>)> {
+        let state = self.state.locked();
+        let reported = |s: &Session| Some((s.node.clone(), s.hello.as_ref()?.addresses.clone()));
+        state.sessions.values().filter_map(reported).collect()
     }
 
     /// Sends a notice to the newest driver of a node. If none is connected, the notice is dropped.
