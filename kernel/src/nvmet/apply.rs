@@ -28,6 +28,10 @@ pub(super) const INACCESSIBLE_ANA_GROUP: &str = "127";
 /// which costs a round trip. The kernel's default is 16 KiB. nvmet-tcp allocates for each request, so a larger value reserves no memory.
 const INLINE_BYTES: u32 = 128 * 1024;
 
+/// The largest request that a port announces, as a power of two of 4 KiB: 1 MiB. Only recent kernels have this setting. Without it, a host
+/// sends requests to zero more blocks than the command can count.
+const MDTS: &str = "8";
+
 /// The configfs tree of the NVMe target.
 #[derive(Debug, Clone)]
 pub struct Target {
@@ -76,6 +80,10 @@ impl Target {
         if !in_use && port.address.is_some() {
             let path = dir.join("param_inline_data_size");
             outcome = outcome.and(converge_attribute(&path, &INLINE_BYTES.to_string())?);
+            let path = dir.join("param_mdts");
+            if path.exists() {
+                outcome = outcome.and(converge_attribute(&path, MDTS)?);
+            }
         }
         Ok(outcome)
     }

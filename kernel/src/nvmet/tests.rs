@@ -210,6 +210,19 @@ fn a_port_has_the_address_family_of_its_portal() {
 }
 
 #[test]
+fn a_port_announces_its_largest_request_where_the_kernel_can() {
+    let tree = Tree::new().with_port(1);
+    fs::write(tree.path().join("ports/1/param_mdts"), "0").expect("written");
+    let port = PortSpec {
+        id: 1,
+        address: Some("10.0.0.1:4420".parse().expect("an address")),
+        has_tls: false,
+    };
+    tree.target().converge_port(&port).expect("converged");
+    assert_eq!(tree.read("ports/1/param_mdts"), "8");
+}
+
+#[test]
 fn a_link_local_portal_needs_its_interface() {
     let port = |address: &str| PortSpec {
         id: 1,
