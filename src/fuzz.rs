@@ -75,6 +75,9 @@ pub fn names(data: &[u8]) {
         assert_eq!(subsystem.nqn(), text);
         assert_eq!(subsystem.serial(uuid::Uuid::nil()).len(), 20);
     }
+    if let Some(layer) = crate::node::layer::Layer::parse(text) {
+        assert!(layer.name().len() < 128, "{layer:?}");
+    }
     if let Some(share) = Share::parse_path(text) {
         assert_eq!(share.path(), text);
     }

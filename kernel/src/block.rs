@@ -12,6 +12,7 @@ mod ioctl;
 mod read_ahead;
 mod requests;
 mod stacked;
+mod zeroing;
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -30,6 +31,7 @@ pub use holders::{Holder, holders, loops, swaps};
 pub use read_ahead::lower_read_ahead;
 pub use requests::{Requests, Traffic, flush_write_cache, requests, traffic};
 pub use stacked::{Stacked, disks_below, stacked};
+pub use zeroing::{largest_zeroing, splits_zeroing_at_chunks};
 
 use crate::attr::{self, check_name};
 use crate::error::SysError;

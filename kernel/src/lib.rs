@@ -13,6 +13,7 @@ pub mod block;
 pub mod cgroup;
 pub mod clock;
 pub mod dhchap;
+pub mod dm;
 pub mod error;
 mod ffi;
 pub mod format;

@@ -149,6 +149,10 @@ pub fn agent(roots: &Roots) -> Vec<Finding> {
 /// Asks the kernel to load the missing NVMe modules of a node. If that fails, [`node`] reports the module as missing.
 pub fn load_node_modules(roots: &Roots) {
     load_missing(roots, &[NVME_TCP]);
+    // Raw volumes use it where it exists. The first of them should not have to wait for modprobe.
+    if !crate::dm::is_loaded(&roots.sys) {
+        module::request("dm-mod");
+    }
 }
 
 /// Asks the kernel to load the missing NVMe modules that [`agent`] checks for. We do not load ZFS, because the host does so before it

@@ -11,7 +11,7 @@ use super::options::{parse_directory, parse_file, split_namespaced};
 use crate::agent::adopt;
 use crate::model::names;
 use crate::node::kubelet::Role;
-use crate::node::survey;
+use crate::node::{Roots, layer, survey};
 use crate::store::kube::volume_of_claim;
 
 /// The kubeconfig of kubelet, which has the right to read the claims of its pods.
@@ -32,8 +32,13 @@ pub(super) struct SubjectArgs {
 }
 
 impl SubjectArgs {
-    /// Returns the subject, with a claim resolved to the handle of its volume.
+    /// Returns the subject, with a claim resolved to the handle of its volume, and the layer of a raw volume to its disk.
     pub(super) fn resolve(&self) -> Result<Subject> {
+        if let Subject::Device(name) = &self.subject
+            && let Some(disk) = layer::disk_of(&Roots::default().sys, name)?
+        {
+            return Ok(Subject::Device(disk));
+        }
         let Subject::Claim(namespace, name) = &self.subject else {
             return Ok(self.subject.clone());
         };

@@ -14,7 +14,7 @@
 //! What they build on:
 //!
 //! - `observe/`: what is at a path, where a volume's device is, and where it is mounted.
-//! - `devices/`: an index of NVMe devices, kept current by uevents.
+//! - `devices/`: an index of NVMe devices, kept current by uevents, and the layers of raw volumes.
 //! - `paths/`: resolves the paths of a call, and mounts on them.
 //! - `io/`: the limits and the flushes of published volumes, which are set in the background.
 //! - `logins.rs`: the keys that storage hosts have given to this node.
@@ -59,6 +59,7 @@ use crate::ops::{Journal, Timeline};
 
 pub use attach::nvme::metrics::Controllers;
 pub use config::NodeConfig;
+pub(crate) use devices::layer;
 pub use devices::udev::RULES_DIR;
 
 pub use inspect::faults::FaultMetrics;
@@ -119,7 +120,7 @@ impl Node {
         {
             tracing::warn!(%error, "the udev rule could not be written: udevd probes every namespace, and stages take longer");
         }
-        let devices = Devices::start(&config.roots.sys, &config.roots.dev, &host.nqn)?;
+        let devices = Devices::start(&config.roots, &host.nqn)?;
         Ok(Arc::new(Self {
             disk_settings: io::DiskSettings::new(
                 config.roots.clone(),

@@ -50,6 +50,13 @@ pub fn are_skipped(sys: &Path, block: &str) -> Result<bool, SysError> {
     )
 }
 
+/// Whether `block` takes flushes, but a device above it drops them, because it was set up while `block` had no write cache.
+pub fn are_lost_above(sys: &Path, block: &str, upper: &str) -> Result<bool, SysError> {
+    let fua = attribute_of(sys, upper)?.with_file_name("fua");
+    Ok(attr::read_if_present(&fua)?.as_deref() == Some("0")
+        && attr::read_if_present(&attribute_of(sys, block)?)?.as_deref() == Some(KEPT))
+}
+
 /// Turns the flushes off. Does nothing unless `block` is a multipath head with these identifiers.
 pub fn skip(sys: &Path, block: &str, uuid: Uuid, nsid: u32) -> Result<(), SysError> {
     let path = attribute_of(sys, block)?;

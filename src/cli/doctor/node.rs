@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use zvolt_kernel::mount::{self, Mount};
 use zvolt_kernel::nvme::Controller;
@@ -14,6 +14,7 @@ use super::nfs;
 use crate::csi::registration;
 use crate::model::DRIVER_NAME;
 use crate::model::names::{self, NQN_PREFIX};
+use crate::node::layer;
 
 const AUTOCONNECT_RULES: &str = "70-nvmf-autoconnect.rules";
 /// The directories of udev rules. Of several files with the same name, udevd uses the first (udev(7)).
@@ -29,6 +30,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     findings.extend(changed_node_id(&machine.controllers));
     findings.extend(read_only_filesystems(machine));
     findings.extend(ext4_errors(machine));
+    findings.extend(unsafe_zeroing(machine));
     findings.extend(missing_registration(&machine.kubelet_dir));
     findings.extend(shared_host_nqn(machine));
     findings.extend(autoconnect(machine));
@@ -157,6 +159,26 @@ fn ext4_errors(machine: &Machine) -> Vec<Finding> {
         ))
     });
     findings.collect()
+}
+
+/// Raw volumes without a working layer. An earlier version has published them, or the node lacks a module.
+fn unsafe_zeroing(machine: &Machine) -> Vec<Finding> {
+    let roots = &machine.roots;
+    let disks = block::list(&roots.sys, "nvme").unwrap_or_default();
+    let mut affected = layer::with_unsafe_zeroing(roots, disks).unwrap_or_default();
+    affected.retain(|(disk, _)| machine.volume_on(disk).is_some());
+    let finding = |(disk, path): (String, PathBuf)| {
+        Finding::warning(
+            "raw.zeroing",
+            format!(
+                "the raw volume at {} ({disk}) has no layer that limits its requests",
+                path.display()
+            ),
+            "zeroing more than 32 MiB at once succeeds, but leaves old data",
+            "modprobe -a dm-mod dm-delay\nkubectl delete pod …  # all that use it on this node, at the same time",
+        )
+    };
+    affected.into_iter().map(finding).collect()
 }
 
 /// kubelet finds a driver by a socket in its directory `plugins_registry`.

@@ -8,6 +8,7 @@ use zvolt_kernel::nvme;
 
 use crate::node::Error;
 use crate::node::attach::nfs::plan::check_unpublished;
+use crate::node::devices::layer::Layer;
 use crate::node::observe::{Attachment, MountedDevice, PathState, Source, any_live};
 use crate::ops;
 
@@ -75,6 +76,8 @@ pub(crate) struct UnstageState {
     pub(crate) nfs_published_at: Vec<PathBuf>,
     /// The volume's zvol if its pool is on this machine, and whether it accepts writes.
     pub(crate) zvol: Option<(DevId, Access)>,
+    /// The layers of a raw volume.
+    pub(crate) layers: Vec<Layer>,
 }
 
 impl UnstageState {
@@ -108,6 +111,8 @@ pub(crate) enum UnstageStep {
     CheckUnused,
     /// Writes the dirty pages of the volume's namespaces.
     Flush,
+    /// Removes the layer of a raw volume.
+    RemoveLayer(Layer),
     /// Deletes the controllers of the volume's own subsystems, and checks that they are gone.
     Disconnect,
 }
@@ -121,6 +126,7 @@ impl ops::Step for UnstageStep {
             Self::FlushZvol(_) => "zvol.flush",
             Self::CheckUnused => "device.released",
             Self::Flush => "device.flush",
+            Self::RemoveLayer(_) => "layer.remove",
             Self::Disconnect => "fabrics.disconnect",
         }
     }
@@ -172,6 +178,13 @@ pub(crate) fn unstage(volume: &str, observed: &UnstageState) -> Result<Vec<Unsta
             plan.push(UnstageStep::Flush);
         }
     }
+    plan.extend(
+        observed
+            .layers
+            .iter()
+            .cloned()
+            .map(UnstageStep::RemoveLayer),
+    );
     // The controller of a pooled volume stays: the target removes only this volume's namespace from it.
     if !observed.controllers.is_empty() {
         plan.push(UnstageStep::Disconnect);

@@ -11,6 +11,7 @@ use zvolt_kernel::nvme;
 
 use super::plan::{self, UnstageState, UnstageStep};
 use crate::node::attach::nvme::{disconnect, refused};
+use crate::node::devices::layer;
 use crate::node::observe::{
     Attachment, MountedDevice, Observer, PathState, filesystem_root_mounts, mount_access,
 };
@@ -87,6 +88,7 @@ impl Node {
                     self.check_closed(self.devices.blocks(volume), deadline)
                 }
                 UnstageStep::Flush => flush_volume(self, volume, deadline),
+                UnstageStep::RemoveLayer(layer) => self.devices.layers.remove(layer, deadline),
                 UnstageStep::Disconnect => {
                     disconnect::disconnect_all(self, &observed.controllers, deadline)
                 }
@@ -202,12 +204,15 @@ impl Observer<'_> {
         let is_pooled = !pooled_devices.is_empty();
         let (mut busy_devices, mut pooled_controllers) = (Vec::new(), Vec::new());
         let mut is_nfs_busy = false;
+        let mut layers = Vec::new();
         // If nothing is mounted on the staging path, the volume may be raw, or was unmounted lazily. Check whether its NFS share or its
         // block devices are still in use, and find the controllers of its pooled subsystem.
         if !matches!(path_state, PathState::Mount(_)) {
             is_nfs_busy = self.share_of(volume)?.is_some();
-            for name in self.devices.blocks(volume) {
-                if block::is_held(&self.dev.join(&name))? {
+            let disks = self.devices.blocks(volume);
+            layers = self.devices.layers.of_volume(volume, &disks)?;
+            for name in disks {
+                if layer::is_held(self.sys, self.dev, &name)? {
                     busy_devices.push(name);
                 }
             }
@@ -235,6 +240,7 @@ impl Observer<'_> {
             pooled_controllers,
             busy_devices,
             is_nfs_busy,
+            layers,
         })
     }
 }
@@ -252,7 +258,11 @@ fn allow_writes(node: &Node, zvol: DevId) -> Result<(), Error> {
 fn flush_volume(node: &Node, volume: &str, deadline: Instant) -> Result<(), Error> {
     for device_name in node.devices.blocks(volume) {
         let roots = &node.config.roots;
-        if let Some(id) = block::number(&roots.sys, &device_name)? {
+        let layer = layer::number_above(&roots.sys, &device_name)?;
+        for id in layer
+            .into_iter()
+            .chain(block::number(&roots.sys, &device_name)?)
+        {
             flush_device(node, volume, id, deadline)?;
         }
     }

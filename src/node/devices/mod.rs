@@ -5,6 +5,7 @@
 //! cost of a lookup does not grow with the number of volumes.
 
 mod index;
+pub(crate) mod layer;
 mod owner;
 pub(super) mod request_size;
 pub(super) mod udev;
@@ -22,6 +23,7 @@ use zvolt_kernel::{SysError, nvme};
 use crate::model::authentication::Guest;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
+use crate::node::Roots;
 use crate::ops::Locked as _;
 use crate::zvols::Zvols;
 
@@ -29,6 +31,7 @@ pub(super) use owner::Owner;
 pub(super) use waiters::Waiter;
 
 use index::Index;
+use layer::Layers;
 use request_size::RequestLimits;
 use waiters::Waiters;
 
@@ -43,6 +46,7 @@ pub(super) struct Devices {
     disk_waiters: Waiters<String>,
     zvols: Arc<Zvols>,
     request_limits: Arc<RequestLimits>,
+    pub(super) layers: Arc<Layers>,
     /// Notified when a disk may have got the kernel's own read-ahead.
     pub(super) disks_changed: Notify,
 }
@@ -50,7 +54,8 @@ pub(super) struct Devices {
 impl Devices {
     /// Opens the uevent socket, scans sysfs and starts the thread. Lookups only return controllers with the host NQN `host_nqn`. We must
     /// not use or delete the other controllers on this machine, such as the agent's.
-    pub(super) fn start(sys: &Path, dev: &Path, host_nqn: &str) -> Result<Arc<Self>, SysError> {
+    pub(super) fn start(roots: &Roots, host_nqn: &str) -> Result<Arc<Self>, SysError> {
+        let Roots { sys, dev, .. } = roots;
         let socket = UeventSocket::open()?;
         let ignore_missing = drop; // Only the agent needs to know when a missing zvol appears.
         let devices = Arc::new(Self {
@@ -62,9 +67,19 @@ impl Devices {
             disk_waiters: Waiters::default(),
             zvols: Zvols::start(sys, dev, ignore_missing)?,
             request_limits: RequestLimits::new(sys, host_nqn),
+            layers: Layers::new(roots),
             disks_changed: Notify::new(),
         });
         devices.scan()?;
+        let disks = devices
+            .index
+            .locked()
+            .blocks_by_owner
+            .values()
+            .flatten()
+            .cloned()
+            .collect();
+        devices.layers.take_over(disks)?;
         let follower = Arc::clone(&devices);
         std::thread::Builder::new()
             .name("uevents".into())
@@ -344,6 +359,7 @@ mod tests {
             disk_waiters: Waiters::default(),
             zvols: Zvols::start(root.path(), root.path(), drop).unwrap(),
             request_limits: RequestLimits::new(root.path(), ""),
+            layers: Layers::new(&Roots::default()),
         };
         let controllers = root.path().join("class/nvme");
         std::fs::create_dir(root.path().join("class")).unwrap();

@@ -9,6 +9,7 @@ use zvolt_kernel::{block, format, mount, probe};
 
 use super::attach::block::grow::{grow, mount_gone_error};
 use super::devices::Waiter;
+use super::devices::layer::Layer;
 use super::observe::{AttachedVolume, Attachment};
 use super::paths::MountPoint;
 use super::{Error, ExpandRequest, Node};
@@ -41,6 +42,7 @@ impl Node {
             let mut run = ExpandRun::new(self, request, volume);
             ops::run(timeline, deadline, &plan, |step| match step {
                 Step::AwaitSize => run.await_size(self, deadline),
+                Step::GrowLayer => run.grow_layer(self, &mount_point, deadline),
                 Step::CheckRoom => run.check_room(self, &mount_point),
                 Step::Grow => grow(self, &request.volume, &mount_point, None),
             })?;
@@ -102,6 +104,20 @@ impl<'a> ExpandRun<'a> {
                 )));
             }
         }
+    }
+
+    fn grow_layer(
+        &self,
+        node: &Node,
+        mount_point: &MountPoint,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let Some(disk) = block::number(&node.config.roots.sys, &self.volume.block)? else {
+            return Err(mount_gone_error(mount_point));
+        };
+        node.devices
+            .layers
+            .grow(&Layer::new(&self.request.volume, disk), deadline)
     }
 
     /// Refuses to grow a filesystem over data that is stored past its end. Only an imported zvol can contain such data.

@@ -12,6 +12,8 @@ use crate::ops;
 pub(crate) enum Step {
     /// Waits until the device has the requested size.
     AwaitSize,
+    /// Grows the layer of a raw volume, if it has one.
+    GrowLayer,
     /// Checks that growing the filesystem of an imported zvol would overwrite nothing.
     CheckRoom,
     /// Grows the filesystem to the size of its device.
@@ -22,6 +24,7 @@ impl ops::Step for Step {
     fn name(&self) -> &'static str {
         match self {
             Self::AwaitSize => "size.await",
+            Self::GrowLayer => "layer.grow",
             Self::CheckRoom => "filesystem.check-room",
             Self::Grow => "filesystem.grow",
         }
@@ -49,6 +52,7 @@ pub(crate) fn expand(request: &ExpandRequest, observed: &VolumeAtPath) -> Result
     let mut plan = vec![Step::AwaitSize];
     let is_filesystem = matches!(observed.path_state, PathState::Mount(_));
     match (observed.access, names::is_import_handle(&request.volume)) {
+        _ if !is_filesystem && !found.controllers().is_empty() => plan.push(Step::GrowLayer),
         _ if !is_filesystem => {}
         (Access::ReadWrite, false) => plan.push(Step::Grow),
         (Access::ReadWrite, true) => plan.extend([Step::CheckRoom, Step::Grow]),

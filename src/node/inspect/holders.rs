@@ -12,6 +12,7 @@ use zvolt_kernel::mount::{self, Mount};
 use zvolt_kernel::preflight::Roots;
 use zvolt_kernel::process::{self, Hold, MountNamespace, Process};
 
+use crate::node::devices::layer::Layer;
 use crate::node::kubelet::{self, Pod, Role};
 
 /// Something that keeps a volume busy.
@@ -175,7 +176,10 @@ fn stacked_devices(roots: &Roots, devices: &mut Vec<DevId>) -> Result<Vec<Holder
         for (id, name, what) in stacked {
             if !devices.contains(&id) {
                 devices.push(id);
-                found.push(Holder::Device { name, what });
+                // Our own layer keeps nothing busy by itself.
+                if Layer::identify(&roots.sys, &name)?.is_none() {
+                    found.push(Holder::Device { name, what });
+                }
             }
         }
     }

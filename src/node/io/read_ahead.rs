@@ -52,11 +52,16 @@ impl DiskSettings {
                 .filter(|entry| entry.facts.is_published);
             published.filter_map(|entry| entry.facts.disk).collect()
         };
-        if disks.is_empty() {
+        let layers = self.devices.layers.clone();
+        if disks.is_empty() && layers.is_empty() {
             return;
         }
         let sys = self.roots.sys.clone();
-        let lower_all = move || disks.into_iter().for_each(|disk| lower(&sys, disk));
+        let lower_all = move || {
+            // A scan is also what changes the disk below a layer.
+            layers.follow_disks();
+            disks.into_iter().for_each(|disk| lower(&sys, disk));
+        };
         // This fails only after a panic, which has been logged.
         drop(spawn_blocking(lower_all).await);
     }

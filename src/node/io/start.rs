@@ -14,7 +14,7 @@ use super::worker::all_rules;
 use super::{DiskSettings, FlushPolicy};
 use crate::model::names;
 use crate::node::Error;
-use crate::node::devices::Owner;
+use crate::node::devices::{Owner, layer};
 use crate::node::relocations::NamespaceName;
 use crate::node::survey::{self, Link, State};
 use crate::ops::Locked;
@@ -114,7 +114,8 @@ impl DiskSettings {
         let Some(device) = volume.device else {
             return Ok(());
         };
-        let disk = block::number(sys, &device.name)?.and_then(|id| Disk::find(sys, id));
+        let top = layer::above(sys, &device.name)?.unwrap_or_else(|| device.name.clone());
+        let disk = block::number(sys, &top)?.and_then(|id| Disk::find(sys, id));
         let (owner, namespace) = match device.link {
             Link::Zvol { .. } => (handle.clone().map(Owner::Handle), None),
             Link::Tcp { nqn, uuid, .. } => {

@@ -12,6 +12,7 @@ use crate::model::publish::Target;
 use crate::model::share::Share;
 use crate::model::{names, share};
 use crate::node::Error;
+use crate::node::devices::layer;
 use crate::node::paths::MountPoint;
 
 /// How long we wait to find the device of a staged volume. A zvol may lack its udev link, and a namespace may need a rescan.
@@ -58,11 +59,12 @@ impl Observer<'_> {
         Ok(None)
     }
 
-    /// The block devices of the volume.
+    /// The block devices of the volume, with the layers on them.
     pub(crate) fn devices_of(&self, volume: &str) -> Result<Vec<DevId>, Error> {
         let mut devices = Vec::new();
         for name in self.devices.blocks(volume) {
             devices.extend(block::number(self.sys, &name)?);
+            devices.extend(layer::number_above(self.sys, &name)?);
         }
         let zvol = self.devices.zvols().find_by_handle(volume)?;
         devices.extend(zvol.map(|zvol| zvol.id));

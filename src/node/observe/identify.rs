@@ -10,7 +10,7 @@ use super::{AttachedVolume, Attachment, MountedDevice, Observer, PathState, Sour
 use crate::model::subsystem::Subsystem;
 use crate::model::{names, share};
 use crate::node::Error;
-use crate::node::devices::Owner;
+use crate::node::devices::{Owner, layer};
 use crate::node::paths::MountPoint;
 
 impl Observer<'_> {
@@ -69,7 +69,10 @@ impl Observer<'_> {
                 None => Source::Foreign,
             });
         }
-        self.identify_namespace(block)
+        match layer::disk_of(self.sys, &block)? {
+            Some(disk) => self.identify_namespace(disk),
+            None => Ok(Source::Gone),
+        }
     }
 
     pub(crate) fn identify_namespace(&self, block: String) -> Result<Source, Error> {

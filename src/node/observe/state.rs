@@ -51,7 +51,7 @@ impl PathState {
 /// The block device whose filesystem or device node is mounted at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MountedDevice {
-    /// Device number.
+    /// Device number. For a raw volume with a layer, it is that of the layer.
     pub(crate) dev: DevId,
     /// What the device is.
     pub(crate) source: Source,
@@ -110,7 +110,7 @@ impl fmt::Display for Source {
 pub(crate) struct AttachedVolume {
     /// The volume that the device belongs to.
     pub(crate) owner: Owner,
-    /// Kernel name of the block device.
+    /// Kernel name of the NVMe disk or the zvol, and never that of a layer.
     pub(crate) block: String,
     /// How the volume is attached.
     pub(crate) attachment: Attachment,

@@ -226,7 +226,7 @@ impl<D: Simulated> Simulated for StageStep<D> {
 impl Simulated for PublishStep {
     fn apply(&self, case: Case, world: &mut World) {
         match self {
-            Self::Verify(_) => {}
+            Self::Verify(_) | Self::MakeLayer(_) => {}
             Self::Unmount => world.bound = false,
             Self::MakeDirectory | Self::MakeFile => {
                 assert_eq!(*self == Self::MakeFile, case.is_raw());
@@ -258,7 +258,11 @@ impl Simulated for UnstageStep {
             Self::AllowWrites(_) => world.set_access(Access::ReadWrite),
             Self::Unmount => world.mounted = false,
             Self::Disconnect => world.disconnect(),
-            Self::DropCopies | Self::FlushZvol(_) | Self::CheckUnused | Self::Flush => {}
+            Self::DropCopies
+            | Self::RemoveLayer(_)
+            | Self::FlushZvol(_)
+            | Self::CheckUnused
+            | Self::Flush => {}
         }
     }
 }

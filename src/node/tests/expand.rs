@@ -17,13 +17,17 @@ fn rule_09_expand_waits_for_the_device_and_grows_only_a_writable_filesystem() {
             plan(PathState::Mount(mounted.clone()), Access::ReadWrite).expect("a plan"),
             [ExpandStep::AwaitSize, ExpandStep::Grow]
         );
-        for (at, access) in [
-            (PathState::Mount(mounted.clone()), Access::ReadOnly),
-            (PathState::BoundDevice(mounted), Access::ReadWrite),
-        ] {
-            assert_eq!(plan(at, access).expect("a plan"), [ExpandStep::AwaitSize]);
-        }
+        assert_eq!(
+            plan(PathState::Mount(mounted), Access::ReadOnly).expect("a plan"),
+            [ExpandStep::AwaitSize]
+        );
     }
+    let raw = |mounted| plan(PathState::BoundDevice(mounted), Access::ReadWrite).expect("a plan");
+    assert_eq!(raw(zvol_mount("pvc-1")), [ExpandStep::AwaitSize]);
+    assert_eq!(
+        raw(nvme_mount("pvc-1", 1)),
+        [ExpandStep::AwaitSize, ExpandStep::GrowLayer]
+    );
     assert_refused(
         plan(PathState::Directory, Access::ReadWrite),
         ErrorKind::NotFound,

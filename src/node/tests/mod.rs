@@ -19,7 +19,9 @@ use zvolt_kernel::mount::Access;
 use zvolt_kernel::nvme;
 
 use super::attach::Attach;
-use super::attach::block::publish_plan::{PublishState, Step as PublishStep, plan as publish};
+use super::attach::block::publish_plan::{
+    LayerState, PublishState, Step as PublishStep, plan as publish,
+};
 use super::attach::block::stage_plan::Step::Device;
 use super::attach::block::stage_plan::{StageState, Step as StageStep};
 use super::attach::nvme::Nvme;
@@ -153,6 +155,7 @@ fn unstage_state(staging: PathState, controllers: Vec<nvme::Controller>) -> Unst
         is_nfs_busy: false,
         nfs_published_at: Vec::new(),
         zvol: None,
+        layers: Vec::new(),
     }
 }
 
@@ -165,6 +168,7 @@ fn publish_state(staging: PathState, target: PathState) -> PublishState {
         target,
         target_access: Access::ReadWrite,
         device: Some(NVME),
+        layer: LayerState::Unwanted,
         used_at: Vec::new(),
     }
 }

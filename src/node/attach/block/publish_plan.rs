@@ -27,9 +27,31 @@ pub(crate) struct PublishState {
     pub(crate) errors: u64,
     /// The device of a raw block volume, if it is attached.
     pub(crate) device: Option<DevId>,
+    /// Whether pods get a layer instead of that device.
+    pub(crate) layer: LayerState,
     /// The paths where the volume is already published. Only filled in if the access mode allows a single publish, or if
     /// the staged mount is unusable.
     pub(crate) used_at: Vec<PathBuf>,
+}
+
+/// The layer of a raw volume (`devices/layer/`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LayerState {
+    /// The volume needs none, or a pod has its disk without one. Two devices would have two page caches, which know nothing of each other.
+    Unwanted,
+    Missing,
+    /// It has this number. A crash may have left it unfinished.
+    Present(DevId),
+}
+
+impl PublishState {
+    /// The device that the pods of a raw volume have, if there are any.
+    pub(crate) fn device_of_pods(&self) -> Option<DevId> {
+        match self.layer {
+            LayerState::Present(layer) => Some(layer),
+            LayerState::Unwanted | LayerState::Missing => self.device,
+        }
+    }
 }
 
 /// A step of a publish.
@@ -37,6 +59,8 @@ pub(crate) struct PublishState {
 pub(crate) enum Step {
     /// Checks that a raw device is the right one (rule 3).
     Verify(DevId),
+    /// Makes or finishes the layer on this disk.
+    MakeLayer(DevId),
     /// Removes a stale mount.
     Unmount,
     /// Creates the directory to mount on.
@@ -53,6 +77,7 @@ impl ops::Step for Step {
     fn name(&self) -> &'static str {
         match self {
             Self::Verify(_) => "device.verify",
+            Self::MakeLayer(_) => "layer.make",
             Self::Unmount => "mount.detach",
             Self::MakeDirectory => "directory.make",
             Self::MakeFile => "file.make",
@@ -183,7 +208,10 @@ fn publish_device(
     };
     let mut plan = vec![Step::Verify(device)];
     match &observed.target {
-        PathState::BoundDevice(mounted) if mounted.dev == device && expected.matches(mounted) => {
+        PathState::BoundDevice(mounted)
+            if (mounted.dev == device || observed.layer == LayerState::Present(mounted.dev))
+                && expected.matches(mounted) =>
+        {
             return plan_repeated_publish(request, observed);
         }
         PathState::BoundDevice(mounted) if expected.is_stale(mounted) => {
@@ -202,6 +230,9 @@ fn publish_device(
         PathState::EmptyFile => {}
     }
     check_single_writer(request, observed)?;
+    if observed.layer != LayerState::Unwanted {
+        plan.push(Step::MakeLayer(device));
+    }
     plan.push(Step::BindNode(request.access));
     Ok(plan)
 }

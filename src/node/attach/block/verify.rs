@@ -27,6 +27,8 @@ pub(crate) struct VerifiedDevice {
     extent: SizeAndAccess,
     /// The filesystem on it; `None` for a raw block volume.
     pub(crate) superblock: Option<Superblock>,
+    /// A raw device stays open, so that its number cannot go to another disk before its layer holds it.
+    _open: Option<File>,
 }
 
 impl ExpectedDevice<'_> {
@@ -58,6 +60,7 @@ impl ExpectedDevice<'_> {
             node: found,
             extent,
             superblock,
+            _open: superblock.is_none().then_some(file),
         })
     }
 

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use zvolt_kernel::{block, keyring, nvme};
+use zvolt_kernel::{keyring, nvme};
 
 use super::gates::Purpose;
 use crate::model::login::Login;
 use crate::model::names::is_authenticated;
+use crate::node::devices::layer;
 use crate::node::{Error, Node};
 
 /// Fails if another mount still uses one of the volume's devices. Deleting the controller would lose that mount's unwritten data.
 pub(crate) fn check_unused(node: &Node, volume: &str) -> Result<(), Error> {
     for block in node.devices.blocks(volume) {
-        let path = node.config.roots.dev.join(&block);
-        if block::is_held(&path)? {
+        let roots = &node.config.roots;
+        let path = roots.dev.join(&block);
+        if layer::is_held(&roots.sys, &roots.dev, &block)? {
             return Err(Error::failed_precondition(format!(
                 "{} is still in use, by another mount (NodeUnpublishVolume comes first) or another mount \
                  namespace: grep -l ' {} ' /proc/*/mountinfo",

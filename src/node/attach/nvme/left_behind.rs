@@ -12,6 +12,7 @@ use super::disconnect::disconnect;
 use super::gates::Purpose;
 use crate::model::authentication::Guest;
 use crate::model::subsystem::Subsystem;
+use crate::node::devices::layer;
 use crate::node::devices::request_size::limit_disk;
 use crate::node::relocations::{ByVolume, NamespaceName};
 use crate::node::{Error, Node};
@@ -161,8 +162,9 @@ impl Node {
         let Some(device) = block::number(&roots.sys, &disk.block)? else {
             return Ok(true);
         };
+        let device = layer::number_above(&roots.sys, &disk.block)?.unwrap_or(device);
         Ok(self.observer().binds_of(device)?.is_empty()
-            && !block::is_held(&roots.dev.join(&disk.block))?)
+            && !layer::is_held(&roots.sys, &roots.dev, &disk.block)?)
     }
 }
 

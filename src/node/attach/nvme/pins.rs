@@ -1,4 +1,5 @@
-//! Keeps the devices of some raw volumes open, so that the kernel cannot reuse their device numbers (rules 14 and 16).
+//! Keeps the devices of some raw volumes open, so that the kernel cannot reuse their device numbers (rules 14 and 16). This is only for
+//! those that could not get a layer (`devices/layer/`), which does the same, and also outlives this process.
 //!
 //! A pod refers to a raw volume by its device number. After the loss of a write cache or a failover, the volume's namespace is gone. The
 //! kernel gives its number to the next namespace, unless the old device is still open. A program that reopens the device would then get no

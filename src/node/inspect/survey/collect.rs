@@ -13,7 +13,7 @@ use super::{Connection, Device, Link, State, Survey, Volume, VolumePath};
 use crate::model::names::{self, Tag};
 use crate::model::share::Share;
 use crate::model::subsystem::Subsystem;
-use crate::node::devices::Owner;
+use crate::node::devices::{Owner, layer};
 use crate::node::kubelet::{self, Pod, Role};
 use crate::node::observe::server_and_share;
 use crate::zvols;
@@ -190,6 +190,15 @@ impl<'a> Builder<'a> {
                 let is_gone = name.is_none();
                 (name, is_gone)
             }
+        };
+        // A layer stands for the disk below it.
+        let (name, is_gone) = match name {
+            Some(name) => {
+                let disk = layer::disk_of(&self.roots.sys, &name)?;
+                let is_gone = disk.is_none();
+                (disk, is_gone)
+            }
+            None => (None, is_gone),
         };
         let volume = match name {
             Some(name) => {
