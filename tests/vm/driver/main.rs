@@ -14,6 +14,7 @@ mod by_hand;
 mod checker;
 mod checks;
 mod closed;
+mod conformance;
 #[path = "../../copies/mod.rs"]
 mod copies;
 mod crash;
@@ -40,6 +41,7 @@ mod outages;
 mod parameters;
 mod paths;
 mod pooled;
+mod raw_devices;
 mod replicas;
 mod rules;
 mod scale;

@@ -1,6 +1,7 @@
 //! The system calls of the driver on the path of a publish, by strace.
 
 mod counts;
+mod raw;
 
 use std::time::Duration;
 

@@ -1,0 +1,105 @@
+//! Measures what the layer costs a raw volume, against the last driver without one.
+
+use zvolt_bench::job::RAW;
+use zvolt_lab::earlier::EarlierDriver;
+use zvolt_lab::orchestrator::Wanted;
+
+use super::trace_driver;
+use crate::fleet::{Fleet, TestVolume, lab};
+
+const NODE: &str = "node0";
+
+fn median(mut samples: Vec<f64>) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    samples[samples.len() / 2]
+}
+
+/// The system calls of a stage and a publish, without those by which threads wait for each other or get memory.
+fn count_calls(volume: &TestVolume<'_>) -> usize {
+    let context = volume.attach(NODE).unwrap();
+    let trace = trace_driver(volume.fleet.vm(NODE), || {
+        volume.stage(NODE, &context).unwrap();
+        volume.publish(NODE, &context, false).unwrap();
+    });
+    volume.unmount_and_detach(NODE);
+    assert!(!trace.contains("/mountinfo"), "{trace}");
+    let noise = [
+        "resumed>",
+        "futex(",
+        "epoll_",
+        "mprotect(",
+        "clock_gettime(",
+    ];
+    trace
+        .lines()
+        .filter(|line| !noise.iter().any(|word| line.contains(word)))
+        .count()
+}
+
+/// How many milliseconds a stage and a publish take in the driver.
+fn time_calls(volume: &TestVolume<'_>) -> f64 {
+    volume.attach_and_mount(NODE);
+    let operations = volume.fleet.nodes[NODE].operations(&volume.id).unwrap();
+    volume.unmount_and_detach(NODE);
+    let last = |name: &str| {
+        operations
+            .iter()
+            .rfind(|operation| operation.name == name)
+            .unwrap()
+            .total_nanos
+    };
+    (last("NodeStageVolume") + last("NodePublishVolume")) as f64 / 1e6
+}
+
+#[test]
+fn slow_cost_of_the_layer_of_a_raw_volume() {
+    let fleet = Fleet::fresh();
+    let volume = fleet.create(&Wanted::named("pvc-cost").fs(RAW));
+    let mut times = [Vec::new(), Vec::new()];
+    let mut calls = [0; 2];
+    for side in [0, 1, 0, 1] {
+        let _earlier = (side == 0).then(|| EarlierDriver::install(lab(), "ab42570").unwrap());
+        fleet.node0.stop().unwrap();
+        fleet.node0.start().unwrap();
+        time_calls(&volume);
+        times[side].extend((0..5).map(|_| time_calls(&volume)));
+        calls[side] = count_calls(&volume);
+    }
+    let mut report = format!(
+        "without and with the layer: {calls:?} system calls, {:.0?} ms\n",
+        times.map(median)
+    );
+
+    volume.attach_and_mount(NODE);
+    let node = fleet.vm(NODE);
+    for job in [
+        "--rw=randwrite --bs=4k --fsync=1",
+        "--rw=randread --bs=4k --iodepth=16",
+        "--rw=read --bs=1M --iodepth=4",
+    ] {
+        let turns = format!(
+            "--name=disk --filename=$disk --name=layer --filename={} ",
+            volume.target()
+        );
+        let ratios = node.ok(&format!(
+            "disk=$(ls /dev/nvme*n*); fio --output-format=json --thread --direct=1 --ioengine=libaio --size=64M --time_based --runtime=1 \
+             --stonewall {job} {} | jq '[.jobs[] | .read.iops + .write.iops] | range(0; length; 2) as $at | .[$at + 1] / .[$at]'",
+            turns.repeat(9)
+        ));
+        let ratios: Vec<f64> = ratios
+            .unwrap()
+            .lines()
+            .map(|line| line.parse().unwrap())
+            .collect();
+        report += &format!(
+            "{job}: {:.2} of the disk's speed, the median of {ratios:.2?}\n",
+            median(ratios.clone())
+        );
+    }
+    // `println!` would show nothing, because the test passes.
+    std::io::Write::write_all(&mut std::io::stdout(), report.as_bytes()).unwrap();
+    assert!(calls[1] < 2 * calls[0], "{report}");
+    volume.unmount_and_detach(NODE);
+    volume.delete();
+    fleet.assert_clean();
+}
