@@ -45,6 +45,7 @@ pub struct Agent<S, H = KernelHost> {
     host: H,
     pools: watch::Sender<Vec<PoolStatus>>,
     cache_modes: watch::Sender<CacheModes>,
+    late_volumes: watch::Sender<usize>,
     readiness: watch::Sender<Readiness>,
     reporter: Option<Reporter>,
     access: Option<Arc<Access>>,
@@ -120,6 +121,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             host,
             pools: watch::Sender::default(),
             cache_modes: watch::Sender::default(),
+            late_volumes: watch::Sender::default(),
             readiness: watch::Sender::default(),
             reporter: None,
             access: None,
@@ -178,6 +180,7 @@ impl<S: Store, H: Host> Agent<S, H> {
         Pools {
             pools: self.pools.subscribe(),
             cache_modes: self.cache_modes.subscribe(),
+            late_volumes: self.late_volumes.subscribe(),
             access: self.access_status.subscribe(),
         }
     }
@@ -245,6 +248,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             report_schedule: ReportSchedule::new(Instant::now()),
             pools: self.pools,
             cache_modes: self.cache_modes,
+            late_volumes: self.late_volumes,
             readiness: self.readiness,
             collected_pools: CollectedPools::default(),
             port_holds: PortHolds::default(),
@@ -269,6 +273,9 @@ impl<S: Store, H: Host> Agent<S, H> {
         agent.sampler = self.reporter.map(Sampler::start);
         loop {
             agent.update_readiness();
+            agent
+                .late_volumes
+                .send_replace(agent.port_holds.awaited_count());
             tokio::select! {
                 handled = agent.handle_next_event() => handled?,
                 () = stop_requested(&mut stop) => return agent.finish().await,

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use tokio::sync::watch;
 
@@ -20,6 +21,7 @@ use crate::telemetry::metrics::encode_gauges;
 pub struct Pools {
     pub(crate) pools: watch::Receiver<Vec<PoolStatus>>,
     pub(crate) cache_modes: watch::Receiver<CacheModes>,
+    pub(crate) late_volumes: watch::Receiver<usize>,
     /// `None` if the agent runs without `--access`.
     pub(crate) access: watch::Receiver<Option<AccessStatus>>,
 }
@@ -48,6 +50,7 @@ impl From<watch::Receiver<Vec<PoolStatus>>> for Pools {
         Self {
             pools,
             cache_modes,
+            late_volumes: watch::Sender::new(0).subscribe(),
             access,
         }
     }
@@ -80,6 +83,13 @@ impl Collector for Pools {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let access = self.access.borrow().clone().unwrap_or_default();
         encode_access(&mut encoder, access)?;
+        let late = ConstGauge::new(*self.late_volumes.borrow() as i64);
+        late.encode(encoder.encode_descriptor(
+            "late_volumes",
+            "Attached volumes whose missing pool, zvol or key keeps portals of this host silent",
+            None,
+            late.metric_type(),
+        )?)?;
         let modes = (
             "cache_mode_volumes",
             "Volumes of this host by the reason of their condition Durable, at the last report of its pools",

@@ -69,6 +69,8 @@ struct AgentLoop<S, H> {
     /// The pools as they were last reported, for `/metrics`.
     pools: watch::Sender<Vec<PoolStatus>>,
     cache_modes: watch::Sender<CacheModes>,
+    /// How many volumes keep ports held, for `/metrics`.
+    late_volumes: watch::Sender<usize>,
     readiness: watch::Sender<Readiness>,
     collected_pools: CollectedPools,
     port_holds: PortHolds,
@@ -76,7 +78,7 @@ struct AgentLoop<S, H> {
     next_key_try: Option<Instant>,
     /// Samples the nodes' connections; `None` unless connection reporting is enabled.
     sampler: Option<Sampler>,
-    /// How long start-up holds the ports for volumes that it cannot export yet.
+    /// How long start-up holds the ports for volumes that it cannot export yet, if other volumes wait for these ports.
     await_pools: Duration,
 }
 
@@ -203,10 +205,14 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             self.report_within(report_schedule::SOON);
         }
         if effects.lacks_key {
-            let next = Instant::now() + KEY_RETRY_INTERVAL;
-            self.next_key_try.get_or_insert(next);
+            self.retry_keys_soon();
         }
         self.find_moved_snapshots(&effects.moved_from);
+    }
+
+    fn retry_keys_soon(&mut self) {
+        let next = Instant::now() + KEY_RETRY_INTERVAL;
+        self.next_key_try.get_or_insert(next);
     }
 
     fn report_within(&mut self, wait: Duration) {
@@ -277,9 +283,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             while self.snapshots.next_finished().await?.is_some() {}
             while self.imports.next_finished().await?.is_some() {}
             for group in self.port_holds.groups() {
-                // Open the held ports, except those that wait for keys. The agent may be restarting in order to get these keys, so the next
-                // agent continues that wait.
-                if *self.port_holds.of(&group) != PortHold::Open && !self.is_held_for_keys(&group) {
+                // Ports that wait for a volume stay held, and the next agent continues that wait.
+                let hold = self.port_holds.of(&group);
+                if *hold != PortHold::Open && hold.awaited_volumes().is_empty() {
                     self.open_ports(&group).await?;
                 }
             }

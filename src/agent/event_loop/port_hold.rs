@@ -23,7 +23,7 @@ pub(crate) enum PortHold {
     Held {
         deadline: Instant,
         awaited_volumes: Vec<String>,
-        /// Whether the deadline has had its final extension.
+        /// Whether the deadline has been extended since the last awaited volume arrived.
         is_last: bool,
     },
 }
@@ -38,7 +38,7 @@ impl PortHold {
         };
     }
 
-    /// Extends the deadline, unless it was already extended once. Returns whether the ports stay held.
+    /// Extends the deadline, unless no volume has arrived since its last extension. Returns whether the ports stay held.
     pub(crate) fn prolong_once(&mut self, until: Instant) -> bool {
         match self {
             Self::Held {
@@ -61,7 +61,7 @@ impl PortHold {
         }
     }
 
-    /// When the ports are opened even if volumes are still missing; `None` if they are not held.
+    /// When to decide whether the ports are opened without the missing volumes; `None` if they are not held.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         match self {
             Self::Open => None,
@@ -79,15 +79,20 @@ impl PortHold {
         }
     }
 
-    /// Whether the ports are held and can be opened now. Call this only when no reconcile is running. Volumes that are no longer awaited
-    /// are removed from the hold, so we never wait for them a second time.
+    /// Whether the ports are held although no volume is awaited. Volumes that are no longer awaited are removed from the hold, so we never
+    /// wait for them a second time.
     pub(crate) fn is_over(&mut self, is_awaited: impl Fn(&str) -> bool) -> bool {
         match self {
             Self::Open => false,
             Self::Held {
-                awaited_volumes, ..
+                awaited_volumes,
+                is_last,
+                ..
             } => {
+                let before = awaited_volumes.len();
                 awaited_volumes.retain(|name| is_awaited(name));
+                // The volumes of a late pool arrive one by one, and the first must not cost the others their mounts.
+                *is_last &= awaited_volumes.len() == before;
                 awaited_volumes.is_empty()
             }
         }
@@ -106,6 +111,11 @@ impl PortHolds {
     /// All groups that were ever held.
     pub(crate) fn groups(&self) -> Vec<PortGroup> {
         self.0.keys().cloned().collect()
+    }
+
+    /// How many volumes keep ports held.
+    pub(crate) fn awaited_count(&self) -> usize {
+        self.0.values().map(|h| h.awaited_volumes().len()).sum()
     }
 
     /// The next deadline; `None` when no port is held.
@@ -128,6 +138,18 @@ mod tests {
         assert!(!hold.is_over(|name| name == "b"));
         assert_eq!(hold.awaited_volumes(), ["b"]);
         assert!(hold.is_over(|_| false));
+    }
+
+    #[test]
+    fn rule_17_a_hold_is_extended_for_as_long_as_volumes_arrive() {
+        let mut hold = PortHold::default();
+        let now = Instant::now();
+        hold.hold_for_volumes(vec!["a".into(), "b".into()], now);
+        assert!(hold.prolong_once(now));
+        for has_arrived in [true, false] {
+            assert!(!hold.is_over(|name| name == "b"));
+            assert_eq!(hold.prolong_once(now), has_arrived);
+        }
     }
 
     #[test]

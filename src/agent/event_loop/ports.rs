@@ -1,68 +1,113 @@
-//! Opens the ports that start-up has held, once every export is linked or their deadline has come.
+//! Decides when held ports are opened (rule 17).
+//!
+//! A node that the target rejects loses its mounts, while one that gets no answer keeps trying. So ports stay held for as long as a pool, a
+//! zvol or a key of an attached volume is late. But a hold also blocks the volumes that could be served, so it has a limit if there are
+//! any. An outage of OpenBao is the exception, because it ends by itself, and affects all keys that are stored there.
+
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::AgentLoop;
+use super::key_wait::{KEY_RETRY_INTERVAL, waits_for_openbao};
 use super::port_hold::PortHold;
 use crate::agent::host::Host;
 use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::Error;
-use crate::model::volume::{Volume, reason};
+use crate::agent::volumes::restore::LATE_REASONS;
+use crate::agent::volumes::status;
+use crate::model::volume::Volume;
 use crate::store::Store;
 
-/// Whether the volume's last reconcile failed because of a missing pool, key or node secret, or because of a kernel error.
-fn is_awaited(volume: &Volume) -> bool {
+/// How much longer ports are held once other volumes wait for them. The late ones may be just about to arrive.
+const GRACE_PERIOD: Duration = KEY_RETRY_INTERVAL.saturating_mul(3);
+
+/// Whether a node has the volume over NVMe, and its last reconcile has failed because something is late.
+fn is_late(volume: &Volume) -> bool {
     let ready = volume.condition("Ready");
-    let awaited = [
-        reason::POOL_NOT_FOUND,
-        reason::KERNEL,
-        reason::KEY_SOURCE,
-        reason::KEY_REFUSED,
-        reason::NODE_SECRET,
-    ];
-    ready.is_some_and(|c| awaited.contains(&c.reason.as_str()))
+    ready.is_some_and(|c| LATE_REASONS.contains(&c.reason.as_str()))
+        && !volume.namespaces().is_empty()
 }
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
     /// Opens held ports once nothing is left to link.
     pub(super) async fn open_ports_when_linked(&mut self) -> Result<(), Error> {
-        if !self.volumes.is_idle() {
-            return Ok(());
-        }
         for group in self.port_holds.groups() {
-            let volumes = &self.volumes;
-            // A volume of a pool that has just arrived is not in the queue yet, because its spec still names the previous host.
-            let is_arriving = |name: &str| group.pool.is_some() && volumes.latest(name).is_none();
-            let is_awaited = |name: &str| is_arriving(name) || volumes.may_match(name, is_awaited);
-            if self.port_holds.of(&group).is_over(is_awaited) {
+            if self.update_hold(&group) && self.volumes.is_idle() {
+                self.open_ports(&group).await?;
+            }
+        }
+        if self.port_holds.awaited_count() > 0 {
+            self.retry_keys_soon();
+        }
+        Ok(())
+    }
+
+    /// Takes the volumes that are no longer late out of a hold. Returns whether the ports are held although none is left.
+    fn update_hold(&mut self, group: &PortGroup) -> bool {
+        let volumes = &self.volumes;
+        // A volume of a pool that has just arrived is not in the queue yet, because its spec still names the previous host.
+        let is_arriving = |name: &str| group.pool.is_some() && volumes.latest(name).is_none();
+        // Until its reconcile has ended, the status of a volume may be the one from before the boot.
+        self.port_holds.of(group).is_over(|name| {
+            is_arriving(name) || volumes.is_running(name) || volumes.may_match(name, is_late)
+        })
+    }
+
+    /// Extends the holds that have reached their deadline, or opens their ports.
+    pub(super) async fn open_overdue_ports(&mut self) -> Result<(), Error> {
+        let now = Instant::now();
+        for group in self.port_holds.groups() {
+            let deadline = self.port_holds.of(&group).deadline();
+            if deadline.is_none_or(|deadline| deadline > now) {
+                continue;
+            }
+            if self.update_hold(&group) || !self.prolong_hold(&group, now) {
                 self.open_ports(&group).await?;
             }
         }
         Ok(())
     }
 
-    /// Opens the held ports that have reached their deadline, even if volumes are missing. A hold that waits for keys may be extended
-    /// instead.
-    pub(super) async fn open_overdue_ports(&mut self) -> Result<(), Error> {
-        let now = Instant::now();
-        for group in self.port_holds.groups() {
-            let hold = self.port_holds.of(&group);
-            if hold.deadline().is_none_or(|deadline| deadline > now) {
-                continue;
-            }
-            let volumes = hold.awaited_volumes().to_vec();
-            if self.prolong_hold_for_keys(&group) {
-                continue;
-            }
-            if !volumes.is_empty() {
-                tracing::warn!(
-                    ?volumes,
-                    "the portals answer before these volumes are exported: nodes that have them attached give up"
-                );
-            }
-            self.open_ports(&group).await?;
+    /// Returns whether the ports stay held for their late volumes.
+    fn prolong_hold(&mut self, group: &PortGroup, now: Instant) -> bool {
+        let volumes = self.port_holds.of(group).awaited_volumes().to_vec();
+        let awaits = |matches: fn(&Volume) -> bool| {
+            let mut names = volumes.iter();
+            names.any(|name| self.volumes.may_match(name, matches))
+        };
+        // A volume that has not reached the queue by now may have been deleted, so it holds no port for ever.
+        let is_any_queued = awaits(|_| true);
+        let has_no_limit =
+            awaits(waits_for_openbao) || (is_any_queued && !self.serves_others(group, &volumes));
+        let hold = self.port_holds.of(group);
+        if has_no_limit {
+            tracing::warn!(
+                ?volumes,
+                "the portals stay silent until these volumes are exported: their status says which pool, zvol or key is missing"
+            );
+            let wait = Some(self.await_pools).filter(|wait| !wait.is_zero());
+            hold.hold_for_volumes(volumes, now + wait.unwrap_or(GRACE_PERIOD));
+            return true;
         }
-        Ok(())
+        let is_prolonged = hold.prolong_once(now + GRACE_PERIOD.min(self.await_pools));
+        if !is_prolonged {
+            tracing::warn!(
+                ?volumes,
+                "the portals answer before these volumes are exported: nodes that have them attached give up"
+            );
+        }
+        is_prolonged
+    }
+
+    /// Whether these ports also carry a volume that is Ready and has an admitted node, which the hold therefore blocks.
+    fn serves_others(&self, group: &PortGroup, awaited: &[String]) -> bool {
+        self.volumes.all().any(|volume| {
+            status::is_ready(volume)
+                && !volume.namespaces().is_empty()
+                && self.reconciler.site.ports_in_use(volume) == *group
+                && !awaited.contains(&volume.metadata.name)
+        })
     }
 
     pub(super) async fn open_ports(&mut self, group: &PortGroup) -> Result<(), Error> {

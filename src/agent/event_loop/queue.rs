@@ -192,8 +192,13 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
 
     /// Whether the object may match. If its state could not be read, we assume that it does.
     pub(crate) fn may_match(&self, name: &str, matches: impl Fn(&T) -> bool) -> bool {
-        let tracker = self.trackers.get(name);
+        let tracker = self.trackers.get(name).filter(|tracker| !tracker.is_gone());
         tracker.is_some_and(|tracker| tracker.latest().is_none_or(matches))
+    }
+
+    /// Whether a reconcile of this object runs, or waits for its turn.
+    pub(crate) fn is_running(&self, name: &str) -> bool {
+        self.trackers.get(name).is_some_and(Tracker::is_running)
     }
 
     /// Whether the state of any object could not be read, or an object that matches is being reconciled.

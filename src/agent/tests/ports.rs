@@ -84,14 +84,20 @@ async fn no_port_answers_before_the_zvol_of_an_attached_volume_has_a_device() {
 fn held_ports_are_opened_in_time_although_the_store_does_not_answer() {
     let agent = SimAgent::on(SimHost::with_pool());
     let (host, store) = (agent.host.clone(), agent.store.clone());
-    store.volumes.put(volume("v"));
-    agent.reconcile::<Volume>("v");
-    store.volumes.change("v", |volume| {
-        volume.status.mapped_initiators = vec![initiator("node0")];
-    });
-    agent.reconcile::<Volume>("v");
+    let late_pool = ("late".to_owned(), (7, "ONLINE".to_owned()));
+    host.world.lock().unwrap().pools.extend([late_pool]);
+    for name in ["tank", "late"] {
+        let mut volume = volume(name);
+        volume.spec.pool = name.into();
+        store.volumes.put(volume);
+        agent.reconcile::<Volume>(name);
+        store.volumes.change(name, |volume| {
+            volume.status.mapped_initiators = vec![initiator("node0")];
+        });
+        agent.reconcile::<Volume>(name);
+    }
     host.reboot();
-    host.world.lock().unwrap().pools.clear();
+    host.world.lock().unwrap().pools.remove("late");
     *store.snapshots.lists_to_fail.lock().unwrap() = u32::MAX;
     let config = AgentConfig {
         await_pools: Duration::from_millis(50),
@@ -108,4 +114,86 @@ fn held_ports_are_opened_in_time_although_the_store_does_not_answer() {
         stop.0.send_replace(true);
         soon(agent).await.unwrap().unwrap();
     });
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Late {
+    Pool,
+    SuspendedPool,
+    Zvol,
+    KeyOfTheUser,
+}
+
+/// Starts an agent with a short `--await-pools`, and returns long after that time.
+async fn start_and_outwait(rig: &mut Rig) {
+    let await_pools = Duration::from_millis(30);
+    let config = AgentConfig {
+        await_pools,
+        ..config()
+    };
+    let agent = Agent::with_host(
+        rig.host.clone(),
+        config,
+        rig.store.clone(),
+        rig.journal.clone(),
+    );
+    let (ready, is_ready) = oneshot::channel();
+    rig.stop.send_replace(false);
+    rig.agent = Some(tokio::spawn(
+        agent.unwrap().run(ready, rig.stop.subscribe()),
+    ));
+    soon(is_ready).await.unwrap();
+    sleep_until(Instant::now() + 8 * await_pools).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_17_ports_that_nobody_else_needs_wait_for_whatever_is_late() {
+    for late in [
+        Late::Pool,
+        Late::SuspendedPool,
+        Late::Zvol,
+        Late::KeyOfTheUser,
+    ] {
+        let mut rig = Rig::new().await;
+        let dataset = rig.create_pooled("v").await.dataset();
+        rig.stop().await;
+        rig.host.reboot();
+        rig.host.done.lock().unwrap().clear();
+        let pool = rig.host.world.lock().unwrap().pools["tank"].clone();
+        match late {
+            Late::Pool => drop(rig.export_pool()),
+            Late::SuspendedPool => rig.import_pool("tank", (pool.0, "SUSPENDED".into())),
+            Late::Zvol => {
+                let no_device = Failure::kernel("no device has appeared");
+                *rig.host.failing_act.lock().unwrap() = Some(("namespace", 1000, no_device));
+            }
+            Late::KeyOfTheUser => rig.host.world.lock().unwrap().locked.extend([dataset]),
+        }
+        start_and_outwait(&mut rig).await;
+        rig.stop().await;
+        start_and_outwait(&mut rig).await;
+        let done = rig.host.done.lock().unwrap().clone();
+        assert!(!done.contains(&"ports.open".into()), "{late:?}: {done:?}");
+
+        rig.import_pool("tank", pool);
+        *rig.host.failing_act.lock().unwrap() = None;
+        rig.host.world.lock().unwrap().locked.clear();
+        rig.send_event(HostEvent::Pools);
+        eventually(|| !rig.host.world.lock().unwrap().ports_held).await;
+        assert_eq!(rig.get("v").await.why_not_ready(), None, "{late:?}");
+        rig.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pool_that_is_gone_holds_the_ports_only_until_its_nodes_are_fenced() {
+    let mut rig = Rig::new().await;
+    rig.create_pooled("v").await;
+    rig.stop().await;
+    rig.host.reboot();
+    rig.export_pool();
+    start_and_outwait(&mut rig).await;
+    assert!(rig.host.world.lock().unwrap().ports_held);
+    rig.publish("v", &[]).await;
+    eventually(|| !rig.host.world.lock().unwrap().ports_held).await;
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use super::plan::{kind, preconditions, restoration};
+use super::plan::{kind, restoration};
 use super::startup_pools::StartupPools;
 use crate::agent::export::nvme::namespaces::plan_startup_cleanup;
 use crate::agent::host::Host;
@@ -24,6 +24,17 @@ use crate::store::Store;
 
 /// How long start-up waits for encryption keys. Unencrypted volumes are already being served by then.
 const KEYS_LIMIT: Duration = Duration::from_secs(10);
+
+/// The reasons of failures that end when a pool, a zvol or a key arrives. A suspended pool and a zvol without a device give `KERNEL`.
+pub(crate) const LATE_REASONS: [&str; 7] = [
+    reason::POOL_NOT_FOUND,
+    reason::KERNEL,
+    reason::BUSY,
+    reason::KEY_NOT_LOADED,
+    reason::KEY_SOURCE,
+    reason::KEY_REFUSED,
+    reason::NODE_SECRET,
+];
 
 /// The exports of a group of ports, as far as they could be restored.
 #[derive(Debug)]
@@ -223,33 +234,18 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             self.unchecked_records.locked().insert(name);
         }
         let links = pass.build_export(&volume, pools);
-        let is_temporary = matches!(&links, Err(ReconcileError::Failure(f)) if self.is_temporary_after_boot(&volume, f));
+        let is_temporary =
+            matches!(&links, Err(ReconcileError::Failure(f)) if LATE_REASONS.contains(&f.reason));
         let lacks_key = |f: &Failure| f.reason == reason::KEY_NOT_LOADED && volume.is_encrypted();
         PreparedVolume {
             is_locked: matches!(&links, Err(ReconcileError::Failure(f)) if lacks_key(f)),
-            is_awaited: is_temporary && !volume.status.published_initiators.is_empty(),
+            is_awaited: is_temporary && !volume.namespaces().is_empty(),
             volume,
             versions: pass.versions,
             built: links.ok().flatten().map(|links| UnlinkedExport {
                 links,
                 operation: pass.operation,
             }),
-        }
-    }
-
-    /// Whether this failure to build an export usually resolves itself soon after a boot. For example, the pool is not imported yet, the
-    /// zvol's device has not appeared yet, or a Secret is not mounted yet.
-    fn is_temporary_after_boot(&self, volume: &Volume, failure: &Failure) -> bool {
-        let (name, guid) = (&volume.spec.pool, volume.status.pool_guid.as_deref());
-        let is_usable = || {
-            let pool = self.host.pool(name).ok().flatten();
-            preconditions::usable(name, guid, pool.as_ref(), &self.site).is_ok()
-        };
-        match failure.reason {
-            reason::POOL_NOT_FOUND | reason::NODE_SECRET => true,
-            reason::KERNEL => is_usable(),
-            reason::KEY_NOT_LOADED => volume.is_encrypted(),
-            _ => false,
         }
     }
 
