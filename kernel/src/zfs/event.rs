@@ -21,8 +21,10 @@ pub enum PoolEvent {
     Presence,
     /// A pool or one of its devices has changed its state or size.
     State,
-    /// A dataset or a snapshot was created, changed or destroyed.
+    /// A dataset or a snapshot was created, changed or destroyed, and none of the following applies.
     History,
+    /// This dataset was destroyed, renamed or rolled back.
+    ContentLost(String),
     /// The property `sync` of this dataset was set to another value than `always`, or is inherited now.
     SyncRelaxed(String),
 }
@@ -128,6 +130,13 @@ impl Listener {
             && let Some(dataset) = text("history_dsname")
         {
             return Ok(Some(PoolEvent::SyncRelaxed(dataset)));
+        }
+        if let Some("destroy" | "rename" | "clone swap") = text("history_internal_name").as_deref()
+            && let Some(name) = text("history_dsname").filter(|name| !name.contains('@'))
+        {
+            // A rollback swaps the dataset with a temporary clone, and the event names that one (`DATASET/%rollback`).
+            let dataset = name.split_once("/%").map_or(&*name, |(dataset, _)| dataset);
+            return Ok(Some(PoolEvent::ContentLost(dataset.to_owned())));
         }
         Ok(text("class").and_then(|class| PoolEvent::of(&class)))
     }

@@ -3,7 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod keys;
 pub(crate) mod nfs;
-mod nvme;
+pub(crate) mod nvme;
 pub(crate) mod pools;
 pub mod shutdown;
 pub(crate) mod zfs;
@@ -68,6 +68,10 @@ fn forward_pool_events(
             Ok(PoolEvent::Presence) => host_events.send(HostEvent::Pools),
             Ok(PoolEvent::State) => host_events.send(HostEvent::PoolHealth),
             Ok(PoolEvent::History) => host_events.send(HostEvent::Datasets),
+            Ok(PoolEvent::ContentLost(dataset)) => {
+                access.note_content_lost(&dataset);
+                host_events.send(HostEvent::Datasets);
+            }
             // This must not wait for the event loop, because nodes may be skipping flushes.
             Ok(PoolEvent::SyncRelaxed(dataset)) => {
                 access.note_sync_changed(&dataset);

@@ -20,7 +20,7 @@ use crate::model::volume::reason;
 const FILE: &str = "record.json";
 const NEW_FILE: &str = "record.new";
 
-fn dataset_of(pool: &str) -> String {
+pub(super) fn dataset_of(pool: &str) -> String {
     format!("{}/access", names::container(pool))
 }
 

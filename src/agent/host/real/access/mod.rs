@@ -5,6 +5,7 @@
 
 pub(crate) mod file;
 mod gaps;
+mod lost;
 pub(crate) mod moves;
 pub(crate) mod sessions;
 mod subsystems;
@@ -108,6 +109,8 @@ struct PoolAccess {
     is_usable: bool,
     /// Whether the target is known to accept all logins of the record, so that nodes may be told.
     is_applied: bool,
+    /// Whether the dataset with the record was destroyed or rolled back, so that the record in force has to be written again.
+    is_lost: bool,
     /// Whether a removed node keeps its logins because it still has an admission.
     awaits_fences: bool,
     revocations_enforced: u64,
@@ -272,6 +275,7 @@ impl Access {
             self.with_pool(guid, |pool| (pool.record, pool.is_applied) = (None, false));
             return Ok(());
         }
+        self.rewrite_if_lost(name, guid)?;
         let stored = match cached {
             Some(record) => record,
             None => Arc::new(file::read(&self.zfs, name)?),
