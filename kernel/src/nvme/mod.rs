@@ -21,6 +21,7 @@ mod ioctl;
 mod key_files;
 mod paths;
 mod queue;
+mod state_file;
 mod sysfs;
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -37,6 +38,7 @@ pub use identify::active_namespaces;
 pub use key_files::{HiddenControllers, hide_keys};
 pub use paths::{NamespacePath, has_path, is_multipath, paths_of};
 pub use queue::{bound_head, bound_heads, bound_paths, bound_requests};
+pub use state_file::StateFile;
 pub use sysfs::{
     controller, controllers, delete, delete_observed, host_identity, namespace, namespaces,
     namespaces_by_nqn, observe_again, rescan, subsystem_of, use_all_paths, use_one_path,

@@ -336,6 +336,7 @@ async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend, Fl
     {
         tokio::spawn(keys::follow(node.clone(), source, keys::Role::Driver));
     }
+    tokio::spawn(node.clone().guard_reconnects());
     for portal in &options.discover {
         tokio::spawn(node.clone().follow_discovery(*portal));
     }

@@ -198,6 +198,16 @@ impl Devices {
             .collect()
     }
 
+    /// The names of the controllers of this driver's subsystems.
+    pub(super) fn controller_names(&self) -> Vec<String> {
+        let index = self.index.locked();
+        let own = index
+            .controllers_by_nqn
+            .iter()
+            .filter(|(nqn, _)| Subsystem::parse(nqn).is_some());
+        own.flat_map(|(_, names)| names).cloned().collect()
+    }
+
     /// The zvols of this machine.
     pub(super) fn zvols(&self) -> &Zvols {
         &self.zvols

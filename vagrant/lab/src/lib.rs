@@ -37,6 +37,7 @@ pub mod programs;
 mod shell;
 pub mod snapshots;
 mod ssh;
+pub mod stall;
 pub mod started;
 pub mod test_programs;
 pub mod vagrant;
