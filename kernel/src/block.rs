@@ -4,6 +4,7 @@
 //! Needs read access to the device nodes, and `CAP_SYS_ADMIN` to set the read-only flag and to
 //! flush. Nothing here changes the data on a device.
 
+mod activity;
 mod closings;
 mod disk;
 mod exports;
@@ -24,6 +25,7 @@ use nix::errno::Errno;
 use nix::libc;
 use rustix::fs::Statx;
 
+pub use activity::{Activity, DiskStats};
 pub use closings::CloseWatch;
 pub use disk::Disk;
 pub use exports::{Backing, Export, exports};

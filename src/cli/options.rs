@@ -334,8 +334,8 @@ pub(super) struct Storage {
     /// How many volumes of a pool can be created or deleted at the same time. The same limit applies separately to other changes
     #[arg(long, value_name = "N", default_value_t = 8, env = "ZVOLT_PARALLEL", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) parallel: u16,
-    /// How many seconds after a boot the portals wait for the pool or zvol of an attached volume to appear. They do not answer
-    /// meanwhile, because the target would refuse the volume's node, and that node would never try again
+    /// How many seconds after a boot the portals stay silent for the pool, zvol or key of an attached volume, if other attached volumes
+    /// need them. Otherwise they wait without a limit, because a node that is refused loses its mounts. With 0 they do not wait
     #[arg(long, value_name = "SECONDS", default_value_t = 60, env = "ZVOLT_AWAIT_POOLS", value_parser = clap::value_parser!(u32).range(0..=3600))]
     pub(super) await_pools: u32,
     /// Maximum number of pooled volumes in one subsystem of a node; further volumes go into another subsystem, with its

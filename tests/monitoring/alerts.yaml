@@ -34,6 +34,29 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltConnectionLost",alertstate="firing",instance="node0",severity="critical"}', value: 1}
 
+  - name: pods wait for late and hung pools, and only a host with several pools needs many threads
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_late_volumes{instance="a"}', values: 2x30}
+      - {series: 'zvolt_late_volumes{instance="b"}', values: 0x30}
+      - {series: 'zvolt_pool_held_back_volumes{instance="b",pool="tank"}', values: 3x30}
+      - {series: 'zvolt_pool_held_back_volumes{instance="b",pool="depot"}', values: 0x30}
+      - {series: 'zvolt_nfs_threads_blocked{instance="a"}', values: 0x30}
+      - {series: 'zvolt_nfs_threads_blocked{instance="b"}', values: 1x30}
+      - {series: 'zvolt_zvol_queue_threads{instance="a"}', values: 32x30}
+      - {series: 'zvolt_zvol_queue_threads{instance="b"}', values: 32x30}
+      - {series: 'zvolt_pool_health{instance="a",pool="tank",health="ONLINE"}', values: 1x30}
+      - {series: 'zvolt_pool_health{instance="b",pool="tank",health="ONLINE"}', values: 1x30}
+      - {series: 'zvolt_pool_health{instance="b",pool="depot",health="ONLINE"}', values: 1x30}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltPortalsSilent",alertstate="firing",instance="a",severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltPoolHangs",alertstate="firing",instance="b",pool="tank",severity="critical"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltPoolsNotIsolated",alertstate="firing",instance="b",severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltNfsThreadsBlocked",alertstate="firing",instance="b",severity="critical"}', value: 1}
+
   - name: an agent is down, and another one is seen by only one controller
     interval: 1m
     input_series:

@@ -64,6 +64,42 @@ groups:
             On the storage host: zpool status -x names the device. DEGRADED serves on, with less or no redundancy: replace the
             device (zpool replace). A SUSPENDED pool serves no I/O until its devices are back: then run zpool clear.
             If another host has taken the pool over meanwhile (zvolt pool list), or it is LOST, reset this host instead.
+      - alert: ZvoltPortalsSilent
+        expr: zvolt_late_volumes > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Storage host {{ $labels.instance }} waits for a pool, a zvol or a key: its pods' I/O waits"
+          runbook: >-
+            The agent's log names the volumes, and their status says what is missing. I/O goes on after zpool import or zfs load-key,
+            or when the key source is back. If the pool is gone for good, start the agent once with --await-pools=0.
+      - alert: ZvoltPoolHangs
+        expr: zvolt_pool_held_back_volumes > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Pool {{ $labels.pool }} on {{ $labels.instance }} hangs or is overloaded: its pods' I/O waits"
+          runbook: >-
+            Nothing is lost, and I/O goes on when the pool has caught up. Keep the agent running. On the storage host, zpool status
+            and zpool iostat -vl 5 show the device that is slow.
+      - alert: ZvoltPoolsNotIsolated
+        expr: zvolt_zvol_queue_threads < 256 and on (instance) count by (instance) (zvolt_pool_health) > 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "One pool that hangs would stop the block volumes of all pools on {{ $labels.instance }}"
+          runbook: >-
+            On the storage host: echo options zfs zvol_threads=1024 zvol_num_taskqs=1 > /etc/modprobe.d/zvolt.conf. It takes effect
+            at the next boot. If the initramfs loads ZFS, rebuild that first.
+      - alert: ZvoltNfsThreadsBlocked
+        expr: zvolt_nfs_threads_blocked == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Requests block the NFS server of {{ $labels.instance }}: the filesystem volumes of all its pools may wait"
+          runbook: >-
+            On the storage host, zpool status shows whether a pool hangs. Until it is repaired, a higher number in
+            /run/zvolt/nfsd/threads can let the other pools go on.
       - alert: ZvoltFlushIgnored
         expr: zvolt_cache_mode_volumes{mode="FlushIgnored"} > 0
         labels: {severity: critical}

@@ -94,6 +94,7 @@ fn fill(tree: &Path, contents: &Contents<'_>) -> Result<()> {
         &packages.join("modules.conf"),
         &tree.join("modules-load.d/zvolt.conf"),
     )?;
+    copy(&packages.join("modprobe.conf"), &tree.join("50-zvolt.conf"))?;
     copy(contents.licences, &tree.join("licences.txt"))?;
     copy(contents.program, &tree.join("zvolt"))
 }

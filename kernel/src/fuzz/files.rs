@@ -187,6 +187,7 @@ pub fn sysfs(data: &[u8]) {
             block::traffic(sys, "nvme0n1"),
             nvme::flushes::writes_in_flight(sys),
         );
+        let _ = block::Activity::of(sys, "nvme0n1");
         let _ = nvme::namespace(sys, "nvme0n1");
         let _ = nvme::controller(sys, "nvme0");
         let _ = nvme::host_identity(sys, "nvme0");
@@ -240,6 +241,11 @@ pub fn procfs(data: &[u8]) {
         nvme::flushes::can_skip(proc);
         let _ = nfs::has_client(proc, IpAddr::from([10, 0, 0, 1]));
         let _ = nfsd::state(&proc.join("fs/nfsd"), 15);
+        write(proc, "spl/kstat/zfs/tank/txgs", data);
+        zfs::unwritten_group(proc, "tank");
+        write(proc, "diskstats", data);
+        let mut stats = block::DiskStats::open(proc).expect("a readable file");
+        stats.changes("").expect("a readable file");
         let _ = zfs::suspended_pools(proc);
         authentication::has_target_of(proc, (6, 16), "nvmet");
     });

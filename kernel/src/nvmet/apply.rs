@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::disable::{disable, is_marked, mark};
+use super::hold_back::with_ana_group;
 use super::observe::{is_link, observe_namespace};
 use super::pause::converge_pause;
 use super::{
@@ -188,14 +189,16 @@ impl Target {
     /// removed. Requests that the target has already accepted continue. Does nothing when the
     /// namespace does not exist.
     pub fn make_inaccessible(&self, nqn: &str, nsid: u32) -> Result<Outcome, Error> {
-        let group = self.namespace_dir(nqn, nsid)?.join("ana_grpid");
-        match attr::read_if_present(&group)? {
-            None => Ok(Outcome::Unchanged),
-            Some(found) if found == INACCESSIBLE_ANA_GROUP => Ok(Outcome::Unchanged),
-            Some(_) => {
-                write_and_read_back(&group, INACCESSIBLE_ANA_GROUP).map(|()| Outcome::Changed)
-            }
-        }
+        with_ana_group(
+            &self.namespace_dir(nqn, nsid)?,
+            |group| match attr::read_if_present(group)? {
+                None => Ok(Outcome::Unchanged),
+                Some(found) if found == INACCESSIBLE_ANA_GROUP => Ok(Outcome::Unchanged),
+                Some(_) => {
+                    write_and_read_back(group, INACCESSIBLE_ANA_GROUP).map(|()| Outcome::Changed)
+                }
+            },
+        )
     }
 
     /// Disables and removes a namespace, and waits until all its requests have ended. Does nothing

@@ -12,6 +12,7 @@
 
 mod apply;
 mod disable;
+mod hold_back;
 mod names;
 mod observe;
 mod pause;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::apply::write_and_read_back;
 use super::disable::disable;
+use super::hold_back::with_ana_group;
 use super::observe::observe_namespace;
 use super::{Error, ObservedNamespace, Outcome, Target};
 use crate::module;
@@ -12,7 +13,7 @@ use crate::module;
 /// The ANA group of paused namespaces. For hosts it is inaccessible like that of fenced ones, but a namespace may leave it again.
 pub(super) const PAUSED_ANA_GROUP: &str = "126";
 /// The ANA group of new namespaces, which is accessible on every port.
-const DEFAULT_ANA_GROUP: &str = "1";
+pub(super) const DEFAULT_ANA_GROUP: &str = "1";
 
 impl Target {
     /// Makes the target refuse new requests to a namespace until [`Self::converge_namespace`] resumes it. Requests that it has accepted
@@ -48,7 +49,7 @@ pub(super) fn converge_pause(
     } else {
         DEFAULT_ANA_GROUP
     };
-    write_and_read_back(&dir.join("ana_grpid"), group)?;
+    with_ana_group(dir, |path| write_and_read_back(path, group))?;
     Ok(Outcome::Changed)
 }
 

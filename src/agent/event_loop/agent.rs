@@ -11,7 +11,7 @@ use zvolt_proto::access::VolumeIo;
 
 use super::collected_pools::CollectedPools;
 use super::connections::Sampler;
-use super::metrics::{CacheModes, Pools};
+use super::metrics::{CacheModes, Pools, SharedThreads};
 use super::movable_pools::MovablePools;
 use super::port_hold::PortHolds;
 use super::queue::Queue;
@@ -23,8 +23,10 @@ use crate::agent::copies::{self, CopySettings};
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
 use crate::agent::host::config::AgentConfig;
+use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::access::Access;
+use crate::agent::host::real::nfs::blocked::BlockedThreads;
 use crate::agent::host::site::Site;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::Error;
@@ -48,6 +50,7 @@ pub struct Agent<S, H = KernelHost> {
     late_volumes: watch::Sender<usize>,
     readiness: watch::Sender<Readiness>,
     reporter: Option<Reporter>,
+    shared_threads: Option<SharedThreads>,
     access: Option<Arc<Access>>,
     access_status: watch::Sender<Option<AccessStatus>>,
     key_server: Option<KeyServer>,
@@ -67,6 +70,10 @@ impl<S: Store> Agent<S> {
         let access = Some(host.access.clone());
         Ok(Self {
             access,
+            shared_threads: Some(SharedThreads {
+                backlogs: host.nvme.backlogs.clone(),
+                nfs: BlockedThreads::new(host.nfs.clone()),
+            }),
             prepare_copies: Some(copies::prepare),
             serve_changed_blocks: Some(changed_blocks::serve),
             ..Self::with_host(host, config, store, journal)?
@@ -124,6 +131,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             late_volumes: watch::Sender::default(),
             readiness: watch::Sender::default(),
             reporter: None,
+            shared_threads: None,
             access: None,
             access_status: watch::Sender::default(),
             key_server: None,
@@ -181,6 +189,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             pools: self.pools.subscribe(),
             cache_modes: self.cache_modes.subscribe(),
             late_volumes: self.late_volumes.subscribe(),
+            shared_threads: self.shared_threads.clone(),
             access: self.access_status.subscribe(),
         }
     }
@@ -200,6 +209,10 @@ impl<S: Store, H: Host> Agent<S, H> {
     ) -> Result<(), Error> {
         let (event_sender, host_events) = mpsc::unbounded_channel();
         self.host.send_events_to(event_sender);
+        // This does not wait for the store, because an earlier agent may have left zvols held back.
+        if let Some(shared) = &self.shared_threads {
+            shared.backlogs.watch().map_err(Failure::from)?;
+        }
         let controller_range = tokio::select! {
             chosen = controller_range::choose(self.store.storage_nodes(), &self.config.node_name) => chosen?,
             () = stop_requested(&mut stop) => return Ok(()),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
@@ -9,6 +10,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use tokio::sync::watch;
 
+use crate::agent::host::real::nfs::blocked::BlockedThreads;
+use crate::agent::host::real::nvme::backlog::Backlogs;
 use crate::model::host_access::AccessStatus;
 use crate::model::storage_node::PoolStatus;
 use crate::model::volume::Volume;
@@ -22,8 +25,17 @@ pub struct Pools {
     pub(crate) pools: watch::Receiver<Vec<PoolStatus>>,
     pub(crate) cache_modes: watch::Receiver<CacheModes>,
     pub(crate) late_volumes: watch::Receiver<usize>,
+    /// `None` on a simulated host.
+    pub(crate) shared_threads: Option<SharedThreads>,
     /// `None` if the agent runs without `--access`.
     pub(crate) access: watch::Receiver<Option<AccessStatus>>,
+}
+
+/// What watches the kernel's threads that all pools share.
+#[derive(Debug, Clone)]
+pub(crate) struct SharedThreads {
+    pub(super) backlogs: Arc<Backlogs>,
+    pub(super) nfs: Arc<BlockedThreads>,
 }
 
 /// The number of volumes for each reason of the `Durable` condition.
@@ -50,6 +62,7 @@ impl From<watch::Receiver<Vec<PoolStatus>>> for Pools {
         Self {
             pools,
             cache_modes,
+            shared_threads: None,
             late_volumes: watch::Sender::new(0).subscribe(),
             access,
         }
@@ -79,17 +92,54 @@ fn encode_access(encoder: &mut DescriptorEncoder<'_>, access: AccessStatus) -> f
     encode_gauges(encoder, gap, each)
 }
 
+impl Pools {
+    fn encode_waits(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let shared = self.shared_threads.as_ref();
+        for (name, help, value) in [
+            (
+                "late_volumes",
+                "Attached volumes whose missing pool, zvol or key keeps portals of this host silent",
+                *self.late_volumes.borrow() as i64,
+            ),
+            (
+                "zvol_queue_threads",
+                "The threads in each of ZFS' queues for zvols. So many hung requests can block all pools",
+                shared.map_or(0, |shared| shared.backlogs.threads.per_queue as i64),
+            ),
+            (
+                "nfs_threads_blocked",
+                "1 while half of the NFS server's threads have the same requests as at an earlier scrape; always 0 before Linux 6.7",
+                shared.is_some_and(|shared| shared.nfs.are_many()).into(),
+            ),
+        ] {
+            let gauge = ConstGauge::new(value);
+            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+        }
+        // A pool that hangs may be missing from the report.
+        let mut counts: BTreeMap<_, _> = self
+            .pools
+            .borrow()
+            .iter()
+            .map(|pool| (pool.name.clone(), 0))
+            .collect();
+        counts.extend(shared.iter().flat_map(|shared| shared.backlogs.counts()));
+        let held_back = (
+            "pool_held_back_volumes",
+            "Block volumes whose requests wait on their nodes, because the pool hangs or is slow",
+            None,
+        );
+        let each = counts
+            .into_iter()
+            .map(|(pool, count)| ([("pool", pool)], count as i64));
+        encode_gauges(encoder, held_back, each)
+    }
+}
+
 impl Collector for Pools {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let access = self.access.borrow().clone().unwrap_or_default();
         encode_access(&mut encoder, access)?;
-        let late = ConstGauge::new(*self.late_volumes.borrow() as i64);
-        late.encode(encoder.encode_descriptor(
-            "late_volumes",
-            "Attached volumes whose missing pool, zvol or key keeps portals of this host silent",
-            None,
-            late.metric_type(),
-        )?)?;
+        self.encode_waits(&mut encoder)?;
         let modes = (
             "cache_mode_volumes",
             "Volumes of this host by the reason of their condition Durable, at the last report of its pools",

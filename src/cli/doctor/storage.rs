@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use zvolt_kernel::preflight::{Finding, Severity};
-use zvolt_kernel::zfs::{self, Pool, Version, Zfs, locked_by};
-use zvolt_kernel::{block, module, net, process, udev};
+use zvolt_kernel::zfs::{self, Pool, Version, Zfs, ZvolThreads, locked_by};
+use zvolt_kernel::{block, net, process, udev};
 
 use super::auto_assembled::LVM_FILTER;
 use super::machine::{Machine, read_settings};
@@ -117,21 +117,16 @@ fn version_mismatch(version: &Version) -> Option<Finding> {
 /// Warns if a host with several pools has few zvol threads. The zvols of all pools share these threads (`zvol_threads`,
 /// `module/os/linux/zfs/zvol_os.c`).
 fn few_zvol_threads(machine: &Machine) -> Option<Finding> {
-    let threads = module::parameter(&machine.roots.sys, "zfs", "zvol_threads").ok()??;
-    let threads: u32 = threads.parse().ok()?;
-    (machine.pools.len() > 1 && threads < MANY_THREADS).then(|| {
+    (machine.pools.len() > 1 && ZvolThreads::find(&machine.roots.sys).are_few()).then(|| {
         Finding::warning(
             "zfs.zvol-threads",
             "ZFS has few threads for zvols (zvol_threads)",
             "a pool that hangs can block all of them, and with them the volumes of other pools",
             "# from the next boot on:\n\
-             echo options zfs zvol_threads=1024 > /etc/modprobe.d/zvolt.conf",
+             echo options zfs zvol_threads=1024 zvol_num_taskqs=1 > /etc/modprobe.d/zvolt.conf",
         )
     })
 }
-
-/// Enough threads for zvols with several pools. The most that ZFS accepts is 1,024.
-const MANY_THREADS: u32 = 256;
 
 fn no_pool() -> Finding {
     Finding::fault(

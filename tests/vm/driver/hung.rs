@@ -1,5 +1,7 @@
 //! A pool whose disk hangs must not hold up a healthy pool.
 
+mod backlog;
+
 use std::time::{Duration, Instant};
 
 use tonic::Code;

@@ -53,6 +53,7 @@ mod syscalls;
 mod topology;
 mod tuning;
 mod upgrade;
+mod waiting;
 
 use std::io::Write;
 

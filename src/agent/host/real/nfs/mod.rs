@@ -11,6 +11,7 @@
 
 mod addresses;
 mod answers;
+pub(crate) mod blocked;
 mod fence;
 mod listeners;
 pub(crate) mod rival;

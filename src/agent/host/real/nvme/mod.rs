@@ -1,5 +1,6 @@
 //! Implements `NvmeTarget` on the kernel's NVMe target (nvmet).
 
+pub(crate) mod backlog;
 pub(crate) mod drain;
 pub(crate) mod loopback;
 pub(crate) mod namespace_ids;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use zvolt_kernel::nvmet::{NamespaceSpec, ObservedNamespace, ObservedSubsystem, Target};
 use zvolt_kernel::{block, keyring};
 
+use super::backlog::{Backlogs, Change};
 use super::drain;
 use super::loopback::Loopback;
 use super::ports::Ports;
@@ -30,6 +31,7 @@ pub struct KernelTarget {
     /// The target's TCP ports, one for each portal.
     pub ports: Arc<Ports>,
     pub(super) loopback: Loopback,
+    pub(crate) backlogs: Arc<Backlogs>,
     access: Arc<Access>,
     /// Keeps a new guest out of a subsystem that is being removed because its last guest has left.
     guests: Mutex<()>,
@@ -51,6 +53,7 @@ impl KernelTarget {
         Ok(Self {
             sys: sys.clone(),
             guests: Mutex::default(),
+            backlogs: Backlogs::new(&config.roots),
             target,
             zvols,
             ports: access.ports.clone(),
@@ -121,6 +124,7 @@ impl KernelTarget {
                 let namespaces = found.map(|s| s.namespaces).unwrap_or_default();
                 let _opened = self.drain(&namespaces, Some(dataset), deadline)?;
                 self.target.disable_namespace(nqn, *nsid)?;
+                self.note_closed(nqn, *nsid);
             }
             NvmeAct::DisallowHost { nqn, host } => {
                 self.forget_tls_key(nqn, host)?;
@@ -135,6 +139,7 @@ impl KernelTarget {
                 let removed = self.target.remove_namespace(nqn, *nsid);
                 drain::close_in_background(opened);
                 removed?;
+                self.note_closed(nqn, *nsid);
                 self.remove_if_guests_have_left(nqn, deadline)?;
             }
             NvmeAct::Teardown { nqn, dataset } => {
@@ -181,8 +186,27 @@ impl KernelTarget {
             is_paused: backing.is_paused,
         };
         let _guests = backing.is_paused.then(|| self.guests.locked());
-        self.target.converge_namespace(&backing.nqn, &namespace)?;
-        Ok(())
+        // A move that fails because the pool hangs must not let the node send its requests again.
+        let is_held_back = !backing.is_paused && self.backlogs.is_held_back(&namespace.device);
+        if is_held_back {
+            self.target
+                .hold_back_after_pause(&backing.nqn, backing.nsid)?;
+        }
+        let converged = self.target.converge_namespace(&backing.nqn, &namespace);
+        // Even after a failure the namespace may be enabled, and then this act is not repeated.
+        self.backlogs.note(Change::Exported {
+            nqn: backing.nqn.clone(),
+            nsid: backing.nsid,
+            device: namespace.device,
+            dataset: backing.dataset.clone(),
+            is_held_back,
+        });
+        Ok(converged.map(drop)?)
+    }
+
+    fn note_closed(&self, nqn: &str, nsid: u32) {
+        let nqn = nqn.to_owned();
+        self.backlogs.note(Change::Closed { nqn, nsid });
     }
 
     /// Checks that the zvol's device has the new size, and makes the target reread it.
@@ -246,6 +270,9 @@ impl KernelTarget {
         let removed = self.target.remove_subsystem(nqn).map(drop);
         drain::close_in_background(opened);
         removed?;
+        for namespace in &found.namespaces {
+            self.note_closed(nqn, namespace.nsid);
+        }
         self.access.announce(nqn)
     }
 }
