@@ -43,6 +43,9 @@ pub mod reason {
         /// The controller has refused a node, or makes it wait, because another node is using the volume.
         HELD = "HeldByAnotherNode", on "Volume, pod",
             remedy "stop the pod on the other node; without direct attach, check for that node's VolumeAttachment";
+        /// A node has no pod for the volume any more, but something there still uses it, or its data is not written yet.
+        STILL_HELD = "StillHeld", on "Volume, pod",
+            remedy "stop what the message names; a taint would cut it off and lose its data";
         /// With direct attach, a pod is waiting because its node cannot be given access to a volume.
         NOT_ADMITTED = "NotAdmitted", on "pod",
             remedy "read the message";
@@ -398,6 +401,26 @@ pub fn access_denied(volume: &Volume, node: &str, why: &str) -> Event {
         node: Some(node.to_owned()),
         ..Event::warning("Publish", reason::HELD, note, subject)
     }
+}
+
+/// The Events for a node that cannot release a volume, on the Volume and on the pods that wait for it. `why` comes from the node.
+pub fn still_held<'a>(
+    volume: &Volume,
+    node: &str,
+    why: &str,
+    waiting: impl Iterator<Item = &'a PodRef>,
+) -> Vec<Event> {
+    let why: String = why.chars().filter(|c| !c.is_control()).take(600).collect();
+    let note = format!(
+        "node {node} cannot let go of volume {}: {why}",
+        volume.metadata.name
+    );
+    let subjects = waiting
+        .map(Subject::of_pod)
+        .chain([Subject::of(Kind::Volume, volume)]);
+    subjects
+        .map(|subject| Event::warning("Release", reason::STILL_HELD, note.clone(), subject))
+        .collect()
 }
 
 /// The Event for a pod that waits for a volume, with direct attach.

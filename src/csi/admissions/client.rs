@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
+use zvolt_proto::channel::Released;
 use zvolt_proto::channel::admissions_client::AdmissionsClient;
 
 use super::{Admissions, Link, mounts, release};
@@ -140,15 +141,41 @@ async fn follow_once(
         admissions.update(&volume, notice.clone());
         while releases.try_join_next().is_some() {}
         if let Some(Notice::Ending(id)) = notice {
-            let (admissions, node, answers) = (admissions.clone(), node.clone(), answers.clone());
-            releases.spawn(async move {
-                let handle = volume.clone();
-                let try_release = move |staging, deadline| node.release(&handle, staging, deadline);
-                if let Some(released) = release::run(&admissions, volume, id, try_release).await {
-                    let _ = answers.send(released);
-                }
-            });
+            releases.spawn(answer_ending(
+                admissions.clone(),
+                node.clone(),
+                volume,
+                id,
+                answers.clone(),
+            ));
         }
     }
     Ok(())
+}
+
+/// Releases a volume, and tells the controller when that is done, or why it is not.
+async fn answer_ending(
+    admissions: Arc<Admissions>,
+    node: Arc<Node>,
+    volume: String,
+    id: String,
+    answers: mpsc::UnboundedSender<Released>,
+) {
+    let try_release = {
+        let node = node.clone();
+        let volume = volume.clone();
+        move |staging, deadline| node.release(&volume, staging, deadline)
+    };
+    let report = |why| {
+        let node = node.clone();
+        let volume = volume.clone();
+        let answers = answers.clone();
+        tokio::task::spawn_blocking(move || {
+            drop(answers.send(release::still_held(&node, volume, why)))
+        });
+    };
+    if let Some(released) = release::run(&admissions, volume.clone(), id, try_release, report).await
+    {
+        let _ = answers.send(released);
+    }
 }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use zvolt_proto::channel::Released;
+use zvolt_proto::channel::{Released, StillHeld};
 
 use super::Admissions;
 use crate::model::error::Error;
-use crate::node::StagingMount;
+use crate::node::{Node, StagingMount};
 
 /// How long we leave the unstage to kubelet before we remove the staging mount ourselves. After a restart, kubelet may never unstage.
 const KUBELET_GRACE: Duration = Duration::from_secs(10);
@@ -16,16 +16,36 @@ const KUBELET_GRACE: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_secs(5);
 /// How long one attempt waits for data to be written. Calls for the volume wait meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often the controller is told why a release fails. Each report costs a search through all processes.
+const REPORT_PERIOD: Duration = Duration::from_secs(60);
+/// The longest reason in a report, in bytes. An older controller ends the connection at a message of more than 1 KiB.
+const REASON_MAX: usize = 600;
+
+/// The report about a release that has failed with the error `why`. This blocks.
+pub(super) fn still_held(node: &Node, volume: String, why: String) -> Released {
+    let users = node.name_users(&volume, Instant::now() + ATTEMPT_TIMEOUT);
+    let mut reason = users.map_or(why, |users| format!("it is held by {users}"));
+    while reason.len() > REASON_MAX {
+        reason.pop();
+    }
+    Released {
+        still_held: Some(StillHeld { volume, reason }),
+        ..Released::default()
+    }
+}
 
 /// Calls `try_release` until it succeeds, and returns the confirmation for the controller; `None` if the admission is no longer ending.
+/// Once kubelet has had its time, the error of an attempt is passed to `report` now and then.
 pub(super) async fn run(
     admissions: &Admissions,
     volume: String,
     id: String,
     try_release: impl Fn(StagingMount, Instant) -> Result<(), Error> + Clone + Send + 'static,
+    report: impl Fn(String),
 ) -> Option<Released> {
     let (slot, began) = (admissions.slot(&volume), Instant::now());
     let mut last_logged = String::new();
+    let mut next_report = began + KUBELET_GRACE;
     loop {
         let mut staged = slot.staged.clone().lock_owned().await;
         if !admissions.is_ending(&volume, &id) {
@@ -44,6 +64,13 @@ pub(super) async fn run(
         });
         let outcome = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
         admissions.progress.take_note_of_release(&volume, &outcome);
+        if let Err(why) = &outcome
+            && staging == StagingMount::Remove
+            && Instant::now() >= next_report
+        {
+            next_report = Instant::now() + REPORT_PERIOD;
+            report(why.clone());
+        }
         match outcome {
             Ok(()) => {
                 return Some(Released {

@@ -47,7 +47,9 @@ fn end(
         true => Err(Error::new(ErrorKind::FailedPrecondition, "mounted")),
         false => Ok(()),
     };
-    tokio::spawn(async move { release::run(&admissions, VOLUME.into(), id, try_release).await })
+    tokio::spawn(
+        async move { release::run(&admissions, VOLUME.into(), id, try_release, drop).await },
+    )
 }
 
 #[tokio::test]

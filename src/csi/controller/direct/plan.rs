@@ -265,6 +265,11 @@ fn held_by(handle: &str, holder: &MappedInitiator, facts: &Facts) -> Wait {
         (None, Some(_)) if facts.node(node).object.is_none() => format!(
             "volume {handle} is still with the deleted node {node}, which has up to a minute to let go of it"
         ),
+        (None, Some(_)) if facts.node(node).object.is_some_and(|node| node.is_ready) => format!(
+            "volume {handle} has no pod on node {node} any more, but that node has not let go of it yet; if that lasts, the Event {} \
+             or zvolt explain on that node says why",
+            reason::STILL_HELD
+        ),
         (None, Some(_)) => format!(
             "volume {handle} has no pod on node {node} any more, but that node has not let go of it yet; if it is shut down, give it \
              the taint {OUT_OF_SERVICE}"

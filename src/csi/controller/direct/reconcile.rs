@@ -122,6 +122,9 @@ impl Task<'_> {
                     }
                 }
                 self.report_waits(volume.as_ref(), &facts);
+                if let Some(volume) = &volume {
+                    self.report_holders(volume, &facts);
+                }
                 return Ok(outcome);
             }
         }
@@ -298,6 +301,23 @@ impl Task<'_> {
                 reported = Some(wait);
             }
             self.waits.insert(pod.id.uid.clone(), (since, reported));
+        }
+    }
+
+    /// Publishes what nodes have said about their releases. Only this replica knows it, so it also tells the pods of other replicas.
+    fn report_holders(&self, volume: &Volume, facts: &Facts) {
+        for node in facts.nodes.keys() {
+            let mut state = self.direct.lock();
+            let connection = state.connections.get_mut(node);
+            let Some(why) = connection.and_then(|c| c.still_held.remove(self.handle)) else {
+                continue;
+            };
+            drop(state);
+            let users = facts.users.iter();
+            let waiting = users.filter(|user| plan::wait(Some(volume), facts, user).is_some());
+            for event in event::still_held(volume, node, &why, waiting.map(|user| &user.pod.id)) {
+                self.direct.store.publish_event(event);
+            }
         }
     }
 

@@ -42,6 +42,8 @@ pub(super) struct Connection {
     pub(super) mounts: HashMap<String, Exchange>,
     /// The number of questions so far. It also serves to number them.
     questions: u64,
+    /// Why the node cannot release a volume, by volume, until that is published as an Event.
+    pub(super) still_held: HashMap<String, String>,
     _open: oneshot::Sender<()>,
 }
 
@@ -80,6 +82,7 @@ impl Connection {
         if matches!(notice, None | Some(Notice::Waiting(_))) {
             self.mounts.remove(handle);
         }
+        self.still_held.remove(handle);
         let message = proto::Notice {
             waits: Some(waits.encode()),
             ..Notice::encode(handle, notice)
@@ -102,6 +105,13 @@ impl Connection {
 
     /// Records a message of the node. Returns the volume that has to be reconciled because of it.
     fn hear(&mut self, mut message: proto::Released) -> Option<String> {
+        if let Some(proto::StillHeld { volume, reason }) = message.still_held.take() {
+            let (Notice::Ending(_), false) = self.told.get(&volume)? else {
+                return None;
+            };
+            self.still_held.insert(volume.clone(), reason);
+            return Some(volume);
+        }
         let Some(mount) = message.mount.take() else {
             return self.release(&message).then_some(message.volume);
         };
@@ -208,6 +218,7 @@ impl DirectAttach {
             told_bindings: HashMap::new(),
             mounts: HashMap::new(),
             questions: 0,
+            still_held: HashMap::new(),
             _open: open,
         };
         state.connections.insert(node.to_owned(), connection);
