@@ -46,6 +46,7 @@ impl Notice {
             volume: volume.to_owned(),
             waits: None,
             question: 0,
+            is_node_not_ready: false,
             state: notice.map(|notice| match notice {
                 Self::Waiting(reason) => State::Waiting(proto::Waiting { reason }),
                 Self::Admitted {

@@ -454,6 +454,7 @@ struct Server {
     task: JoinHandle<Result<(), server::Error>>,
     stop: watch::Sender<bool>,
     endpoint: Endpoint,
+    channel: Option<NodeChannel>,
 }
 
 impl Server {
@@ -463,6 +464,7 @@ impl Server {
         let socket = RecreatedSocket::new(endpoint.clone(), listening);
         let (stop, stopped) = watch::channel(false);
         Ok(Self {
+            channel: services.node.as_ref().and_then(|node| node.channel.clone()),
             task: tokio::spawn(server::serve(services, socket, stopped)),
             stop,
             endpoint,
@@ -489,6 +491,12 @@ impl Server {
             }
         };
         notify(STOPPING);
+        if let (Ok(()), Some(channel)) = (&outcome, &self.channel) {
+            tokio::select! {
+                () = channel.outlast_shutdown() => {}
+                () = signals.next() => {}
+            }
+        }
         tracing::info!("stopping: waiting for running calls to finish");
         // Deregister first, so that kubelet sends no more calls.
         side_services.deregister();

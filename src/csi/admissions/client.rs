@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -120,6 +121,9 @@ async fn follow_once(
             admissions.looks.ask(&message.volume, message.question);
             continue;
         }
+        admissions
+            .is_node_not_ready
+            .store(message.is_node_not_ready, Ordering::Relaxed);
         let waits = message.waits.take().unwrap_or_default();
         let (volume, notice) = Notice::decode(message);
         ensure!(

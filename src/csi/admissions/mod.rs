@@ -9,6 +9,7 @@ mod mounts;
 mod progress;
 mod release;
 mod report;
+mod shutdown;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +39,8 @@ const LINGER: Duration = Duration::from_secs(10);
 pub(super) struct Admissions {
     link: watch::Sender<Link>,
     is_stopping: AtomicBool,
+    /// What the controller has said last. It outlives the connection, because that replica may be shut down with this machine.
+    is_node_not_ready: AtomicBool,
     slots: Mutex<HashMap<String, Arc<Slot>>>,
     journal: Journal,
     progress: Progress,
@@ -111,6 +114,7 @@ impl Admissions {
         let link = Link::Down(Instant::now(), "the driver has just started".into());
         Self {
             link: watch::Sender::new(link),
+            is_node_not_ready: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             slots: Mutex::default(),
             journal,
@@ -209,16 +213,21 @@ impl Admissions {
     /// Fails the waiting calls, and returns once the recently unmounted volumes are released. When a machine shuts down, kubelet stops the
     /// driver as soon as the pods' own mounts are gone. Without this wait, the node would hold their volumes until it is back.
     async fn stop(&self) {
+        self.begin_to_stop();
+        let mut link = self.link.subscribe();
+        while let Some(end) = self.linger_until() {
+            let _ = timeout_at(end.into(), link.changed()).await;
+        }
+    }
+
+    /// From now on no call waits for an admission, and no release waits for kubelet's unstage.
+    fn begin_to_stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.link.send_modify(|_| {});
         self.slots
             .locked()
             .values()
             .for_each(|slot| slot.unmounted.notify_one());
-        let mut link = self.link.subscribe();
-        while let Some(end) = self.linger_until() {
-            let _ = timeout_at(end.into(), link.changed()).await;
-        }
     }
 
     /// When `stop` should next check for outstanding releases; `None` if no release is expected.

@@ -179,3 +179,20 @@ fn a_failed_mount_is_published_again_to_its_pods_but_to_no_new_one() {
     let may_go = |pod| usable_admission(&link, VOLUME, pod, &context("attacher")).is_ok();
     assert!(may_go(None) && may_go(Some("old")) && !may_go(Some("new")));
 }
+
+#[tokio::test]
+async fn a_driver_serves_until_its_last_release_only_if_its_node_is_not_ready() {
+    let admissions = connected();
+    let may_stop_within = async |seconds| {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        timeout_at(end.into(), admissions.outlast_shutdown())
+            .await
+            .is_ok()
+    };
+    admissions.update(VOLUME, admitted("1"));
+    assert!(may_stop_within(0).await);
+    admissions.is_node_not_ready.store(true, Ordering::Relaxed);
+    assert!(!may_stop_within(3).await);
+    admissions.update(VOLUME, None);
+    assert!(may_stop_within(60).await);
+}

@@ -26,6 +26,7 @@ mod replicas;
 mod second_host;
 mod servers;
 mod shared;
+mod shutdown;
 mod standing;
 mod suite;
 mod switch;

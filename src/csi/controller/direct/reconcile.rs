@@ -253,6 +253,7 @@ impl Task<'_> {
                     self.handle,
                     plan::notice(volume, facts, node),
                     bindings.waits(volume, facts, node),
+                    facts.nodes[node].object,
                 )
             {
                 connections.remove(node);

@@ -22,6 +22,7 @@ use crate::channel::ADDRESSES_KEY;
 use crate::csi::controller::channel::{CONNECTION_MAX, Reviews, WELCOME_TIMEOUT};
 use crate::csi::notice::{MOUNT_REPORTS_KEY, MountReport, Notice};
 use crate::model::volume::DirectAdmission;
+use crate::model::workload::Node;
 
 /// How many notices may be queued for a node. If the queue overflows, the connection is closed.
 const BACKLOG_MAX: usize = 8192;
@@ -44,6 +45,8 @@ pub(super) struct Connection {
     questions: u64,
     /// Why the node cannot release a volume, by volume, until that is published as an Event.
     pub(super) still_held: HashMap<String, String>,
+    /// Whether the last notice has said that the Node is not Ready.
+    told_not_ready: bool,
     _open: oneshot::Sender<()>,
 }
 
@@ -63,14 +66,25 @@ impl Connection {
 
     /// Sends a notice, unless it repeats the last one. Returns false if it cannot be sent, in which case the caller must drop the
     /// connection.
-    pub(super) fn tell(&mut self, handle: &str, notice: Option<Notice>, waits: Waits) -> bool {
+    pub(super) fn tell(
+        &mut self,
+        handle: &str,
+        notice: Option<Notice>,
+        waits: Waits,
+        node: Option<Node>,
+    ) -> bool {
         let binding = waits.newest_binding();
         // Repeat a notice if a new pod was bound. The exception is an `Ending` notice, which the node would answer a second time.
         let has_new_pod = binding > self.told_bindings.get(handle).copied()
             && !matches!(notice, Some(Notice::Ending(_)));
-        if self.told.get(handle).map(|(told, _)| told) == notice.as_ref() && !has_new_pod {
+        let is_node_not_ready = node.is_some_and(|node| !node.is_ready);
+        let has_new_readiness = is_node_not_ready != self.told_not_ready
+            && matches!(notice, Some(Notice::Admitted { .. }));
+        let is_known = self.told.get(handle).map(|(told, _)| told) == notice.as_ref();
+        if is_known && !has_new_pod && !has_new_readiness {
             return true;
         }
+        self.told_not_ready = is_node_not_ready;
         match binding {
             Some(binding) => self.told_bindings.insert(handle.to_owned(), binding),
             None => self.told_bindings.remove(handle),
@@ -85,6 +99,7 @@ impl Connection {
         self.still_held.remove(handle);
         let message = proto::Notice {
             waits: Some(waits.encode()),
+            is_node_not_ready,
             ..Notice::encode(handle, notice)
         };
         self.notices.try_send(message).is_ok()
@@ -219,6 +234,7 @@ impl DirectAttach {
             mounts: HashMap::new(),
             questions: 0,
             still_held: HashMap::new(),
+            told_not_ready: false,
             _open: open,
         };
         state.connections.insert(node.to_owned(), connection);
