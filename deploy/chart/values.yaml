@@ -47,7 +47,7 @@ attach:
   mode: auto
   # After a node has been dead for this many seconds, zvolt fences it and deletes its pods that have volumes (docs/failover.md).
   # Must be at least 30, and needs direct attach. 0 turns this off: the pods then wait for the node or for an administrator.
-  # `auto` is 300 if `unattended` is on, and otherwise 0.
+  # `auto` is 300 if `unattended` is on, and otherwise 0. With `auto`, zvolt deletes only pods that Kubernetes has evicted.
   failoverAfterSeconds: auto
 
 # Whether pods come back without a person (docs/healing.md). zvolt then deletes the pods of dead mounts and of dead nodes, and fences

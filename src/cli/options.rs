@@ -81,8 +81,15 @@ pub(super) struct Controller {
     /// Fence a node and delete its pods that have volumes, once it has been neither Ready nor connected to its storage hosts for
     /// this many seconds (at least 30). Also restart pods whose volume has lost its write cache. Agents need --report-connections.
     /// Default: off
-    #[arg(long, value_name = "SECONDS", env = "ZVOLT_FAILOVER_AFTER", requires = "direct_attach", value_parser = clap::value_parser!(u64).range(Failover::LEAST_SECONDS..=86_400))]
+    #[arg(long, value_name = "SECONDS", env = "ZVOLT_FAILOVER_AFTER", overrides_with = "failover_after", requires = "direct_attach", value_parser = clap::value_parser!(u64).range(Failover::LEAST_SECONDS..=86_400))]
     pub(super) failover_after: Option<u64>,
+    /// Let --failover-after delete only those pods of a dead node that Kubernetes has evicted
+    #[arg(long, env = "ZVOLT_FAILOVER_ONLY_EVICTED", requires = "failover_after")]
+    pub(super) failover_only_evicted: bool,
+    /// Fence a node that is not Ready from each volume for which it has no pod any more, once the volume's storage host has not heard
+    /// it for this many seconds (at least 30). Agents need --report-connections. Default: off
+    #[arg(long, value_name = "SECONDS", env = "ZVOLT_FENCE_ENDING_AFTER", requires = "direct_attach", overrides_with = "fence_ending_after", value_parser = clap::value_parser!(u64).range(Failover::LEAST_SECONDS..=86_400))]
+    pub(super) fence_ending_after: Option<u64>,
     /// Delete the pods of a mount that its node reports as dead, so that they start again
     #[arg(long, env = "ZVOLT_HEAL", requires = "direct_attach")]
     pub(super) heal: bool,
@@ -135,7 +142,8 @@ pub(super) struct Agent {
     pub(super) network: Network,
     #[command(flatten)]
     pub(super) priority: Priority,
-    /// Report in the agent's Lease which nodes have volumes here but have gone silent. The controller's --failover-after needs this
+    /// Report in the agent's Lease which nodes have volumes here but have gone silent. The controller's --failover-after and
+    /// --fence-ending-after need this
     #[arg(long, env = "ZVOLT_REPORT_CONNECTIONS")]
     pub(super) report_connections: bool,
     #[command(flatten)]

@@ -129,6 +129,8 @@ pub struct VolumeSummary {
     pub version: String,
     /// The nodes that were admitted by direct attach.
     pub nodes: Vec<String>,
+    /// Those of them whose admission is ending.
+    pub ending: Vec<String>,
     /// The nodes that were admitted in another way.
     pub other_nodes: Vec<String>,
     /// Its storage host.

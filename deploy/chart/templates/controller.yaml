@@ -87,6 +87,10 @@ spec:
             - --channel=:9813
             {{- end }}
             {{- if include "zvolt.is-unattended" . }}
+            - --fence-ending-after=360
+            {{- if eq (toString (dig "failoverAfterSeconds" "auto" (.Values.attach | default dict))) "auto" }}
+            - --failover-only-evicted
+            {{- end }}
             - --heal
             {{- if hasKey (.Values.healing | default dict) "owners" }}
             - --heal-owners={{ join "," .Values.healing.owners }}

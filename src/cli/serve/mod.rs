@@ -213,7 +213,11 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
         let failover = options
             .failover_after
             .map(Duration::from_secs)
-            .map(Failover::after);
+            .map(Failover::after)
+            .map(|policy| match options.failover_only_evicted {
+                true => policy.only_evicted(),
+                false => policy,
+            });
         if let Some(failover) = &failover {
             metrics = metrics.with_collector(failover.metrics());
         }
@@ -232,6 +236,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
             let listener = listen(address, "--direct-attach or --channel").await?;
             let direct = options.direct_attach.is_some().then_some(DirectOptions {
                 failover,
+                fence_ending_after: options.fence_ending_after.map(Duration::from_secs),
                 healing: options.heal.then_some(Owners::Kinds(options.heal_owners)),
                 journal,
             });

@@ -120,6 +120,18 @@ fn nodes_reach_the_channel_through_the_service_and_the_network_policy() {
 }
 
 #[test]
+fn only_a_failover_time_that_was_chosen_overrides_the_tolerations_of_pods() {
+    for (seconds, spares_pods) in [("auto", true), ("300", false), ("0", false)] {
+        let objects = with(&format!(
+            "attach.mode=direct,unattended=true,attach.failoverAfterSeconds={seconds}"
+        ));
+        let driver = &pod(&objects, "Deployment", "zvolt-controller")["spec"]["containers"][0];
+        assert_eq!(has_option(driver, "--failover-only-evicted"), spares_pods);
+        assert!(has_option(driver, "--fence-ending-after=360"));
+    }
+}
+
+#[test]
 fn failover_is_off_by_default_and_needs_direct_attach() {
     let failover = "attach.failoverAfterSeconds=60";
     for (values, is_on) in [("attach.failoverAfterSeconds=0", false), (failover, true)] {

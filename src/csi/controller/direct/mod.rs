@@ -16,6 +16,7 @@ mod view;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -42,6 +43,8 @@ const PARALLEL_VOLUMES: usize = 24;
 pub struct DirectOptions {
     /// The policy for dead nodes, if there is one.
     pub failover: Option<Failover>,
+    /// For how long a dead node must be silent to lose an ending admission; `None` if it keeps that.
+    pub fence_ending_after: Option<Duration>,
     /// Whose pods are deleted when their mounts are dead; `None` if dead mounts are only reported.
     pub healing: Option<Owners>,
     /// Where the timelines of admissions are recorded.
@@ -55,6 +58,7 @@ pub(super) fn prepare(
     consumers: BTreeSet<String>,
     DirectOptions {
         failover,
+        fence_ending_after,
         healing,
         journal,
     }: DirectOptions,
@@ -77,6 +81,11 @@ pub(super) fn prepare(
             async {
                 if let Some(failover) = failover {
                     failover.run(direct.clone()).await;
+                }
+            },
+            async {
+                if let Some(silence) = fence_ending_after {
+                    failover::ending::run(direct.clone(), silence).await;
                 }
             },
             direct.disconnect_while_cut_off(),
@@ -112,6 +121,8 @@ struct State {
     tasks: HashMap<String, mpsc::Sender<()>>,
     /// The nodes that the failover policy has given up.
     given_up: HashMap<String, GivenUp>,
+    /// The dead nodes whose ending admissions are to be fenced, by volume.
+    unheard: HashMap<String, BTreeSet<String>>,
     healed: healing::Recent,
 }
 
@@ -187,6 +198,10 @@ impl DirectAttach {
                 is_connected: connection.is_some(),
                 is_consumer: self.consumers.is_empty() || self.consumers.contains(name),
                 is_given_up: given_up(name).is_some(),
+                is_unheard: state
+                    .unheard
+                    .get(handle)
+                    .is_some_and(|nodes| nodes.contains(name)),
                 addresses: connection.map(|c| c.addresses.clone()).unwrap_or_default(),
                 released: connection.and_then(|c| c.released(handle)),
             };

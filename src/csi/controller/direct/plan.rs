@@ -40,6 +40,8 @@ pub(super) struct NodeFacts {
     pub(super) is_consumer: bool,
     /// Whether the failover policy has given it up.
     pub(super) is_given_up: bool,
+    /// Whether it is not Ready, and the volume's storage host has not heard it for `--fence-ending-after`.
+    pub(super) is_unheard: bool,
     /// The IP addresses that the node has sent to this controller.
     pub(super) addresses: Vec<String>,
     /// The ID of the admission that the node has released.
@@ -81,6 +83,7 @@ pub(super) enum FenceReason {
     OutOfService,
     NodeDeleted,
     GivenUp,
+    Unheard,
 }
 
 impl Change {
@@ -195,6 +198,7 @@ fn change_of(volume: &Volume, mapping: &MappedInitiator, facts: &Facts) -> Optio
         None => FenceReason::NodeDeleted,
         Some(object) if object.is_out_of_service => FenceReason::OutOfService,
         Some(_) if node.is_given_up => FenceReason::GivenUp,
+        Some(_) if node.is_unheard => FenceReason::Unheard,
         Some(_) => return None,
     };
     Some(Change::Fence(name, reason))

@@ -233,7 +233,7 @@ impl Task<'_> {
             Change::Fence(_, FenceReason::Released) | Change::AddAddresses(..) => true,
             Change::Fence(node, reason) => match (store.node(node).await?, reason) {
                 (None, _) => true,
-                (Some(node), FenceReason::GivenUp) => !node.is_ready,
+                (Some(node), FenceReason::GivenUp | FenceReason::Unheard) => !node.is_ready,
                 (Some(node), _) => node.is_out_of_service,
             },
         })

@@ -323,7 +323,13 @@ pub(super) struct VolumeStatus {
 struct Mapping {
     node_name: String,
     read_only: bool,
-    direct: Option<IgnoredAny>,
+    direct: Option<Direct>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Direct {
+    ending: bool,
 }
 
 impl ApiObject for ApiVolume {
@@ -345,6 +351,7 @@ impl ApiObject for ApiVolume {
         Some(VolumeSummary {
             version: self.metadata.resource_version,
             nodes: nodes(&|m| m.direct.is_some()),
+            ending: nodes(&|m| m.direct.as_ref().is_some_and(|direct| direct.ending)),
             other_nodes: nodes(&|m| m.direct.is_none()),
             host,
             loss,

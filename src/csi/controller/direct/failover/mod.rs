@@ -4,6 +4,7 @@
 //! Nothing is stored, and each step can be repeated. If this process dies after deleting the pods, the node is still admitted, so the next
 //! controller gives up on it again and fences it. If the node comes back in the meantime, it releases its volumes itself.
 
+pub(super) mod ending;
 mod metrics;
 mod pods;
 mod policy;
@@ -22,6 +23,7 @@ use tokio::time::{sleep_until, timeout_at};
 
 use self::metrics::FailoverMetrics;
 pub(super) use self::pods::GivenUp;
+use self::pods::{NOT_EVICTED, Scope};
 use self::policy::{LONGEST_GAP, LOOK_PERIOD, Nodes, Policy, Verdict};
 use super::DirectAttach;
 use crate::model::event::failover as event;
@@ -38,6 +40,7 @@ type Verdicts = BTreeMap<String, Verdict>;
 #[derive(Debug)]
 pub struct Failover {
     after: Duration,
+    scope: Scope,
     verdicts: watch::Sender<Verdicts>,
 }
 
@@ -49,7 +52,19 @@ impl Failover {
     /// Creates a policy that gives up on a node once it has been dead for `after`.
     pub fn after(after: Duration) -> Self {
         let verdicts = watch::Sender::default();
-        Self { after, verdicts }
+        Self {
+            after,
+            scope: Scope::AllPods,
+            verdicts,
+        }
+    }
+
+    /// Limits the policy to the pods that Kubernetes has evicted, or that somebody has deleted.
+    pub fn only_evicted(self) -> Self {
+        Self {
+            scope: Scope::EvictedPods,
+            ..self
+        }
     }
 
     /// Returns a collector that reports the verdicts in `/metrics`.
@@ -164,8 +179,13 @@ impl Task {
                 continue;
             }
             let earlier = state.given_up.remove(node);
-            let plan = pods::plan(&state.view, node, earlier.as_ref());
-            for (pod, why) in plan.left.iter().filter(|_| is_new_verdict) {
+            let plan = pods::plan(&state.view, node, earlier.as_ref(), self.failover.scope);
+            // Kubernetes usually evicts a pod a few seconds after the verdict, so that is no reason for a warning.
+            for (pod, why) in plan
+                .left
+                .iter()
+                .filter(|(_, why)| is_new_verdict && why != NOT_EVICTED)
+            {
                 direct.store.publish_event(event::skipped(pod, node, why));
             }
             for pod in plan.deleted {

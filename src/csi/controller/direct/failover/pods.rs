@@ -7,6 +7,17 @@ use super::super::view::View;
 use super::policy::{Nodes, NotReadyNode};
 use crate::model::workload::{Node, Pod, PodRef};
 
+/// Why a pod is outside [`Scope::EvictedPods`].
+pub(super) const NOT_EVICTED: &str = "Kubernetes has not evicted it";
+
+/// Which pods of a dead node the policy may delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    AllPods,
+    /// Only terminating ones. So a pod's tolerations hold, and so do Kubernetes' own limits on evictions.
+    EvictedPods,
+}
+
 /// Collects the nodes that use volumes over the network. Local volumes are ignored, since a storage host cannot report its own death.
 pub(super) fn nodes(view: &View) -> Nodes {
     if view.are_all_nodes_ready() {
@@ -77,7 +88,7 @@ pub(super) struct Plan {
 
 /// Plans the failover of `node`. A pod is deleted only if the node can then be fenced from all of the pod's volumes. Otherwise the pod
 /// could keep writing alongside its replacement.
-pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
+pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>, scope: Scope) -> Plan {
     let is_old = |pod: &&Pod| earlier.is_none_or(|earlier| earlier.pods.contains(&pod.id.uid));
     let all: Vec<&Pod> = view.pods_on(node).filter(is_old).collect();
     let handles = |pod: &'_ Pod| -> Vec<&str> {
@@ -96,8 +107,13 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>) -> Plan {
             let keeper = handles(pod).into_iter().find_map(|h| kept.get(h))?;
             Some(format!("it shares a volume with pod {keeper}, which stays"))
         };
+        let is_spared = |pod: &Pod| scope == Scope::EvictedPods && !pod.is_terminating;
+        let why_left = |pod: &Pod| {
+            let spared = is_spared(pod).then(|| NOT_EVICTED.to_owned());
+            obstacle(view, pod).or(spared).or(shares(pod))
+        };
         let mut each = deletable.iter().enumerate();
-        let next = each.find_map(|(at, pod)| Some((at, obstacle(view, pod).or(shares(pod))?)));
+        let next = each.find_map(|(at, pod)| Some((at, why_left(pod)?)));
         let Some((at, why)) = next else {
             break;
         };

@@ -111,6 +111,17 @@ impl Policy {
         renewals: BTreeMap<String, Renewal>,
         (begun, now): (Instant, Instant),
     ) -> BTreeMap<String, Verdict> {
+        self.record(nodes, renewals, (begun, now));
+        self.judge(nodes, now)
+    }
+
+    /// Records such a poll.
+    pub(super) fn record(
+        &mut self,
+        nodes: &Nodes,
+        renewals: BTreeMap<String, Renewal>,
+        (begun, now): (Instant, Instant),
+    ) {
         if (self.last_look).is_some_and(|last| now.duration_since(last) > LONGEST_GAP) {
             self.forget();
         }
@@ -133,7 +144,19 @@ impl Policy {
             let since = same.map_or(now, |(_, since)| *since);
             self.absences.insert(name.clone(), (*episode, since));
         }
-        self.judge(nodes, now)
+    }
+
+    /// Whether the node has been absent for the policy's time, and this storage host has not heard it for `silence`.
+    pub(super) fn is_lost_by(
+        &self,
+        node: &str,
+        host: &str,
+        silence: Duration,
+        now: Instant,
+    ) -> bool {
+        let absence = self.absences.get(node);
+        let reported = self.fresh(host, now).and_then(|report| report.of(node));
+        absence.is_some_and(|(_, since)| now >= *since + self.after) && reported >= Some(silence)
     }
 
     /// The next time after `now` at which a node will have been absent for `--failover-after`.
@@ -248,6 +271,24 @@ mod tests {
                 self.seconds += LOOK_PERIOD.as_secs();
             }
         }
+    }
+
+    #[test]
+    fn rule_04_an_ending_admission_needs_a_fresh_report_of_the_whole_silence_from_its_own_host() {
+        let is_lost = |cluster: &Cluster, host, silence| {
+            let now = cluster.begin + Duration::from_secs(cluster.seconds);
+            (cluster.policy).is_lost_by("a", host, Duration::from_secs(silence), now)
+        };
+        let mut cluster = Cluster::without(&["a", "b", "c"]);
+        cluster.agents.insert("t", Some(Vec::new()));
+        cluster.run(AFTER - 2);
+        assert!(!is_lost(&cluster, "s", 100));
+        cluster.run(2);
+        assert!(is_lost(&cluster, "s", 100));
+        assert!(!is_lost(&cluster, "s", 101) && !is_lost(&cluster, "t", 100));
+        cluster.agents.remove("s");
+        cluster.run(AFTER);
+        assert!(!is_lost(&cluster, "s", 100));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Tests which pods and volumes failover selects in a given cluster. The tests of its timing are in `policy.rs`.
 
 use super::super::view::View;
-use super::pods::{self, Plan};
+use super::ending::abandoned;
+use super::pods::{self, Plan, Scope};
 use super::restart::HandledCacheLosses;
 use crate::model::workload::{
     Claim, ClusterUpdate, Loss, Node, PersistentVolume, Pod, PodClaim, PodRef, Update,
@@ -137,7 +138,7 @@ fn rule_04_a_pod_is_deleted_only_if_all_its_volumes_are_fenced() {
     cluster.pod("7-evicted", &["own"], |pod| pod.is_terminating = true);
     cluster.pod("8-never-started", &["unadmitted"], unchanged);
     cluster.pod("9-elsewhere", &["own"], |pod| pod.node = "b".into());
-    let plan = pods::plan(&cluster.0, "a", None);
+    let plan = pods::plan(&cluster.0, "a", None, Scope::AllPods);
     assert_eq!(deleted(&plan), ["7-evicted", "8-never-started"]);
     let left: Vec<_> = plan.left.iter().map(|(pod, _)| &pod.name[..1]).collect();
     assert_eq!(left, ["0", "3", "2", "1", "4", "5"]);
@@ -151,9 +152,9 @@ fn neither_a_finalizer_nor_a_recreated_pod_blocks_the_fence() {
     let mut cluster = Cluster::new();
     cluster.volume("v", unchanged);
     let first = cluster.pod("first", &["v"], unchanged);
-    let plan = pods::plan(&cluster.0, "a", None);
+    let plan = pods::plan(&cluster.0, "a", None, Scope::AllPods);
     assert!(deleted(&plan) == ["first"] && plan.given_up.waits_for(&first));
-    let retry = pods::plan(&cluster.0, "a", Some(&plan.given_up));
+    let retry = pods::plan(&cluster.0, "a", Some(&plan.given_up), Scope::AllPods);
     assert_eq!(retry, plan);
     let mut absent = pods::nodes(&cluster.0).absent.remove("a").unwrap();
     assert!(plan.given_up.lasts(Some(&absent)) && !plan.given_up.lasts(None));
@@ -162,7 +163,7 @@ fn neither_a_finalizer_nor_a_recreated_pod_blocks_the_fence() {
 
     let first = cluster.pod("first", &["v"], |pod| pod.is_deleted_by_force = true);
     let second = cluster.pod("second", &["v"], unchanged);
-    let plan = pods::plan(&cluster.0, "a", Some(&plan.given_up));
+    let plan = pods::plan(&cluster.0, "a", Some(&plan.given_up), Scope::AllPods);
     assert!(plan.deleted.is_empty() && plan.given_up.has_volume("v"));
     assert!(!plan.given_up.waits_for(&first) && !plan.given_up.waits_for(&second));
 }
@@ -197,4 +198,30 @@ fn a_lost_write_cache_restarts_the_affected_pods_once() {
 
     lose(&mut cluster, LATER);
     assert_eq!(restarted(&mut losses, &cluster), ["next"]);
+}
+
+#[test]
+fn a_pod_that_tolerates_its_dead_node_keeps_its_volume_until_it_is_evicted() {
+    let mut cluster = Cluster::new();
+    cluster.volume("v", unchanged);
+    cluster.pod("patient", &["v"], unchanged);
+    let plan = pods::plan(&cluster.0, "a", None, Scope::EvictedPods);
+    assert!(plan.deleted.is_empty() && !plan.given_up.has_volume("v"));
+    cluster.pod("patient", &["v"], |pod| pod.is_terminating = true);
+    let plan = pods::plan(&cluster.0, "a", Some(&plan.given_up), Scope::EvictedPods);
+    assert!(deleted(&plan) == ["patient"] && plan.given_up.has_volume("v"));
+}
+
+#[test]
+fn rule_04_only_an_ending_remote_admission_of_a_node_that_is_not_ready_is_abandoned() {
+    let mut cluster = Cluster::new();
+    cluster.volume("active", unchanged);
+    cluster.volume("ending", |v| v.ending = vec!["a".into()]);
+    cluster.volume("of-a-ready-node", |v| v.ending = vec!["b".into()]);
+    cluster.volume("local", |v| {
+        v.ending = vec!["a".into()];
+        v.host = "a".into();
+    });
+    let (admissions, _) = abandoned(&cluster.0);
+    assert!(admissions.iter().map(|a| &a.volume).eq(["ending"]));
 }

@@ -67,6 +67,7 @@ fn rule_04_an_ending_admission_is_fenced_only_on_evidence() {
     );
     assert_eq!(reason(|a| a.object = None), Some(FenceReason::NodeDeleted));
     assert_eq!(reason(|a| a.is_given_up = true), Some(FenceReason::GivenUp));
+    assert_eq!(reason(|a| a.is_unheard = true), Some(FenceReason::Unheard));
     let taint = |a: &mut NodeFacts| a.object.as_mut().unwrap().is_out_of_service = true;
     assert_eq!(reason(taint), Some(FenceReason::OutOfService));
 }
