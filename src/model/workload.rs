@@ -67,6 +67,8 @@ pub struct PodClaim {
     pub key: String,
     /// Whether the PVC belongs to a generic ephemeral volume. Such a PVC is used only if the pod owns it.
     pub is_ephemeral: bool,
+    /// Whether a container uses it. If none does, kubelet starts the pod without it.
+    pub is_mounted: bool,
 }
 
 /// A PersistentVolumeClaim that names its PersistentVolume.
@@ -137,6 +139,14 @@ pub struct VolumeSummary {
     pub host: String,
     /// Set while it has the condition `WritesLost`.
     pub loss: Option<Loss>,
+}
+
+impl VolumeSummary {
+    /// The nodes with an admission that is not ending.
+    pub fn holders(&self) -> impl Iterator<Item = &String> {
+        let admitted = self.nodes.iter().chain(&self.other_nodes);
+        admitted.filter(|node| !self.ending.contains(node))
+    }
 }
 
 /// The loss of a volume's write cache.

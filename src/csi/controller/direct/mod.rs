@@ -7,6 +7,7 @@
 mod bindings;
 mod failover;
 mod healing;
+mod order;
 mod plan;
 mod reconcile;
 mod service;
@@ -202,6 +203,7 @@ impl DirectAttach {
                     .unheard
                     .get(handle)
                     .is_some_and(|nodes| nodes.contains(name)),
+                needs_first: order::needed_first(&state.view, &users, name),
                 addresses: connection.map(|c| c.addresses.clone()).unwrap_or_default(),
                 released: connection.and_then(|c| c.released(handle)),
             };

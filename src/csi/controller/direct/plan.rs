@@ -42,6 +42,8 @@ pub(super) struct NodeFacts {
     pub(super) is_given_up: bool,
     /// Whether it is not Ready, and the volume's storage host has not heard it for `--fence-ending-after`.
     pub(super) is_unheard: bool,
+    /// Another volume of its pods, which it has to get before this one.
+    pub(super) needs_first: Option<String>,
     /// The IP addresses that the node has sent to this controller.
     pub(super) addresses: Vec<String>,
     /// The ID of the admission that the node has released.
@@ -190,6 +192,9 @@ fn change_of(volume: &Volume, mapping: &MappedInitiator, facts: &Facts) -> Optio
         return Some(Change::Fence(name, FenceReason::Released));
     }
     if let Some(user) = user {
+        if node.needs_first.is_some() {
+            return None;
+        }
         // Reuse the admission only if the pod needs the same access. Otherwise the pod gets a new admission after this one has ended.
         let is_same = |wanted: Consumer| wanted.has_access_of(mapping);
         return keep(user).filter(|_| fault.is_none() && consumer_of(user).is_ok_and(is_same));
@@ -253,6 +258,11 @@ fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Change, Wait
     if volume.is_published(&consumer.host) {
         return Err(Wait::new(format!(
             "the last admission of node {node} to volume {handle} is still being fenced"
+        )));
+    }
+    if let Some(earlier) = facts.node(node).needs_first {
+        return Err(Wait::new(format!(
+            "volume {handle} is free, but node {node} has to get volume {earlier} first, so that no two pods wait for each other"
         )));
     }
     Ok(Change::Admit(consumer.mapping(), user.pod.id.clone()))

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::{Discriminant, discriminant};
 
+use super::order;
 use crate::model::names::is_handle;
 use crate::model::workload::{
     Claim, ClusterUpdate, Node, PersistentVolume, Pod, PodClaim, PodRef, Update, VolumeSummary,
@@ -82,8 +83,18 @@ impl View {
                 }
             }
             ClusterUpdate::Volumes(update) => {
-                let changed = merge(&mut self.volumes, update).into_iter();
-                handles.extend(changed.map(|(handle, _)| handle));
+                for (handle, before) in merge(&mut self.volumes, update) {
+                    let now = self
+                        .volume(&handle)
+                        .into_iter()
+                        .flat_map(VolumeSummary::holders);
+                    if !now.eq(before.iter().flat_map(VolumeSummary::holders)) {
+                        for user in self.users(&handle) {
+                            handles.extend(order::next_volume(self, &user.pod).map(str::to_owned));
+                        }
+                    }
+                    handles.insert(handle);
+                }
             }
         }
         // Drop invalid handles, since anyone who may write a PersistentVolume can put any string there.
@@ -150,8 +161,13 @@ impl View {
 
     /// The handle of the PVC's volume, if the PVC is bound to a volume of this driver.
     pub(super) fn volume_of_claim(&self, claim: &PodClaim) -> Option<&str> {
-        let name = &self.claims.get(&claim.key)?.volume;
-        Some(&self.persistent_volumes.get(name)?.handle)
+        Some(&self.source_of_claim(claim)?.handle)
+    }
+
+    /// The PersistentVolume of such a PVC.
+    pub(super) fn source_of_claim(&self, claim: &PodClaim) -> Option<&PersistentVolume> {
+        self.persistent_volumes
+            .get(&self.claims.get(&claim.key)?.volume)
     }
 
     /// Whether direct attach has admitted any node to the volume.

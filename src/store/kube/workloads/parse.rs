@@ -94,6 +94,21 @@ pub(super) type ApiPod = Object<PodSpec, PodStatus>;
 pub(super) struct PodSpec {
     node_name: String,
     volumes: Vec<PodVolume>,
+    containers: Vec<Container>,
+    init_containers: Vec<Container>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Container {
+    volume_mounts: Vec<VolumeUse>,
+    volume_devices: Vec<VolumeUse>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct VolumeUse {
+    name: String,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -163,9 +178,12 @@ impl ApiObject for ApiPod {
                 (None, Some(_)) => format!("{}-{}", metadata.name, volume.name),
                 (None, None) => return None,
             };
+            let containers = spec.containers.iter().chain(&spec.init_containers);
+            let mut uses = containers.flat_map(|c| c.volume_mounts.iter().chain(&c.volume_devices));
             Some(PodClaim {
                 key: format!("{}/{name}", metadata.namespace),
                 is_ephemeral: volume.ephemeral.is_some(),
+                is_mounted: uses.any(|used| used.name == volume.name),
             })
         };
         let claims: Vec<_> = spec.volumes.into_iter().filter_map(claim_of).collect();

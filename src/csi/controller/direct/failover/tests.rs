@@ -64,6 +64,7 @@ impl Cluster {
         let claim = |key: &&str| PodClaim {
             key: (*key).into(),
             is_ephemeral: false,
+            is_mounted: true,
         };
         let mut pod = Pod {
             id: PodRef {

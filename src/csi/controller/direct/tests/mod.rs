@@ -2,6 +2,7 @@
 
 mod healing;
 mod model;
+mod order;
 mod plans;
 mod views;
 
@@ -58,6 +59,7 @@ fn pod(name: &str, node: &str) -> Pod {
         claims: vec![PodClaim {
             key: CLAIM.into(),
             is_ephemeral: false,
+            is_mounted: true,
         }],
     }
 }

@@ -1,0 +1,44 @@
+//! The order in which a pod gets those of its volumes that only one node may have. Pure.
+//!
+//! Two pods that need the same two volumes could get one each, and wait for each other for ever. Neither could give its volume back,
+//! because kubelet mounts each one as soon as it can. So every pod takes them in the order of their handles, as a program takes locks.
+//! The next volume waits only for the write of the previous admission, and not for its export.
+
+use super::view::{User, View};
+use crate::model::workload::Pod;
+
+/// The volumes that the pod takes in order.
+fn ordered<'a>(view: &'a View, pod: &'a Pod) -> impl Iterator<Item = &'a str> {
+    let mounted = pod.claims.iter().filter(|claim| claim.is_mounted);
+    let sources = mounted.filter_map(|claim| view.source_of_claim(claim));
+    sources
+        .filter(|source| {
+            !source
+                .access_modes
+                .iter()
+                .any(|mode| mode.ends_with("Many"))
+        })
+        .map(|source| source.handle.as_str())
+}
+
+/// The first of the pod's volumes that its node lacks.
+pub(super) fn next_volume<'a>(view: &'a View, pod: &'a Pod) -> Option<&'a str> {
+    let is_lacking = |handle: &&str| {
+        let volume = view.volume(handle);
+        volume.is_none_or(|volume| !volume.holders().any(|node| *node == pod.node))
+    };
+    ordered(view, pod).filter(is_lacking).min()
+}
+
+/// A volume that the node has to get before the volume of these users. `None` if one of the node's pods is ready for that.
+pub(super) fn needed_first(view: &View, users: &[User], node: &str) -> Option<String> {
+    let mut needed = None;
+    for User { pod, source } in users {
+        if pod.node != node || pod.is_terminating {
+            continue;
+        }
+        let handle = ordered(view, pod).find(|handle| *handle == source.handle)?;
+        needed = Some(next_volume(view, pod).filter(|next| *next < handle)?);
+    }
+    needed.map(str::to_owned)
+}
