@@ -137,10 +137,10 @@ fn restart_after_a_loss(cluster: &Cluster, bare: &Pod) {
 }
 
 /// A machine without its link, until this is dropped.
-struct Cut(&'static str);
+pub(super) struct Cut(&'static str);
 
 impl Cut {
-    fn of(machine: &'static str) -> Self {
+    pub(super) fn of(machine: &'static str) -> Self {
         lab().vm(machine).cut_network().unwrap();
         Self(machine)
     }
@@ -157,7 +157,7 @@ fn step(what: &str) {
 }
 
 /// Starts the agent anew, with the flag that the chart gives it, and waits for its first report.
-fn restart_agent(cluster: &Cluster) {
+pub(super) fn restart_agent(cluster: &Cluster) {
     cluster.agent.kill().unwrap();
     let last = cluster.objects.find(&lease()).unwrap_or_default();
     let flag = [("ZVOLT_REPORT_CONNECTIONS", "true")];
@@ -186,7 +186,7 @@ fn silent_seconds(cluster: &Cluster) -> Value {
     report["silentSeconds"].take()
 }
 
-fn set_ready(cluster: &Cluster, node: &str, status: &str) {
+pub(super) fn set_ready(cluster: &Cluster, node: &str, status: &str) {
     let now = time::rfc3339(SystemTime::now());
     let ready = json!({"type": "Ready", "status": status, "lastTransitionTime": now});
     let change = json!({"status": {"conditions": [ready]}});

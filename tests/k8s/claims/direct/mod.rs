@@ -7,6 +7,7 @@ mod handover;
 mod healing;
 mod kinds;
 mod outages;
+mod releases;
 mod replicas;
 mod write_back;
 pub(super) mod writer;
