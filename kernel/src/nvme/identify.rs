@@ -1,4 +1,4 @@
-//! Lists a controller's active namespaces with the Identify command.
+//! Lists and identifies a controller's active namespaces with the Identify command.
 
 use std::path::Path;
 use std::time::Duration;
@@ -38,6 +38,26 @@ pub fn active_namespaces(
             return Ok(all);
         }
     }
+}
+
+/// Asks the target for the NGUID of a namespace, whether or not the kernel has accepted it. It is all zeros if there is no such namespace.
+pub fn nguid_at_target(
+    dev: &Path,
+    controller: &str,
+    nsid: u32,
+    timeout: Duration,
+) -> Result<[u8; 16], SysError> {
+    /// The offset of the NGUID in the Identify Namespace data, which is the answer to CNS 0.
+    const NGUID: usize = 104;
+    let mut data = [0; LIST_BYTES];
+    let mut command = AdminCommand {
+        opcode: IDENTIFY,
+        nsid,
+        timeout_ms: millis(timeout),
+        ..AdminCommand::default()
+    };
+    send(dev, controller, "Identify", &mut command, &mut data)?;
+    Ok(std::array::from_fn(|at| data[NGUID + at]))
 }
 
 /// The IDs in a list, which ends with its first zero.

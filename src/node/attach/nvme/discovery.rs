@@ -36,6 +36,12 @@ impl Node {
             let begin = Instant::now();
             let Err(error) = self.follow_until_error(portal).await;
             tracing::debug!(%error, %portal, "the list of subsystems cannot be followed; this is tried again");
+            let node = Arc::clone(&self);
+            if let Ok(Err(error)) =
+                spawn_blocking(move || node.drop_paths_to_replaced_disks(portal)).await
+            {
+                tracing::debug!(%error, %portal, "the paths through the portal were not checked");
+            }
             if begin.elapsed() > longest {
                 pause = shortest;
             }

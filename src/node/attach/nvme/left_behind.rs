@@ -154,7 +154,7 @@ impl Node {
     }
 
     /// Whether a namespace is neither mounted nor published as a raw device.
-    fn is_disk_unused(&self, uuid: Uuid) -> Result<bool, Error> {
+    pub(super) fn is_disk_unused(&self, uuid: Uuid) -> Result<bool, Error> {
         let roots = &self.config.roots;
         let Some(disk) = self.devices.namespace(uuid)? else {
             return Ok(true);

@@ -12,6 +12,7 @@ pub(crate) mod pins;
 pub(crate) mod plan;
 mod portals;
 pub(crate) mod refused;
+mod replaced;
 mod stalls;
 mod steps;
 mod switch;
