@@ -366,7 +366,8 @@ impl csi::node_server::Node for NodeService {
                         stage_again(node, &request.stage, deadline)?;
                         permit.set_staged();
                     }
-                    publish(node, &request, deadline)?;
+                    // A publish that fails may have removed a dead staging mount, and kubelet would not stage the volume again.
+                    publish(node, &request, deadline).inspect_err(|_| permit.forget_staged())?;
                     Ok(csi::NodePublishVolumeResponse {})
                 };
                 Ok(self.when_admitted(admissions, asked, caller, act))

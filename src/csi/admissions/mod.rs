@@ -104,6 +104,11 @@ impl Permit {
         self.id.as_ref()?.split('/').next().map(str::to_owned)
     }
 
+    /// Makes the next publish stage the volume first.
+    pub(super) fn forget_staged(&mut self) {
+        *self.turn.staged = None;
+    }
+
     pub(super) fn set_staged(&mut self) {
         self.turn.staged.clone_from(&self.id);
     }

@@ -15,7 +15,15 @@ use crate::node::paths::MountPoint;
 
 impl Observer<'_> {
     pub(crate) fn path_state(&self, mount_point: &MountPoint) -> Result<PathState, Error> {
-        let Some(state) = mount::state_at(mount_point.parent.as_fd(), &mount_point.name)? else {
+        self.interpret(mount::state_at(
+            mount_point.parent.as_fd(),
+            &mount_point.name,
+        )?)
+    }
+
+    /// Like `path_state`, for a caller that has asked the kernel itself.
+    pub(crate) fn interpret(&self, seen: Option<mount::PathState>) -> Result<PathState, Error> {
+        let Some(state) = seen else {
             return Ok(PathState::Missing);
         };
         if !state.is_mount_root {

@@ -162,6 +162,7 @@ fn unstage_state(staging: PathState, controllers: Vec<nvme::Controller>) -> Unst
 fn publish_state(staging: PathState, target: PathState) -> PublishState {
     PublishState {
         errors: 0,
+        has_shut_down: false,
         device_kind: DeviceKind::Nvme,
         staging,
         staging_access: Access::ReadWrite,

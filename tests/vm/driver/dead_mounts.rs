@@ -1,13 +1,18 @@
 //! What a node finds out about mounts that have failed, and about mounts that only wait.
 
+#![allow(clippy::disallowed_methods, reason = "the tests poll the machines")]
+
 use std::thread;
 use std::time::{Duration, Instant};
 
 use zvolt_lab::Vm;
+use zvolt_lab::fleet::Member;
 use zvolt_lab::orchestrator::{RAW, Wanted};
 use zvolt_proto::csi;
 
-use crate::fleet::{Fleet, TestVolume, retry_while_busy};
+use crate::closed::wait_until;
+use crate::durability::Outage;
+use crate::fleet::{Fleet, TestVolume, lab, retry_while_busy};
 use crate::metrics::{ADDRESS, scrape};
 use crate::shares;
 
@@ -100,7 +105,10 @@ fn fault_a_filesystem_that_has_shut_down_is_told_from_one_with_errors() {
         .ok(&format!("xfs_io -x -c shutdown {}", volume.target()))
         .unwrap();
     wait_for_fault(&volume, NODE, "FilesystemShutDown");
-    drop(context);
+    // kubelet skips the unstage if the next pod already wants the volume.
+    volume.unpublish(NODE).unwrap();
+    volume.publish(NODE, &context, false).unwrap();
+    volume.write(NODE);
     remove(&volume, NODE);
     fleet.assert_clean();
 }
@@ -117,7 +125,7 @@ fn fault_a_mount_that_waits_is_not_dead_but_a_fenced_one_is() {
     ];
     let volumes = volumes.map(|(wanted, cause)| (mounted(&fleet, &wanted, NODE), cause));
     vm.cut_network().unwrap();
-    crate::closed::wait_until(vm, "grep -q connecting /sys/class/nvme/*/state");
+    wait_until(vm, "grep -q connecting /sys/class/nvme/*/state");
     for _ in 0..3 {
         assert_eq!(faults(vm), [""; 0]);
     }
@@ -139,6 +147,55 @@ fn fault_a_mount_that_waits_is_not_dead_but_a_fenced_one_is() {
         wait_for_fault(volume, NODE, cause);
         vm.ok(&format!("rm $(dirname {})/vol_data.json", volume.target()))
             .unwrap();
+        remove(volume, NODE);
+    }
+    fleet.assert_clean();
+}
+
+#[test]
+fn slow_a_path_that_stays_down_does_not_keep_a_disk_whose_cache_was_lost() {
+    let mut fleet = Fleet::fresh().with_storage(Member::storage(lab()).with_multipath());
+    let vm = fleet.vm(NODE);
+    let both_live = "[ $(cat /sys/class/nvme/*/state | grep -c live) = 2 ]";
+    let pooled = |name| Wanted::named(name).parameter("attach", "pooled");
+    let [lost, kept] = [
+        pooled("cached").parameter("sync", "standard"),
+        pooled("neighbour"),
+    ]
+    .map(|wanted| {
+        let volume = fleet.create(&wanted);
+        let context = volume.attach_and_mount(NODE);
+        (volume.write(NODE), context, volume.id)
+    });
+    wait_until(vm, both_live);
+    let route = format!("blackhole {}", fleet.vm("storage0").ipv4());
+    vm.ok(&format!("ip route add {route}")).unwrap();
+    Outage::PowerCut.happen(fleet.vm("storage0"));
+    fleet.start_storage();
+    let volume_of = |id| TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type: "ext4".into(),
+    };
+    let (written, context, id) = lost;
+    let lost = volume_of(id);
+    let kept = volume_of(kept.2);
+    let gone = vm.ok(&format!(
+        "disk=$(grep -F ' {} ' /proc/self/mountinfo | cut -d' ' -f3); \
+         for _ in $(seq 100); do [ -e /sys/dev/block/$disk ] || exit 0; sleep 1; done; exit 1",
+        lost.staging()
+    ));
+    vm.ok(&format!("ip route del {route}")).unwrap();
+    gone.expect("the old disk is removed");
+    lost.unpublish(NODE).unwrap();
+    lost.publish(NODE, &context, false).unwrap();
+    assert_eq!(lost.read(NODE), written);
+    kept.write(NODE);
+    vm.ok(&format!(
+        "for _ in $(seq 100); do {both_live} && exit; sleep 1; done; exit 1"
+    ))
+    .unwrap();
+    for volume in [&lost, &kept] {
         remove(volume, NODE);
     }
     fleet.assert_clean();

@@ -98,7 +98,8 @@ pub(crate) fn observe(
     device_kind: DeviceKind,
 ) -> Result<PublishState, Error> {
     let (request, observer) = (publish.request, publish.node.observer());
-    let staging = observer.path_state(&publish.staging)?;
+    let seen = mount::state_at(publish.staging.parent.as_fd(), &publish.staging.name)?;
+    let staging = observer.interpret(seen)?;
     let target = observer.path_state(&publish.target)?;
     let mut observed = PublishState {
         device_kind,
@@ -112,6 +113,7 @@ pub(crate) fn observe(
             Some(staged) => mount::ext4_errors(observer.sys, &staged.block)?.unwrap_or(0),
             None => 0,
         },
+        has_shut_down: seen.is_some_and(|seen| !seen.answers),
         target_access: mount_access(&target, &publish.target)?,
         staging,
         target,

@@ -23,6 +23,8 @@ pub(crate) struct PublishState {
     pub(crate) target: PathState,
     /// Whether the target's mount allows writes; meaningless where nothing is mounted.
     pub(crate) target_access: Access,
+    /// Whether the staged filesystem fails even a `statx`, as an XFS does after a shutdown.
+    pub(crate) has_shut_down: bool,
     /// Number of errors that a staged ext4 has counted.
     pub(crate) errors: u64,
     /// The device of a raw block volume, if it is attached.
@@ -95,8 +97,8 @@ pub(crate) fn plan(request: &PublishRequest, observed: &PublishState) -> Result<
     }
 }
 
-/// Whether the staged mount can never be published. That is so if it is stale, or if it is this volume's mount but is read-only although
-/// the node may write (as happens after a filesystem error).
+/// Whether the staged mount can never be published. That is so if it is stale, or if it is this volume's mount but has shut down, or is
+/// read-only although the node may write (as happens after a filesystem error).
 pub(crate) fn is_staging_unusable(request: &PublishRequest, observed: &PublishState) -> bool {
     let PathState::Mount(staged) = &observed.staging else {
         return false;
@@ -105,7 +107,7 @@ pub(crate) fn is_staging_unusable(request: &PublishRequest, observed: &PublishSt
     let lacks_access =
         (observed.staging_access, stage.access) == (Access::ReadOnly, Access::ReadWrite);
     ExpectedDevice::new(stage, observed.device_kind).is_stale(staged)
-        || (lacks_access && staged.of_volume(&stage.volume).is_some())
+        || ((lacks_access || observed.has_shut_down) && staged.of_volume(&stage.volume).is_some())
 }
 
 /// Whether the publish must first stage the volume again, because the staged mount is unusable and no pod uses it. Kubelet will not do
@@ -142,6 +144,13 @@ fn publish_mount(
         PathState::Directory => {}
     }
     check_single_writer(request, observed)?;
+    if observed.has_shut_down {
+        return Err(Error::failed_precondition(format!(
+            "the filesystem of volume {} has shut down, so it is not published to another pod: it is mounted anew when the pods that \
+             use it are gone",
+            request.stage.volume
+        )));
+    }
     if observed.errors > 0 {
         return Err(Error::failed_precondition(format!(
             "the ext4 of volume {} has met {} errors, so it is not published to another pod: stop the pods that use it, and \
