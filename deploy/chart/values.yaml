@@ -187,7 +187,9 @@ node:
   healthPort: 9809
   # Whether nodes connect to storage hosts before a pod needs them (docs/attach.md).
   connectAhead: true
-  # Whether nodes send every flush. By default, they skip those that a write-through volume does not need (docs/outages.md).
+  # Whether nodes skip the flushes of write-through volumes. Commits get faster, at a risk (docs/outages.md).
+  skipFlushes: false
+  # Whether nodes send every flush, whatever `skipFlushes` says.
   keepFlushes: false
   # Additional options for `zvolt node`.
   extraArgs: []

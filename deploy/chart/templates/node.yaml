@@ -81,6 +81,8 @@ spec:
             {{- end }}
             {{- if $.Values.node.keepFlushes }}
             - --keep-flushes
+            {{- else if $.Values.node.skipFlushes }}
+            - --skip-flushes
             {{- end }}
             {{- if $.Values.node.connectAhead }}
             - --discover-from=/etc/zvolt/portals

@@ -29,7 +29,7 @@ fn mount_all<'a>(volumes: &Volumes<'a>) -> Result<[Mounted<'a>; 6]> {
     };
     let all = [
         volumes.by_hand("by hand", Export::DURABLE)?,
-        volumes.block("zvolt, NVMe/TCP", NODE, &[])?,
+        volumes.block("zvolt, --skip-flushes", NODE, &[])?,
         volumes.by_hand("by hand, with a write cache", with_cache)?,
         volumes.shared("zvolt, NFS", &[])?,
         volumes.zvol("the zvol on its host")?,

@@ -112,7 +112,8 @@ impl Report {
     /// The tables, and one line for each figure.
     pub fn markdown(&self) -> String {
         let mut text = format!(
-            "# I/O\n\n{}. The column \"time\" compares each row with the first; less is better.\n",
+            "# I/O\n\n{}. The column \"time\" compares each row with the first; less is better.\n\n\
+             The node runs with `--skip-flushes`. By default, each commit of zvolt over NVMe/TCP takes one more round trip.\n",
             self.machines
         );
         for table in &self.tables {

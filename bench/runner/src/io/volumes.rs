@@ -84,7 +84,8 @@ impl<'a> Volumes<'a> {
             count: Cell::new(0),
         };
         volumes.remove_all()?;
-        volumes.node.start()?;
+        // The exports by hand show what a flush costs.
+        volumes.node.start_with(&[("ZVOLT_SKIP_FLUSHES", "true")])?;
         volumes.storage.start()?;
         // Before Linux 6.12.122, the worker of nvme-tcp spins while its socket is full. At its high priority, it would starve fio.
         lab.vm(NODE)

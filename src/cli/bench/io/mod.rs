@@ -97,7 +97,7 @@ pub(super) fn run(options: &IoOptions, output: Output) -> Result<()> {
             return scratch::clean(pool);
         }
         note(
-            "The NVMe/TCP rows stand for a volume with a filesystem. A raw volume never skips flushes, so its commits take one more request.",
+            "The NVMe/TCP rows stand for a volume with a filesystem, on a node with --skip-flushes. Otherwise a commit takes one more request.",
         );
         note(
             "NVMe/TCP goes over loopback here. For your network, NFS or a class, use --path in a pod.",
@@ -122,7 +122,7 @@ pub(super) fn run(options: &IoOptions, output: Output) -> Result<()> {
         Place::check_room(&places[filled..], options.size)?;
         place.fill(options.size)?;
     }
-    // A node stops sending flushes about a second after a publish, and this pod may have only just started.
+    // A node with --skip-flushes stops sending them about a second after a publish, and this pod may have only just started.
     let sends_flushes = |place: &Place| place.skips_flushes() == Some(false);
     repeat_while(
         Duration::from_secs(3),

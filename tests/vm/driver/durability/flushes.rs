@@ -1,4 +1,4 @@
-//! Nodes skip the flushes of a volume only while it is write-through.
+//! Nodes skip the flushes of a volume only on request, and only while it is write-through.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::durability::{Case, Writer, keep_caches};
-use zvolt_lab::fleet::STORE;
+use zvolt_lab::fleet::{Member, STORE};
 
 use super::{Outage, Used, check_and_delete, volume_of};
 use crate::closed::wait_until;
-use crate::fleet::{Fleet, retry_while_busy};
+use crate::fleet::{Fleet, lab, retry_while_busy};
 use crate::has_linux;
 
 /// How the kernel describes a disk whose flushes it skips, and one whose flushes it sends.
@@ -43,6 +43,20 @@ fn count_flushes(node: &Vm, folder: &str) -> u64 {
     node.ok(&script).unwrap().trim().parse().unwrap()
 }
 
+/// A fleet whose nodes skip flushes where they may.
+fn skipping_fleet() -> Fleet {
+    let mut fleet = Fleet::fresh();
+    let skipping = |name| Member::node(lab(), name).with_options("--skip-flushes");
+    for name in ["node0", "node1"] {
+        let node = skipping(name);
+        node.stop().unwrap();
+        node.start().unwrap();
+        fleet.nodes.insert(name, node.csi().unwrap());
+    }
+    fleet.node0 = skipping("node0");
+    fleet
+}
+
 fn start_node(fleet: &mut Fleet) {
     fleet.node0.start().unwrap();
     fleet.nodes.insert("node0", fleet.node0.csi().unwrap());
@@ -50,7 +64,7 @@ fn start_node(fleet: &mut Fleet) {
 
 #[test]
 fn slow_rule_14_flushes_return_before_sync_changes() {
-    let mut fleet = Fleet::fresh();
+    let mut fleet = skipping_fleet();
     let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
     if !can_skip_flushes(node) {
         return;
@@ -120,7 +134,7 @@ fn slow_rule_14_flushes_return_before_sync_changes() {
 
 #[test]
 fn rule_14_flushes_are_skipped_only_while_the_agent_says_so() {
-    let mut fleet = Fleet::fresh();
+    let mut fleet = skipping_fleet();
     let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
     if !can_skip_flushes(node) {
         return;
@@ -161,7 +175,7 @@ fn rule_14_flushes_are_skipped_only_while_the_agent_says_so() {
 
 #[test]
 fn rule_14_sync_changes_in_one_call_and_raw_volumes_always_flush() {
-    let mut fleet = Fleet::fresh();
+    let mut fleet = skipping_fleet();
     let node = fleet.vm("node1");
     if !can_skip_flushes(node) {
         return;
@@ -188,5 +202,42 @@ fn rule_14_sync_changes_in_one_call_and_raw_volumes_always_flush() {
     let raw = volume_of(&fleet, case, &id);
     raw.unmount_and_detach("node0");
     raw.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn slow_rule_14_fsync_holds_with_a_killed_driver_and_sync_changed_by_hand() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    // The case describes the volume as it is at the power cut.
+    let case = Case::new("ext4", "standard", "pooled");
+    let volume = fleet.create(&case.wanted().parameter("sync", "always"));
+    let context = volume.attach_and_mount("node0");
+    let mut writer = Writer::start(fleet.vm("node0"), &volume.id, &volume.target()).unwrap();
+    let id = volume.id;
+    let relax = format!("zfs set sync=standard tank/csi/block/{id}");
+    let is_set_back = format!("zfs get -Ho value sync tank/csi/block/{id} | grep always");
+    assert!(writer.advance(Duration::from_secs(120)).unwrap());
+
+    storage.ok(&relax).unwrap();
+    wait_until(storage, &is_set_back);
+
+    fleet.node0.kill().unwrap();
+    fleet.storage.stop().unwrap();
+    storage.ok(&format!("{relax} && sync -f {STORE}")).unwrap();
+    keep_caches(storage).unwrap();
+    assert!(writer.advance(Duration::from_secs(120)).unwrap());
+    writer.stop_syncing().unwrap();
+    Outage::PowerCut.happen(storage);
+    fleet.start_storage();
+    start_node(&mut fleet);
+    wait_until(storage, &is_set_back);
+    let used = Used {
+        case,
+        id,
+        context,
+        writer,
+    };
+    check_and_delete(&fleet, vec![used], Outage::PowerCut);
     fleet.assert_clean();
 }
