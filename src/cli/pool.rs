@@ -1,4 +1,4 @@
-//! `zvolt pool`: shows which storage host has which pool, and moves a pool to another host.
+//! `zvolt pool`: shows which storage host has which pool, moves a pool to another host, and declares a pool's caches lost.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,11 +10,12 @@ use super::options::parse_node_id;
 use super::output::{Output, print, print_json, table};
 use super::store_options::{OpenStore, StoreOptions};
 use super::{Exit, current_thread_runtime};
+use crate::model::names;
 use crate::model::pool::Pool;
 use crate::model::storage_node::StorageNode;
 use crate::store::agents::{LEASE_DURATION, RENEWAL_PERIOD};
 use crate::store::kube::KubeStore;
-use crate::store::{self, Change, Objects, Store, time};
+use crate::store::{self, Change, Objects, Store, stale_mounts, time};
 
 /// Options of `zvolt pool`.
 #[derive(Debug, Args)]
@@ -36,6 +37,25 @@ The pool needs an address of its own (--pool-address) on both hosts, and both mu
 current host is dead, ZFS decides whether the new host may import it. For that, the pool needs
 multihost=on.")]
     Move(Move),
+    /// Declare that a pool has lost confirmed writes. The mounts of its volumes then fail, as after the loss of a write cache
+    #[command(after_help = "\
+Example:
+    zvolt pool caches-lost tank --namespace zvolt-system --yes
+    zpool import -F tank
+
+Run it before you import the pool, because nodes go on writing as soon as the pool is back.")]
+    CachesLost(CachesLost),
+}
+
+#[derive(Debug, Args)]
+struct CachesLost {
+    /// Name or GUID of the pool
+    pool: String,
+    /// End the mounts. Without this, only list their volumes
+    #[arg(long, short = 'y')]
+    yes: bool,
+    #[command(flatten)]
+    store: StoreOptions,
 }
 
 #[derive(Debug, Args)]
@@ -67,6 +87,10 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             Command::List(list) => match list.store.open().await? {
                 OpenStore::Cluster(store) => print_pools(&*store, list.output).await,
                 OpenStore::Embedded(store) => print_pools(&*store, list.output).await,
+            },
+            Command::CachesLost(lost) => match lost.store.open().await? {
+                OpenStore::Cluster(store) => declare_caches_lost(&*store, lost).await,
+                OpenStore::Embedded(store) => declare_caches_lost(&*store, lost).await,
             },
             Command::Move(wanted) => match wanted.store.open().await? {
                 OpenStore::Cluster(store) => {
@@ -104,6 +128,39 @@ async fn print_pools(store: &impl Store, output: Output) -> Result<()> {
         .map(or_dash)
     });
     print(&table(header, rows))
+}
+
+async fn declare_caches_lost(store: &impl Store, lost: &CachesLost) -> Result<()> {
+    let pool = find(store.pools().list().await?.objects, &lost.pool)?;
+    let cause = format!("the caches of pool {} were declared lost", pool.status.name);
+    let listed = store.volumes().list().await?;
+    let mut rows = Vec::new();
+    for volume in listed.objects {
+        if volume.status.pool_guid.as_ref() != Some(&pool.spec.pool_guid) {
+            continue;
+        }
+        for host in &volume.status.published_initiators {
+            let fate = match (volume.local_consumer().as_ref() == Some(host), lost.yes) {
+                (true, _) => "cannot be cut off: stop its pods",
+                (false, true) => "is being ended",
+                (false, false) => "would be ended with --yes",
+            };
+            rows.push(
+                [volume.metadata.name.as_str(), names::node_of(host), fate].map(str::to_owned),
+            );
+        }
+        if lost.yes {
+            stale_mounts::declare(store.volumes(), volume, &cause).await?;
+        }
+    }
+    print(&table(["VOLUME", "NODE", "MOUNT"], rows.into_iter()))?;
+    if !listed.unreadable.is_empty() {
+        bail!(
+            "these volumes cannot be read, so stop their pods if they are in this pool: {}",
+            listed.unreadable.join(", ")
+        );
+    }
+    Ok(())
 }
 
 async fn move_pool(store: &impl Store, wanted: &Move) -> Result<()> {

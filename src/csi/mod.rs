@@ -28,5 +28,5 @@ pub mod trace;
 pub use admissions::NodeChannel;
 pub use controller::{
     AgentMetrics, DirectOptions, Failover, follow_moves, follow_moves_with_peers, follow_owners,
-    serve_channel,
+    mark_data, serve_channel,
 };

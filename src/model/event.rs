@@ -22,6 +22,7 @@ use super::write_cache;
 mod copies;
 pub mod failover;
 pub mod healing;
+pub mod kept_data;
 
 /// Reasons that appear only in Events. All other Events use the reason of a condition.
 pub mod reason {
@@ -80,6 +81,9 @@ pub mod reason {
         /// object, and keeps serving all others.
         UNREADABLE = "Unreadable", on "all but claims",
             remedy "run the newer version again, or correct the field named in the message";
+        /// The object was deleted by hand, or with its namespace or its definition. Its data is still in the pool.
+        DATA_KEPT = "DataKept", on "Volume, Snapshot",
+            remedy "[adopt it again](recovery.md#objects-were-deleted)";
         /// A key or its old versions were not deleted, because something may still need them.
         KEY_KEPT = "KeyKept", on "StorageNode",
             remedy "read the message, and see [when a key is deleted](encryption.md#when-a-key-is-deleted)";
@@ -486,7 +490,7 @@ fn rejection_event(before: Option<&Condition>, volume: &Volume) -> Option<Event>
 /// Returns the Event, preceded by a copy for the volume's PVC. There is a copy only if the PVC is known, and the volume has been Ready
 /// and is not being deleted.
 fn with_claim_event(volume: &Volume, event: Event) -> Vec<Event> {
-    let is_in_use = volume.status.was_ready && !volume.is_deleting();
+    let is_in_use = (volume.status.was_ready || volume.is_restored()) && !volume.is_deleting();
     let Some(claim) = volume.spec.claim.as_ref().filter(|_| is_in_use) else {
         return vec![event];
     };

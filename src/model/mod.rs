@@ -17,6 +17,7 @@ pub mod healing;
 pub mod host_access;
 pub mod io_limits;
 pub mod login;
+pub mod marks;
 pub mod mkfs;
 pub mod mount_options;
 pub mod names;

@@ -6,6 +6,9 @@ use std::fmt::Debug;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::marks::{Annotations, Labels};
+use super::volume::is_default;
+
 /// An object in a store: `spec` is the desired state, `status` the observed state.
 pub trait Object:
     Debug + Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
@@ -84,6 +87,12 @@ pub struct Metadata {
     pub deletion_timestamp: Option<String>,
     /// The object is removed only when this list is empty.
     pub finalizers: Vec<String>,
+    /// The annotations that zvolt knows.
+    #[serde(skip_serializing_if = "is_default")]
+    pub annotations: Annotations,
+    /// The labels that zvolt knows.
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: Labels,
 }
 
 impl Metadata {

@@ -87,6 +87,10 @@ pub struct StorageNodeStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(length(max = 256), inner(length(max = 20))))]
     pub standby: Vec<String>,
+    /// How far each pool has come on this host. An entry stays while its pool is away.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(length(max = PoolProgress::MOST)))]
+    pub progress: Vec<PoolProgress>,
     /// How the host checks who connects. Absent if its agent runs without `--access`, and so checks only the names of nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessStatus>,
@@ -100,6 +104,27 @@ pub struct StorageNodeStatus {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     pub observed_at: String,
+}
+
+/// What shows whether a pool has lost confirmed writes while it was away.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase", default)]
+pub struct PoolProgress {
+    /// The GUID of the pool, in decimal.
+    #[cfg_attr(test, schemars(length(max = 20)))]
+    pub guid: String,
+    /// A counter in the pool that rises while the pool is written to. A pool that has a lower one has gone back to an older state.
+    pub count: u64,
+    /// The ID of the host's boot in which the pool's log devices worked. Absent if the pool has none, or one is missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(length(max = 64)))]
+    pub log_worked_in: Option<String>,
+}
+
+impl PoolProgress {
+    /// For how many pools a host keeps an entry.
+    pub const MOST: usize = 256;
 }
 
 /// How other agents or the controllers reach an agent.

@@ -10,6 +10,9 @@ use serde::Serialize;
 pub const CONDITION: &str = "Durable";
 /// The condition of a volume whose write cache was lost while it was attached. It stays until the volume is detached from all nodes.
 pub const LOST_CONDITION: &str = "WritesLost";
+/// The condition of a volume whose data may be older than what its nodes have cached. Its message is the cause. The agent ends the mounts
+/// of these nodes, and replaces the condition by [`LOST_CONDITION`].
+pub const STALE_CONDITION: &str = "MountsStale";
 
 /// When a dataset puts writes on disk, by its ZFS property `sync`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -57,6 +57,7 @@ pub async fn all<S: Objects<Volume>>(
     writes_spec_and_status_separately(&*one, &*other).await;
     refuses_an_old_version(&*one, &*other).await;
     deletes_with_the_last_finalizer(&*one, &*other).await;
+    annotations_outlive_other_writes(&*one).await;
     a_name_used_again_is_another_object(&*one, &*other).await;
     watches_in_order(&*one, &*other).await;
     a_watch_before_a_list_misses_nothing(one.clone(), &*other).await;
@@ -74,6 +75,23 @@ async fn creates_once<S: Objects<Volume>>(one: &S, other: &S) {
     assert_eq!(other.get("once").await.unwrap().as_ref(), Some(&made));
     assert_eq!(other.list().await.unwrap().objects, [made]);
     assert_eq!(other.get("none").await.unwrap(), None);
+}
+
+async fn annotations_outlive_other_writes<S: Objects<Volume>>(one: &S) {
+    let mut wanted = one.create(volume("annotated")).await.unwrap();
+    wanted.metadata.annotations.had_data = Some("yes".into());
+    let mut written = one.annotate(wanted.clone()).await.unwrap();
+    assert_eq!(written.metadata.generation, 1);
+    assert!(matches!(
+        one.annotate(wanted).await,
+        Err(Error::Conflict(..))
+    ));
+    written.status.was_ready = true;
+    let mut written = one.update_status(written).await.unwrap();
+    written.metadata.finalizers.clear();
+    let written = one.update_spec(written).await.unwrap();
+    assert!(written.metadata.had_data());
+    one.delete(&written).await.unwrap();
 }
 
 async fn refuses_bad_names<S: Objects<Volume>>(one: &S) {

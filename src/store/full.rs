@@ -18,7 +18,7 @@ use crate::model::snapshot::{
     SnapshotStatus,
 };
 use crate::model::storage_node::{
-    CopyEndpoint, PoolStatus, StorageNode, StorageNodeSpec, StorageNodeStatus,
+    CopyEndpoint, PoolProgress, PoolStatus, StorageNode, StorageNodeSpec, StorageNodeStatus,
 };
 use crate::model::volume::NamespaceAdmission;
 use crate::model::volume::copies::{
@@ -380,6 +380,11 @@ pub fn storage_node(name: &str) -> StorageNode {
                 key: "a2V5".into(),
                 addresses: vec!["[fd00::1]:4418".into()],
             }),
+            progress: vec![PoolProgress {
+                guid: "77".into(),
+                count: 12,
+                log_worked_in: Some("boot".into()),
+            }],
             observed_at: time::now(),
         },
     }

@@ -13,6 +13,7 @@ pub mod dir;
 pub mod full;
 pub mod kube;
 mod reported;
+pub mod stale_mounts;
 pub mod time;
 
 use std::future::Future;
@@ -183,6 +184,8 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     ) -> impl Future<Output = Result<T, Error>> + Send {
         self.update_status(object)
     }
+    /// Sets the annotations that `object` has, and leaves everything else as it is. The resource version must be the newest.
+    fn annotate(&self, object: T) -> impl Future<Output = Result<T, Error>> + Send;
     /// Requests the deletion of an object. Its resource version must be the newest, so that the decision to delete it
     /// was based on the newest state. Succeeds if deletion was already requested; `NotFound` if there is no such
     /// object.

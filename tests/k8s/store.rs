@@ -39,6 +39,10 @@ impl Objects<Volume> for Volumes {
         self.0.volumes().update_status(object).await
     }
 
+    async fn annotate(&self, object: Volume) -> Result<Volume, Error> {
+        self.0.volumes().annotate(object).await
+    }
+
     async fn delete(&self, object: &Volume) -> Result<(), Error> {
         self.0.volumes().delete(object).await
     }

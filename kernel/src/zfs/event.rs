@@ -27,6 +27,10 @@ pub enum PoolEvent {
     ContentLost(String),
     /// The property `sync` of this dataset was set to another value than `always`, or is inherited now.
     SyncRelaxed(String),
+    /// This dataset was rolled back to a snapshot.
+    RolledBack(String),
+    /// A pool has got a checkpoint.
+    Checkpoint,
 }
 
 impl PoolEvent {
@@ -131,6 +135,18 @@ impl Listener {
         {
             return Ok(Some(PoolEvent::SyncRelaxed(dataset)));
         }
+        match text("history_internal_name").as_deref() {
+            Some("spa checkpoint") => return Ok(Some(PoolEvent::Checkpoint)),
+            // A rollback swaps the dataset with a temporary clone of the snapshot (`dsl_dataset_rollback_sync`).
+            Some("clone swap") => {
+                let clone = text("history_dsname").unwrap_or_default();
+                if let Some(dataset) = clone.strip_suffix("/%rollback") {
+                    return Ok(Some(PoolEvent::RolledBack(dataset.to_owned())));
+                }
+            }
+            _ => {}
+        }
+        // A rollback is reported here too, when it destroys its temporary clone.
         if let Some("destroy" | "rename" | "clone swap") = text("history_internal_name").as_deref()
             && let Some(name) = text("history_dsname").filter(|name| !name.contains('@'))
         {

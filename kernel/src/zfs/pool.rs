@@ -38,6 +38,8 @@ pub struct Pool {
     pub is_read_only: bool,
     /// Whether it can be rewound to a checkpoint (`zpool checkpoint`).
     pub has_checkpoint: bool,
+    /// The bytes that were written to its devices since it was imported.
+    pub written: u64,
     /// The top-level vdevs.
     pub vdevs: Vec<Vdev>,
 }
@@ -226,9 +228,19 @@ fn read_pool(pool_handle: &mut PoolHandle<'_>, libraries: &Libraries) -> Result<
         has_errors: config.number("error_count").is_some_and(|count| count > 0),
         is_read_only: read_only != 0,
         has_checkpoint: root.is_some_and(has_checkpoint),
+        written: root.and_then(written_bytes).unwrap_or_default(),
         vdevs: root.map_or_else(Vec::new, |root| children(root, libraries)),
         ..state.into()
     })
+}
+
+fn written_bytes(root: NvRef<'_>) -> Option<u64> {
+    // The index of `vs_bytes[ZIO_TYPE_WRITE]` in `vdev_stat_t`.
+    const WRITTEN: usize = 16;
+    match root.get("vdev_stats")? {
+        Value::Numbers(stats) => stats.get(WRITTEN).copied(),
+        _ => None,
+    }
 }
 
 /// The first field of `pool_checkpoint_stat_t` is the state.

@@ -163,6 +163,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 // Reading the keys again needs the disks, which may be failing just now.
                 if matches!(event, HostEvent::Pools) {
                     self.reconciler.forget_access();
+                    self.reconciler.progress.request_check();
                 }
                 self.look_at_pools();
                 self.report_within(report_schedule::SOON);
@@ -174,7 +175,13 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.imports
                     .reconcile_where(|import| import.status.state != ImportState::Ready);
             }
-            HostEvent::Access => self.report_within(report_schedule::SOON),
+            HostEvent::SyncRelaxed(dataset) => self.recheck(dataset, Reconciler::note_sync_relaxed),
+            HostEvent::RolledBack(dataset) => self.recheck(dataset, Reconciler::note_rolled_back),
+            HostEvent::Checkpoint => {
+                self.reconciler.progress.request_rise();
+                self.report_within(report_schedule::SOON);
+            }
+            HostEvent::Access | HostEvent::Progress => self.report_within(report_schedule::SOON),
             HostEvent::Datasets => self.report_within(report_schedule::PERIOD),
             HostEvent::Shares => self.volumes.reconcile_where(|volume| !volume.is_zvol()),
         }
@@ -197,6 +204,22 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         if let Some(sampler) = &mut self.sampler {
             sampler.sample(admitted);
         }
+    }
+
+    /// Notes a change that somebody has made to a dataset, and reconciles its volume.
+    fn recheck(&mut self, dataset: &str, note: fn(&Reconciler<S, H>, &Volume)) {
+        let own_name = dataset.rsplit('/').next().unwrap_or_default();
+        let name = names::import_handle(dataset).unwrap_or_else(|| own_name.to_owned());
+        if let Some(volume) = self.volumes.latest(&name)
+            && volume.spec.owner_node == self.reconciler.site.node
+            && volume.dataset() == dataset
+            && volume.status.was_ready
+        {
+            note(&self.reconciler, volume);
+            self.volumes
+                .reconcile_where(|volume| volume.metadata.name == name);
+        }
+        self.report_within(report_schedule::PERIOD);
     }
 
     /// Handles the side effects of one object's reconcile.

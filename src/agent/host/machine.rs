@@ -18,6 +18,14 @@ pub enum HostEvent {
     PoolHealth,
     /// Datasets of a pool have changed.
     Datasets,
+    /// The property `sync` of this dataset may no longer be `always`.
+    SyncRelaxed(String),
+    /// This dataset was rolled back to a snapshot.
+    RolledBack(String),
+    /// A pool has got a checkpoint, to which it can be rewound.
+    Checkpoint,
+    /// The counter of a pool's progress has risen.
+    Progress,
     /// The NFS server, or a mount that it serves, needs to be repaired by a reconcile.
     Shares,
     /// The keys of nodes were updated, which may have changed the gaps that this host reports.

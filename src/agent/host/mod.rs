@@ -7,6 +7,7 @@ pub(crate) mod access;
 pub(crate) mod checks;
 pub(crate) mod claim;
 pub(crate) mod config;
+pub(crate) mod continuity;
 pub(crate) mod copy_record;
 pub(crate) mod dataset;
 pub(crate) mod failure;
@@ -26,6 +27,7 @@ pub(crate) mod space;
 pub(crate) mod zfs;
 
 use self::checks::Filesystems;
+use self::continuity::Continuity;
 use self::keys::KeyHost;
 use self::machine::Machine;
 use self::nfs::NfsServer;
@@ -40,6 +42,7 @@ pub trait Host:
     + Datasets
     + ZvolDevices
     + Filesystems
+    + Continuity
     + Snapshots
     + NvmeTarget
     + NfsServer
@@ -53,6 +56,7 @@ impl<T> Host for T where
         + Datasets
         + ZvolDevices
         + Filesystems
+        + Continuity
         + Snapshots
         + NvmeTarget
         + NfsServer

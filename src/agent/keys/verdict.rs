@@ -10,7 +10,7 @@ use crate::agent::host::snapshots::is_ours;
 use crate::model::encryption::retention_seconds;
 use crate::model::object::Object;
 use crate::model::snapshot::Snapshot;
-use crate::model::volume::{DeletionPolicy, Volume};
+use crate::model::volume::Volume;
 
 /// What to do with a key after a dataset that used it is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,13 +83,12 @@ impl KeyReferrers {
         if let Some(other) = self.first_in_another_pool(location) {
             return Verdict::Keep(format!("{other} of another pool names it"));
         }
-        let keeps_its_data =
-            |v: &&Volume| !v.is_deleting() || v.spec.deletion_policy == DeletionPolicy::Retain;
+        let keeps_its_data = |v: &&Volume| !v.is_deleting() || v.keeps_data();
         let volumes = self.volumes.iter().filter(keeps_its_data);
         let snapshots = self.snapshots.iter().filter(|s| !Object::is_deleting(*s));
         let remaining: Vec<(String, bool)> = volumes
-            .map(|v| (describe(v), v.status.was_ready))
-            .chain(snapshots.map(|s| (describe(s), s.status.was_ready)))
+            .map(|v| (describe(v), v.status.was_ready || v.is_restored()))
+            .chain(snapshots.map(|s| (describe(s), s.status.was_ready || s.is_restored())))
             .collect();
         // If an object has ever been Ready, it had data. That data is not in the pool now, but it may come back, so keep the key.
         if let Some((name, _)) = remaining.iter().find(|(_, was_ready)| *was_ready) {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::port_group::PortKind;
-use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::ReconcileError;
+use crate::agent::reconcile::{Reconciler, progress};
 use crate::model::event;
 use crate::model::storage_node::{
     DatasetSpace, FOREIGN, LOST, PoolStatus, StorageNode, StorageNodeStatus,
@@ -54,7 +54,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Observes the pools, reports relevant changes, and returns the pools.
     pub(crate) async fn report(self: Arc<Self>) -> Result<Vec<PoolStatus>, ReconcileError> {
         let observed_at = time::now();
-        let (pools, standby) = self.blocking(|this| this.observe_pools()).await?;
+        let shared = self.clone();
+        let observe = move |this: &Self| {
+            let (pools, standby) = this.observe_pools()?;
+            Ok((shared.observe_progress(&pools), pools, standby))
+        };
+        let (progress, pools, standby) = self.blocking(observe).await?;
         self.access_status.send_modify(|status| {
             if let Some((status, access)) = status.as_mut().zip(self.access.as_ref()) {
                 status.gaps = access.gaps(&pools);
@@ -76,6 +81,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 .flat_map(|(_, portals)| portals.clone())
                 .collect(),
             standby,
+            progress,
             observed_at,
         };
         for _ in 0..MAX_TRIES {
@@ -149,7 +155,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Writes the status, if the last report differs from it in something relevant.
-    async fn write_report(&self, status: StorageNodeStatus) -> Result<(), ReconcileError> {
+    async fn write_report(&self, mut status: StorageNodeStatus) -> Result<(), ReconcileError> {
         let nodes = self.store.storage_nodes();
         let last = self.last_report.locked().clone();
         let node = match last {
@@ -160,6 +166,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 node
             }
         };
+        status.progress = progress::merge(&node.status.progress, status.progress);
         let is_first = !node.has_reported();
         let has_new_settings = node.status.network_domain != status.network_domain
             || node.status.controller_range != status.controller_range
@@ -167,6 +174,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             || node.status.access != status.access
             || node.status.copies != status.copies
             || node.status.changed_blocks != status.changed_blocks
+            || node.status.progress != status.progress
             || node.status.standby != status.standby;
         let have_pools_changed = has_changed(&node.status.pools, &status.pools, REPORTED_FRACTION);
         if is_first || has_new_settings || have_pools_changed {
@@ -174,7 +182,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             *self.last_report.locked() = None;
             let before = (!is_first).then(|| node.status.pools.clone());
             let mut wanted = StorageNode { status, ..node };
-            let written = match nodes.update_status(wanted.clone()).await {
+            let mut written = nodes.update_status(wanted.clone()).await;
+            if written.as_ref().is_err_and(store::Error::needs_newer_chart)
+                && !wanted.status.progress.is_empty()
+            {
+                tracing::warn!("a rewind of a pool would go unnoticed: upgrade the chart");
+                wanted.status.progress.clear();
+                written = nodes.update_status(wanted.clone()).await;
+            }
+            let written = match written {
                 // The definitions of an older chart reject the datasets. The pools must be reported all the same.
                 Err(
                     error @ store::Error::Refused {

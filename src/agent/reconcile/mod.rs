@@ -8,9 +8,11 @@ pub(crate) mod object;
 pub(crate) mod operation;
 pub(crate) mod pass;
 mod pool_gates;
+pub(crate) mod progress;
 pub(crate) mod running_operation;
 mod scans;
 mod snapshot_moves;
+mod stale_mounts;
 pub(crate) mod steps;
 
 use std::collections::HashSet;
@@ -27,8 +29,10 @@ use self::filesystems::KnownFilesystems;
 use self::object::Reconciled;
 use self::pass::Pass;
 use self::pool_gates::PoolGates;
+use self::progress::Progress;
 use self::scans::Scans;
 use self::snapshot_moves::SnapshotMoves;
+use self::stale_mounts::StaleMounts;
 use self::steps::VolumeAct;
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
@@ -112,6 +116,8 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) filesystems: KnownFilesystems,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
+    pub(crate) progress: Progress,
+    pub(crate) stale_mounts: StaleMounts,
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
     pub(crate) store_identity: OnceLock<String>,
     pub(crate) snapshot_moves: SnapshotMoves,
@@ -152,6 +158,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             filesystems: KnownFilesystems::default(),
             pool_gates: PoolGates::default(),
             claims: Claims::default(),
+            progress: Progress::default(),
+            stale_mounts: StaleMounts::default(),
             store_identity: OnceLock::new(),
             snapshot_moves: SnapshotMoves::default(),
             namespaces,

@@ -45,6 +45,10 @@ pub(crate) trait Reconciled: Object {
     }
     /// The Kubernetes events that describe the changes since `before`.
     fn events(&self, before: &Self) -> Vec<Event>;
+    /// The event that says that this deleted object has left its data behind, although that was not its policy.
+    fn kept_data(&self) -> Option<Event> {
+        None
+    }
     /// Called after a status change was stored, so that the host can record what it needs of that change.
     fn note_stored(&self, _before: &Self, _host: &impl Host) {}
     /// Called after an act was carried out, so that the host can record what it needs of that act.

@@ -127,6 +127,11 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 self.run(object, &steps)?;
                 T::before_finalize(self);
                 self.finalize(object)?;
+                if let Some(event) = object.kept_data() {
+                    // The Event may be lost with its namespace.
+                    tracing::warn!(object = event.subject.name, "{}", event.note);
+                    self.reconciler.store.publish_event(event);
+                }
                 if object.metadata().finalizers.is_empty() {
                     return Err(ReconcileError::Vanished);
                 }

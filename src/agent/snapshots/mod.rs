@@ -62,6 +62,10 @@ impl Reconciled for Snapshot {
         event::of_snapshot(before, self)
     }
 
+    fn kept_data(&self) -> Option<Event> {
+        event::kept_data::of_snapshot(self)
+    }
+
     fn before_finalize<S: Store, H: Host>(pass: &mut Pass<'_, S, H>) {
         pass.collect();
     }

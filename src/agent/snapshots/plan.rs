@@ -61,6 +61,14 @@ pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result
         None if snapshot.status.was_ready => {
             return Err(missing_members(snapshot, &found, pool, site));
         }
+        None if snapshot.is_restored() => {
+            let message = format!(
+                "this Snapshot was restored from a backup, and is not taken again, because its content would differ: run zvolt adopt {} \
+                 on {}, or delete the snapshot if its data is gone",
+                pool.name, site.node
+            );
+            return Err(Failure::permanent(reason::DATASET_MISSING, message));
+        }
         None => {
             let acts = take_snapshots(snapshot, seen, site)?;
             let steps = acts.into_iter().map(SnapshotStep::Act).collect();
@@ -264,6 +272,9 @@ pub fn failed_status(snapshot: &Snapshot, failure: &Failure, now: &str) -> Snaps
 fn delete(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result<Plan, Failure> {
     if !snapshot.metadata.finalizers.iter().any(|f| f == FINALIZER) {
         return Ok(None);
+    }
+    if snapshot.metadata.guards_data() {
+        return Ok(Some(Work::Finish(operation::DELETE_SNAPSHOT, Vec::new())));
     }
     // Require the right pool, or we would leak a snapshot that only seems to be missing. This includes pending snapshots, which may already
     // have been taken. A snapshot whose creation failed does not wait for a missing pool, because its caller is waiting for the deletion.

@@ -11,7 +11,7 @@ use crate::model::write_cache::{CONDITION, LOST_CONDITION};
 const ZVOL: &str = "tank/csi/block/v";
 
 /// An agent with one volume that is published to node0.
-fn published(sync: &str, attach: AttachMode) -> SimAgent {
+pub(super) fn published(sync: &str, attach: AttachMode) -> SimAgent {
     let agent = SimAgent::on(SimHost::with_pool());
     let mut wanted = volume("v");
     (wanted.spec.tuning.sync, wanted.spec.attach) = (sync.into(), attach);
@@ -24,11 +24,11 @@ fn published(sync: &str, attach: AttachMode) -> SimAgent {
     agent
 }
 
-fn current(agent: &SimAgent) -> Volume {
+pub(super) fn current(agent: &SimAgent) -> Volume {
     agent.store.volumes.find("v").unwrap()
 }
 
-fn admission(agent: &SimAgent) -> NamespaceAdmission {
+pub(super) fn admission(agent: &SimAgent) -> NamespaceAdmission {
     current(agent).namespaces().remove(0)
 }
 
@@ -38,13 +38,13 @@ fn property(agent: &SimAgent, name: &str) -> Option<String> {
 }
 
 /// The IDs of all namespaces of the target.
-fn exported(host: &SimHost) -> Vec<u32> {
+pub(super) fn exported(host: &SimHost) -> Vec<u32> {
     let world = host.world.lock().unwrap();
     let namespaces = world.subsystems.values().flat_map(|s| &s.namespaces);
     namespaces.map(|namespace| namespace.nsid).collect()
 }
 
-fn start_again(agent: &mut SimAgent) {
+pub(super) fn start_again(agent: &mut SimAgent) {
     agent.restart();
     agent.restore_exports();
     agent.reconcile::<Volume>("v");
@@ -61,13 +61,13 @@ fn flush(agent: &SimAgent) {
 
 /// Runs `scene` with the agent killed before its first act, then before its second one, and so on. `scene` returns whether the
 /// agent was killed.
-fn with_each_kill(scene: impl Fn(usize) -> bool) {
+pub(super) fn with_each_kill(scene: impl Fn(usize) -> bool) {
     let kills = (0..).take_while(|acts| scene(*acts)).count();
     assert!(kills > 2, "{kills}");
 }
 
 /// Starts an agent that is killed after `acts` acts, and then a second agent. Returns whether the first was killed.
-fn start_with_a_kill(agent: &mut SimAgent, acts: usize) -> bool {
+pub(super) fn start_with_a_kill(agent: &mut SimAgent, acts: usize) -> bool {
     agent.kill_after(acts);
     start_again(agent);
     let was_killed = agent.is_dead();
@@ -107,7 +107,7 @@ fn rule_04_a_store_from_a_backup_brings_no_fenced_namespace_back() {
     }
 }
 
-fn give_to(agent: &SimAgent, nodes: &[&str]) {
+pub(super) fn give_to(agent: &SimAgent, nodes: &[&str]) {
     agent.store.volumes.change("v", |volume| {
         volume.status.mapped_initiators = nodes.iter().copied().map(initiator).collect();
     });
@@ -319,4 +319,18 @@ fn a_publish_after_a_boot_does_not_wait_for_the_record() {
         property(&agent, &property_name(WRITE_CACHE)).as_deref(),
         Some("boot-1")
     );
+}
+
+#[test]
+fn rule_14_a_sync_that_was_changed_by_hand_is_set_back() {
+    let mut agent = published("", AttachMode::Pooled);
+    let old = admission(&agent);
+    let mut world = agent.host.world.lock().unwrap();
+    world.zvols.get_mut(ZVOL).unwrap().properties.remove("sync");
+    drop(world);
+    agent.host.reboot();
+    start_again(&mut agent);
+    assert_ne!(admission(&agent).nsid, old.nsid);
+    assert_eq!(property(&agent, "sync").as_deref(), Some("always"));
+    assert_eq!(property(&agent, &property_name(WRITE_CACHE)), None);
 }

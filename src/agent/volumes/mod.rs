@@ -8,8 +8,10 @@ mod flushes;
 mod observe;
 pub(crate) mod plan;
 pub(crate) mod restore;
+mod rollbacks;
 pub(crate) mod startup_pools;
 pub(crate) mod status;
+mod unheard_fences;
 
 use self::plan::{Plan, ended};
 use crate::agent::host::Host;
@@ -49,7 +51,7 @@ impl Reconciled for Volume {
     }
 
     fn was_ready(&self) -> bool {
-        self.status.was_ready
+        self.status.was_ready || self.is_restored()
     }
 
     fn failed_status(&self, failure: &Failure, now: &str) -> VolumeStatus {
@@ -68,6 +70,10 @@ impl Reconciled for Volume {
         event::of_volume(before, self)
     }
 
+    fn kept_data(&self) -> Option<Event> {
+        event::kept_data::of_volume(self)
+    }
+
     fn note_stored(&self, before: &Self, host: &impl Host) {
         for entry in ended::by_status(before, self) {
             host.record_ended(&self.dataset(), entry);
@@ -82,6 +88,7 @@ impl Reconciled for Volume {
 
     fn note_forgotten<S: Store, H: Host>(name: &str, reconciler: &Reconciler<S, H>) {
         reconciler.filesystems.forget(name);
+        reconciler.stale_mounts.forget(name);
         if let Some(access) = &reconciler.access {
             access.forget_volume(name);
         }
@@ -108,6 +115,7 @@ impl Reconciled for Volume {
         if pass.volume_lock.is_none() {
             pass.volume_lock = Some(reconciler.lock_volume(&self.metadata.name, pass.deadline)?);
         }
+        reconciler.record_unheard_fences(self);
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;
@@ -129,13 +137,16 @@ impl Reconciled for Volume {
             }
             match next {
                 Plan::Nothing => {
-                    reconciler
-                        .unchecked_records
-                        .locked()
-                        .remove(&self.metadata.name);
+                    if seen.must_check_write_cache {
+                        reconciler
+                            .unchecked_records
+                            .locked()
+                            .remove(&self.metadata.name);
+                    }
                     return Ok(pass.answer_probe(self)?);
                 }
-                Plan::Run(operation, steps) => {
+                Plan::Run(operation, mut steps) => {
+                    pass.track_unheard_fences(self, &mut steps)?;
                     let allowed = pass
                         .restore_flushes_before(steps, self, &seen)
                         .map_err(ReconcileError::Refused)?;

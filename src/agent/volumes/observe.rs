@@ -50,8 +50,31 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         // A volume without the `Durable` condition comes from an older release, in which `sync` was inherited from the pool.
         seen.must_check_write_cache =
             is_unchecked || volume.condition(write_cache::CONDITION).is_none();
+        self.observe_stale_mounts(volume, &mut seen);
         seen.now = time::now();
         Ok(seen)
+    }
+
+    fn observe_stale_mounts(&self, volume: &Volume, seen: &mut ObservedVolume) {
+        seen.stale_mounts = self.stale_mounts.cause(volume);
+        if seen.stale_mounts.is_some() {
+            // A new reader would bring back the namespace that the old ones share.
+            self.namespaces.drop_pending(volume);
+        }
+    }
+
+    /// Whether a pending admission got its namespace ID before it was known that the pool has gone back to an older state.
+    fn has_outdated_id(&self, volume: &Volume, seen: &ObservedVolume) -> bool {
+        let pool = seen
+            .storage
+            .as_ref()
+            .and_then(|storage| storage.pool.as_ref());
+        let lowest = pool.map_or(0, |pool| self.progress.lowest_namespace_id(pool.guid));
+        let is_shared = |nsid| volume.namespaces().iter().any(|a| a.nsid == nsid);
+        seen.export
+            .pending
+            .iter()
+            .any(|a| a.nsid < lowest && !is_shared(a.nsid))
     }
 
     pub(super) fn observe_storage(
@@ -75,6 +98,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             if let Some(pool) = storage.pool.as_ref().filter(|p| p.health != SUSPENDED) {
                 if storage.dataset.is_some() && !volume.is_deleting() {
                     self.load_access(&pool.name, pool.guid);
+                    self.check_progress(&pool.name, pool.guid)?;
+                    self.observe_stale_mounts(volume, &mut seen);
                 }
                 seen.export.observe_backing_devices(&self.host)?;
                 if let Some(base) = volume
@@ -101,7 +126,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     ) -> Result<ObservedVolume, Failure> {
         for _ in 0..=ENDED_MAX_ENTRIES {
             seen = self.observe_storage(volume, seen, &StartupPools::default(), timeline)?;
-            if !ended::is_reused(&seen) {
+            if !ended::is_reused(&seen) && !self.has_outdated_id(volume, &seen) {
                 return Ok(seen);
             }
             self.namespaces.drop_pending(volume);

@@ -9,7 +9,7 @@ use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::site::Site;
 use crate::model::object::{Condition, Verdict, set_condition};
 use crate::model::volume::{Admission, State, Volume, VolumeStatus, WriteProtect, reason};
-use crate::model::write_cache::{CONDITION as DURABLE, CacheMode, LOST_CONDITION};
+use crate::model::write_cache::{CONDITION as DURABLE, CacheMode, LOST_CONDITION, STALE_CONDITION};
 
 /// The condition that says whether an object matches its spec.
 pub const READY: &str = "Ready";
@@ -90,20 +90,29 @@ pub fn ready(volume: &Volume, exported: Exported<'_>, site: &Site, now: &str) ->
 }
 
 /// The status of a volume that has lost its write cache, with the admissions that its nodes get instead of their old ones.
-pub fn cache_lost(volume: &Volume, admissions: Vec<Admission>, now: &str) -> VolumeStatus {
+pub fn cache_lost(
+    volume: &Volume,
+    admissions: Vec<Admission>,
+    cause: &str,
+    now: &str,
+) -> VolumeStatus {
     let published = volume.status.published_initiators.clone();
     let mut status = admitted(volume, published, admissions);
     let message = format!(
-        "the storage host stopped without flushing this write-back volume, which was found at {now}: pods that had it then \
-         get I/O errors; delete them, so that they start again"
+        "{cause}, which was found at {now}: pods that had it then get I/O errors; delete them, so that they start again"
     );
+    set_lost(&mut status, &message, volume, now);
+    status
+}
+
+/// Sets the condition that says that the volume has lost writes.
+pub(super) fn set_lost(status: &mut VolumeStatus, message: &str, volume: &Volume, now: &str) {
     // Replace the condition, so that its timestamp is that of the latest loss. Failover restarts the pods that are older than this.
     let conditions = &mut status.conditions;
-    conditions.retain(|c| c.kind != LOST_CONDITION);
-    let verdict = ("True", reason::WRITE_CACHE_LOST, message.as_str());
+    conditions.retain(|c| c.kind != LOST_CONDITION && c.kind != STALE_CONDITION);
+    let verdict = ("True", reason::WRITE_CACHE_LOST, message);
     let generation = volume.metadata.generation;
     set(conditions, LOST_CONDITION, verdict, generation, now);
-    status
 }
 
 /// The status with these consumers published. `admissions` covers only those that connect over the network.
@@ -129,6 +138,9 @@ pub fn admitted(
     let mut conditions = volume.status.conditions.clone();
     // The condition `WritesLost` ends with the last admission.
     conditions.retain(|c| c.kind != LOST_CONDITION || !admissions.is_empty());
+    // The condition `MountsStale` is only about admissions that the volume had.
+    let is_old = |admission| volume.admissions().contains(admission);
+    conditions.retain(|c| c.kind != STALE_CONDITION || admissions.iter().any(is_old));
     // A node that gets the raw device may overwrite what the probe has found.
     let is_probe_valid = published.is_empty() || volume.filesystem_on_zvol().is_some();
     VolumeStatus {

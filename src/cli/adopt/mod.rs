@@ -3,6 +3,7 @@
 
 mod objects;
 mod output;
+mod restored;
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Compares stored objects with the contents of the pools, and writes those that are missing or wrong.
 
-use super::State;
+use super::{State, restored};
 use crate::agent::adopt::BackingDataset;
 use crate::model::object::Object;
 use crate::model::snapshot::Snapshot;
@@ -139,10 +139,14 @@ impl Adopter {
         if !old.was_ready {
             return if backing.uid.as_ref() == Some(&stored.metadata.uid) {
                 Action::Keep // The agent is creating the volume.
-            } else if stored.spec == volume.spec {
-                Action::Write(None, Box::new(volume.clone())) // An earlier adoption was interrupted.
+            } else if !backing.received.is_empty() && !self.may_use_replicas {
+                Action::Refuse(REPLICA.into())
             } else {
-                Action::Refuse(FOREIGN.into())
+                // The object is from a backup, or an earlier adoption was interrupted.
+                match restored::volume(stored, volume) {
+                    None => Action::Refuse(FOREIGN.into()),
+                    Some(next) => Action::Write(None, Box::new(next)),
+                }
             };
         }
         let pool_guid = old.pool_guid.as_deref().and_then(|guid| guid.parse().ok());
@@ -236,6 +240,9 @@ const FOREIGN: &str = "a Volume object of this name exists, and this is not its 
 
 /// Compares the stored Snapshot with `snapshot`, which was read from the pools.
 fn compare_snapshots(snapshot: &Snapshot, stored: &Snapshot) -> Action<Snapshot> {
+    if stored.is_restored() && stored.spec.pool == snapshot.spec.pool {
+        return Action::Write(None, Box::new(restored::snapshot(stored, snapshot)));
+    }
     if !stored.status.was_ready {
         // Either the agent is taking the snapshot, or an earlier adoption was interrupted.
         return match snapshot.metadata.uid == stored.metadata.uid {
@@ -367,6 +374,25 @@ mod tests {
         backing.uid = Some("lost".into());
         assert_eq!(adopt(&store, WRITE, &backing).await.state, State::Adopted);
         assert!(stored(&store).await.status.was_ready);
+    }
+
+    #[tokio::test]
+    async fn a_restored_volume_is_adopted_with_its_replica_and_its_last_move() {
+        let (_dir, store) = store();
+        let backing = backing(9, 7, "renamed");
+        let mut restored = conformance::volume("pvc-1");
+        let moved = full::volume("pvc-1").spec;
+        restored.metadata.labels.velero_restore = Some("monday".into());
+        restored.spec.replica = moved.replica.clone();
+        restored.spec.arrival = moved.arrival;
+        restored.spec.resyncs = 3;
+        store.volumes().create(restored).await.unwrap();
+        assert_eq!(adopt(&store, WRITE, &backing).await.state, State::Adopted);
+        let adopted = stored(&store).await;
+        assert_eq!(adopted.spec.replica, moved.replica);
+        assert_eq!(adopted.pending_arrival(), None);
+        assert_eq!(adopted.status.resyncs, 3);
+        assert_eq!(adopt(&store, WRITE, &backing).await.state, State::Known);
     }
 
     /// Stores a volume that is published to `node1`: its dataset has GUID 9, in a pool with GUID 7 on `s0`.

@@ -39,7 +39,7 @@ use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::csi::topology::Topology;
 use crate::csi::{
     AgentMetrics, DirectOptions, Failover, NodeChannel, follow_moves, follow_moves_with_peers,
-    follow_owners, keys, serve_channel,
+    follow_owners, keys, mark_data, serve_channel,
 };
 use crate::model::healing::Owners;
 use crate::model::portals;
@@ -192,6 +192,7 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
         }
         tokio::spawn(follow_owners(store.clone()));
         tokio::spawn(follow_moves(store.clone()));
+        tokio::spawn(mark_data(store.clone()));
         let (leases, agents) = (store.clone(), AgentMetrics(store.agents()));
         tokio::spawn(async move { leases.follow_leases().await });
         let imports = store.clone();

@@ -111,7 +111,7 @@ impl<S: Store> Controller<S> {
         if is_missing && self.config.owner.is_none() {
             refusal.kind = ErrorKind::FailedPrecondition;
         }
-        if ended.status.was_ready {
+        if ended.status.was_ready || ended.is_restored() {
             return Err(refusal);
         }
         let delete = delete_failed(self.store.volumes(), watch, ended, deadline);

@@ -42,6 +42,7 @@ impl UnansweredVolumes {
 fn is_empty_and_movable(volume: &Volume) -> bool {
     let spec = &volume.spec;
     !volume.status.was_ready
+        && !volume.is_restored()
         && !volume.is_imported()
         && spec.source_snapshot_id.is_none()
         && spec.source_volume_id.is_none()

@@ -8,6 +8,7 @@ use tokio::time::timeout_at;
 
 use crate::csi::status::kind_of_reason;
 use crate::model::error::Error;
+use crate::model::marks::YES;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
@@ -202,7 +203,7 @@ async fn request_deletion<T: Reconciled>(
 ) -> Result<Option<T>, Error> {
     while !object.is_deleting() {
         may_delete(&object)?;
-        match answer(deadline, objects.delete(&object)).await? {
+        match answer(deadline, delete_with_data(objects, &object)).await? {
             Ok(()) => break,
             Err(store::Error::NotFound(..)) => return Ok(None),
             // Another write came first, so read the object and check it again.
@@ -216,6 +217,19 @@ async fn request_deletion<T: Reconciled>(
         }
     }
     Ok(Some(object))
+}
+
+/// Deletes the object, and tells its agent that the data is meant too (rule 15).
+async fn delete_with_data<T: Object>(
+    objects: &impl Objects<T>,
+    object: &T,
+) -> Result<(), store::Error> {
+    if !object.metadata().guards_data() {
+        return objects.delete(object).await;
+    }
+    let mut meant = object.clone();
+    meant.metadata_mut().annotations.destroy_data = Some(YES.to_owned());
+    objects.delete(&objects.annotate(meant).await?).await
 }
 
 fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Error {

@@ -37,6 +37,7 @@ fn node(name: &str, pools: Vec<PoolStatus>) -> StorageNode {
             controller_range: None,
             portals: Vec::new(),
             standby: Vec::new(),
+            progress: Vec::new(),
             observed_at: LATE.into(),
         },
     }

@@ -262,6 +262,8 @@ impl Volume {
             .arrival
             .as_ref()
             .filter(|arrival| arrival.number != self.status.arrival.number)
+            // Snapshots follow only a finished arrival. If that were repeated, it could promote a copy that is outdated by now.
+            .filter(|arrival| !(self.is_restored() && arrival.has_snapshots))
     }
 
     /// Whether the volume is between two pools, so that no node can be admitted or fenced at the moment.

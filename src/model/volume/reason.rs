@@ -52,7 +52,8 @@ reasons! {
     /// The storage host does not have the secret with which nodes authenticate.
     NODE_SECRET = "NodeSecretMissing", on "Volume, claim",
         remedy "restore the secret; see [encryption](encryption.md#on-the-network)";
-    /// The storage host stopped without flushing a [write-back volume](outages.md#write-caches). Its pods get I/O errors.
+    /// The storage host stopped without flushing a [write-back volume](outages.md#write-caches), or the volume has
+    /// [gone back to an older state](recovery.md#the-pool-has-gone-back-to-an-older-state). Its pods get I/O errors.
     WRITE_CACHE_LOST = "WriteCacheLost", on "Volume, claim",
         remedy "delete the pods that [healing](healing.md) does not replace";
     /// The volume has a write-back cache, but this ZFS release ignores flushes. A power cut loses writes that fsync has confirmed.

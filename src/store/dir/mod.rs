@@ -274,6 +274,16 @@ impl<T: Object> Objects<T> for DirObjects<T> {
             .await
     }
 
+    async fn annotate(&self, object: T) -> Result<T, Error> {
+        check_name(&object.metadata().name)?;
+        self.blocking(move |files| {
+            update(files, &object, |now, wanted| {
+                now.metadata_mut().annotations = wanted.metadata().annotations.clone();
+            })
+        })
+        .await
+    }
+
     async fn delete(&self, object: &T) -> Result<(), Error> {
         check_name(&object.metadata().name)?;
         let object = object.clone();

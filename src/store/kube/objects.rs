@@ -132,6 +132,18 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
             .await
     }
 
+    async fn annotate(&self, object: T) -> Result<T, Error> {
+        let metadata = object.metadata();
+        check_name(&metadata.name)?;
+        let body = json!({
+            "metadata": {"resourceVersion": metadata.resource_version, "annotations": metadata.annotations},
+        });
+        let target = format!("{}/{}?{WRITE}", self.endpoint.path, metadata.name);
+        self.endpoint
+            .write(Method::PATCH, &target, &object, (MERGE_PATCH, &body))
+            .await
+    }
+
     async fn delete(&self, object: &T) -> Result<(), Error> {
         let (endpoint, metadata) = (&self.endpoint, object.metadata());
         check_name(&metadata.name)?;

@@ -12,6 +12,7 @@ pub(crate) mod fixture;
 mod hosts;
 mod imports;
 mod life;
+mod marks;
 mod moved_keys;
 mod moves;
 mod outages;

@@ -11,7 +11,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::model::volume::{DeletionPolicy, Volume, reason};
+use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
 /// The beginning of the names of the notes. The text of each is a [`Subject`].
@@ -20,7 +20,7 @@ const NOTE: &str = "unused-copy.";
 impl<S: Store> Job<'_, S> {
     /// Empties the list of copies, for which the deletion of the volume waits.
     pub(super) fn leave_copies(&self, volume: &mut Volume) -> Result<(), Failure> {
-        let is_retained = volume.spec.deletion_policy == DeletionPolicy::Retain;
+        let is_retained = volume.keeps_data();
         match self.observe_source(volume) {
             Ok(mut source) => {
                 self.tidy(&volume.metadata.name, &mut source, &[])?;

@@ -1,6 +1,7 @@
 //! Implements the storage host's traits on the real kernel, with one module for each area.
 
 pub(crate) mod access;
+mod continuity;
 pub(crate) mod keys;
 pub(crate) mod nfs;
 pub(crate) mod nvme;
@@ -75,8 +76,10 @@ fn forward_pool_events(
             // This must not wait for the event loop, because nodes may be skipping flushes.
             Ok(PoolEvent::SyncRelaxed(dataset)) => {
                 access.note_sync_changed(&dataset);
-                host_events.send(HostEvent::Datasets);
+                host_events.send(HostEvent::SyncRelaxed(dataset));
             }
+            Ok(PoolEvent::RolledBack(dataset)) => host_events.send(HostEvent::RolledBack(dataset)),
+            Ok(PoolEvent::Checkpoint) => host_events.send(HostEvent::Checkpoint),
             Err(error) => {
                 access.note_events_ended();
                 tracing::warn!(

@@ -3,6 +3,7 @@
 //! An elementary act is one change, such as creating a zvol or linking a port. Tests can make an act fail, or kill the agent before it.
 
 pub(crate) mod agent;
+mod continuity;
 mod filesystems;
 mod host;
 mod keys;
@@ -167,6 +168,7 @@ pub(crate) struct HostState {
     /// An injected fault: the name of the elementary act, how many more times it fails, and the failure.
     pub(crate) failing_act: Mutex<Option<(&'static str, usize, Failure)>>,
     pub(crate) keys: SimKeys,
+    pub(crate) continuity: Mutex<continuity::SimContinuity>,
 }
 
 /// The shared disks and the IP address of a movable pool, as this host sees them.

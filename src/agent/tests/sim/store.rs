@@ -184,6 +184,12 @@ impl<T: Object> Objects<T> for Kind<T> {
         self.write(&object, |stored| stored.take_status(&object))
     }
 
+    async fn annotate(&self, object: T) -> Result<T, Error> {
+        self.write(&object, |stored| {
+            stored.metadata_mut().annotations = object.metadata().annotations.clone();
+        })
+    }
+
     async fn delete(&self, object: &T) -> Result<(), Error> {
         self.ask_to_delete(&object.metadata().name);
         Ok(())

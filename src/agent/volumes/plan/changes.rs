@@ -24,6 +24,17 @@ pub(crate) fn wants_write_through(volume: &Volume) -> bool {
     !volume.is_imported() && sync(volume) == "always"
 }
 
+/// Whether the status shows a change that no generation of the spec has asked for. Somebody may have set `sync` by hand, and a rollback
+/// or a rewind also takes back an expansion.
+pub(super) fn has_drifted(volume: &Volume) -> bool {
+    let has_shrunk = volume
+        .status
+        .actual_capacity
+        .is_some_and(|size| size < volume.spec.capacity);
+    (volume.has_write_cache() && wants_write_through(volume))
+        || (has_shrunk && volume.is_zvol() && !volume.is_imported())
+}
+
 /// The ZFS properties that a Volume's tuning sets. An empty value means that the property is inherited.
 pub(super) fn zfs_properties(volume: &Volume) -> [(&'static str, String); 4] {
     let tuning = &volume.spec.tuning;

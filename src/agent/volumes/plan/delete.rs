@@ -17,7 +17,7 @@ use crate::agent::keys::acts::{DatasetFate, KeyAct, OwnKey};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::model::names;
-use crate::model::volume::{DeletionPolicy, FINALIZER, Volume, VolumeStatus, reason};
+use crate::model::volume::{FINALIZER, Volume, VolumeStatus, reason};
 
 /// What to do next with a zvol that should be destroyed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,7 +150,7 @@ pub(super) fn record_pool(volume: &Volume, pool: &PoolState) -> Option<VolumeSte
 
 /// Plans the deletion of a volume whose nodes are all fenced: removes its zvol, and then the agent's finalizer.
 pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Result<Plan, Failure> {
-    let is_retained = volume.spec.deletion_policy == DeletionPolicy::Retain;
+    let is_retained = volume.keeps_data();
     let may_leave_snapshot = source::may_have_internal_snapshot(volume);
     let keep_key = KeyAct::retain(volume)
         .filter(|_| is_retained)

@@ -29,7 +29,8 @@ fn digest(target: &str, nsid: u32) -> String {
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn entry(admission: &Admission) -> String {
+/// The entry that stands for an admission in the record.
+pub fn entry(admission: &Admission) -> String {
     match admission {
         Admission::Namespace(admission) => digest(&admission.target_nqn, admission.nsid),
         Admission::Share(admission) => share_entry(&admission.share),

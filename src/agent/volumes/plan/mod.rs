@@ -14,8 +14,10 @@ pub(crate) mod preconditions;
 mod quota;
 pub(crate) mod record;
 pub(crate) mod restoration;
+mod restored;
 pub(crate) mod sharing;
 pub(crate) mod source;
+mod stale;
 #[cfg(test)]
 mod tests;
 pub(crate) mod write_cache;
@@ -98,6 +100,10 @@ fn plan_with(
     if !delete::needs_agent(volume) {
         return Ok(Plan::Nothing);
     }
+    // If this is interrupted, a fence would take the inaccessible namespaces for its own, and the loss would not be reported.
+    if let Some(plan) = stale::cut_off(volume, seen) {
+        return Ok(plan);
+    }
     // Fence first, and without observing the storage, because a node must be cut off even if the pool has failed.
     if let Some(steps) = fence(volume, export) {
         return Ok(Plan::Run(operation::FENCE, steps));
@@ -122,12 +128,19 @@ fn plan_with(
         return Ok(Plan::Nothing);
     }
     let is_settled = status::is_ready(volume) && status::is_current(volume);
-    if is_settled && export.is_converged() && !seen.must_check_write_cache {
+    if is_settled
+        && export.is_converged()
+        && !seen.must_check_write_cache
+        && !changes::has_drifted(volume)
+    {
         return Ok(admit_local_consumer(volume));
     }
     let Some(storage) = &seen.storage else {
         return Ok(Plan::ObserveStorage);
     };
+    if volume.is_restored() {
+        return restored::plan(volume, storage, site);
+    }
     let (pool, dataset) = preconditions::check_storage(volume, storage, site)?;
     if let Err(failure) = preconditions::check_unlocked(dataset, site) {
         if !volume.is_encrypted() {

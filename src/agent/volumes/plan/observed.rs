@@ -23,6 +23,8 @@ pub struct ObservedVolume {
     pub dependents: Option<Dependents>,
     /// Whether to observe the dataset even if the export is in order, because the write-cache state may differ from the status.
     pub must_check_write_cache: bool,
+    /// Why the data may be older than what the admitted nodes have cached; `None` if it is not.
+    pub stale_mounts: Option<String>,
     /// Namespace IDs that were never used; empty unless the plan has asked for some.
     pub new_namespace_ids: Vec<u32>,
     /// The time of the observation, RFC 3339.

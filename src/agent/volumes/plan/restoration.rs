@@ -2,7 +2,8 @@
 
 use super::observed::ObservedVolume;
 use super::preconditions::{self, Content};
-use super::{ended, write_cache};
+use super::{ended, stale, write_cache};
+use crate::agent::export::nvme::namespaces::NamespaceKey;
 use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::export::{Export, HostPhase};
 use crate::agent::host::dataset::{Dataset, Storage};
@@ -58,6 +59,7 @@ pub fn plan_restoration(
         }
         build = export.build(HostPhase::Admitted);
         withhold_ended(&mut build, volume, dataset, &export, site);
+        withhold(&mut build, &stale::namespaces(volume, seen));
         // A move that was interrupted in its pause decides by itself when I/O resumes.
         for act in &mut build {
             if let NvmeAct::Namespace(namespace) = act {
@@ -114,7 +116,12 @@ fn withhold_ended(
 ) {
     let mut withheld = write_cache::lost_namespaces(dataset, export, site);
     withheld.extend(ended::namespaces(volume, dataset, export));
+    withhold(acts, &withheld);
+}
+
+fn withhold(acts: &mut Vec<NvmeAct>, withheld: &[NamespaceKey]) {
     acts.retain(|act| match act {
+        NvmeAct::WriteProtect { nqn, nsid } => !withheld.contains(&(nqn.clone(), *nsid)),
         NvmeAct::Namespace(n) => !withheld.contains(&(n.nqn.clone(), n.nsid)),
         _ => true,
     });

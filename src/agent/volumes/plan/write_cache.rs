@@ -20,6 +20,10 @@ use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume};
 use crate::model::write_cache::CacheMode;
 
+/// The cause of the loss that [`lost_namespaces`] finds.
+pub(super) const NOT_FLUSHED: &str =
+    "the storage host stopped without flushing this write-back volume";
+
 fn set(volume: &Volume, dataset: &Dataset, key: &str, value: &str) -> DatasetAct {
     changes::set(volume, dataset, &property_name(key), value)
 }
@@ -97,10 +101,11 @@ pub(super) fn record_loss(
     volume: &Volume,
     dataset: &Dataset,
     admissions: Vec<Admission>,
+    cause: &str,
     site: &Site,
     now: &str,
 ) -> Vec<VolumeStep> {
-    let status = status::cache_lost(volume, admissions, now);
+    let status = status::cache_lost(volume, admissions, cause, now);
     let mut steps = vec![
         VolumeStep::of(set(volume, dataset, CACHE_LOST_AT, now)),
         VolumeStep::status(status),

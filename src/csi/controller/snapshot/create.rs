@@ -268,7 +268,7 @@ impl<S: Store> Controller<S> {
         }
         let refusal = creation_failed(&ended);
         // Delete a snapshot that has failed, so that a retry starts afresh. Keep one that was ready before.
-        if ended.status.was_ready {
+        if ended.status.was_ready || ended.is_restored() {
             return Err(refusal);
         }
         let delete = delete_failed(self.store.snapshots(), watch, ended, deadline);

@@ -12,9 +12,8 @@ fn changes(key: &str, value: &str) -> Changes {
 
 impl Cluster {
     async fn modify(&self, key: &str, value: &str) -> Result<(), Error> {
-        self.controller
-            .modify("pvc-1", changes(key, value), deadline())
-            .await
+        let changes = changes(key, value);
+        Box::pin(self.controller.modify("pvc-1", changes, deadline())).await
     }
 
     async fn tuning(&self) -> Tuning {

@@ -145,6 +145,7 @@ impl Cluster {
             controller_range: None,
             portals: Vec::new(),
             standby: Vec::new(),
+            progress: Vec::new(),
             observed_at: time::now(),
         };
         let nodes = self.controller.store.storage_nodes();

@@ -4,7 +4,9 @@
 
 mod flushes;
 mod from_release;
+mod mixed_versions;
 pub(crate) mod postgres;
+mod rewinds;
 
 use std::collections::HashMap;
 

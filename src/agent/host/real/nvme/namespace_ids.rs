@@ -37,6 +37,8 @@ struct Reserved {
     ids: Vec<Range<u32>>,
     /// Whether a thread is reserving the next block.
     is_reserving: bool,
+    /// Blocks below this ID are not used, because the pool may have given them before it went back to an older state.
+    lowest: u32,
 }
 
 impl Reserved {
@@ -45,7 +47,8 @@ impl Reserved {
     }
 
     fn take(&mut self) -> Option<u32> {
-        self.ids.retain(|range| !range.is_empty());
+        self.ids
+            .retain(|range| !range.is_empty() && range.start >= self.lowest);
         self.ids.first_mut()?.next()
     }
 }
@@ -99,6 +102,23 @@ impl NamespaceIds {
         }
     }
 
+    /// Raises the counter of a pool that has gone back to an older state above `used`, and returns the next ID. One more block is left
+    /// out for the admissions that have ended.
+    pub(crate) fn skip_past(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure> {
+        let mut block = self.reserve_block(pool, guid)?;
+        let ends = |reserved: &Reserved| reserved.ids.iter().map(|range| range.end).max();
+        let own = self.pools.locked().get(&guid).and_then(ends);
+        let past = used.max(own.unwrap_or_default()).saturating_add(BLOCK);
+        while block.start < past {
+            block = self.reserve_block(pool, guid)?;
+        }
+        let mut pools = self.pools.locked();
+        let reserved = pools.entry(guid).or_default();
+        reserved.lowest = block.start;
+        reserved.ids = vec![block];
+        Ok(reserved.lowest)
+    }
+
     fn reserve_block(&self, name: &str, guid: u64) -> Result<Range<u32>, Failure> {
         let counter = Counter {
             dataset: format!("{name}/csi"),
@@ -129,7 +149,7 @@ mod tests {
     fn each_reserved_id_is_given_once() {
         let mut reserved = Reserved {
             ids: vec![1025..1027, 9000..9001],
-            is_reserving: false,
+            ..Reserved::default()
         };
         assert_eq!(reserved.left(), 3);
         let taken: Vec<u32> = std::iter::from_fn(|| reserved.take()).collect();

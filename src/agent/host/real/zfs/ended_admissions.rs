@@ -4,12 +4,13 @@
 //! and observations include the entries that are not written yet.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use zvolt_kernel::zfs::{self, Properties, Zfs};
 
+use crate::agent::host::continuity::FenceRecord;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::properties::{ENDED, ENDED_MAX_BYTES, property_name};
 use crate::ops::Locked as _;
@@ -20,7 +21,7 @@ const RECENT: usize = 2048;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The time limit of a write, which is practically infinite. A write that timed out would make all other calls for its pool fail until it
 /// returns.
-const WRITE_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(crate) const WRITE_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A dataset, and the digest ("word") of an ended admission to add to its record.
 type Entry = (String, String);
@@ -120,6 +121,29 @@ impl EndedAdmissions {
         };
         let left = deadline.saturating_duration_since(Instant::now());
         drop(self.changed.wait_timeout_while(state, left, is_writing));
+    }
+
+    /// Waits until the entries of one dataset are written, or one more attempt has failed.
+    pub(crate) fn wait_for(&self, dataset: &str, deadline: Instant) -> FenceRecord {
+        let pool = pool_of(dataset);
+        let outcome = |state: &State| {
+            let has_entry = |writer: &&Writer| writer.unwritten.iter().any(|(of, _)| of == dataset);
+            match state.writers.get(pool).filter(has_entry) {
+                None => FenceRecord::Written,
+                Some(writer) if writer.is_pausing => FenceRecord::Refused,
+                Some(_) => FenceRecord::Pending,
+            }
+        };
+        let mut state = self.state.locked();
+        if let Some(writer) = state.writers.get_mut(pool) {
+            writer.is_pausing = false;
+            self.changed.notify_all();
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        let waited = self
+            .changed
+            .wait_timeout_while(state, left, |state| outcome(state) == FenceRecord::Pending);
+        outcome(&waited.unwrap_or_else(PoisonError::into_inner).0)
     }
 
     /// Drops the unwritten entries of a pool that this host must not write to any more.
@@ -250,5 +274,14 @@ mod tests {
             ended.state.locked().writers.is_empty(),
             "the writer thread has exited"
         );
+    }
+
+    #[test]
+    fn a_wait_for_one_dataset_says_whether_its_entries_are_written() {
+        let (pool, ended) = after_a_refusal();
+        let wait_for = |dataset| ended.wait_for(dataset, Instant::now() + Duration::from_secs(60));
+        assert_eq!(wait_for("tank/a"), FenceRecord::Refused);
+        pool.is_full.store(false, SeqCst);
+        assert_eq!(wait_for("tank/a"), FenceRecord::Written);
     }
 }

@@ -18,7 +18,7 @@ use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::plan::observed::ObservedVolume;
 use crate::agent::volumes::plan::{
-    Plan, bad_property, changes, create, ended, likely_operation, write_cache,
+    Plan, bad_property, changes, create, ended, likely_operation, stale, write_cache,
 };
 use crate::agent::volumes::status;
 use crate::model::mkfs;
@@ -149,7 +149,13 @@ impl Kind for Zvol<'_> {
     ) -> Option<Plan> {
         let volume = self.0;
         let export = NvmeExport::new(volume, &seen.export, site);
-        let lost = write_cache::lost_namespaces(dataset, &export, site);
+        let (lost, cause) = match &seen.stale_mounts {
+            Some(cause) => (stale::namespaces(volume, seen), cause.as_str()),
+            None => (
+                write_cache::lost_namespaces(dataset, &export, site),
+                write_cache::NOT_FLUSHED,
+            ),
+        };
         let is_cache_lost = !lost.is_empty();
         // If the cache was lost, `lost` already includes the namespaces of ended admissions.
         let replaced = match is_cache_lost {
@@ -176,7 +182,7 @@ impl Kind for Zvol<'_> {
             }
         }
         let steps = if is_cache_lost {
-            write_cache::record_loss(volume, dataset, admissions, site, &seen.now)
+            write_cache::record_loss(volume, dataset, admissions, cause, site, &seen.now)
         } else {
             let published = volume.status.published_initiators.clone();
             let status = status::admitted(volume, published, admissions);

@@ -176,6 +176,7 @@ fn seen(export: Option<ObservedExport>, storage: Option<Storage>) -> ObservedVol
         source: None,
         dependents: Some(Default::default()),
         must_check_write_cache: false,
+        stale_mounts: None,
         new_namespace_ids: Vec::new(),
         now: NOW.into(),
     }

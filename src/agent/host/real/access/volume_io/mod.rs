@@ -57,6 +57,12 @@ impl Access {
         self.state.locked().io.local_node = Some((self.node.clone(), sender));
     }
 
+    /// Whether nodes connect to this agent, and no driver of this one is connected.
+    pub(crate) fn misses_driver(&self, node: &str) -> bool {
+        let state = self.state.locked();
+        self.settings.mode.is_some() && !state.sessions.values().any(|s| s.is_driver_of(node))
+    }
+
     /// Notes the limits and the nodes that a volume has now. This only changes memory.
     pub(crate) fn note_volume(&self, volume: &Volume, flushes: Flushes) {
         if self.state.locked().note_volume(volume, flushes) {

@@ -1,0 +1,53 @@
+//! What the agent needs of its host to keep old mounts away when a pool or the store has gone back in time.
+
+use std::time::Instant;
+
+use super::failure::Failure;
+
+/// The state of a pool's separate log devices.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LogDevices {
+    /// The pool has none, or one of them is out of use.
+    #[default]
+    Unused,
+    /// All of them work.
+    Working,
+    /// One of them cannot be opened. ZFS imports such a pool only by dropping the intent log.
+    Missing,
+}
+
+/// What a pool's devices have done. ZFS has this in memory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// The bytes that were written since the import.
+    pub written: u64,
+    /// The state of the log devices.
+    pub logs: LogDevices,
+}
+
+/// Whether the fences of a dataset are on its disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FenceRecord {
+    /// They are.
+    Written,
+    /// The pool has refused the write. It is tried again in the background.
+    Refused,
+    /// The pool has not answered yet.
+    Pending,
+}
+
+/// The records that order the states of a pool and of the store. All calls block.
+pub trait Continuity {
+    /// The counter of the pool's progress; `None` if it has none.
+    fn read_progress(&self, pool: &str) -> Result<Option<u64>, Failure>;
+    /// Writes that counter, and waits without a limit until it is on disk. Fails instead if the pool is seen to hang.
+    fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure>;
+    /// What the pool's devices have done.
+    fn activity(&self, pool: &str) -> Result<Activity, Failure>;
+    /// Makes the pool assign only namespace IDs above `used`, and above those that this agent has assigned. Returns the lowest such ID.
+    fn skip_namespace_ids(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure>;
+    /// Whether the driver of the node with this label is known to be away. A host with the access mode `none` cannot tell.
+    fn misses_node(&self, node: &str) -> bool;
+    /// Waits for the entries that `record_ended` was given for this dataset.
+    fn await_ended(&self, dataset: &str, deadline: Instant) -> FenceRecord;
+}

@@ -1,0 +1,107 @@
+//! Implements `Continuity` on the real kernel. The counter of a pool's progress is a user property of `<pool>/csi`.
+
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use zvolt_kernel::zfs::{self, Vdev};
+
+use super::KernelHost;
+use super::zfs::ended_admissions::WRITE_LIMIT;
+use super::zfs_errors::zfs_failure;
+use crate::agent::host::continuity::{Activity, Continuity, FenceRecord, LogDevices};
+use crate::agent::host::failure::Failure;
+use crate::agent::host::machine::HostEvent;
+use crate::agent::host::properties::property_name;
+use crate::model::names;
+
+/// The user property with the counter, without its prefix.
+const PROGRESS: &str = "progress";
+/// How long ZFS may take to describe a pool's devices.
+const ACTIVITY_LIMIT: Duration = Duration::from_secs(5);
+/// How long a write of the counter waits for the transaction group before it, and how often it looks.
+const GROUP_LIMIT: Duration = Duration::from_secs(20);
+const GROUP_PAUSE: Duration = Duration::from_millis(250);
+
+impl Continuity for KernelHost {
+    fn read_progress(&self, pool: &str) -> Result<Option<u64>, Failure> {
+        match self.zfs.properties(&names::container(pool)) {
+            Ok(found) => Ok(found
+                .get(&property_name(PROGRESS))
+                .and_then(|text| text.parse().ok())),
+            Err(zfs::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(Failure::kernel(error)),
+        }
+    }
+
+    fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure> {
+        await_unwritten_group(pool)?;
+        let zfs = self.zfs.with_deadline(Instant::now() + WRITE_LIMIT);
+        let written = zfs.set_property(
+            &names::container(pool),
+            &property_name(PROGRESS),
+            &count.to_string(),
+        );
+        written.map_err(zfs_failure)?;
+        self.host_events.send(HostEvent::Progress);
+        Ok(())
+    }
+
+    fn activity(&self, pool: &str) -> Result<Activity, Failure> {
+        let zfs = self.zfs.with_deadline(Instant::now() + ACTIVITY_LIMIT);
+        let found = zfs.pool(pool).map_err(Failure::kernel)?;
+        Ok(Activity {
+            written: found.written,
+            logs: log_devices(&found.vdevs),
+        })
+    }
+
+    fn skip_namespace_ids(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure> {
+        self.namespace_ids.skip_past(pool, guid, used)
+    }
+
+    fn misses_node(&self, node: &str) -> bool {
+        self.access.misses_driver(node)
+    }
+
+    fn await_ended(&self, dataset: &str, deadline: Instant) -> FenceRecord {
+        self.ended_admissions.wait_for(dataset, deadline)
+    }
+}
+
+/// Fails if the pool does not finish the transaction group that it is writing. No signal ends a write to a hung pool, so this process
+/// could not be restarted, and the host's other pools would be left without an agent.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "no event says that a transaction group is on disk"
+)]
+fn await_unwritten_group(pool: &str) -> Result<(), Failure> {
+    let unwritten = || zfs::unwritten_group(Path::new("/proc"), pool);
+    let deadline = Instant::now() + GROUP_LIMIT;
+    let first = unwritten();
+    while first.is_some() && unwritten() == first {
+        if Instant::now() >= deadline {
+            return Err(Failure::kernel(format!(
+                "pool {pool} does not finish its writes: see zpool status {pool}"
+            )));
+        }
+        thread::sleep(GROUP_PAUSE);
+    }
+    Ok(())
+}
+
+fn log_devices(vdevs: &[Vdev]) -> LogDevices {
+    let logs = vdevs.iter().filter(|vdev| vdev.is_log);
+    let states: Vec<&str> = logs.map(|log| log.state.as_str()).collect();
+    if states.contains(&"UNAVAIL") {
+        LogDevices::Missing
+    } else if !states.is_empty()
+        && states
+            .iter()
+            .all(|state| ["ONLINE", "DEGRADED"].contains(state))
+    {
+        LogDevices::Working
+    } else {
+        LogDevices::Unused
+    }
+}

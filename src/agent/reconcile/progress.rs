@@ -1,0 +1,287 @@
+//! Notices that a pool has come back without writes that it had confirmed (rule 14).
+//!
+//! A counter in the pool rises now and then. Only when a value is on disk is it copied to the StorageNode. So neither a power cut, nor a
+//! stay on another host, nor a restore of the store can leave the pool with a lower value than the store. ZFS' own transaction groups would
+//! not do: a rewind to a checkpoint goes on counting them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::{DEADLINE, Reconciler};
+use crate::agent::host::Host;
+use crate::agent::host::continuity::LogDevices;
+use crate::agent::host::failure::Failure;
+use crate::agent::host::locks::PoolLocks;
+use crate::model::storage_node::{PoolProgress, PoolStatus};
+use crate::model::volume::Volume;
+use crate::ops::Locked as _;
+use crate::store::{self, Objects as _, Store, stale_mounts};
+
+/// The counter rises after so many bytes. That is far more than its own write takes, so an idle pool stays idle.
+const RISE_BYTES: u64 = 64 << 20;
+/// It rises no more often than this, unless that was requested.
+const RISE_PAUSE: Duration = Duration::from_secs(60);
+
+/// What this agent knows of the progress of its pools.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// By GUID.
+    pools: Mutex<HashMap<u64, Known>>,
+    /// A pool is locked while it is compared with the store.
+    locks: PoolLocks,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// Whether the pool was compared with the store since it was imported.
+    is_checked: bool,
+    /// The highest count that the pool or the store is known to have had.
+    highest: u64,
+    /// The last count that this agent has brought to disk.
+    written: u64,
+    /// When the last rise began, and how many bytes the pool had written then; `None` if a rise is requested.
+    last_rise: Option<(Instant, u64)>,
+    is_rising: bool,
+    /// Namespace IDs below this one may have been assigned twice.
+    lowest_namespace_id: u32,
+}
+
+impl Known {
+    /// The next count, if it is time to write it.
+    fn begin_rise(&mut self, written_bytes: u64, now: Instant) -> Option<u64> {
+        let is_due = self.last_rise.is_none_or(|(at, bytes)| {
+            now >= at + RISE_PAUSE && written_bytes.abs_diff(bytes) >= RISE_BYTES
+        });
+        if !is_due || self.is_rising || !self.is_checked {
+            return None;
+        }
+        self.is_rising = true;
+        self.last_rise = Some((now, written_bytes));
+        self.highest = self.highest.saturating_add(1);
+        Some(self.highest)
+    }
+}
+
+impl Progress {
+    fn with<T>(&self, guid: u64, act: impl FnOnce(&mut Known) -> T) -> T {
+        act(self.pools.locked().entry(guid).or_default())
+    }
+
+    /// Has each pool compared with the store before its next use, because it may have been away.
+    pub(crate) fn request_check(&self) {
+        for known in self.pools.locked().values_mut() {
+            known.is_checked = false;
+            known.last_rise = None;
+        }
+    }
+
+    /// Lets all counters rise with the next report.
+    pub(crate) fn request_rise(&self) {
+        for known in self.pools.locked().values_mut() {
+            known.last_rise = None;
+        }
+    }
+
+    /// The lowest namespace ID that a new admission in this pool may have.
+    pub(crate) fn lowest_namespace_id(&self, guid: u64) -> u32 {
+        self.with(guid, |known| known.lowest_namespace_id)
+    }
+}
+
+/// The entries to store: the present ones, and those of pools that are away. No count falls.
+pub(crate) fn merge(stored: &[PoolProgress], mut present: Vec<PoolProgress>) -> Vec<PoolProgress> {
+    for old in stored {
+        match present.iter_mut().find(|new| new.guid == old.guid) {
+            Some(new) => new.count = new.count.max(old.count),
+            None => present.push(old.clone()),
+        }
+    }
+    present.retain(|entry| entry.count > 0);
+    present.truncate(PoolProgress::MOST);
+    present
+}
+
+impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Declares the mounts of a pool stale if it has lost writes. This must succeed before anything in the pool is exported. It reads the
+    /// pool and the store only once after each import.
+    pub(crate) fn check_progress(&self, pool: &str, guid: u64) -> Result<(), Failure> {
+        let is_checked = || self.progress.with(guid, |known| known.is_checked);
+        if is_checked() {
+            return Ok(());
+        }
+        let lock = self.progress.locks.lock(pool, Instant::now() + DEADLINE);
+        let _lock = lock.map_err(|_| {
+            Failure::kernel(format!(
+                "pool {pool} or the store does not answer: it is tried again"
+            ))
+        })?;
+        if is_checked() {
+            return Ok(());
+        }
+        // The store comes first, because the counter may rise in between.
+        let stored = self.stored_progress(guid)?;
+        let found = self.host.read_progress(pool)?;
+        let mut highest = stored.count.max(found.unwrap_or_default());
+        if let Some(cause) = self.find_loss(pool, found, &stored)? {
+            tracing::warn!("{cause}: the mounts of its volumes are ended");
+            self.declare_pool_stale(pool, guid, &cause)?;
+            // This removes the evidence, so it comes last.
+            highest = highest.saturating_add(1);
+            self.host.write_progress(pool, highest)?;
+        }
+        self.progress.with(guid, |known| {
+            known.highest = known.highest.max(highest);
+            known.is_checked = true;
+        });
+        Ok(())
+    }
+
+    /// Other hosts' entries do not count. A host that has lost a pool without noticing would take them for a rewind.
+    fn stored_progress(&self, guid: u64) -> Result<PoolProgress, Failure> {
+        let name = self.storage_node_name();
+        let host = match self.runtime.block_on(self.store.storage_nodes().get(&name)) {
+            Err(store::Error::Unreadable { .. }) => None,
+            found => found.map_err(Failure::kernel)?,
+        };
+        let mut entries = host.into_iter().flat_map(|host| host.status.progress);
+        Ok(entries
+            .find(|entry| entry.guid == guid.to_string())
+            .unwrap_or_default())
+    }
+
+    /// How the pool has lost writes; `None` if nothing shows that it has. A missing counter shows nothing, because its dataset can be
+    /// destroyed while volumes elsewhere in the pool are in use.
+    fn find_loss(
+        &self,
+        pool: &str,
+        found: Option<u64>,
+        stored: &PoolProgress,
+    ) -> Result<Option<String>, Failure> {
+        if found.is_some_and(|count| count < stored.count) {
+            return Ok(Some(format!("pool {pool} has gone back to an older state")));
+        }
+        // A log device that fails under a running host loses nothing. A higher count means that the pool was served since.
+        let has_rebooted = stored
+            .log_worked_in
+            .as_ref()
+            .is_some_and(|boot| *boot != self.site.boot_id);
+        let is_dropped = has_rebooted
+            && found == Some(stored.count)
+            && self.host.activity(pool)?.logs == LogDevices::Missing;
+        Ok(is_dropped.then(|| format!("pool {pool} was imported without its log device")))
+    }
+
+    fn declare_pool_stale(&self, pool: &str, guid: u64, cause: &str) -> Result<(), Failure> {
+        let listed = self.runtime.block_on(self.store.volumes().list());
+        let mut volumes = listed.map_err(Failure::kernel)?.objects;
+        volumes.retain(|volume| volume.status.pool_guid == Some(guid.to_string()));
+        // The counter of namespace IDs has gone back too, and an old mount would write to whatever gets its ID.
+        let namespaces = volumes.iter().flat_map(Volume::namespaces);
+        let used = namespaces
+            .filter(|a| a.guest.is_none())
+            .map(|a| a.nsid)
+            .max();
+        let lowest = self
+            .host
+            .skip_namespace_ids(pool, guid, used.unwrap_or_default())?;
+        self.progress
+            .with(guid, |known| known.lowest_namespace_id = lowest);
+        for volume in volumes {
+            let declared =
+                self.runtime
+                    .block_on(stale_mounts::declare(self.store.volumes(), volume, cause));
+            if let Some(volume) = declared.map_err(Failure::kernel)? {
+                self.stale_mounts.add(&volume, cause);
+            }
+        }
+        Ok(())
+    }
+
+    /// The progress of the pools that this host serves. Counters that are due rise in the background, for a later report.
+    pub(crate) fn observe_progress(self: &Arc<Self>, pools: &[PoolStatus]) -> Vec<PoolProgress> {
+        let is_served = |pool: &&PoolStatus| {
+            pool.is_usable() && pool.tenure > 0 && !self.pool_gates.is_closed(&pool.name)
+        };
+        let observe = |pool: &PoolStatus| {
+            let observed = self.progress_of(&pool.name, pool.guid.parse().ok()?);
+            observed.inspect_err(|error| tracing::warn!(%error, pool = pool.name, "the progress of the pool is not reported")).ok()
+        };
+        pools.iter().filter(is_served).filter_map(observe).collect()
+    }
+
+    fn progress_of(self: &Arc<Self>, pool: &str, guid: u64) -> Result<PoolProgress, Failure> {
+        self.check_progress(pool, guid)?;
+        let activity = self.host.activity(pool)?;
+        let count = self.progress.with(guid, |known| known.written);
+        if let Some(next) = self.progress.with(guid, |known| {
+            known.begin_rise(activity.written, Instant::now())
+        }) {
+            let this = self.clone();
+            let pool = pool.to_owned();
+            let thread = std::thread::Builder::new().name("pool-progress".into());
+            if let Err(error) = thread.spawn(move || this.rise(&pool, guid, next)) {
+                self.progress.with(guid, |known| known.is_rising = false);
+                return Err(Failure::kernel(error));
+            }
+        }
+        Ok(PoolProgress {
+            guid: guid.to_string(),
+            count,
+            log_worked_in: (activity.logs == LogDevices::Working)
+                .then(|| self.site.boot_id.clone()),
+        })
+    }
+
+    fn rise(&self, pool: &str, guid: u64, count: u64) {
+        let entered = self.pool_gates.enter(pool);
+        let outcome = entered
+            .as_ref()
+            .map(|_| self.host.write_progress(pool, count));
+        if let Some(Err(error)) = &outcome {
+            tracing::debug!(%error, pool, "the progress of the pool is written with the next report");
+        }
+        self.progress.with(guid, |known| {
+            known.is_rising = false;
+            match outcome {
+                Some(Ok(())) => known.written = count,
+                _ => known.last_rise = None,
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_counter_of_an_idle_pool_rises_only_once() {
+        let start = Instant::now();
+        let mut known = Known {
+            is_checked: true,
+            ..Known::default()
+        };
+        assert_eq!(known.begin_rise(0, start), Some(1));
+        assert_eq!(
+            known.begin_rise(RISE_BYTES, start + RISE_PAUSE),
+            None,
+            "the pool hangs"
+        );
+        known.is_rising = false;
+        assert_eq!(known.begin_rise(1 << 20, start + 100 * RISE_PAUSE), None);
+        assert_eq!(known.begin_rise(RISE_BYTES, start), None);
+        assert_eq!(known.begin_rise(RISE_BYTES, start + RISE_PAUSE), Some(2));
+    }
+
+    #[test]
+    fn a_stored_count_outlives_a_new_agent_and_the_absence_of_its_pool() {
+        let entry = |guid: &str, count| PoolProgress {
+            guid: guid.into(),
+            count,
+            log_worked_in: None,
+        };
+        let stored = [entry("1", 5), entry("2", 7)];
+        assert_eq!(merge(&stored, vec![entry("1", 0)]), stored);
+    }
+}

@@ -1,0 +1,38 @@
+//! Remembers which mounts are stale, for the reconciles whose Volume does not say so yet. `volumes::plan::stale` ends them.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use crate::model::volume::{Admission, Volume};
+use crate::model::write_cache::STALE_CONDITION;
+use crate::ops::Locked as _;
+
+/// The stale admissions of each volume, and the cause. An admission never comes back, so an old entry does no harm.
+#[derive(Debug, Default)]
+pub(crate) struct StaleMounts(Mutex<HashMap<String, (Vec<Admission>, String)>>);
+
+impl StaleMounts {
+    /// Notes that the admissions that the volume has now are stale.
+    pub(crate) fn add(&self, volume: &Volume, cause: &str) {
+        let entry = (volume.admissions(), cause.to_owned());
+        self.0.locked().insert(volume.metadata.name.clone(), entry);
+    }
+
+    pub(crate) fn forget(&self, name: &str) {
+        self.0.locked().remove(name);
+    }
+
+    /// Why the volume's mounts are stale; `None` if they are not.
+    pub(crate) fn cause(&self, volume: &Volume) -> Option<String> {
+        if let Some(declared) = volume.condition(STALE_CONDITION) {
+            return (!volume.admissions().is_empty()).then(|| declared.message.clone());
+        }
+        let all = self.0.locked();
+        let (stale, cause) = all.get(&volume.metadata.name)?;
+        volume
+            .admissions()
+            .iter()
+            .any(|a| stale.contains(a))
+            .then(|| cause.clone())
+    }
+}

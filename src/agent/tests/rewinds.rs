@@ -1,0 +1,174 @@
+//! A pool, a zvol or the store goes back in time (rules 4 and 14).
+
+use super::sim::agent::SimAgent;
+use super::write_caches::{
+    admission, current, exported, give_to, published, start_again, start_with_a_kill,
+    with_each_kill,
+};
+use super::*;
+use crate::agent::host::continuity::{FenceRecord, LogDevices};
+use crate::model::storage_node::PoolProgress;
+use crate::model::volume::AttachMode;
+use crate::model::write_cache::{LOST_CONDITION, STALE_CONDITION};
+
+/// Cuts the power of a host that has reported the count 5. Its pool comes back with this count and these log devices.
+fn come_back_with(agent: &SimAgent, count: Option<u64>, logs: LogDevices) {
+    let mut host = StorageNode::new("storage0");
+    host.status.progress = vec![PoolProgress {
+        guid: "77".into(),
+        count: 5,
+        log_worked_in: Some("boot-0".into()),
+    }];
+    agent.store.nodes.put(host);
+    agent.host.reboot();
+    let mut pool = agent.host.continuity.lock().unwrap();
+    pool.progress = count;
+    pool.activity.logs = logs;
+}
+
+#[test]
+fn rule_14_no_mount_reaches_a_pool_that_has_lost_writes() {
+    for (count, logs, attach, read_only) in [
+        (4, LogDevices::Working, AttachMode::Pooled, false),
+        (4, LogDevices::Unused, AttachMode::Pooled, true),
+        (5, LogDevices::Missing, AttachMode::PerVolume, false),
+    ] {
+        with_each_kill(|acts| {
+            let mut agent = published("", attach);
+            agent
+                .store
+                .volumes
+                .change("v", |v| v.status.mapped_initiators[0].read_only = read_only);
+            agent.reconcile::<Volume>("v");
+            let old = admission(&agent);
+            come_back_with(&agent, Some(count), logs);
+            agent.host.world.lock().unwrap().namespace_ids = 0;
+            let host = agent.host.clone();
+            let check = move || assert!(!exported(&host).contains(&old.nsid));
+            *agent.host.check.lock().unwrap() = Some(Box::new(check));
+            let was_killed = start_with_a_kill(&mut agent, acts);
+            *agent.host.check.lock().unwrap() = None;
+            let new = admission(&agent);
+            assert!(new.nsid > old.nsid);
+            assert_eq!(new.device_guid, old.device_guid);
+            assert!(current(&agent).condition(LOST_CONDITION).is_some());
+            assert!(current(&agent).condition(STALE_CONDITION).is_none());
+            agent.host.reboot();
+            start_again(&mut agent);
+            assert_eq!(
+                exported(&agent.host),
+                [new.nsid],
+                "a loss is found only once"
+            );
+            was_killed
+        });
+    }
+}
+
+#[test]
+fn a_power_cut_a_move_and_a_restored_store_are_no_rewind() {
+    for (count, logs) in [
+        (Some(5), LogDevices::Working),
+        (Some(9), LogDevices::Working),
+        (Some(6), LogDevices::Missing),
+        (None, LogDevices::Working),
+    ] {
+        let mut agent = published("", AttachMode::Pooled);
+        let old = admission(&agent);
+        come_back_with(&agent, count, logs);
+        start_again(&mut agent);
+        assert_eq!(exported(&agent.host), [old.nsid]);
+    }
+}
+
+#[test]
+fn rule_14_a_declared_loss_ends_a_mount_that_is_served() {
+    for attach in [AttachMode::Pooled, AttachMode::PerVolume] {
+        with_each_kill(|acts| {
+            let mut agent = published("", attach);
+            let old = admission(&agent);
+            let declare =
+                store::stale_mounts::declare(&agent.store.volumes, current(&agent), "lost");
+            agent.reconciler.runtime.block_on(declare).unwrap();
+            let was_killed = start_with_a_kill(&mut agent, acts);
+            assert_ne!(admission(&agent).nsid, old.nsid);
+            assert_eq!(exported(&agent.host), [admission(&agent).nsid]);
+            assert!(current(&agent).condition(STALE_CONDITION).is_none());
+            was_killed
+        });
+    }
+}
+
+#[test]
+fn rule_04_the_fence_of_an_unreachable_node_is_recorded_before_the_next_admission() {
+    for next in ["node1", "storage0"] {
+        let mut agent = published("", AttachMode::Pooled);
+        let backup = current(&agent).status;
+        let old = admission(&agent);
+        let on_disk = agent.host.world.lock().unwrap().zvols.clone();
+        agent.host.continuity.lock().unwrap().unheard = vec!["node0"];
+        agent.host.continuity.lock().unwrap().fence_record = Some(FenceRecord::Pending);
+        give_to(&agent, &[next]);
+        assert!(current(&agent).status.published_initiators.is_empty());
+
+        // The host is reset, and its pool has not written the record.
+        agent.host.reboot();
+        agent.host.world.lock().unwrap().zvols = on_disk;
+        agent.host.continuity.lock().unwrap().fence_record = None;
+        start_again(&mut agent);
+        assert!(current(&agent).is_published(&names::host_nqn(next)));
+        assert!(current(&agent).condition("FencedUnheard").is_none());
+
+        agent.store.volumes.change("v", |v| v.status = backup);
+        start_again(&mut agent);
+        assert!(!exported(&agent.host).contains(&old.nsid));
+    }
+}
+
+#[test]
+fn neither_a_usual_move_nor_a_full_pool_waits_for_the_record_of_a_fence() {
+    for (unheard, record) in [
+        (vec![], FenceRecord::Pending),
+        (vec!["node0"], FenceRecord::Refused),
+    ] {
+        let agent = published("", AttachMode::Pooled);
+        agent.host.continuity.lock().unwrap().unheard = unheard;
+        agent.host.continuity.lock().unwrap().fence_record = Some(record);
+        give_to(&agent, &["node1"]);
+        assert!(current(&agent).is_published(&names::host_nqn("node1")));
+    }
+}
+
+#[test]
+fn an_expansion_that_a_rewind_has_taken_back_is_repeated() {
+    let mut agent = published("", AttachMode::Pooled);
+    let before = agent.host.world.lock().unwrap().zvols.clone();
+    agent.store.volumes.change("v", |volume| {
+        volume.spec.capacity *= 2;
+        volume.metadata.generation += 1;
+    });
+    agent.reconcile::<Volume>("v");
+    come_back_with(&agent, Some(4), LogDevices::Unused);
+    agent.host.world.lock().unwrap().zvols = before;
+    start_again(&mut agent);
+    let volume = current(&agent);
+    assert_eq!(volume.status.actual_capacity, Some(volume.spec.capacity));
+}
+
+#[test]
+fn rule_14_a_rollback_is_reported_even_if_the_pool_is_slow() {
+    for attach in [AttachMode::Pooled, AttachMode::PerVolume] {
+        let agent = published("", attach);
+        let old = admission(&agent);
+        agent.host.world.lock().unwrap().hung.insert("tank".into());
+        agent.reconciler.note_rolled_back(&current(&agent));
+        agent.reconcile::<Volume>("v");
+        agent.host.world.lock().unwrap().hung.clear();
+        agent.reconcile::<Volume>("v");
+        let new = admission(&agent);
+        assert_ne!(new.nsid, old.nsid);
+        assert_eq!(new.device_guid, old.device_guid);
+        assert_eq!(exported(&agent.host), [new.nsid]);
+        assert!(current(&agent).condition(LOST_CONDITION).is_some());
+    }
+}

@@ -1,0 +1,55 @@
+//! Implements `Continuity` for the simulated host.
+
+use std::time::Instant;
+
+use super::SimHost;
+use crate::agent::host::continuity::{Activity, Continuity, FenceRecord};
+use crate::agent::host::failure::Failure;
+
+#[derive(Debug, Default)]
+pub(crate) struct SimContinuity {
+    /// The pool's counter. It can be written only if a test has set it, so that the reports of other tests do not change by themselves.
+    pub(crate) progress: Option<u64>,
+    pub(crate) activity: Activity,
+    /// The nodes whose drivers are not connected.
+    pub(crate) unheard: Vec<&'static str>,
+    /// What becomes of the record of fences, unless it is written at once.
+    pub(crate) fence_record: Option<FenceRecord>,
+}
+
+impl Continuity for SimHost {
+    fn read_progress(&self, _pool: &str) -> Result<Option<u64>, Failure> {
+        Ok(self.continuity.lock().unwrap().progress)
+    }
+
+    fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure> {
+        self.read_progress(pool)?
+            .ok_or_else(|| Failure::kernel("no counter is simulated"))?;
+        self.record("write progress".into())?;
+        self.continuity.lock().unwrap().progress = Some(count);
+        Ok(())
+    }
+
+    fn activity(&self, _pool: &str) -> Result<Activity, Failure> {
+        Ok(self.continuity.lock().unwrap().activity)
+    }
+
+    fn skip_namespace_ids(&self, _pool: &str, _guid: u64, used: u32) -> Result<u32, Failure> {
+        self.record("skip namespace IDs".into())?;
+        let mut world = self.world.lock().unwrap();
+        world.namespace_ids = world.namespace_ids.max(used.saturating_sub(1024));
+        Ok(1025 + world.namespace_ids)
+    }
+
+    fn misses_node(&self, node: &str) -> bool {
+        self.continuity.lock().unwrap().unheard.contains(&node)
+    }
+
+    fn await_ended(&self, _dataset: &str, _deadline: Instant) -> FenceRecord {
+        self.continuity
+            .lock()
+            .unwrap()
+            .fence_record
+            .unwrap_or(FenceRecord::Written)
+    }
+}

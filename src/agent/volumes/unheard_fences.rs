@@ -1,0 +1,121 @@
+//! Brings the fence of an unreachable node to disk before another node is admitted (rule 4).
+//!
+//! A node that sees its fence drops its pending writes. One that this host does not hear may keep them, and only the pool's record keeps a
+//! restored store from letting them in. The fence cannot wait for that record, because the pool may hang. So the status carries the
+//! entries through crashes and moves, until the next admission has waited for them. That takes no additional write to the store.
+
+use std::time::{Duration, Instant};
+
+use super::plan::ended;
+use super::status;
+use crate::agent::export::nvme::plan::is_for_readers;
+use crate::agent::host::Host;
+use crate::agent::host::continuity::FenceRecord;
+use crate::agent::host::failure::Failure;
+use crate::agent::host::properties::{ENDED_DIGITS, ENDED_MAX_ENTRIES};
+use crate::agent::reconcile::Reconciler;
+use crate::agent::reconcile::pass::Pass;
+use crate::agent::reconcile::steps::{Step, VolumeStep};
+use crate::model::volume::{Admission, Volume, VolumeStatus, reason};
+use crate::model::{event, names};
+use crate::store::{Store, time};
+
+/// The condition whose message lists the entries. Older agents and definitions keep a condition, but would not keep a new field.
+const CONDITION: &str = "FencedUnheard";
+const PREFIX: &str = "the next admission waits until the pool has recorded these fences: ";
+/// How long one reconcile waits for the pool.
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
+
+/// The entries that the status carries, newest first.
+fn carried(volume: &Volume) -> impl Iterator<Item = String> {
+    let list = volume
+        .condition(CONDITION)
+        .and_then(|c| c.message.strip_prefix(PREFIX));
+    let words = list.unwrap_or_default().split(' ');
+    words
+        .filter(|word| word.len() == ENDED_DIGITS)
+        .map(str::to_owned)
+}
+
+impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Has the carried entries written, if nodes use the volume or are about to. An earlier agent may have died before it could.
+    pub(super) fn record_unheard_fences(&self, volume: &Volume) {
+        if !volume.status.mapped_initiators.is_empty() {
+            for entry in carried(volume) {
+                self.host.record_ended(&volume.dataset(), entry);
+            }
+        }
+    }
+
+    /// Adds the admissions of unreachable nodes that `next` ends to its condition.
+    fn carry_unheard_fences(&self, volume: &Volume, next: &mut VolumeStatus) {
+        let mut unheard = volume.admissions();
+        unheard.retain(|admission| {
+            let host = admission.host();
+            next.published_initiators.iter().all(|other| other != host)
+                && host != volume.local_host()
+                && !matches!(admission, Admission::Namespace(a) if is_for_readers(a))
+                && self.host.misses_node(names::node_of(host))
+        });
+        if unheard.is_empty() {
+            return;
+        }
+        let entries = unheard.iter().map(ended::entry).chain(carried(volume));
+        let entries: Vec<String> = entries.take(ENDED_MAX_ENTRIES).collect();
+        let message = format!("{PREFIX}{}", entries.join(" "));
+        let verdict = ("True", event::reason::NODE_FENCED, message.as_str());
+        status::set(
+            &mut next.conditions,
+            CONDITION,
+            verdict,
+            volume.metadata.generation,
+            &time::now(),
+        );
+    }
+}
+
+impl<S: Store, H: Host> Pass<'_, S, H> {
+    /// Keeps the condition current in the statuses that these steps write. If they admit a node, it first waits for the record.
+    pub(super) fn track_unheard_fences(
+        &mut self,
+        volume: &Volume,
+        steps: &mut [VolumeStep],
+    ) -> Result<(), Failure> {
+        for step in steps {
+            let Step::Status(next) = step else {
+                continue;
+            };
+            let admits = || {
+                next.published_initiators
+                    .iter()
+                    .any(|host| !volume.is_published(host))
+            };
+            // A pool that refuses the record is full, and only a pod may be able to free space. The entries then stay in the status.
+            if volume.condition(CONDITION).is_some()
+                && admits()
+                && self.await_record(volume)? == FenceRecord::Written
+            {
+                next.conditions
+                    .retain(|condition| condition.kind != CONDITION);
+            }
+            self.reconciler.carry_unheard_fences(volume, next);
+        }
+        Ok(())
+    }
+
+    fn await_record(&mut self, volume: &Volume) -> Result<FenceRecord, Failure> {
+        let deadline = self.deadline.min(Instant::now() + WAIT_LIMIT);
+        let host = &self.reconciler.host;
+        let wait = || match host.await_ended(&volume.dataset(), deadline) {
+            FenceRecord::Pending => {
+                let pool = &volume.spec.pool;
+                let message = format!(
+                    "pool {pool} has not yet recorded the fence of the volume's last node: see zpool status {pool}"
+                );
+                Err(Failure::transient(reason::BUSY, message))
+            }
+            outcome => Ok(outcome),
+        };
+        self.operation.timeline.step("fence.record", wait)
+    }
+}

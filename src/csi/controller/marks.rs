@@ -1,0 +1,120 @@
+//! Marks the Volumes and Snapshots that have data. [`crate::model::marks`] says what for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use crate::model::marks::YES;
+use crate::model::object::Object;
+use crate::model::snapshot::Snapshot;
+use crate::model::volume::Volume;
+use crate::store::{self, Change, Objects, Store};
+
+/// The pause before a failed request to the store is tried again.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The mark that an object should have; `None` if it is to stay as it is.
+type Mark<T> = fn(&T) -> Option<&str>;
+
+/// Keeps the marks of all objects current, until the store is closed.
+pub async fn mark_data<S: Store>(store: Arc<S>) {
+    tokio::join!(
+        follow(store.volumes(), of_volume),
+        follow(store.snapshots(), of_snapshot)
+    );
+}
+
+fn of_volume(volume: &Volume) -> Option<&str> {
+    let identity = volume.status.device_guid.as_deref();
+    identity.filter(|_| volume.status.was_ready && !volume.is_imported())
+}
+
+fn of_snapshot(snapshot: &Snapshot) -> Option<&str> {
+    snapshot.status.was_ready.then_some(YES)
+}
+
+async fn follow<T: Object>(objects: &impl Objects<T>, mark: Mark<T>) {
+    while let Err(error) = list_and_watch(objects, mark).await {
+        tracing::warn!(kind = T::KIND, %error, "not all objects with data are marked: this is tried again");
+        sleep_until(Instant::now() + RETRY).await;
+    }
+}
+
+async fn list_and_watch<T: Object>(
+    objects: &impl Objects<T>,
+    mark: Mark<T>,
+) -> Result<(), store::Error> {
+    let mut changes = objects.watch(None);
+    // An object that cannot be written must not leave the others without their marks.
+    let mut outcome = Ok(());
+    for object in objects.list().await?.objects {
+        outcome = outcome.and(write(objects, &object, mark).await);
+    }
+    outcome?;
+    while let Some(change) = changes.next().await {
+        if let Change::Stored(object) = change {
+            write(objects, &*object, mark).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn write<T: Object>(
+    objects: &impl Objects<T>,
+    object: &T,
+    mark: Mark<T>,
+) -> Result<(), store::Error> {
+    let wanted = mark(object).filter(|_| !object.is_deleting());
+    if wanted.is_none() || wanted == object.metadata().annotations.had_data.as_deref() {
+        return Ok(());
+    }
+    let mut marked = object.clone();
+    marked.metadata_mut().annotations.had_data = wanted.map(str::to_owned);
+    match objects.annotate(marked).await {
+        // The watch brings the newer state.
+        Err(store::Error::Conflict(..) | store::Error::NotFound(..)) => Ok(()),
+        written => written.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::wait::{delete_and_wait, wait_until};
+    use super::*;
+    use crate::store::conformance::volume;
+    use crate::store::dir::DirStore;
+
+    #[tokio::test]
+    async fn rule_15_an_existing_volume_is_guarded_until_the_controller_deletes_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Arc::new(DirStore::open(folder.path()).unwrap());
+        let volumes = store.volumes();
+        let deadline = (Instant::now() + Duration::from_secs(60)).into_std();
+        volumes.create(volume("new")).await.unwrap();
+        let mut ready = volumes.create(volume("old")).await.unwrap();
+        ready.status.was_ready = true;
+        ready.status.device_guid = Some("0a".repeat(16));
+        let ready = volumes.update_status(ready).await.unwrap();
+
+        let mut watch = volumes.watch(Some("old"));
+        tokio::spawn(mark_data(store.clone()));
+        let guarded = |v: Option<&Volume>| v.filter(|v| v.keeps_data()).cloned().map(Ok);
+        let marked = wait_until(&mut watch, None, deadline, "", guarded)
+            .await
+            .unwrap();
+        assert_eq!(
+            marked.metadata.annotations.had_data,
+            ready.status.device_guid
+        );
+        assert!(!volumes.get("new").await.unwrap().unwrap().is_restored());
+
+        // The deletion starts from a state that had no mark yet.
+        let mut own_watch = volumes.watch(Some("old"));
+        let deleting = |v: Option<&Volume>| v.filter(|v| v.is_deleting()).cloned().map(Ok);
+        tokio::select! {
+            ended = delete_and_wait(volumes, &mut own_watch, ready, |_| Ok(()), deadline) => panic!("{ended:?}"),
+            deleted = wait_until(&mut watch, None, deadline, "", deleting) => assert!(!deleted.unwrap().keeps_data()),
+        }
+    }
+}

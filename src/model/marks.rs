@@ -1,0 +1,82 @@
+//! The annotations and labels that protect data from what other tools do to Volumes and Snapshots (rules 2 and 15).
+//!
+//! A backup tool restores an object without its status and with a new UID, so that it looks like a request for a new volume. And an object
+//! can be deleted with its namespace or its definition, although its claim still exists. The marks are not fields of the spec, because an
+//! older program would drop those, and an older definition would refuse them.
+
+use serde::{Deserialize, Serialize};
+
+use super::object::Metadata;
+use super::snapshot::Snapshot;
+use super::volume::{DeletionPolicy, Volume};
+
+/// The value of a mark that has nothing more to say.
+pub const YES: &str = "yes";
+
+/// The annotations that zvolt knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Annotations {
+    /// The controller of a cluster sets this once the object was Ready. For a Volume, it is the `deviceGUID` of its status.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/had-data",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub had_data: Option<String>,
+    /// Is `yes` if whoever deletes the object means its data too.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/destroy-data",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub destroy_data: Option<String>,
+}
+
+/// The labels that zvolt knows. It writes none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Labels {
+    /// Velero puts this on all that it restores, so it also covers backups of objects that had no mark yet.
+    #[serde(
+        rename = "velero.io/restore-name",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub velero_restore: Option<String>,
+}
+
+impl Metadata {
+    /// Whether the object stood for data once, whatever its status says.
+    pub fn had_data(&self) -> bool {
+        self.annotations.had_data.is_some() || self.labels.velero_restore.is_some()
+    }
+
+    /// Whether the data outlives a deletion of the object. An object without the mark is not guarded, because its controller may be too old
+    /// to say that it means the data.
+    pub fn guards_data(&self) -> bool {
+        self.annotations.had_data.is_some() && self.annotations.destroy_data.as_deref() != Some(YES)
+    }
+}
+
+impl Volume {
+    /// Whether the object has lost its status. An imported volume gets that back from its import.
+    pub fn is_restored(&self) -> bool {
+        self.metadata.had_data() && !self.status.was_ready && !self.is_imported()
+    }
+
+    /// Whether the dataset, its copies and its key stay when the object is deleted.
+    pub fn keeps_data(&self) -> bool {
+        self.spec.deletion_policy == DeletionPolicy::Retain || self.metadata.guards_data()
+    }
+
+    /// Notes that the arrival and the resyncs in a restored spec are over. A repeated resync would destroy copies.
+    pub fn settle_restored_requests(&mut self) {
+        self.status.arrival.number = self.spec.arrival.as_ref().map_or(0, |last| last.number);
+        self.status.resyncs = self.spec.resyncs;
+    }
+}
+
+impl Snapshot {
+    /// Whether the object has lost its status.
+    pub fn is_restored(&self) -> bool {
+        self.metadata.had_data() && !self.status.was_ready
+    }
+}

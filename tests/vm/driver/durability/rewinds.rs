@@ -1,0 +1,148 @@
+//! A mount never goes on with a volume that has gone back to an older state.
+
+use std::time::Duration;
+
+use zvolt_bench::job::RAW;
+use zvolt_lab::Vm;
+use zvolt_lab::durability::{Case, Writer};
+use zvolt_lab::fleet::{STORE, scrub};
+use zvolt_lab::orchestrator::{SHARED, Wanted};
+
+use super::{Outage, health, start_writers, volume_of};
+use crate::closed::wait_until;
+use crate::fleet::{Fleet, retry_while_busy};
+
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Waits until the agent has replaced the admissions of a volume for this cause.
+fn wait_for_loss(storage: &Vm, id: &str, cause: &str) {
+    wait_until(
+        storage,
+        &format!("grep '{cause}.*which was found' {STORE}/volumes/{id}.json"),
+    );
+}
+
+#[test]
+fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let cases = [
+        Case::new("ext4", "", "pooled"),
+        Case::new(RAW, "", "per-volume"),
+        Case::new(SHARED, "", ""),
+    ];
+    for mut used in start_writers(&fleet, &cases) {
+        let volume = volume_of(&fleet, used.case, &used.id);
+        let is_shared = used.case.fs_type == SHARED;
+        let parent = if is_shared { "fs" } else { "block" };
+        let snapshot = format!("tank/csi/{parent}/{}@earlier", used.id);
+        let in_snapshot = used.writer.report().unwrap();
+        storage
+            .ok(&format!(
+                "zfs snapshot {snapshot} && zfs rollback {snapshot} && zfs destroy {snapshot}"
+            ))
+            .unwrap();
+        wait_for_loss(storage, &used.id, "was rolled back");
+        used.writer.advance(PATIENCE).unwrap();
+        used.writer.wait_for_failure().unwrap();
+
+        volume.unpublish("node0").unwrap();
+        retry_while_busy(|| volume.unstage("node0"));
+        // A zvol keeps its publish context.
+        if is_shared {
+            used.context = volume.attach("node0").unwrap();
+        }
+        volume.stage("node0", &used.context).unwrap();
+        volume.publish("node0", &used.context, false).unwrap();
+        in_snapshot
+            .check(fleet.vm("node0"), &volume.target())
+            .unwrap();
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    }
+    fleet.assert_clean();
+}
+
+/// Pools in files. Each has a log device, and is not imported at a boot.
+struct FilePools(&'static Vm);
+
+impl FilePools {
+    const NAMES: [&str; 4] = ["intact", "rewound", "logless", "declared"];
+
+    fn create(storage: &'static Vm) -> Self {
+        let pools = Self(storage);
+        for name in Self::NAMES {
+            let file = format!("/var/tmp/rewinds/{name}");
+            let create = format!(
+                "mkdir -p /var/tmp/rewinds && truncate -s 2G {file} && truncate -s 64M {file}.log && \
+                 zpool create -f -o cachefile=none -O mountpoint=none {name} {file} log {file}.log"
+            );
+            storage.ok(&create).unwrap();
+        }
+        pools
+    }
+}
+
+impl Drop for FilePools {
+    fn drop(&mut self) {
+        let _ = scrub(self.0);
+        let names = Self::NAMES.join(" ");
+        let _ = self.0.run(&format!(
+            "for pool in {names}; do zpool destroy -f $pool; done; rm -r /var/tmp/rewinds"
+        ));
+    }
+}
+
+#[test]
+fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let _pools = FilePools::create(storage);
+    let writers = FilePools::NAMES.map(|pool| {
+        let volume = fleet.create(&Wanted::named(pool).parameter("pool", pool));
+        volume.attach_and_mount("node0");
+        Writer::start(fleet.vm("node0"), &volume.id, &volume.target()).unwrap()
+    });
+    let count = "zfs get -Ho value zfs.csi.randomvariable.co.uk:progress rewound/csi";
+    let before = storage.ok(count).unwrap();
+    storage.ok("zpool checkpoint rewound").unwrap();
+    let is_stored = format!(
+        "count=$({count}) && [ $count -gt {} ] && cat {STORE}/storagenodes/*.json | tr -d ' \\n\"' | \
+         grep guid:$(zpool get -Ho value guid rewound),count:$count,",
+        before.trim()
+    );
+    wait_until(storage, &is_stored);
+    storage.ok("sync").unwrap();
+
+    Outage::PowerCut.happen(storage);
+    fleet.start_storage();
+    storage
+        .ok("zvolt pool caches-lost intact && zvolt pool caches-lost declared --yes")
+        .unwrap();
+    let import = "zpool import -f -o cachefile=none -d /var/tmp/rewinds";
+    storage
+        .ok(&format!(
+            "rm /var/tmp/rewinds/logless.log && {import} intact && {import} --rewind-to-checkpoint rewound && \
+             {import} -m logless && {import} declared"
+        ))
+        .unwrap();
+    wait_for_loss(storage, "rewound", "older state");
+    wait_for_loss(storage, "logless", "without its log device");
+    wait_for_loss(storage, "declared", "declared lost");
+    for (id, mut writer) in FilePools::NAMES.into_iter().zip(writers) {
+        assert_eq!(writer.advance(PATIENCE).unwrap(), id == "intact", "{id}");
+        assert_eq!(
+            health(&fleet, id).contains(&"WriteCacheLost".into()),
+            id != "intact",
+            "{id}"
+        );
+        let written = writer.stop().unwrap();
+        let volume = volume_of(&fleet, Case::new("ext4", "", "pooled"), id);
+        volume.unmount_and_detach("node0");
+        volume.attach_and_mount("node1");
+        written.check(fleet.vm("node1"), &volume.target()).unwrap();
+        volume.unmount_and_detach("node1");
+        volume.delete();
+    }
+    fleet.assert_clean();
+}
