@@ -291,9 +291,14 @@ impl<S: Store, H: Host> Agent<S, H> {
                 .send_replace(agent.port_holds.awaited_count());
             tokio::select! {
                 handled = agent.handle_next_event() => handled?,
-                () = stop_requested(&mut stop) => return agent.finish().await,
+                () = stop_requested(&mut stop) => break,
             }
         }
+        let finished = agent.finish().await;
+        if let Some(shared) = self.shared_threads {
+            tokio::task::spawn_blocking(move || shared.backlogs.finish()).await?;
+        }
+        finished
     }
 }
 

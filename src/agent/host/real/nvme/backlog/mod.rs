@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, Thread};
+use std::time::Instant;
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::zfs::ZvolThreads;
@@ -70,6 +71,20 @@ impl Backlogs {
             .map_err(|e| SysError::io("clone3", "backlogs".as_ref(), &e))?;
         self.thread.get_or_init(|| started.thread().clone());
         Ok(())
+    }
+
+    /// Gives the zvols that are held back some time to catch up, because they stay so while no agent runs. Blocks.
+    pub(crate) fn finish(&self) {
+        let end = Instant::now() + plan::OVERDUE;
+        while self.counts().iter().any(|(_, count)| *count > 0) {
+            if Instant::now() >= end {
+                tracing::warn!(
+                    "volumes of a slow pool stay held back until the next agent runs; before a downgrade, see \"A pool hangs\" in the manual"
+                );
+                return;
+            }
+            thread::park_timeout(watcher::BUSY_PERIOD);
+        }
     }
 
     pub(super) fn note(&self, change: Change) {

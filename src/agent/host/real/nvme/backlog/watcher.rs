@@ -22,7 +22,7 @@ const PROC: &str = "/proc";
 /// How often one file with the counters of all zvols is read.
 const SURVEY_PERIOD: Duration = Duration::from_secs(4);
 /// How often a zvol with requests in flight is sampled, until it has none.
-const BUSY_PERIOD: Duration = Duration::from_millis(250);
+pub(super) const BUSY_PERIOD: Duration = Duration::from_millis(250);
 
 pub(super) struct Watcher {
     shared: Arc<Backlogs>,
