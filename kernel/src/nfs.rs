@@ -91,6 +91,12 @@ pub fn shut_down(sys: &Path, device: DevId) -> Result<(), SysError> {
     attr::write_if_present(&sys.join(path), "1")
 }
 
+/// Whether a mounted filesystem was [shut down](shut_down).
+pub fn is_shut_down(sys: &Path, device: DevId) -> Result<bool, SysError> {
+    let path = format!("fs/nfs/{}:{}/shutdown", device.major, device.minor);
+    Ok(attr::read_if_present(&sys.join(path))?.as_deref() == Some("1"))
+}
+
 /// Makes this machine's NFS client send its reads and writes through the server, even if that is on the same machine. With LOCALIO it
 /// bypasses the server. The kernel looks at the setting for each request (`nfs_server_is_local`), so this also reaches open files. Does
 /// nothing on a kernel without LOCALIO.

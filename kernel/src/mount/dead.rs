@@ -10,17 +10,25 @@ use super::attach::clone_mount;
 use super::{Access, failed_at, info, open_at};
 use crate::error::SysError;
 
-/// Whether the ext4 or XFS on `name` in `parent` has shut down. In rare cases this reads a block, and so waits for the device.
+/// Whether the XFS on `name` in `parent` has shut down. This takes no lock, and never waits for the device.
+pub fn has_xfs_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
+    let root = open_at(parent, name)?;
+    match statx(&root, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE) {
+        Ok(_) => Ok(false),
+        Err(Errno::IO) => Ok(true),
+        Err(errno) => Err(failed_at("statx", parent, name, errno)),
+    }
+}
+
+/// Whether the ext4 on `name` in `parent` has shut down. If its root has extended attributes, this may have to read a block.
 ///
-/// XFS then fails `statx`. An ext4 of Linux 6.12 still answers that and `statfs`, and says `rw`, but refuses to look for an extended
-/// attribute (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options).
-pub fn has_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
+/// In Linux 6.12 it then still answers `statx` and `statfs`, and says `rw`, but refuses to look for an extended attribute
+/// (`ext4_xattr_get`). Some older and newer kernels show an aborted ext4 only in its [options](super::Options).
+pub fn has_ext4_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
     let root = open_at(parent, name)?;
     // `fgetxattr` does not take a descriptor with `O_PATH`.
     let path = info::descriptor_path(&root);
-    let answer = statx(&root, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)
-        .and_then(|_| getxattr(&path, "trusted.zvolt", &mut [0_u8; 1][..]));
-    match answer {
+    match getxattr(&path, "trusted.zvolt", &mut [0_u8; 1][..]) {
         Err(Errno::IO) => Ok(true),
         Ok(_) | Err(Errno::NODATA | Errno::RANGE | Errno::NOTSUP) => Ok(false),
         Err(errno) => Err(failed_at("getxattr", parent, name, errno)),

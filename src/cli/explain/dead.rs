@@ -29,7 +29,9 @@ pub(super) fn add_dead_filesystem(chain: &mut Vec<Link>, volume: &Volume) {
 
 fn ask(volume: &Volume) -> Option<Link> {
     let mut places = volume.places.iter();
-    let place = places.find(|place| place.state == State::Mounted && !place.fs_type.is_empty())?;
+    let place = places.find(|place| {
+        place.state == State::Mounted && matches!(&*place.fs_type, "ext4" | "nfs4")
+    })?;
     let parent = mount::open_base(place.path.parent()?).ok()?;
     let name = place.path.file_name()?.to_owned();
     let cause = match volume.server {
@@ -41,7 +43,7 @@ fn ask(volume: &Volume) -> Option<Link> {
         Instant::now() + ANSWER_TIMEOUT,
         move || match cause {
             Cause::StaleRoot => mount::is_stale_at(parent.as_fd(), &name),
-            _ => mount::has_shut_down_at(parent.as_fd(), &name),
+            _ => mount::has_ext4_shut_down_at(parent.as_fd(), &name),
         },
     );
     matches!(answer, Ok(Some(Ok(true)))).then(|| {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use zvolt_kernel::block;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Mount};
+use zvolt_kernel::{block, nfs};
 
 use crate::model::healing::{Cause, MountState};
 use crate::node::kubelet::{self, Role};
@@ -123,7 +123,9 @@ impl Node {
 
     fn cause_of(&self, mounted: &Mount, at: &MountPoint) -> Result<Option<Cause>, Error> {
         if let Some((server, _)) = server_and_share(mounted) {
-            let is_stale = self.is_stale(server, at)?;
+            // After a failover, this node shuts down what it had mounted from a host that is off.
+            let is_stale = nfs::is_shut_down(&self.config.roots.sys, mounted.device)?
+                || self.is_stale(server, at)?;
             return Ok(is_stale.then_some(Cause::StaleRoot));
         }
         if mounted.device.major == 0 {
@@ -147,8 +149,11 @@ impl Node {
 
     /// Whether the filesystem of `disk` says that it has shut down. `Unavailable` if it does not answer.
     pub(super) fn has_shut_down(&self, disk: &str, at: &MountPoint) -> Result<bool, Error> {
+        if mount::ext4_errors(&self.config.roots.sys, disk)?.is_none() {
+            return Ok(mount::has_xfs_shut_down_at(at.parent.as_fd(), &at.name)?);
+        }
         self.probe(disk, at, |at| {
-            Ok(mount::has_shut_down_at(at.parent.as_fd(), &at.name)?)
+            Ok(mount::has_ext4_shut_down_at(at.parent.as_fd(), &at.name)?)
         })
     }
 
