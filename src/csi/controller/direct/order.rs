@@ -21,13 +21,31 @@ fn ordered<'a>(view: &'a View, pod: &'a Pod) -> impl Iterator<Item = &'a str> {
         .map(|source| source.handle.as_str())
 }
 
+fn has(view: &View, node: &str, handle: &str) -> bool {
+    let volume = view.volume(handle);
+    volume.is_some_and(|volume| volume.holders().any(|holder| holder == node))
+}
+
 /// The first of the pod's volumes that its node lacks.
 pub(super) fn next_volume<'a>(view: &'a View, pod: &'a Pod) -> Option<&'a str> {
-    let is_lacking = |handle: &&str| {
-        let volume = view.volume(handle);
-        volume.is_none_or(|volume| !volume.holders().any(|node| *node == pod.node))
-    };
-    ordered(view, pod).filter(is_lacking).min()
+    ordered(view, pod)
+        .filter(|handle| !has(view, &pod.node, handle))
+        .min()
+}
+
+/// A volume of the pod that one of its rivals has, while the pod itself has none. A rival can have a later volume without the earlier
+/// ones if it has inherited that from another pod of its node, as after healing. It then goes first.
+fn taken_by_a_rival<'a>(view: &'a View, pod: &'a Pod, rivals: &[User]) -> Option<&'a str> {
+    if ordered(view, pod).any(|handle| has(view, &pod.node, handle)) {
+        return None;
+    }
+    ordered(view, pod).find(|handle| {
+        rivals.iter().any(|User { pod: rival, .. }| {
+            !rival.is_terminating
+                && has(view, &rival.node, handle)
+                && ordered(view, rival).any(|own| own == *handle)
+        })
+    })
 }
 
 /// A volume that the node has to get before the volume of these users. `None` if one of the node's pods is ready for that.
@@ -38,7 +56,9 @@ pub(super) fn needed_first(view: &View, users: &[User], node: &str) -> Option<St
             continue;
         }
         let handle = ordered(view, pod).find(|handle| *handle == source.handle)?;
-        needed = Some(next_volume(view, pod).filter(|next| *next < handle)?);
+        let earlier = next_volume(view, pod).filter(|next| *next < handle);
+        let taken = || taken_by_a_rival(view, pod, users).filter(|taken| *taken != handle);
+        needed = Some(earlier.or_else(taken)?);
     }
     needed.map(str::to_owned)
 }

@@ -28,7 +28,7 @@ fn slow_rule_04_a_volume_leaves_a_node_when_nothing_there_can_use_it() {
     );
     let cluster = Cluster::fresh_with(Attach::Direct, 1, &["--set", &fence]);
     restart_agent(&cluster);
-    let all: &[super::Scenario] = scenarios![
+    let all: &[super::Scenario<Cluster>] = scenarios![
         a_process_with_the_raw_device_open_keeps_it_and_is_named,
         a_pod_takes_no_volume_while_another_node_has_an_earlier_one,
         a_driver_serves_through_a_shutdown_but_not_through_an_update,

@@ -100,3 +100,22 @@ fn no_pod_waits_for_a_shared_volume_or_for_one_that_it_does_not_mount() {
         assert_eq!(candidates(&view), ["a", "b"]);
     }
 }
+
+#[test]
+fn a_pod_that_has_inherited_the_second_volume_gets_the_first() {
+    let mut view = rivals(|_, _| {});
+    let inherited = VolumeSummary {
+        nodes: vec!["b".into()],
+        ..VolumeSummary::default()
+    };
+    view.apply(ClusterUpdate::Volumes(Update::One(
+        HANDLE.into(),
+        Some(inherited),
+    )));
+    let users = view.users(FIRST);
+    assert_eq!(needed_first(&view, &users, "a").as_deref(), Some(HANDLE));
+    assert_eq!(needed_first(&view, &users, "b"), None);
+    let freed = Update::One(HANDLE.into(), Some(VolumeSummary::default()));
+    assert!(view.apply(ClusterUpdate::Volumes(freed)).contains(FIRST));
+    assert_eq!(needed_first(&view, &users, "a"), None);
+}
