@@ -52,6 +52,8 @@ impl Toolchain {
         let mut command = Command::new(program);
         command.current_dir(module).stdin(Stdio::null());
         command.env("CGO_ENABLED", "0");
+        // The compiler then spends less of its time on collecting garbage.
+        command.env("GOGC", env::var_os("GOGC").unwrap_or_else(|| "400".into()));
         if matches!(self, Self::Unpacked(_)) {
             for (key, folder) in [("GOPATH", "path"), ("GOCACHE", "cache")] {
                 if env::var_os(key).is_none() {

@@ -15,6 +15,9 @@ use crate::golang::Toolchain;
 /// Raise this when the same inputs give other programs.
 const FORMAT: &str = "2";
 
+/// The linker drops the debug information, so the compiler need not make it.
+const COMPILER_FLAGS: [&str; 2] = ["-trimpath", "-gcflags=all=-dwarf=false"];
+
 /// The programs of one module.
 #[derive(Debug)]
 pub struct Programs {
@@ -92,8 +95,8 @@ impl Programs {
         let scratch = dir.join("scratch");
         if self.code == Code::Own {
             let mut vet = go.command(module, &scratch);
-            // With the same flag as the build, so that both use the same compiled packages.
-            vet.args(["vet", "-trimpath", "./..."]);
+            // With the same flags as the build, so that both use the same compiled packages.
+            vet.arg("vet").args(COMPILER_FLAGS).arg("./...");
             run_logged(vet, &dir.join("vet.log"), "go vet")?;
         }
         let mut linker_flags = "-ldflags=-s -w".to_owned();
@@ -103,7 +106,8 @@ impl Programs {
         }
         for (name, package) in self.programs {
             let mut build = go.command(module, &scratch);
-            build.args(["build", "-buildvcs=false", "-trimpath", &linker_flags]);
+            build.args(["build", "-buildvcs=false", &linker_flags]);
+            build.args(COMPILER_FLAGS);
             build.arg("-o").arg(dir.join(name)).arg(package);
             let log = dir.join(format!("{name}.log"));
             run_logged(build, &log, &format!("go build {package}"))?;
