@@ -5,9 +5,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::Member;
-use zvolt_lab::orchestrator::{RAW, Wanted};
+use zvolt_lab::orchestrator::Wanted;
 use zvolt_proto::csi;
 
 use crate::closed::wait_until;
