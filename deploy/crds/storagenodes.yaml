@@ -262,6 +262,31 @@ spec:
                   type: string
                 maxItems: 64
                 type: array
+              progress:
+                description: How far each pool has come on this host. An entry stays while its pool is away.
+                items:
+                  description: What shows whether a pool has lost confirmed writes while it was away.
+                  properties:
+                    count:
+                      description: >-
+                        A counter in the pool that rises while the pool is written to. A pool that has
+                        a lower one has gone back to an older state.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    guid:
+                      description: The GUID of the pool, in decimal.
+                      maxLength: 20
+                      type: string
+                    logWorkedIn:
+                      description: >-
+                        The ID of the host's boot in which the pool's log devices worked. Absent if the
+                        pool has none, or one is missing.
+                      maxLength: 64
+                      type: string
+                  type: object
+                maxItems: 256
+                type: array
               standby:
                 description: "The GUIDs of the pools that this host does not have but could take over: it sees their disks, and knows their address."
                 items:

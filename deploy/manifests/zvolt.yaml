@@ -838,6 +838,32 @@ spec:
                   type: string
                 maxItems: 64
                 type: array
+              progress:
+                description: How far each pool has come on this host. An entry stays
+                  while its pool is away.
+                items:
+                  description: What shows whether a pool has lost confirmed writes
+                    while it was away.
+                  properties:
+                    count:
+                      description: A counter in the pool that rises while the pool
+                        is written to. A pool that has a lower one has gone back to
+                        an older state.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    guid:
+                      description: The GUID of the pool, in decimal.
+                      maxLength: 20
+                      type: string
+                    logWorkedIn:
+                      description: The ID of the host's boot in which the pool's log
+                        devices worked. Absent if the pool has none, or one is missing.
+                      maxLength: 64
+                      type: string
+                  type: object
+                maxItems: 256
+                type: array
               standby:
                 description: 'The GUIDs of the pools that this host does not have
                   but could take over: it sees their disks, and knows their address.'
@@ -1779,8 +1805,8 @@ spec:
             - fieldPath: .volumeMode
               message: spec.volumeMode is immutable, except that it can become Filesystem
                 after wantsFilesystem was set
-              rule: self.volumeMode == oldSelf.volumeMode || (self.volumeMode == 'Filesystem'
-                && has(oldSelf.wantsFilesystem) && oldSelf.wantsFilesystem)
+              rule: self.volumeMode == oldSelf.volumeMode || self.volumeMode == 'Block'
+                || (has(oldSelf.wantsFilesystem) && oldSelf.wantsFilesystem)
             - fieldPath: .attach
               message: spec.attach is immutable
               rule: self.attach == oldSelf.attach
@@ -1815,7 +1841,8 @@ spec:
               rule: self.type != 'filesystem' || (has(self.nfsExportCIDRs) && size(self.nfsExportCIDRs)
                 > 0)
           status:
-            description: The observed state. The agent writes all of it except `mappedInitiators`.
+            description: The observed state. The agent writes all of it except `mappedInitiators`
+              and `restarts`.
             properties:
               actualCapacity:
                 description: 'The size that ZFS reports, in bytes: `volsize` or `refquota`.'
@@ -2031,6 +2058,52 @@ spec:
                             any more. The node is fenced when it has released the
                             volume.
                           type: boolean
+                        fault:
+                          description: Set if the node's mount has failed. No new
+                            pod joins the admission, and it ends with the last pod
+                            that has this mount.
+                          properties:
+                            cause:
+                              description: What the node's kernel says.
+                              enum:
+                              - FilesystemErrors
+                              - FilesystemShutDown
+                              - StaleRoot
+                              - DeviceGone
+                              type: string
+                            pods:
+                              description: The pods that have the mount.
+                              items:
+                                description: Identifies a pod.
+                                properties:
+                                  name:
+                                    description: Its name.
+                                    maxLength: 253
+                                    type: string
+                                  namespace:
+                                    description: Its namespace.
+                                    maxLength: 63
+                                    type: string
+                                  uid:
+                                    description: Its UID. Earlier and later pods with
+                                      this name have other ones.
+                                    maxLength: 64
+                                    type: string
+                                required:
+                                - namespace
+                                - name
+                                - uid
+                                type: object
+                              maxItems: 1024
+                              type: array
+                            since:
+                              description: When the node first reported this cause.
+                              format: date-time
+                              type: string
+                          required:
+                          - cause
+                          - since
+                          type: object
                         id:
                           description: The ID that the node names when it releases
                             the volume. An ending admission that a pod needs again
@@ -2270,6 +2343,16 @@ spec:
                     format: int64
                     minimum: 0
                     type: integer
+                  mayBeMounted:
+                    description: Whether a node may have mounted the volume since
+                      the agent has compared `mountStamp`.
+                    type: boolean
+                  mountStamp:
+                    description: What the superblock says about the last mount. Absent
+                      once a node has mounted the volume for writing, which makes
+                      its conversion final.
+                    maxLength: 20
+                    type: string
                   otherContent:
                     description: What the volume holds instead.
                     maxLength: 1024
@@ -2292,6 +2375,25 @@ spec:
                   time. Absent if there is no replica to fail over to.
                 format: date-time
                 type: string
+              restarts:
+                description: How often mounts of the volume were replaced after a
+                  fault. The controller writes this.
+                properties:
+                  count:
+                    description: The number of restarts. Each doubles the pause before
+                      the next one. After a day without any, it begins anew.
+                    format: int64
+                    maximum: 4294967295
+                    minimum: 1
+                    type: integer
+                  last:
+                    description: When the last one began.
+                    format: date-time
+                    type: string
+                required:
+                - count
+                - last
+                type: object
               resyncs:
                 description: The value of `spec.resyncs` that the agent has last acted
                   on.
@@ -2350,6 +2452,12 @@ spec:
             && (!has(self.spec.moveTo) || self.spec.moveTo == oldSelf.spec.moveTo))
             || (has(self.spec.arrival) && self.spec.arrival.number > (has(oldSelf.spec.arrival)
             ? oldSelf.spec.arrival.number : 0))'
+        - fieldPath: .spec.volumeMode
+          message: spec.volumeMode is immutable, except that a converted volume can
+            become Block again until it was mounted
+          rule: self.spec.volumeMode == oldSelf.spec.volumeMode || self.spec.volumeMode
+            == 'Filesystem' || (has(oldSelf.status) && has(oldSelf.status.probe) &&
+            has(oldSelf.status.probe.mountStamp))
     served: true
     storage: true
     subresources:
