@@ -38,6 +38,7 @@ pub(super) const VM: &[&str] = &[
     "outages::outage_storage_power_cut_under_io",
     "outages::rule_02_",
     "pooled::rule_04_",
+    "raw_devices::a_raw_volume_zeroes_all",
     "replicas::rule_16_",
     "rules::",
     "shares::host::an_agent_takes_over",
@@ -48,7 +49,10 @@ pub(super) const VM: &[&str] = &[
     "snapshots::a_restore_of_the_same_size",
     "snapshots::changed::changed_blocks_base_plus_delta",
     "snapshots::orders::rule_06_a_deletion_waits",
-    "syscalls::",
+    "syscalls::counts::",
+    "syscalls::stage_and_publish",
+    "syscalls::the_wait",
+    "waiting::rule_17_",
 ];
 
 /// Store, definitions, chart, and the life of a claim.

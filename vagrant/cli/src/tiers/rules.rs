@@ -9,7 +9,7 @@ use zvolt_support::folders::workspace;
 use super::gate;
 
 /// The rules in the table of docs/architecture.md.
-const RULES: std::ops::RangeInclusive<u32> = 1..=16;
+const RULES: std::ops::RangeInclusive<u32> = 1..=17;
 
 /// Finds the numbers of the rules that the tests in a file or a folder name: `fn rule_04_…`.
 fn find_rules(path: &Path, found: &mut BTreeSet<u32>) {
