@@ -83,30 +83,43 @@ pub(super) fn creation_failed<T: Reconciled>(object: &T) -> Error {
 }
 
 /// Waits for the store's answer, at most until the deadline.
-async fn answer<T>(deadline: Instant, request: impl Future<Output = T>) -> Result<T, Error> {
-    timeout_at(deadline.into(), request).await.map_err(|_| {
-        Error::deadline_exceeded(
-            "the store has not answered in time: see whether it is reachable, then try again",
-        )
-    })
+///
+/// A request holds several copies of its object, and each `async fn` that took it as an argument would double its size. So it is boxed
+/// first, which keeps the futures of all calls small.
+fn answer<T>(
+    deadline: Instant,
+    request: impl Future<Output = T>,
+) -> impl Future<Output = Result<T, Error>> {
+    let request = Box::pin(request);
+    async move {
+        timeout_at(deadline.into(), request).await.map_err(|_| {
+            Error::deadline_exceeded(
+                "the store has not answered in time: see whether it is reachable, then try again",
+            )
+        })
+    }
 }
 
 /// Waits for one store request, at most until the deadline.
-pub(super) async fn within<T>(
+pub(super) fn within<T>(
     deadline: Instant,
     request: impl Future<Output = Result<T, store::Error>>,
-) -> Result<T, Error> {
-    Ok(answer(deadline, request).await??)
+) -> impl Future<Output = Result<T, Error>> {
+    let answered = answer(deadline, request);
+    async move { Ok(answered.await??) }
 }
 
 /// Waits for one write, at most until the deadline. Returns `None` on a conflict with another write.
-pub(super) async fn write<T>(
+pub(super) fn write<T>(
     deadline: Instant,
     request: impl Future<Output = Result<T, store::Error>>,
-) -> Result<Option<T>, Error> {
-    match answer(deadline, request).await? {
-        Err(store::Error::Conflict(..)) => Ok(None),
-        outcome => Ok(Some(outcome?)),
+) -> impl Future<Output = Result<Option<T>, Error>> {
+    let answered = answer(deadline, request);
+    async move {
+        match answered.await? {
+            Err(store::Error::Conflict(..)) => Ok(None),
+            outcome => Ok(Some(outcome?)),
+        }
     }
 }
 
