@@ -21,6 +21,12 @@ fn leave(mebibytes: u32) -> String {
     )
 }
 
+/// A script that fills the pool. A reservation alone leaves a few bytes, and ZFS accepts a write as long as any are left.
+fn fill_pool() -> String {
+    let write = "dd if=/dev/urandom of=/small/fill bs=128k count=64 oflag=append conv=notrunc 2> /dev/null || true; zpool sync small";
+    format!("{} && for round in 1 2; do {write}; done", leave(1))
+}
+
 /// A volume with confirmed data that is mounted on node0, in a pool of its own.
 fn in_use<'a>(fleet: &'a Fleet, provisioning: &str) -> (TestVolume<'a>, Written) {
     let create = "truncate -s 1G /var/tmp/small.img && zpool create -f small /var/tmp/small.img && \
@@ -56,7 +62,7 @@ fn record_error(volume: &TestVolume<'_>) {
 
 /// Fills the pool, and writes until the journal is aborted.
 fn abort_in_full_pool(volume: &TestVolume<'_>) {
-    on_host(volume, &leave(0));
+    on_host(volume, &fill_pool());
     let write = format!(
         "cd {} && head -c 1M /dev/urandom > $RANDOM; sync -f .; touch x",
         volume.target()
@@ -95,7 +101,7 @@ impl FillingE2fsck {
     fn install(host: &'static Vm) -> Self {
         let script = format!(
             "#!/bin/bash\nPATH=/usr/sbin:/usr/bin\n{}\nexec /var/tmp/e2fsck \"$@\"\n",
-            leave(0)
+            fill_pool()
         );
         host.ok(&format!(
             "cp /usr/sbin/e2fsck /var/tmp/ && printf %s {} > /var/tmp/filling && chmod +x /var/tmp/filling && \
@@ -224,7 +230,7 @@ fn fault_a_failed_mount_or_deletion_names_the_holder_or_the_full_pool() {
         &["device-mapper squatter"],
     );
 
-    on_host(&volume, &leave(0));
+    on_host(&volume, &fill_pool());
     assert_refused(
         volume.stage("node0", &context),
         Code::Internal,
