@@ -67,6 +67,7 @@ pub use inspect::stats::Stats;
 pub use inspect::{health, holders, orphans, survey};
 pub use logins::{KeyRequest, Logins, PoolLogin};
 pub use paths::KubeletDir;
+pub(crate) use release::AWAITS_UNPUBLISH;
 pub use release::StagingMount;
 pub use request::{ExpandRequest, PublishRequest, StageRequest};
 pub use zvolt_kernel::preflight::{KUBELET_DIR, Roots};

@@ -13,6 +13,9 @@ use super::kubelet::{self, Role};
 use super::{Error, Node};
 use crate::ops::locks::Held;
 
+/// The end of the error of a release that waits for NodeUnpublishVolume.
+pub(crate) const AWAITS_UNPUBLISH: &str = "which kubelet has not unpublished yet";
+
 /// What a release does with a staging mount that no pod uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StagingMount {
@@ -32,6 +35,15 @@ impl Node {
         deadline: Instant,
     ) -> Result<(), Error> {
         let mounts = self.mounts_of(volume)?;
+        if let Some(path) = mounts
+            .iter()
+            .find(|path| kubelet::pod_of_path(path).is_some())
+        {
+            return Err(Error::failed_precondition(format!(
+                "volume {volume} is still mounted on {}, {AWAITS_UNPUBLISH}",
+                path.display()
+            )));
+        }
         let is_staging = |path: &PathBuf| kubelet::parse_path(path).role == Role::Staging;
         let mut in_the_way = mounts.iter().filter(|path| !is_staging(path));
         let kept = mounts

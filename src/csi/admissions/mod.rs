@@ -32,6 +32,8 @@ use crate::ops::{Journal, Timeline};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
 const UNCONNECTED_WAIT: Duration = Duration::from_secs(30);
+/// How long a call waits for an ending admission to be kept, before it checks whether it is itself in the way of the release.
+const ENDING_WAIT: Duration = Duration::from_secs(2);
 /// When the driver stops, it waits up to this long after a volume's last unmount for the volume's admission to end.
 const LINGER: Duration = Duration::from_secs(10);
 
@@ -133,7 +135,8 @@ impl Admissions {
     }
 
     /// Waits until the node is admitted to the volume, and takes the volume's turn. We wait inside the call instead of failing it, because
-    /// kubelet backs off longer after each failure.
+    /// kubelet backs off longer after each failure. But kubelet may hold back another pod's unpublish until this call has ended, so a call
+    /// never waits for that.
     ///
     /// `given` is the publish context in the request. It is used only if the controller has sent no notice about the volume, because with
     /// direct attach the context from a VolumeAttachment may be stale. `pod` is the UID of the pod for which a publish is made.
@@ -148,6 +151,7 @@ impl Admissions {
         let mut waiting: Option<Timeline> = None;
         let outcome = loop {
             let mut turn = self.turn(volume, deadline).await?;
+            let mut is_ending = false;
             let (end, refusal) =
                 match usable_admission(&link.borrow_and_update(), volume, pod, given) {
                     Ok((id, context)) => {
@@ -159,6 +163,11 @@ impl Admissions {
                         (began, "the driver stops: try again".to_owned())
                     }
                     Err(WaitReason::Because(why)) => (deadline, why),
+                    Err(WaitReason::FailedMount(why)) => break Err(Error::unavailable(why)),
+                    Err(WaitReason::Ending(why)) => {
+                        is_ending = true;
+                        (deadline.min(Instant::now() + ENDING_WAIT), why)
+                    }
                     Err(WaitReason::Unconnected(since, why)) => {
                         (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
                     }
@@ -167,7 +176,11 @@ impl Admissions {
             waiting.get_or_insert_with(|| {
                 Timeline::start("node.await-admission", volume, Some(&self.journal))
             });
-            if timeout_at(end.into(), link.changed()).await.is_err() {
+            let has_timed_out = timeout_at(end.into(), link.changed()).await.is_err();
+            let is_in_the_way = is_ending
+                && began.elapsed() >= ENDING_WAIT
+                && self.progress.awaits_unpublish(volume);
+            if is_in_the_way || (has_timed_out && (!is_ending || end == deadline)) {
                 break Err(Error::unavailable(refusal));
             }
         };
@@ -285,6 +298,9 @@ impl Admissions {
 #[derive(Debug, PartialEq, Eq)]
 enum WaitReason {
     Because(String),
+    /// The admission is marked, and other pods have its mount.
+    FailedMount(String),
+    Ending(String),
     Unconnected(Instant, String),
 }
 
@@ -307,7 +323,14 @@ fn usable_admission(
             }),
             _,
         ) if pod.is_some_and(|pod| !pods.iter().any(|uid| uid == pod)) => {
-            "its mount here has failed, and a new one is made when the pods that have the old one are gone"
+            return Err(WaitReason::FailedMount(format!(
+                "the mount of volume {volume} on this node has failed: a new one is made when the pods that have the old one are gone"
+            )));
+        }
+        (Some(Notice::Ending(_)), _) => {
+            return Err(WaitReason::Ending(format!(
+                "this node is not admitted to volume {volume}: its last admission is ending, and the next one follows its release"
+            )));
         }
         (Some(Notice::Admitted { id, context, .. }), _) => {
             // An admission keeps its ID through a failover, but the volume has to be staged again.

@@ -1,4 +1,4 @@
-//! Tracks the progress of this node's admissions, for `zvolt trace` and `zvolt explain`. No decision depends on it.
+//! Tracks the progress of this node's admissions, for `zvolt trace` and `zvolt explain`. It decides only how long a call waits.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -10,6 +10,7 @@ use zvolt_proto::trace::Admission;
 use zvolt_proto::trace::admission::State;
 
 use crate::csi::notice::Notice;
+use crate::node::AWAITS_UNPUBLISH;
 use crate::ops::Locked as _;
 use crate::ops::timeline::nanos;
 
@@ -56,6 +57,13 @@ impl Progress {
         if let Some(progress) = self.0.locked().get_mut(volume) {
             progress.release = Some(outcome.clone());
         }
+    }
+
+    /// Whether the last attempt to release the volume has found the mount of a pod.
+    pub(super) fn awaits_unpublish(&self, volume: &str) -> bool {
+        let volumes = self.0.locked();
+        let release = volumes.get(volume).and_then(|p| p.release.as_ref());
+        matches!(release, Some(Err(why)) if why.ends_with(AWAITS_UNPUBLISH))
     }
 
     pub(super) fn clear(&self) {

@@ -8,7 +8,7 @@ use zvolt_proto::channel::{Released, StillHeld};
 
 use super::Admissions;
 use crate::model::error::Error;
-use crate::node::{Node, StagingMount};
+use crate::node::{AWAITS_UNPUBLISH, Node, StagingMount};
 
 /// How long we leave the unstage to kubelet before we remove the staging mount ourselves. After a restart, kubelet may never unstage.
 const KUBELET_GRACE: Duration = Duration::from_secs(10);
@@ -23,7 +23,11 @@ const REASON_MAX: usize = 600;
 
 /// The report about a release that has failed with the error `why`. This blocks.
 pub(super) fn still_held(node: &Node, volume: String, why: String) -> Released {
-    let users = node.name_users(&volume, Instant::now() + ATTEMPT_TIMEOUT);
+    // While a pod has its mount, a search would blame the copies in other namespaces, which go with it.
+    let users = match why.ends_with(AWAITS_UNPUBLISH) {
+        true => None,
+        false => node.name_users(&volume, Instant::now() + ATTEMPT_TIMEOUT),
+    };
     let mut reason = users.map_or(why, |users| format!("it is held by {users}"));
     while reason.len() > REASON_MAX {
         reason.pop();

@@ -196,3 +196,27 @@ async fn a_driver_serves_until_its_last_release_only_if_its_node_is_not_ready() 
     admissions.update(VOLUME, None);
     assert!(may_stop_within(60).await);
 }
+
+#[tokio::test]
+async fn no_call_waits_for_the_unpublish_of_another_pod() {
+    let admissions = connected();
+    let marked = Notice::Admitted {
+        id: "1".into(),
+        context: context("1"),
+        only_for: Some(vec!["old".into()]),
+    };
+    let mounted = Err(crate::node::AWAITS_UNPUBLISH.to_owned());
+    let given = HashMap::new();
+    for notice in [marked, Notice::Ending("1".into())] {
+        admissions
+            .progress
+            .take_note(VOLUME, Some(&notice), Default::default());
+        admissions.progress.take_note_of_release(VOLUME, &mounted);
+        admissions.update(VOLUME, Some(notice));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let outcome = admissions
+            .permit(VOLUME, Some("new"), &given, deadline)
+            .await;
+        assert!(outcome.is_err() && Instant::now() < deadline);
+    }
+}

@@ -1,7 +1,7 @@
 //! Finds what still uses a volume after its pods have gone. Any use counts, whoever owns it: KubeVirt, for example, hands a claim of one
 //! pod to a process of another.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -138,6 +138,12 @@ fn ways_into(roots: &Roots, disk: &str) -> Result<Vec<DevId>, SysError> {
 fn list(mut users: Vec<Holder>) -> Option<String> {
     // Processes come first, because they are what somebody can stop.
     users.sort_by_key(|user| !matches!(user, Holder::Process { .. }));
+    // A pod can have many copies of one mount.
+    let mut pods = HashSet::new();
+    users.retain(|user| match user {
+        Holder::Mount { pod: Some(pod), .. } => pods.insert(pod.uid.clone()),
+        _ => true,
+    });
     let described = users.iter().take(MOST_NAMED).map(Holder::describe);
     let mut named: Vec<_> = described
         .map(|[who, what]| format!("{who} ({what})"))

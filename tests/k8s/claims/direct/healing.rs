@@ -99,7 +99,7 @@ fn a_dead_mount_is_found_after_an_upgrade_and_its_pod_is_deleted_once_it_opts_in
     old.unpublish().unwrap();
     old.vm().ok(&format!("rm {file}")).unwrap();
     old.remove_object();
-    next.publish().unwrap();
+    retry(|| next.publish());
     assert_eq!(next.read(), written);
     next.write();
     assert_eq!(
