@@ -6,6 +6,7 @@ use tonic::Code;
 use zvolt_lab::Vm;
 use zvolt_lab::durability::{Writer, Written};
 use zvolt_lab::earlier::EarlierDriver;
+use zvolt_lab::fleet::scrub;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::copies::wait_until;
@@ -13,11 +14,11 @@ use crate::fleet::{Fleet, TestVolume, assert_refused, lab};
 
 const ZVOL: &str = "small/csi/block/pvc-checked";
 
-/// A script that leaves the pool this many MiB.
+/// A script that leaves the pool this many MiB. It makes one change, because the agent uses any room that it sees.
 fn leave(mebibytes: u32) -> String {
     format!(
-        "zfs set reservation=none small/taken && zpool sync small && \
-         zfs set reservation=$(($(zfs get -Hpo value available small) - ({mebibytes} << 20))) small/taken"
+        "zpool sync small && free=$(zfs get -Hpo value available small) && taken=$(zfs get -Hpo value reservation small/taken) && \
+         zfs set reservation=$((taken + free - ({mebibytes} << 20))) small/taken"
     )
 }
 
@@ -39,6 +40,22 @@ fn in_use<'a>(fleet: &'a Fleet, provisioning: &str) -> (TestVolume<'a>, Written)
     volume.attach_and_mount("node0");
     let writer = Writer::start(fleet.vm("node0"), &volume.id, &volume.target());
     (volume, writer.unwrap().stop().unwrap())
+}
+
+/// Removes the pool of a test that fails.
+struct PoolGuard;
+
+impl Drop for PoolGuard {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let host = lab().vm("storage0");
+            drop(scrub(lab().vm("node0")));
+            drop(scrub(host));
+            drop(host.run(
+                "dmsetup remove squatter || true; zpool destroy -f small; rm /var/tmp/small.img",
+            ));
+        }
+    }
 }
 
 fn finish(volume: &TestVolume<'_>) {
@@ -125,6 +142,7 @@ impl Drop for FillingE2fsck {
 #[test]
 fn fault_a_check_waits_for_room_and_is_undone_if_its_writes_fail() {
     let fleet = Fleet::fresh();
+    let _pool = PoolGuard;
     let (volume, written) = in_use(&fleet, "thin");
     abort_in_full_pool(&volume);
     volume.unmount_and_detach("node0");
@@ -146,6 +164,7 @@ fn fault_a_check_waits_for_room_and_is_undone_if_its_writes_fail() {
 #[test]
 fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice() {
     let fleet = Fleet::fresh();
+    let _pool = PoolGuard;
     let (volume, written) = in_use(&fleet, "thick");
     let reservation = || {
         on_host(
@@ -175,6 +194,7 @@ fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice
 #[test]
 fn fault_an_ext4_beyond_repair_is_checked_once_and_waits_for_a_person() {
     let mut fleet = Fleet::fresh();
+    let _pool = PoolGuard;
     let (volume, written) = in_use(&fleet, "thin");
     volume.write("node0");
     record_error(&volume);
@@ -208,6 +228,7 @@ fn fault_an_ext4_beyond_repair_is_checked_once_and_waits_for_a_person() {
 #[test]
 fn fault_a_failed_mount_or_deletion_names_the_holder_or_the_full_pool() {
     let fleet = Fleet::fresh();
+    let _pool = PoolGuard;
     let (volume, _) = in_use(&fleet, "thin");
     let node = fleet.vm("node0");
     let disk = node
@@ -260,6 +281,7 @@ fn fault_a_failed_mount_or_deletion_names_the_holder_or_the_full_pool() {
 #[test]
 fn upgrade_taken_back_deletes_a_volume_with_the_snapshot_of_a_check() {
     let mut fleet = Fleet::fresh();
+    let _pool = PoolGuard;
     let (volume, _) = in_use(&fleet, "thin");
     record_error(&volume);
     volume.unmount_and_detach("node0");
