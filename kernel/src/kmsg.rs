@@ -1,9 +1,9 @@
 //! Reads the kernel's log (`/dev/kmsg`, `Documentation/ABI/testing/dev-kmsg`, Linux 3.5), which needs `CAP_SYSLOG`.
 //!
-//! Filesystems and drivers often return a bare errno, and say why only there. Each record takes a system call, so this is for the paths of
-//! failures. Reading removes nothing from the log.
+//! Filesystems and drivers often return a bare errno, and say why only there. Each record takes a system call, so only the paths of
+//! failures read all of them. Reading removes nothing from the log.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -19,21 +19,44 @@ const MOST_RECORDS: usize = 200_000;
 /// The last messages that have one of these words, oldest first; none if the log cannot be read. The name of an NVMe disk also stands
 /// for its paths.
 pub fn about(words: &[&str]) -> Vec<String> {
-    let opened = OpenOptions::new()
-        .read(true)
-        .custom_flags(libc::O_NONBLOCK)
-        .open("/dev/kmsg");
-    let Ok(mut log) = opened else {
-        return Vec::new();
-    };
-    let mut record = [0; 8192];
-    let records = (0..MOST_RECORDS).map_while(|_| match log.read(&mut record) {
-        Ok(length @ 1..) => Some(String::from_utf8_lossy(&record[..length]).into_owned()),
-        // The next record was overwritten, and the read after this one continues behind it.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Some(String::new()),
-        _ => None,
-    });
-    select(records, words)
+    select(Log::default().new_records(), words)
+}
+
+/// A reader of the log that continues where it has stopped. It begins with the oldest record.
+#[derive(Debug, Default)]
+pub struct Log(Option<File>);
+
+impl Log {
+    /// The disks whose ext4 journal was aborted since the last call; none if the log cannot be read.
+    pub fn aborted_journals(&mut self) -> Vec<String> {
+        let records = self.new_records();
+        records
+            .filter_map(|record| aborted_journal(&record).map(str::to_owned))
+            .collect()
+    }
+
+    fn new_records(&mut self) -> impl Iterator<Item = String> {
+        if self.0.is_none() {
+            let mut options = OpenOptions::new();
+            options.read(true).custom_flags(libc::O_NONBLOCK);
+            self.0 = options.open("/dev/kmsg").ok();
+        }
+        let mut record = [0; 8192];
+        (0..MOST_RECORDS).map_while(move |_| match self.0.as_mut()?.read(&mut record) {
+            Ok(length @ 1..) => Some(String::from_utf8_lossy(&record[..length]).into_owned()),
+            // The next record was overwritten, and the read after this one continues behind it.
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Some(String::new()),
+            _ => None,
+        })
+    }
+}
+
+/// The disk in the message of `jbd2_journal_abort`, which names the journal by its disk and its inode.
+fn aborted_journal(record: &str) -> Option<&str> {
+    let journal = parse(record)?
+        .1
+        .strip_prefix("Aborting journal on device ")?;
+    Some(journal.rsplit_once('-')?.0)
 }
 
 /// [`about`] as a clause for an error message.

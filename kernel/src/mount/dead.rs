@@ -1,14 +1,17 @@
-//! Asks a mounted filesystem whether it has stopped working. Nothing is written.
+//! Asks a mounted filesystem whether it has stopped working. No file is changed.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use rustix::fs::{AtFlags, StatxFlags, getxattr, statx};
+use rustix::fs::{AtFlags, StatxFlags, getxattr, removexattr, statx};
 use rustix::io::Errno;
 
 use super::attach::clone_mount;
 use super::{Access, failed_at, info, open_at};
 use crate::error::SysError;
+
+/// An extended attribute that nobody sets.
+const ABSENT: &str = "trusted.zvolt";
 
 /// Whether the XFS on `name` in `parent` has shut down. This takes no lock, and never waits for the device.
 pub fn has_xfs_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<bool, SysError> {
@@ -28,11 +31,20 @@ pub fn has_ext4_shut_down_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<boo
     let root = open_at(parent, name)?;
     // `fgetxattr` does not take a descriptor with `O_PATH`.
     let path = info::descriptor_path(&root);
-    match getxattr(&path, "trusted.zvolt", &mut [0_u8; 1][..]) {
+    match getxattr(&path, ABSENT, &mut [0_u8; 1][..]) {
         Err(Errno::IO) => Ok(true),
         Ok(_) | Err(Errno::NODATA | Errno::RANGE | Errno::NOTSUP) => Ok(false),
         Err(errno) => Err(failed_at("getxattr", parent, name, errno)),
     }
+}
+
+/// Has the ext4 on `name` in `parent` begin a transaction, because only then does it notice that its journal was aborted
+/// (`ext4_journal_check_start`), and shuts down. On a healthy one this costs a commit, and may wait for the device.
+pub fn try_ext4_journal_at(parent: BorrowedFd<'_>, name: &OsStr) -> Result<(), SysError> {
+    let root = open_at(parent, name)?;
+    // It always fails, and an aborted journal gives the same error as a read-only mount.
+    let _ = removexattr(info::descriptor_path(&root), ABSENT);
+    Ok(())
 }
 
 /// Whether the NFS server calls the root of the mount on `name` in `parent` stale. This waits for the server without a time limit, but on

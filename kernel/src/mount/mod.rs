@@ -34,7 +34,7 @@ use crate::error::SysError;
 pub use crate::block::Access;
 pub use attach::{attach, bind_at, bind_node_at, is_empty, mount_at, mount_detached, set_root};
 pub use copies::drop_copies_at;
-pub use dead::{has_ext4_shut_down_at, has_xfs_shut_down_at, is_stale_at};
+pub use dead::{has_ext4_shut_down_at, has_xfs_shut_down_at, is_stale_at, try_ext4_journal_at};
 pub use detach::{detach_at, mount_id_at, unmount_at};
 pub(crate) use info::mount_id;
 pub use info::{

@@ -1,6 +1,6 @@
 //! Finds the mounts that have failed. Only an error from the kernel counts: nothing is known of a mount that does not answer.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -12,7 +12,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use zvolt_kernel::error::Errno;
 use zvolt_kernel::mount::{self, Mount};
-use zvolt_kernel::{block, nfs};
+use zvolt_kernel::{block, kmsg, nfs};
 
 use crate::model::healing::{Cause, MountState};
 use crate::node::kubelet::{self, Role};
@@ -37,6 +37,9 @@ pub(in crate::node) struct Probes {
     unanswered: Locks,
     /// Held while a probe is awaited, so that another caller does not take its filesystem for one that hangs.
     turn: Mutex<()>,
+    log: Mutex<kmsg::Log>,
+    /// The disks whose journal was aborted according to that log. It is only a hint, because the names of disks are used again.
+    suspects: Mutex<HashSet<String>>,
 }
 
 impl Node {
@@ -65,6 +68,8 @@ impl Node {
                 groups.entry(key).or_default().push(mounted);
             }
         }
+        let aborted = self.probes.log.locked().aborted_journals();
+        self.probes.suspects.locked().extend(aborted);
         let mut states = BTreeMap::<String, MountState>::new();
         for ((volume, ..), mounts) in groups {
             let state = self.state_of(&mounts).unwrap_or_else(|error| {
@@ -140,6 +145,14 @@ impl Node {
             Err(error) if error.errno == Errno::ENOENT => return Ok(Some(Cause::DeviceGone)),
             found => found?,
         };
+        // If the pod has given up after its first error, nothing else makes ext4 notice the abort.
+        let is_suspect = self.probes.suspects.locked().contains(&disk);
+        if is_suspect && mount::ext4_errors(sys, &disk)?.is_some() {
+            self.probe(&disk, at, |at| {
+                Ok(mount::try_ext4_journal_at(at.parent.as_fd(), &at.name)?)
+            })?;
+            self.probes.suspects.locked().remove(&disk);
+        }
         let errors = mount::ext4_errors(sys, &disk)?.unwrap_or(0);
         if has_aborted(&mounted.options, errors) || self.has_shut_down(&disk, at)? {
             return Ok(Some(Cause::FilesystemShutDown));
@@ -165,12 +178,12 @@ impl Node {
     }
 
     /// Runs `ask` on a thread that may stay behind. `source` is the disk or the server for which it would wait.
-    fn probe(
+    fn probe<T: Send + 'static>(
         &self,
         source: &str,
         at: &MountPoint,
-        ask: fn(&MountPoint) -> Result<bool, Error>,
-    ) -> Result<bool, Error> {
+        ask: fn(&MountPoint) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let silent = || Error::unavailable(format!("{source} does not answer"));
         let _turn = self.probes.turn.locked();
         let lock = self.probes.unanswered.take(source).ok_or_else(silent)?;

@@ -115,6 +115,29 @@ fn fault_a_filesystem_that_has_shut_down_is_told_from_one_with_errors() {
 }
 
 #[test]
+fn fault_an_aborted_journal_is_noticed_although_nobody_writes_again() {
+    let fleet = fleet_with_metrics();
+    let volume = mounted(&fleet, &Wanted::named("given-up"), NODE);
+    let set_read_only = |value| {
+        let script = format!("zfs set readonly={value} tank/csi/block/{}", volume.id);
+        fleet.vm("storage0").ok(&script).unwrap();
+    };
+    set_read_only("on");
+    let script = format!(
+        "cd {} && : > file && ! sync file && grep -x 0 /sys/fs/ext4/nvme*/errors_count",
+        volume.target()
+    );
+    fleet
+        .vm(NODE)
+        .ok(&script)
+        .expect("the commit fails, and ext4 knows of no error");
+    wait_for_fault(&volume, NODE, "FilesystemShutDown");
+    set_read_only("off");
+    remove(&volume, NODE);
+    fleet.assert_clean();
+}
+
+#[test]
 fn fault_a_mount_that_waits_is_not_dead_but_a_fenced_one_is() {
     let fleet = fleet_with_metrics();
     let vm = fleet.vm(NODE);
