@@ -46,6 +46,9 @@ const NOT_COUNTED: [&str; 12] = [
     "brk",
 ];
 
+/// The agent reads these files every four seconds, to notice a pool that hangs. So their calls would count how long a trace takes.
+const READ_BY_A_TIMER: [&str; 2] = ["/proc/diskstats", "/proc/spl/kstat/zfs/tank/txgs"];
+
 /// Removes the exports of the storage host, as a reboot does.
 const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet && rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/* && \
      rmdir subsystems/*/namespaces/* subsystems/* hosts/*";
@@ -184,7 +187,8 @@ fn count(trace: &str) -> (u32, u32) {
         // The agent looks through all processes for another NFS daemon, and their number varies.
         let mut below_proc = arguments.split("/proc/").skip(1);
         let is_about_a_process = below_proc.any(|path| path.starts_with(char::is_numeric));
-        calls += u32::from(!NOT_COUNTED.contains(&name) && !is_about_a_process);
+        let is_periodic = READ_BY_A_TIMER.iter().any(|file| arguments.contains(file));
+        calls += u32::from(!NOT_COUNTED.contains(&name) && !is_about_a_process && !is_periodic);
         writes += u32::from(name.starts_with("rename") && arguments.contains(&volumes));
     }
     (calls, writes)
