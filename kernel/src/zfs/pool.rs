@@ -365,6 +365,10 @@ fn kstat_state(proc: &Path, pool: &str) -> Result<KstatState, SysError> {
 /// The names of the imported pools, sorted. Skips pools that `zpool import` is only examining: their names contain a `$`, so they fail the
 /// name check.
 fn imported_pools(proc: &Path) -> Result<Vec<String>, SysError> {
+    pools_in_state(proc, |state| !state.is_empty())
+}
+
+fn pools_in_state(proc: &Path, is_wanted: fn(&str) -> bool) -> Result<Vec<String>, SysError> {
     let stats = proc.join(KSTATS);
     let failed = |e: std::io::Error| SysError::io("readdir", &stats, &e);
     let mut names = Vec::new();
@@ -374,7 +378,7 @@ fn imported_pools(proc: &Path) -> Result<Vec<String>, SysError> {
         if entry.file_type().is_ok_and(|kind| kind.is_dir())
             && let Some(name) = entry.file_name().to_str()
             && name::dataset(name).is_ok()
-            && !imported_state(proc, name)?.is_empty()
+            && is_wanted(&imported_state(proc, name)?)
         {
             names.push(name.to_owned());
         }
@@ -385,17 +389,10 @@ fn imported_pools(proc: &Path) -> Result<Vec<String>, SysError> {
 
 /// The imported pools that have suspended all I/O, sorted by name; none when ZFS is not loaded. Takes no ZFS lock.
 pub fn suspended_pools(proc: &Path) -> Result<Vec<String>, SysError> {
-    let imported = match imported_pools(proc) {
-        Err(error) if error.errno == Errno::ENOENT => return Ok(Vec::new()),
-        imported => imported?,
-    };
-    let mut suspended = Vec::new();
-    for pool in imported {
-        if imported_state(proc, &pool)? == SUSPENDED {
-            suspended.push(pool);
-        }
+    match pools_in_state(proc, |state| state == SUSPENDED) {
+        Err(error) if error.errno == Errno::ENOENT => Ok(Vec::new()),
+        suspended => suspended,
     }
-    Ok(suspended)
 }
 
 /// Returns [`Error::Suspended`] for a suspended pool, on which a call would block.
