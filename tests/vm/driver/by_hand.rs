@@ -64,12 +64,7 @@ fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
     let volume = fleet.create(&Wanted::named("pvc-raw-rescued").fs(RAW));
     run_zvolt(&fleet, STORAGE, 0, "attach pvc-raw-rescued");
     let hasty = fleet.controller.within(Duration::from_secs(3));
-    // On a busy host, the client's own timer can end the call before the answer arrives.
-    let publish = || retry_until_explained(|| hasty.controller_publish(&volume.id, NODE, RAW));
-    let mut attempts = std::iter::repeat_with(publish).take(10);
-    let refused = attempts
-        .find(|outcome| !matches!(outcome, Err(status) if status.code() == Code::Cancelled))
-        .expect("the controller answers");
+    let refused = retry_until_explained(|| hasty.controller_publish(&volume.id, NODE, RAW));
     assert_refused(refused, Code::DeadlineExceeded, &["zvolt detach"]);
     let while_open = format!(
         "udevadm settle; exec 3<> /dev/zvol/tank/csi/block/pvc-raw-rescued; ! {DRIVER} detach pvc-raw-rescued 2>&1"

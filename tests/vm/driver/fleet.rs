@@ -343,7 +343,10 @@ pub(crate) fn retry_until_explained<T>(call: impl Fn() -> Result<T, Status>) -> 
     loop {
         let outcome = call();
         let goes_on = outcome.as_ref().is_err_and(|status| {
-            status.code() == Code::Aborted || status.message().contains("has not ended in time")
+            // On a busy host, the caller's own timer can come first, or the agent may not have answered yet.
+            matches!(status.code(), Code::Aborted | Code::Cancelled)
+                || status.message().contains("has not ended in time")
+                || status.message().contains("see whether the agent")
         });
         if !goes_on || Instant::now() > end {
             return outcome;
