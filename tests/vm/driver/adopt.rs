@@ -137,7 +137,8 @@ fn an_adopted_volume_is_destroyed_only_if_its_dataset_says_so() {
     fleet.create(&retained).delete();
     fleet.create(&raw("pvc-plain"));
     fleet.create(&raw("pvc-old"));
-    // As an earlier version has left it.
+    // As an earlier version has left it. A running agent would set both properties again.
+    fleet.storage.stop().unwrap();
     for property in [&format!("{PREFIX}:spec"), "sync"] {
         vm.ok(&format!("zfs inherit {property} tank/csi/block/pvc-old"))
             .unwrap();
