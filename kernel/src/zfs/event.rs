@@ -135,24 +135,20 @@ impl Listener {
         {
             return Ok(Some(PoolEvent::SyncRelaxed(dataset)));
         }
-        match text("history_internal_name").as_deref() {
-            Some("spa checkpoint") => return Ok(Some(PoolEvent::Checkpoint)),
-            // A rollback swaps the dataset with a temporary clone of the snapshot (`dsl_dataset_rollback_sync`).
-            Some("clone swap") => {
-                let clone = text("history_dsname").unwrap_or_default();
-                if let Some(dataset) = clone.strip_suffix("/%rollback") {
-                    return Ok(Some(PoolEvent::RolledBack(dataset.to_owned())));
-                }
-            }
-            _ => {}
+        let operation = text("history_internal_name").unwrap_or_default();
+        if operation == "spa checkpoint" {
+            return Ok(Some(PoolEvent::Checkpoint));
         }
-        // A rollback is reported here too, when it destroys its temporary clone.
-        if let Some("destroy" | "rename" | "clone swap") = text("history_internal_name").as_deref()
+        if matches!(&*operation, "destroy" | "rename" | "clone swap")
             && let Some(name) = text("history_dsname").filter(|name| !name.contains('@'))
         {
-            // A rollback swaps the dataset with a temporary clone, and the event names that one (`DATASET/%rollback`).
-            let dataset = name.split_once("/%").map_or(&*name, |(dataset, _)| dataset);
-            return Ok(Some(PoolEvent::ContentLost(dataset.to_owned())));
+            // A rollback swaps the dataset with a temporary clone, and then destroys that. Both events name the clone
+            // (`dsl_dataset_rollback_sync`).
+            let (dataset, clone) = name.split_once("/%").unwrap_or((&name, ""));
+            return Ok(Some(match (&*operation, clone) {
+                ("clone swap", "rollback") => PoolEvent::RolledBack(dataset.to_owned()),
+                _ => PoolEvent::ContentLost(dataset.to_owned()),
+            }));
         }
         Ok(text("class").and_then(|class| PoolEvent::of(&class)))
     }
