@@ -25,6 +25,8 @@ pub(crate) enum PortHold {
         awaited_volumes: Vec<String>,
         /// Whether the deadline has been extended since the last awaited volume arrived.
         is_last: bool,
+        /// Whether an awaited volume has failed over to another host. Its old pods hang until the ports answer.
+        has_failover: bool,
     },
 }
 
@@ -35,7 +37,30 @@ impl PortHold {
             deadline,
             awaited_volumes,
             is_last: false,
+            has_failover: false,
         };
+    }
+
+    /// Notes whether an awaited volume has left this host.
+    pub(crate) fn note_failovers(&mut self, has_left: impl Fn(&str) -> bool) {
+        if let Self::Held {
+            awaited_volumes,
+            has_failover,
+            ..
+        } = self
+        {
+            *has_failover |= awaited_volumes.iter().any(|name| has_left(name));
+        }
+    }
+
+    pub(crate) fn has_failover(&self) -> bool {
+        matches!(
+            self,
+            Self::Held {
+                has_failover: true,
+                ..
+            }
+        )
     }
 
     /// Extends the deadline, unless no volume has arrived since its last extension. Returns whether the ports stay held.

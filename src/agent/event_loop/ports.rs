@@ -48,8 +48,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         let volumes = &self.volumes;
         // A volume of a pool that has just arrived is not in the queue yet, because its spec still names the previous host.
         let is_arriving = |name: &str| group.pool.is_some() && volumes.latest(name).is_none();
+        let hold = self.port_holds.of(group);
+        hold.note_failovers(|name| !is_arriving(name) && !volumes.may_match(name, |_| true));
         // Until its reconcile has ended, the status of a volume may be the one from before the boot.
-        self.port_holds.of(group).is_over(|name| {
+        hold.is_over(|name| {
             is_arriving(name) || volumes.is_running(name) || volumes.may_match(name, is_late)
         })
     }
@@ -72,14 +74,15 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     /// Returns whether the ports stay held for their late volumes.
     fn prolong_hold(&mut self, group: &PortGroup, now: Instant) -> bool {
         let volumes = self.port_holds.of(group).awaited_volumes().to_vec();
+        let is_in_the_way =
+            self.port_holds.of(group).has_failover() || self.serves_others(group, &volumes);
         let awaits = |matches: fn(&Volume) -> bool| {
             let mut names = volumes.iter();
             names.any(|name| self.volumes.may_match(name, matches))
         };
         // A volume that has not reached the queue by now may have been deleted, so it holds no port for ever.
         let is_any_queued = awaits(|_| true);
-        let has_no_limit =
-            awaits(waits_for_openbao) || (is_any_queued && !self.serves_others(group, &volumes));
+        let has_no_limit = awaits(waits_for_openbao) || (is_any_queued && !is_in_the_way);
         let hold = self.port_holds.of(group);
         if has_no_limit {
             tracing::warn!(

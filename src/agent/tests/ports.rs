@@ -197,3 +197,20 @@ async fn a_pool_that_is_gone_holds_the_ports_only_until_its_nodes_are_fenced() {
     rig.publish("v", &[]).await;
     eventually(|| !rig.host.world.lock().unwrap().ports_held).await;
 }
+
+/// The pods of the volume that has left hang for as long as their node gets no answer here.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pool_that_is_gone_holds_the_ports_no_longer_after_a_failover() {
+    let mut rig = Rig::new().await;
+    rig.create_pooled("plain").await;
+    rig.create_pooled("replicated").await;
+    rig.stop().await;
+    rig.host.reboot();
+    rig.export_pool();
+    start_and_outwait(&mut rig).await;
+    assert!(rig.host.world.lock().unwrap().ports_held);
+    let mut moved = rig.get("replicated").await;
+    moved.spec.owner_node = "storage1".into();
+    rig.store.volumes().update_spec(moved).await.unwrap();
+    eventually(|| !rig.host.world.lock().unwrap().ports_held).await;
+}
