@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::volume::Volume;
 use super::workload::{Pod, PodRef};
 
 /// The annotation by which a pod allows (`"true"`) or forbids (any other value) its deletion for a dead mount.
@@ -32,6 +33,11 @@ impl Cause {
     /// Whether pods get only errors from the mount.
     pub fn is_dead(self) -> bool {
         self != Self::FilesystemErrors
+    }
+
+    /// Whether the filesystem itself is damaged. The next stage replaces any other dead mount by itself.
+    pub fn is_of_filesystem(self) -> bool {
+        matches!(self, Self::FilesystemErrors | Self::FilesystemShutDown)
     }
 
     /// The name in the API, in metrics and in `zvolt explain`.
@@ -82,6 +88,15 @@ pub struct MountFault {
 impl MountFault {
     /// The maximum number of pods in a report and in a mark.
     pub const MOST_PODS: usize = 1024;
+}
+
+impl Volume {
+    /// Whether an admission is marked with a dead mount.
+    pub fn has_dead_mount(&self) -> bool {
+        let mapped = self.status.mapped_initiators.iter();
+        let mut faults = mapped.filter_map(|mapping| mapping.direct.as_ref()?.fault.as_ref());
+        faults.any(|fault| fault.cause.is_dead())
+    }
 }
 
 /// How often the mounts of a volume were replaced after a fault.

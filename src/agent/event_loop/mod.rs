@@ -100,6 +100,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                     // If the volume was imported, update its VolumeImport to show that the volume is gone.
                     self.imports.reconcile_where(|import| import.status.volume_ref == name);
                 }
+                if event.stored().is_some_and(Volume::has_dead_mount) {
+                    self.report_within(report_schedule::SOON);
+                }
                 let effects = self.volumes.handle(event)?;
                 self.apply_effects(&effects);
                 self.open_ports_when_linked().await?;
@@ -272,6 +275,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             .finish(Instant::now(), pools.as_deref().ok());
         self.cache_modes
             .send_replace(count_cache_modes(self.volumes.all()));
+        // Healing may wait for free space.
+        if self.volumes.all().any(Volume::has_dead_mount) {
+            self.report_within(report_schedule::PERIOD);
+        }
         let usable: Vec<String> = match pools {
             Ok(pools) => {
                 self.pools.send_replace(pools.clone());

@@ -75,6 +75,14 @@ pub(crate) enum QueueEvent<T> {
 }
 
 impl<T> QueueEvent<T> {
+    /// The object, if this event reports a new state of it.
+    pub(crate) fn stored(&self) -> Option<&T> {
+        match self {
+            Self::Changed(Some(Change::Stored(object))) => Some(object),
+            _ => None,
+        }
+    }
+
     /// The object's name, if this event reports its removal.
     pub(crate) fn removed(&self) -> Option<&str> {
         match self {

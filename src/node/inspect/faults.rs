@@ -113,12 +113,8 @@ impl Node {
         if mount::mount_id_at(&at.parent, &at.name) != Some(probed.id) {
             return Ok(None);
         }
-        // Without a pod, only a damaged filesystem matters. The next stage replaces any other dead mount by itself.
-        let is_damaged = matches!(
-            cause,
-            Some(Cause::FilesystemErrors | Cause::FilesystemShutDown)
-        );
-        if mounts.iter().all(is_staging) && !is_damaged {
+        // Without a pod, only a damaged filesystem matters.
+        if mounts.iter().all(is_staging) && !cause.is_some_and(Cause::is_of_filesystem) {
             return Ok(None);
         }
         let pods = mounts.iter().filter_map(|m| kubelet::pod_of_path(&m.path));

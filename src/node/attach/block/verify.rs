@@ -9,6 +9,7 @@ use zvolt_kernel::nvme;
 use zvolt_kernel::probe::{self, FsKind, Superblock};
 
 use super::ExpectedDevice;
+use crate::model::healing::HAS_ERRORS;
 use crate::model::publish;
 use crate::model::volume::FsType;
 use crate::node::observe::{DeviceKind, any_live};
@@ -187,10 +188,7 @@ impl ExpectedDevice<'_> {
         if found.has_errors {
             return Err(self.refuse(
                 path,
-                &format!(
-                    "its superblock says that the filesystem has errors: {}",
-                    super::how_it_is_repaired(self.volume)
-                ),
+                &format!("{HAS_ERRORS}: {}", super::how_it_is_repaired(self.volume)),
             ));
         }
         Ok(found)

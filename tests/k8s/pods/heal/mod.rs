@@ -73,6 +73,7 @@ fn an_ext4_journal_that_a_full_pool_has_aborted(cluster: &mut Cluster) {
     let fill = "zfs create -o mountpoint=/run/filler tank/filler && \
         zfs create -o reservation=$(($(zfs list -Hpo available tank) - (24 << 20))) tank/filler/most && \
         ! dd if=/dev/zero of=/run/filler/rest bs=128k conv=fsync";
+    lab().vm("node0").ok("dmesg --clear").unwrap();
     storage().ok(fill).unwrap();
     for one in &both {
         // The pod's own first error may be in its data, which aborts nothing.

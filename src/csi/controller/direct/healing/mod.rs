@@ -131,6 +131,8 @@ impl DirectAttach {
                     if let Some(fault) = fault.filter(|fault| Some(fault.cause) != known) {
                         tracing::warn!(volume = handle, node, cause = ?fault.cause, "a mount has failed");
                         self.publish(event::marked(volume, node, &fault));
+                        // The mark makes the agent look at its pools. By the node's next report, we know whether this one is full.
+                        break;
                     }
                     continue;
                 }

@@ -72,6 +72,10 @@ pub(in super::super) fn next(volume: &Volume, facts: &Facts, seen: &Situation<'_
         pods: pods.iter().map(|pod| pod.id.clone()).collect(),
     };
     if marked.is_none() && pods.is_empty() {
+        // kubelet can leave the dead mount of a deleted pod behind, beside the new mount of a healthy one.
+        if !cause.is_of_filesystem() {
+            return None;
+        }
         // Such a mark ends the admission at once, and the waiting pod gets the next. Only the pauses keep that from becoming a loop.
         facts.user_on(seen.node)?;
         return Some(match permission(volume, mapping, &fault, seen) {

@@ -259,3 +259,14 @@ fn the_nodes_of_one_outage_do_not_wait_for_each_other() {
     scene.node = "b";
     assert!(scene.deleted() == ["q"] && scene.count() == 1);
 }
+
+#[test]
+fn the_dead_mount_of_a_pod_that_is_gone_does_not_end_the_admission_of_a_healthy_one() {
+    let mut scene = Scene::new(&["healthy"]);
+    scene.report.state = MountState {
+        cause: Some(Cause::DeviceGone),
+        pods: vec!["uid-gone".into()],
+    };
+    assert_eq!(scene.act(), None);
+    assert_eq!(plan::changes(&scene.volume, &scene.facts), []);
+}
