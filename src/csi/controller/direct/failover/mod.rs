@@ -76,15 +76,23 @@ impl Failover {
     pub(super) async fn run(self, direct: Arc<DirectAttach>) {
         // Wait until the view is complete. In a partial view, some of a pod's volumes could be missing.
         drop(direct.is_complete.subscribe().wait_for(|is| *is).await);
+        // A failover time that somebody has chosen restarts the pods of every owner, which healing does not.
+        let restarts_pods = direct.healing.is_none() || self.scope == Scope::AllPods;
         let task = Task {
             direct: direct.clone(),
             policy: Policy::new(self.after),
             failover: self,
             deletions: JoinSet::new(),
             deleting: HashSet::new(),
+            skipped: HashSet::new(),
             turns: Arc::new(Semaphore::new(PARALLEL_DELETIONS)),
         };
-        tokio::join!(task.run(), restart::run(&direct));
+        let restarts = async {
+            if restarts_pods {
+                restart::run(&direct).await;
+            }
+        };
+        tokio::join!(task.run(), restarts);
     }
 }
 
@@ -96,6 +104,8 @@ struct Task {
     deletions: JoinSet<String>,
     /// The UIDs of the pods that are being deleted.
     deleting: HashSet<String>,
+    /// The UIDs of the pods that stay on dead nodes, and have got an Event about that.
+    skipped: HashSet<String>,
     turns: Arc<Semaphore>,
 }
 
@@ -161,6 +171,7 @@ impl Task {
         let mut state = direct.lock();
         let lasts = |node: &String, given_up: &mut GivenUp| given_up.lasts(nodes.absent.get(node));
         state.given_up.retain(lasts);
+        let skipped_before = std::mem::take(&mut self.skipped);
         for (node, verdict) in &verdicts {
             let is_new_verdict = previous_verdicts.get(node) != Some(verdict);
             if is_new_verdict {
@@ -181,12 +192,11 @@ impl Task {
             let earlier = state.given_up.remove(node);
             let plan = pods::plan(&state.view, node, earlier.as_ref(), self.failover.scope);
             // Kubernetes usually evicts a pod a few seconds after the verdict, so that is no reason for a warning.
-            for (pod, why) in plan
-                .left
-                .iter()
-                .filter(|(_, why)| is_new_verdict && why != NOT_EVICTED)
-            {
-                direct.store.publish_event(event::skipped(pod, node, why));
+            for (pod, why) in plan.left.iter().filter(|(_, why)| why != NOT_EVICTED) {
+                self.skipped.insert(pod.uid.clone());
+                if !skipped_before.contains(&pod.uid) {
+                    direct.store.publish_event(event::skipped(pod, node, why));
+                }
             }
             for pod in plan.deleted {
                 if self.deleting.insert(pod.uid.clone()) {

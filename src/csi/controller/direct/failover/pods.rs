@@ -98,6 +98,15 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>, scope: Sc
     let mut deletable: Vec<&Pod> = all.clone();
     deletable.retain(|pod| !pod.is_deleted_by_force && !handles(pod).is_empty());
     deletable.sort_by(|a, b| a.id.uid.cmp(&b.id.uid));
+    let evicted = deletable.iter().filter(|pod| pod.is_terminating);
+    let of_evicted: Vec<&str> = evicted.flat_map(|pod| handles(pod)).collect();
+    // Kubernetes never evicts the pod of a DaemonSet, so it would keep every pod with which it shares a volume.
+    let is_in_the_way = |pod: &Pod| {
+        pod.owner_kind.as_deref() == Some("DaemonSet.apps")
+            && handles(pod).iter().any(|h| of_evicted.contains(h))
+    };
+    let is_spared =
+        |pod: &Pod| scope == Scope::EvictedPods && !pod.is_terminating && !is_in_the_way(pod);
     // The volumes that must not be fenced, each with a remaining pod that uses it. A pod that shares one of them must remain too, so repeat
     // until no more pods are affected.
     let mut kept = BTreeMap::<&str, &PodRef>::new();
@@ -107,7 +116,6 @@ pub(super) fn plan(view: &View, node: &str, earlier: Option<&GivenUp>, scope: Sc
             let keeper = handles(pod).into_iter().find_map(|h| kept.get(h))?;
             Some(format!("it shares a volume with pod {keeper}, which stays"))
         };
-        let is_spared = |pod: &Pod| scope == Scope::EvictedPods && !pod.is_terminating;
         let why_left = |pod: &Pod| {
             let spared = is_spared(pod).then(|| NOT_EVICTED.to_owned());
             obstacle(view, pod).or(spared).or(shares(pod))

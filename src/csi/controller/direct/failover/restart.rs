@@ -1,6 +1,6 @@
 //! Restarts the pods of a volume that has lost its write cache, because all their I/O fails (rule 14).
 //!
-//! This is for clusters without healing. It goes by the Volume's condition, so it also works for nodes that report no mounts.
+//! Unlike healing, this goes by the Volume's condition, so it also works for nodes that report no mounts.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -48,9 +48,6 @@ impl HandledCacheLosses {
 }
 
 pub(super) async fn run(direct: &DirectAttach) {
-    if direct.healing.is_some() {
-        return;
-    }
     let mut changes = direct.view_changes.subscribe();
     let (mut losses, mut due) = (HandledCacheLosses::default(), HashMap::new());
     loop {

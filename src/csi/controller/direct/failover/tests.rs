@@ -226,3 +226,17 @@ fn rule_04_only_an_ending_remote_admission_of_a_node_that_is_not_ready_is_abando
     let (admissions, _) = abandoned(&cluster.0);
     assert!(admissions.iter().map(|a| &a.volume).eq(["ending"]));
 }
+
+#[test]
+fn the_pod_of_a_daemon_set_goes_with_an_evicted_pod_whose_volume_it_shares() {
+    let mut cluster = Cluster::new();
+    for volume in ["shared", "own", "logs"] {
+        cluster.volume(volume, unchanged);
+    }
+    let of_daemon_set = |pod: &mut Pod| pod.owner_kind = Some("DaemonSet.apps".into());
+    cluster.pod("backup", &["shared"], of_daemon_set);
+    cluster.pod("collector", &["logs"], of_daemon_set);
+    cluster.pod("db", &["own", "shared"], |pod| pod.is_terminating = true);
+    let plan = pods::plan(&cluster.0, "a", None, Scope::EvictedPods);
+    assert_eq!(deleted(&plan), ["backup", "db"]);
+}
