@@ -1,9 +1,10 @@
 //! Marks the Volumes and Snapshots that have data. [`crate::model::marks`] says what for.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::model::marks::YES;
 use crate::model::object::Object;
@@ -13,6 +14,9 @@ use crate::store::{self, Change, Objects, Store};
 
 /// The pause before a failed request to the store is tried again.
 const RETRY: Duration = Duration::from_secs(5);
+/// How long the objects from before an upgrade stay without a mark. Until the rollout has ended, an older replica may delete them, and
+/// could not say that it means their data too.
+const ROLLOUT: Duration = Duration::from_secs(600);
 
 /// The mark that an object should have; `None` if it is to stay as it is.
 type Mark<T> = fn(&T) -> Option<&str>;
@@ -20,8 +24,8 @@ type Mark<T> = fn(&T) -> Option<&str>;
 /// Keeps the marks of all objects current, until the store is closed.
 pub async fn mark_data<S: Store>(store: Arc<S>) {
     tokio::join!(
-        follow(store.volumes(), of_volume),
-        follow(store.snapshots(), of_snapshot)
+        follow(store.volumes(), of_volume, ROLLOUT),
+        follow(store.snapshots(), of_snapshot, ROLLOUT)
     );
 }
 
@@ -34,26 +38,47 @@ fn of_snapshot(snapshot: &Snapshot) -> Option<&str> {
     snapshot.status.was_ready.then_some(YES)
 }
 
-async fn follow<T: Object>(objects: &impl Objects<T>, mark: Mark<T>) {
-    while let Err(error) = list_and_watch(objects, mark).await {
-        tracing::warn!(kind = T::KIND, %error, "not all objects with data are marked: this is tried again");
-        sleep_until(Instant::now() + RETRY).await;
+/// What happens to the objects that have data and no mark when they are listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Unmarked {
+    Wait,
+    GetTheirMark,
+}
+
+async fn follow<T: Object>(objects: &impl Objects<T>, mark: Mark<T>, rollout: Duration) {
+    let run = |unmarked| async move {
+        while let Err(error) = list_and_watch(objects, mark, unmarked).await {
+            tracing::warn!(kind = T::KIND, %error, "not all objects with data are marked: this is tried again");
+            sleep_until(Instant::now() + RETRY).await;
+        }
+    };
+    if timeout(rollout, run(Unmarked::Wait)).await.is_err() {
+        run(Unmarked::GetTheirMark).await;
     }
 }
 
 async fn list_and_watch<T: Object>(
     objects: &impl Objects<T>,
     mark: Mark<T>,
+    unmarked: Unmarked,
 ) -> Result<(), store::Error> {
     let mut changes = objects.watch(None);
+    let mut waiting = HashSet::new();
     // An object that cannot be written must not leave the others without their marks.
     let mut outcome = Ok(());
     for object in objects.list().await?.objects {
-        outcome = outcome.and(write(objects, &object, mark).await);
+        let metadata = object.metadata();
+        if unmarked == Unmarked::Wait && mark(&object).is_some() && !metadata.had_data() {
+            waiting.insert(metadata.uid.clone());
+        } else {
+            outcome = outcome.and(write(objects, &object, mark).await);
+        }
     }
     outcome?;
     while let Some(change) = changes.next().await {
-        if let Change::Stored(object) = change {
+        if let Change::Stored(object) = change
+            && !waiting.contains(&object.metadata().uid)
+        {
             write(objects, &*object, mark).await?;
         }
     }
@@ -98,11 +123,15 @@ mod tests {
         let ready = volumes.update_status(ready).await.unwrap();
 
         let mut watch = volumes.watch(Some("old"));
-        tokio::spawn(mark_data(store.clone()));
+        let rollout = Duration::from_millis(500);
+        let begun = Instant::now();
+        let followed = store.clone();
+        tokio::spawn(async move { follow(followed.volumes(), of_volume, rollout).await });
         let guarded = |v: Option<&Volume>| v.filter(|v| v.keeps_data()).cloned().map(Ok);
         let marked = wait_until(&mut watch, None, deadline, "", guarded)
             .await
             .unwrap();
+        assert!(begun.elapsed() >= rollout);
         assert_eq!(
             marked.metadata.annotations.had_data,
             ready.status.device_guid
