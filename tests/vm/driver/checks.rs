@@ -6,7 +6,7 @@ use tonic::Code;
 use zvolt_lab::Vm;
 use zvolt_lab::durability::{Writer, Written};
 use zvolt_lab::earlier::EarlierDriver;
-use zvolt_lab::fleet::scrub;
+use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::copies::wait_until;
@@ -178,7 +178,7 @@ fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice
         volume.target()
     );
     fleet.vm("node0").ok(&fill).unwrap();
-    on_host(&volume, &leave(12));
+    on_host(&volume, &leave(4));
     record_error(&volume);
     volume.unmount_and_detach("node0");
     assert_recovers(&volume, &written);
@@ -187,6 +187,20 @@ fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice
         root.contains("fill") && !root.contains("lost+found"),
         "{root}"
     );
+    wait_until("the volume is thick again", || reservation() == before);
+
+    // Another tool's snapshot keeps the space that the check has borrowed.
+    volume.attach_and_mount("node0");
+    record_error(&volume);
+    volume.unmount_and_detach("node0");
+    wait_until("the node is admitted", || volume.attach("node0").is_ok());
+    on_host(&volume, &format!("zfs snapshot {ZVOL}@hourly"));
+    assert_recovers(&volume, &written);
+    wait_until("the volume says what it lacks", || {
+        on_host(&volume, &format!("cat {STORE}/volumes/{}*", volume.id))
+            .contains("not fully reserved")
+    });
+    on_host(&volume, &format!("zfs destroy {ZVOL}@hourly"));
     wait_until("the volume is thick again", || reservation() == before);
     finish(&volume);
 }

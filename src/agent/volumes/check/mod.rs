@@ -147,7 +147,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             let Some(seen) = check.observe(is_admitted)? else {
                 return Ok(None);
             };
-            let verdict = match plan::next(&seen) {
+            let mut verdict = match plan::next(&seen) {
                 Next::Stop(verdict) => verdict,
                 // The snapshot has failed, and the journal was left to the next node.
                 Next::Begin if reconciler.filesystems.get(volume) == Some(Known::Sound) => {
@@ -170,8 +170,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 reconciler.filesystems.set(volume, Known::Sound);
             }
             if verdict == Verdict::Clear && !is_reserved {
-                self.needs_retry = true;
-                return Ok(None);
+                verdict = Verdict::AwaitsReservation;
             }
             let message = check.describe(verdict, &seen);
             return self.conclude(volume, verdict, message);
@@ -191,7 +190,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         let (truth, reason) = match verdict {
             Verdict::Clear => return Ok(report(volume, None)),
             Verdict::AwaitsMount => ("True", reason::RECONCILED),
-            Verdict::AwaitsRoom => ("False", reason::NO_SPACE),
+            Verdict::AwaitsRoom | Verdict::AwaitsReservation => ("False", reason::NO_SPACE),
             Verdict::BeyondRepair | Verdict::Unfinished => ("False", reason::NEEDS_REPAIR),
         };
         if let Some(work) = report(volume, Some((truth, reason, &message))) {
@@ -200,6 +199,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         if verdict == Verdict::AwaitsMount {
             // Nothing tells the agent of a mount, so it looks again while a node may write.
             self.needs_retry |= volume.status.mapped_initiators.iter().any(|m| !m.read_only);
+        } else if verdict == Verdict::AwaitsReservation {
+            self.needs_retry = true;
         } else if verdict == Verdict::Unfinished || is_awaited(volume) {
             return Err(Failure::transient(reason, message));
         }

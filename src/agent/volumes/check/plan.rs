@@ -44,6 +44,8 @@ pub(super) enum Verdict {
     Clear,
     /// It was checked. The snapshot stays until it was mounted.
     AwaitsMount,
+    /// It was checked and mounted, but has not got back the reservation that it had lent to the snapshot.
+    AwaitsReservation,
     /// A check is due, and the pool has no room for it.
     AwaitsRoom,
     /// It has errors that only a person can repair.
@@ -62,32 +64,28 @@ pub(super) fn room(filesystem: &Superblock) -> u64 {
     (filesystem.size_bytes / 64).clamp(8 << 20, 64 << 20)
 }
 
-/// The free bytes outside the zvol's reservation. ZFS takes no snapshot without some.
-pub(super) fn free(space: &Space) -> u64 {
-    space.available.saturating_sub(space.unused_refreservation)
-}
-
 /// The snapshot of a thick zvol takes the space of its data once more. If the pool cannot spare that, this is the reservation with which
 /// zvol and snapshot together take as much as the zvol does now. It can spare little, because all volumes of a dead node are checked at once.
 pub(super) fn reduced_reservation(space: &Space) -> Option<u64> {
     let unused = space.unused_refreservation;
-    (space.refreservation.saturating_sub(unused) > free(space) / 32).then_some(unused)
+    let unreserved = space.available.saturating_sub(unused);
+    (space.refreservation.saturating_sub(unused) > unreserved / 32).then_some(unused)
 }
 
 pub(super) fn next(seen: &Seen) -> Next {
     let filesystem = &seen.filesystem;
     let doubled = seen.too_little.unwrap_or(0).saturating_mul(2);
     let needed = room(filesystem).max(doubled);
-    let has_room = free(&seen.space) >= needed;
+    let has_room = seen.space.available >= needed;
     let Some(snapshot) = &seen.snapshot else {
         if seen.is_used || !needs_check(filesystem) {
             return Next::Stop(Verdict::Clear);
         }
-        // A node can replay the journal within the reservation of a thick zvol. Its kernel keeps the journal if that fails.
-        let node_can_replay = !filesystem.has_errors && seen.space.available >= needed;
+        // A mere replay is not worth a part of the reservation. A node can do it too, and keeps the journal if that fails.
+        let is_left_to_node = !filesystem.has_errors && reduced_reservation(&seen.space).is_some();
         return match has_room {
+            true if is_left_to_node => Next::Stop(Verdict::Clear),
             true => Next::Begin,
-            false if node_can_replay => Next::Stop(Verdict::Clear),
             false => Next::Stop(Verdict::AwaitsRoom),
         };
     };
@@ -155,12 +153,15 @@ mod tests {
     }
 
     #[test]
-    fn a_thick_volume_of_a_dead_node_does_not_wait_for_a_full_pool() {
-        let next = next_at(None, |seen| {
-            seen.filesystem.has_errors = false;
-            seen.space.unused_refreservation = GIB;
-        });
-        assert_eq!(next, Next::Stop(Verdict::Clear));
+    fn a_thick_volume_does_not_wait_for_a_full_pool() {
+        for (has_errors, expected) in [(false, Next::Stop(Verdict::Clear)), (true, Next::Begin)] {
+            let next = next_at(None, |seen| {
+                seen.filesystem.has_errors = has_errors;
+                seen.space.refreservation = 2 * GIB;
+                seen.space.unused_refreservation = GIB;
+            });
+            assert_eq!(next, expected);
+        }
     }
 
     #[test]

@@ -184,7 +184,7 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                     error,
                     "the check of its filesystem could not write, and is undone"
                 );
-                let known = Known::WritesFailed(Instant::now(), plan::free(&seen.space));
+                let known = Known::WritesFailed(Instant::now(), seen.space.available);
                 reconciler.filesystems.set(self.volume, known);
                 return self.record(Stage::Spoiled, seen);
             }
@@ -268,6 +268,10 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
             Verdict::Clear => String::new(),
             Verdict::AwaitsMount => format!(
                 "the filesystem was checked; {snapshot} has its earlier state until a mount has worked"
+            ),
+            Verdict::AwaitsReservation => format!(
+                "this thick volume is not fully reserved since its check, so its writes can fail: free space in pool {pool} on {host}, \
+                 or destroy the snapshots of {dataset} that were taken meanwhile"
             ),
             Verdict::AwaitsRoom if seen.too_little.is_some() => format!(
                 "the check of its ext4 could not write, and was undone: pool {pool} on {host}, or a quota in it, is full, or its \
