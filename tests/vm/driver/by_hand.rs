@@ -64,8 +64,11 @@ fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
     let volume = fleet.create(&Wanted::named("pvc-raw-rescued").fs(RAW));
     run_zvolt(&fleet, STORAGE, 0, "attach pvc-raw-rescued");
     let hasty = fleet.controller.within(Duration::from_secs(3));
-    let refused = retry_until_explained(|| hasty.controller_publish(&volume.id, NODE, RAW));
-    assert_refused(refused, Code::DeadlineExceeded, &["zvolt detach"]);
+    for node in [STORAGE, NODE] {
+        let refused = retry_until_explained(|| hasty.controller_publish(&volume.id, node, RAW));
+        assert_refused(refused, Code::DeadlineExceeded, &["zvolt detach"]);
+        volume.detach(node).unwrap();
+    }
     let while_open = format!(
         "udevadm settle; exec 3<> /dev/zvol/tank/csi/block/pvc-raw-rescued; ! {DRIVER} detach pvc-raw-rescued 2>&1"
     );

@@ -61,21 +61,29 @@ pub(super) fn admit_local_consumer(volume: &Volume) -> Plan {
     published.push(local);
     published.sort();
     let status = status::admitted(volume, published, volume.admissions());
-    Plan::Run(operation::PUBLISH, vec![VolumeStep::status(status)])
+    let steps = check_not_attached_by_hand(volume).into_iter();
+    Plan::Run(
+        operation::PUBLISH,
+        steps.chain([VolumeStep::status(status)]).collect(),
+    )
 }
 
 /// Before the first host is admitted, checks that the zvol is not mounted on the storage host. Someone may have mounted it by hand, for
-/// example to rescue files, and would be a second writer (rule 4). For a raw volume only `zvolt attach` counts, because tools such as LVM
-/// open any zvol on which they recognise their data, without writing to it.
+/// example to rescue files, and would be a second writer (rule 4).
 pub(super) fn check_not_mounted_here(volume: &Volume) -> Option<VolumeStep> {
     let is_first = volume.status.published_initiators.is_empty();
-    let is_zvol = volume.spec.volume_type == VolumeType::Block;
-    (is_first && is_zvol).then(|| match volume.filesystem_on_zvol() {
-        Some(_) => check_unused_here(volume),
-        None => VolumeStep::of(DatasetAct::CheckNotAttachedByHand {
-            dataset: volume.dataset(),
-        }),
-    })
+    let is_mountable = volume.filesystem_on_zvol().is_some();
+    (is_first && is_mountable).then(|| check_unused_here(volume))
+}
+
+/// The same for a raw volume, also before a pod of the storage host gets it. Only `zvolt attach` counts, because tools such as LVM open any
+/// zvol on which they recognise their data, without writing to it.
+pub(super) fn check_not_attached_by_hand(volume: &Volume) -> Option<VolumeStep> {
+    let is_first = volume.status.published_initiators.is_empty();
+    let is_raw =
+        volume.spec.volume_type == VolumeType::Block && volume.filesystem_on_zvol().is_none();
+    let dataset = volume.dataset();
+    (is_first && is_raw).then(|| VolumeStep::of(DatasetAct::CheckNotAttachedByHand { dataset }))
 }
 
 /// Checks that nobody on the storage host uses the zvol.

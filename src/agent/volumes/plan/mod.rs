@@ -26,7 +26,9 @@ use std::collections::BTreeSet;
 
 use zvolt_kernel::zfs::PoolState;
 
-use self::access::{admit_local_consumer, check_not_mounted_here, fence, mapped_hosts};
+use self::access::{
+    admit_local_consumer, check_not_attached_by_hand, check_not_mounted_here, fence, mapped_hosts,
+};
 use self::observed::ObservedVolume;
 use self::preconditions::Content;
 use super::status::{self, Changes, Exported};
@@ -227,13 +229,15 @@ fn plan_for_dataset(
     let is_repair = !steps.is_empty();
     let admission = export.build(HostPhase::Pending);
     steps.extend(check_not_mounted_here(volume).filter(|_| !admission.is_empty()));
+    let local = volume.local_consumer();
+    let local = mapped_hosts(volume).find(|host| Some(host) == local.as_ref());
+    let admits = !admission.is_empty() || local.is_some();
+    steps.extend(check_not_attached_by_hand(volume).filter(|_| admits));
     steps.extend(steps_of(admission));
     steps.extend(steps_of(export.link(HostPhase::Pending)));
     let admissions = export.admissions();
-    let local = volume.local_consumer();
-    let local = mapped_hosts(volume).filter(|host| Some(host) == local.as_ref());
     let remote = admissions.iter().map(|a| a.host().to_owned());
-    let published: BTreeSet<String> = local.chain(remote).collect();
+    let published: BTreeSet<String> = remote.chain(local).collect();
     let exported = Exported {
         pool,
         dataset,
