@@ -1,5 +1,5 @@
-//! Runs this program as a short-lived child process to handle secrets. When the child exits, all its memory is discarded, including the
-//! copies of a secret that libraries keep.
+//! Runs this program as a child process, to handle secrets or to make a call that no signal ends. When the child exits, all its memory is
+//! discarded, including the copies of a secret that libraries keep.
 
 use std::io::{PipeReader, Read, Write};
 use std::os::fd::AsFd;

@@ -51,6 +51,7 @@ pub use self::host::real::keys::PoolPolicy;
 pub use self::host::real::keys::helper::run as run_key_helper;
 pub use self::host::real::nfs::has_shares as has_nfs_shares;
 pub use self::host::real::nfs::rival::is_server_taken as is_nfs_server_taken;
+pub use self::host::real::nvme::backlog::{FLUSH_HELPER, run_flush_helper};
 pub use self::host::real::pools::seen::{SeenPool, seen_pools};
 pub use self::host::real::shutdown;
 pub use self::host::real::zfs::bases::Bases;

@@ -40,7 +40,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use tokio::runtime::Runtime;
 
-use crate::agent::{KEY_HELPER, run_key_helper};
+use crate::agent::{FLUSH_HELPER, KEY_HELPER, run_flush_helper, run_key_helper};
 use crate::model::parameters;
 use crate::telemetry;
 #[cfg(debug_assertions)]
@@ -301,12 +301,11 @@ pub fn run() -> ExitCode {
     if kubectl::is_started_as(&std::env::args_os().next().unwrap_or_default()) {
         return exit(kubectl::run());
     }
-    // The agent runs this binary as its key helper. A user who runs the helper by hand gets a message that explains this.
-    if std::env::args_os()
-        .nth(1)
-        .is_some_and(|word| word == KEY_HELPER)
-    {
-        return run_key_helper();
+    // The agent runs this binary as its helpers.
+    match std::env::args_os().nth(1) {
+        Some(word) if word == KEY_HELPER => return run_key_helper(),
+        Some(word) if word == FLUSH_HELPER => return run_flush_helper(),
+        _ => {}
     }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,

@@ -159,13 +159,21 @@ fn slow_held_back_volumes_can_be_fenced_and_outlast_their_agent() {
         host.ok("sleep 6").unwrap();
     }
     let metrics = scrape(host);
+    // The flush that has found the hang must not keep the agent alive.
+    let ended = host.ok(
+        "pid=$(systemctl show --value -p MainPID zvolt); kill -9 $pid; \
+         for _ in {1..30}; do [ -e /proc/$pid ] || exit 0; sleep 1; done; tail /proc/$pid/task/*/{comm,stack}; false",
+    );
     hung.resume();
+    fleet.storage.wait_dead().unwrap();
+    fleet.storage.start().unwrap();
     assert_eq!(writing.wait().unwrap().status, 0);
     for volume in [&cached, &share] {
         volume.unmount_and_detach("node0");
         volume.delete();
     }
     hung.undo();
+    ended.unwrap();
     assert!(metrics.contains("zvolt_pool_held_back_volumes{pool=\"hung\"} 1"));
     assert!(metrics.contains("zvolt_nfs_threads_blocked 1") || !crate::has_linux(host, [6, 7]));
     fleet.assert_clean();

@@ -22,6 +22,7 @@ use std::time::Instant;
 use zvolt_kernel::SysError;
 use zvolt_kernel::zfs::ZvolThreads;
 
+pub use self::probe::{FLUSH_HELPER, run_flush_helper};
 use self::watcher::Watcher;
 use crate::agent::host::config::Roots;
 use crate::ops::Locked as _;
