@@ -2894,7 +2894,7 @@ spec:
       hostNetwork: true
       # `zvolt holders` looks in the host's /proc for the processes that keep a volume busy.
       hostPID: true
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 120
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: zvolt

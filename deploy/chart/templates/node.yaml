@@ -56,7 +56,8 @@ spec:
       {{- with $.Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
       {{- end }}
-      terminationGracePeriodSeconds: 30
+      {{- /* In a shutdown, the driver serves until its volumes are released. Otherwise it ends at once. */}}
+      terminationGracePeriodSeconds: 120
       {{- with merge (dict) ($domain.nodeSelector | default dict) $.Values.node.nodeSelector }}
       nodeSelector: {{ toJson . }}
       {{- end }}
