@@ -32,6 +32,8 @@ pub(crate) struct Replica {
 /// What is needed to start the containers.
 struct Containers {
     pod: Value,
+    /// The program of the driver.
+    driver: PathBuf,
     folder: PathBuf,
     token: String,
     channel_port: u16,
@@ -48,6 +50,7 @@ impl Replica {
         let containers = Containers {
             token: token_of(objects, pod, &[]),
             pod: pod.clone(),
+            driver: path_from_env(DRIVER_HERE),
             metadata_port: prepare_metadata_sidecar(objects, pod, &folder),
             folder,
             channel_port: free_port(),
@@ -115,6 +118,13 @@ impl Replica {
         self.restart_sidecars();
     }
 
+    /// The same with another program as the driver. Returns the former one.
+    pub(super) fn restart_as(&mut self, driver: PathBuf) -> PathBuf {
+        let former = std::mem::replace(&mut self.containers.driver, driver);
+        self.restart();
+        former
+    }
+
     fn restart_sidecars(&mut self) {
         let sidecars = self.containers.names().skip(1);
         for name in sidecars.map(str::to_owned).collect::<Vec<_>>() {
@@ -156,7 +166,7 @@ impl Containers {
 
     fn start(&self, name: &str, api_port: u16, adjust: impl FnOnce(&mut Command)) -> Process {
         let program = match name {
-            DRIVER => path_from_env(DRIVER_HERE),
+            DRIVER => self.driver.clone(),
             METADATA_SIDECAR => path_from_env(METADATA_IN).join(name),
             sidecar => path_from_env(SIDECARS_IN).join(sidecar),
         };

@@ -1,8 +1,10 @@
 //! Keys that volumes on two storage hosts share.
 
 use zvolt_bench::job::RAW;
+use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::snapshots::ContentSource;
 
+use super::fixture::lab;
 use super::two_pools::start;
 use crate::copies::{FIRST, SECOND, small, wait_until};
 
@@ -27,7 +29,10 @@ fn rule_15_a_key_stays_for_a_retained_volume_on_another_host() {
 
     hosts.scene("a key that no pool needs is deleted once every host has answered");
     let alone = hosts.create(&encrypted("pvc-alone"));
-    hosts.agents[SECOND].stop().unwrap();
+    // This build does not understand the question.
+    let earlier = EarlierDriver::install(lab(), "ab42570").unwrap();
+    hosts.restart(SECOND);
+    drop(earlier);
     hosts.controller(FIRST).delete(&alone.id).unwrap();
     assert_ne!(hosts.key_server.keys(), keys);
     hosts.restart(SECOND);

@@ -1,7 +1,7 @@
 //! The driver of an earlier commit, for tests of upgrades.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -20,13 +20,9 @@ const EARLIER: &str = "/usr/local/bin/zvolt-earlier";
 pub struct EarlierDriver<'a>(&'a Lab);
 
 impl<'a> EarlierDriver<'a> {
-    /// Builds the driver of this commit, which Git must have, and puts it on all machines.
+    /// Puts the driver of this commit on all machines.
     pub fn install(lab: &'a Lab, commit: &str) -> Result<Self> {
-        let folder = cache::folder("driver-", commit, |_, folder| {
-            let part = format!("building the driver of {commit} (once; some 8 minutes)");
-            progress::part(&part, || build(commit, folder))
-        })?;
-        install_everywhere(lab, &folder.join("zvolt"), EARLIER)?;
+        install_everywhere(lab, &program(commit)?, EARLIER)?;
         let installed = Self(lab);
         for vm in lab.vms() {
             vm.ok(&format!("mount --bind {EARLIER} {DRIVER}"))?;
@@ -42,6 +38,15 @@ impl Drop for EarlierDriver<'_> {
             let _ = vm.run(&format!("umount --lazy {DRIVER}"));
         }
     }
+}
+
+/// Builds the driver of this commit, which Git must have, and gives its file.
+pub fn program(commit: &str) -> Result<PathBuf> {
+    let folder = cache::folder("driver-", commit, |_, folder| {
+        let part = format!("building the driver of {commit} (once; some 8 minutes)");
+        progress::part(&part, || build(commit, folder))
+    })?;
+    Ok(folder.join("zvolt"))
 }
 
 fn build(commit: &str, folder: &Path) -> Result<()> {

@@ -22,7 +22,7 @@ fn a_mount_that_has_failed_is_replaced_on_the_same_node() {
     ]);
 }
 
-fn cause_error(pod: &Pod, reaction: &str) {
+pub(super) fn cause_error(pod: &Pod, reaction: &str) {
     let path = pod.staging();
     let script = format!(
         "mount -o remount,errors={reaction} {path} && echo test > /sys/fs/ext4/$(basename $(findmnt -no SOURCE {path}))/trigger_fs_error"

@@ -6,6 +6,7 @@ mod guards;
 mod handover;
 mod healing;
 mod kinds;
+mod mixed_versions;
 mod outages;
 mod releases;
 mod replicas;

@@ -176,7 +176,7 @@ fn wait_until_idle(vm: &Vm) {
 }
 
 /// The system calls and the store writes in the output of strace. Each write of a Volume ends with a rename.
-fn count(trace: &str) -> (u32, u32) {
+pub(super) fn count(trace: &str) -> (u32, u32) {
     let (mut calls, mut writes, volumes) = (0, 0, format!("{STORE}/volumes/"));
     // A line begins with the thread's ID. Signals, and the second halves of interrupted lines, have no name after it.
     let lines = trace.lines().filter_map(|line| line.split_once('('));

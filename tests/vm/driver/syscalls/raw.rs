@@ -1,9 +1,10 @@
-//! Measures what the layer costs a raw volume, against the last driver without one.
+//! Measures what the layer costs a raw volume, against the last driver without one. A volume with ext4 must cost no more.
 
 use zvolt_bench::job::RAW;
 use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::orchestrator::Wanted;
 
+use super::counts::count;
 use super::trace_driver;
 use crate::fleet::{Fleet, TestVolume, lab};
 
@@ -14,8 +15,8 @@ fn median(mut samples: Vec<f64>) -> f64 {
     samples[samples.len() / 2]
 }
 
-/// The system calls of a stage and a publish, without those by which threads wait for each other or get memory.
-fn count_calls(volume: &TestVolume<'_>) -> usize {
+/// The system calls of a stage and a publish.
+fn count_calls(volume: &TestVolume<'_>) -> u32 {
     let context = volume.attach(NODE).unwrap();
     let trace = trace_driver(volume.fleet.vm(NODE), || {
         volume.stage(NODE, &context).unwrap();
@@ -23,17 +24,7 @@ fn count_calls(volume: &TestVolume<'_>) -> usize {
     });
     volume.unmount_and_detach(NODE);
     assert!(!trace.contains("/mountinfo"), "{trace}");
-    let noise = [
-        "resumed>",
-        "futex(",
-        "epoll_",
-        "mprotect(",
-        "clock_gettime(",
-    ];
-    trace
-        .lines()
-        .filter(|line| !noise.iter().any(|word| line.contains(word)))
-        .count()
+    count(&trace).0
 }
 
 /// How many milliseconds a stage and a publish take in the driver.
@@ -56,17 +47,24 @@ fn slow_cost_of_the_layer_of_a_raw_volume() {
     let fleet = Fleet::fresh();
     let volume = fleet.create(&Wanted::named("pvc-cost").fs(RAW));
     let mut times = [Vec::new(), Vec::new()];
-    let mut calls = [0; 2];
+    let ext4 = fleet.create(&Wanted::named("pvc-ext4"));
+    let mut calls = [u32::MAX; 2];
+    let mut ext4_calls = [u32::MAX; 2];
     for side in [0, 1, 0, 1] {
         let _earlier = (side == 0).then(|| EarlierDriver::install(lab(), "ab42570").unwrap());
         fleet.node0.stop().unwrap();
         fleet.node0.start().unwrap();
         time_calls(&volume);
         times[side].extend((0..5).map(|_| time_calls(&volume)));
-        calls[side] = count_calls(&volume);
+        // Work in the background can fall into a trace, so the lowest count is the true one.
+        for _ in 0..2 {
+            calls[side] = calls[side].min(count_calls(&volume));
+            ext4_calls[side] = ext4_calls[side].min(count_calls(&ext4));
+        }
     }
+    ext4.delete();
     let mut report = format!(
-        "without and with the layer: {calls:?} system calls, {:.0?} ms\n",
+        "without and with the layer: {calls:?} system calls, {:.0?} ms; ext4: {ext4_calls:?} system calls\n",
         times.map(median)
     );
 
@@ -99,6 +97,7 @@ fn slow_cost_of_the_layer_of_a_raw_volume() {
     // `println!` would show nothing, because the test passes.
     std::io::Write::write_all(&mut std::io::stdout(), report.as_bytes()).unwrap();
     assert!(calls[1] < 2 * calls[0], "{report}");
+    assert!(ext4_calls[1] <= ext4_calls[0], "{report}");
     volume.unmount_and_detach(NODE);
     volume.delete();
     fleet.assert_clean();

@@ -93,6 +93,7 @@ impl Needs {
                 "durability",
                 "reservations",
                 "moves",
+                "moved_keys",
                 "replicas",
                 "copy_faults",
                 "bench",
