@@ -183,10 +183,9 @@ impl TestVolume<'_> {
         node: &str,
         context: &HashMap<String, String>,
     ) -> Result<(), Status> {
-        self.fleet
-            .vm(node)
-            .ok(&format!("mkdir -p {}", self.staging()))
-            .unwrap();
+        // That fails on a dead mount, and kubelet then goes on too.
+        let make = format!("mkdir -p {}", self.staging());
+        self.fleet.vm(node).run(&make).unwrap();
         self.fleet.nodes[node].stage(&self.id, context, &self.staging(), &self.fs_type)
     }
 
