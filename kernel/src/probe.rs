@@ -46,8 +46,8 @@ pub struct Superblock {
     pub has_errors: bool,
     /// The journal needs replay (ext4 `EXT4_FEATURE_INCOMPAT_RECOVER`); always false on XFS, whose superblock does not record this.
     pub needs_recovery: bool,
-    /// Changes when the filesystem is mounted for writing: at once on ext4 (`s_mtime`), and at the latest with the unmount on XFS
-    /// (`sb_lsn`, which format V4 lacks).
+    /// Shows that a writable mount has worked. For ext4 it is the time of that mount (`s_mtime`). XFS records none, and even a failed mount
+    /// writes its superblock. So there it is the number of free blocks (`sb_fdblocks`), which is current after an unmount.
     pub mount_stamp: u64,
 }
 
@@ -180,7 +180,7 @@ fn classify_xfs(head: &[u8; 4096]) -> Content {
         size_bytes,
         has_errors: false,
         needs_recovery: false,
-        mount_stamp: be64(head, 240),
+        mount_stamp: be64(head, 144),
     })
 }
 
