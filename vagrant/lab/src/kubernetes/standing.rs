@@ -46,7 +46,7 @@ pub fn start(lab: &Lab) -> Result<PathBuf> {
         .stdout(output.try_clone()?)
         .stderr(output)
         .process_group(0);
-    progress::part("starting Kubernetes and zvolt (some 5 minutes)", || {
+    progress::part("starting Kubernetes and zvolt (5 to 15 minutes)", || {
         let mut process = command.spawn().context("start the cluster")?;
         while !kubeconfig(run_dir).exists() {
             if process.try_wait()?.is_some() {
