@@ -130,7 +130,8 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             () = wait_until(self.port_holds.deadline()) => self.open_overdue_ports().await?,
             () = wait_until(self.next_key_try) => {
                 self.next_key_try = None;
-                self.volumes.reconcile_where(key_wait::lacks_key);
+                let are_ports_held = self.port_holds.awaited_count() > 0;
+                self.volumes.reconcile_where(|v| key_wait::lacks_key(v) || (are_ports_held && ports::needs_prompt_retry(v)));
             }
             () = wait_until(self.sampler.as_ref().map(|sampler| sampler.next_sample)) => self.sample_connections(),
             () = wait_until(self.movable.next_look) => self.look_at_pools(),

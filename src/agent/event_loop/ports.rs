@@ -16,7 +16,7 @@ use crate::agent::host::port_group::PortGroup;
 use crate::agent::reconcile::error::Error;
 use crate::agent::volumes::restore::LATE_REASONS;
 use crate::agent::volumes::status;
-use crate::model::volume::Volume;
+use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
 /// How much longer ports are held once other volumes wait for them. The late ones may be just about to arrive.
@@ -27,6 +27,12 @@ fn is_late(volume: &Volume) -> bool {
     let ready = volume.condition("Ready");
     ready.is_some_and(|c| LATE_REASONS.contains(&c.reason.as_str()))
         && !volume.namespaces().is_empty()
+}
+
+/// Whether a late volume has its pool, and has failed all the same. Its back-off has grown while it waited, and may outlast the hold.
+pub(super) fn needs_prompt_retry(volume: &Volume) -> bool {
+    let ready = volume.condition("Ready");
+    is_late(volume) && ready.is_some_and(|c| c.reason != reason::POOL_NOT_FOUND)
 }
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
