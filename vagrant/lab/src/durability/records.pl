@@ -106,8 +106,10 @@ sub write_records {
         note('confirmed', $confirmed = $count);
     };
     my $pauses = open_file("$argument/pauses", O_WRONLY | O_CREAT | O_APPEND);
+    my $took = 0;
     while (has_flag('run')) {
-        select(undef, undef, undef, has_flag('slow') ? 0.8 : 0.2);
+        # Slow writers back off on a busy machine, or a few of them would starve its kubelet.
+        select(undef, undef, undef, !has_flag('slow') ? 0.2 : $took > 250 ? 4 : 0.8);
         next if $confirmed && has_flag('rest');
         my $may_sync = has_flag('sync');
         my $begin = milliseconds();
@@ -120,7 +122,8 @@ sub write_records {
             note('written', ++$count);
         }
         $sync->() if $may_sync && $count >= $confirmed + 8;
-        syswrite($pauses, milliseconds() - $begin . "\n");
+        $took = milliseconds() - $begin;
+        syswrite($pauses, "$took\n");
     }
     $sync->() if has_flag('finish');
 }
