@@ -94,8 +94,8 @@ fn slow_cost_of_the_layer_of_a_raw_volume() {
             median(ratios.clone())
         );
     }
-    // `println!` would show nothing, because the test passes.
-    std::io::Write::write_all(&mut std::io::stdout(), report.as_bytes()).unwrap();
+    // `eprintln!` would show nothing, because the test passes.
+    std::io::Write::write_all(&mut std::io::stderr(), report.as_bytes()).unwrap();
     assert!(calls[1] < 2 * calls[0], "{report}");
     assert!(ext4_calls[1] <= ext4_calls[0], "{report}");
     volume.unmount_and_detach(NODE);
