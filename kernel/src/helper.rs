@@ -20,7 +20,7 @@ const PROGRAM: &str = "/proc/self/exe";
 /// child if this thread exits. Fails with `ETIMEDOUT` at the deadline, provided that `input` fits into the pipe's buffer (64 KiB).
 #[expect(
     clippy::disallowed_methods,
-    reason = "a process is the only memory that can be given back without a trace; it is never started on the publish path"
+    reason = "only a process gives its memory back without a trace, or can hang without its parent; it is never started on the publish path"
 )]
 pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, SysError> {
     let failed = |call, e: &std::io::Error| SysError::io(call, Path::new(PROGRAM), e);
