@@ -17,6 +17,8 @@ mod cluster;
 mod copies;
 mod definitions;
 mod density;
+#[path = "../hung_pool/mod.rs"]
+mod hung_pool;
 mod outage;
 mod plane;
 mod pods;

@@ -250,7 +250,7 @@ fn stage(vm: &Vm, socket: &Csi, volumes: &[Volume]) -> Result<()> {
 }
 
 /// How often the driver's threads wake up in a minute, by their voluntary context switches (proc_pid_status(5)).
-/// A node is idle only once it has checked the read-ahead of its volumes for the last time.
+/// The count begins when the node has checked the read-ahead of its volumes, which it does again only minutes later.
 fn count_wake_ups(vm: &Vm) -> Result<u64> {
     let count = "cat /proc/$p/task/*/status | awk '/^voluntary/ { n += $2 } END { print n }'";
     let out = vm.ok(&format!(

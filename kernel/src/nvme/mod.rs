@@ -23,6 +23,7 @@ mod paths;
 mod queue;
 mod state_file;
 mod sysfs;
+mod timeouts;
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 
@@ -41,8 +42,10 @@ pub use queue::{bound_head, bound_heads, bound_paths, bound_requests};
 pub use state_file::StateFile;
 pub use sysfs::{
     controller, controllers, delete, delete_observed, host_identity, namespace, namespaces,
-    namespaces_by_nqn, observe_again, rescan, subsystem_of, use_all_paths, use_one_path,
+    namespaces_by_nqn, observe_again, rescan, reset_observed, subsystem_of, use_all_paths,
+    use_one_path,
 };
+pub use timeouts::{PathTimeouts, set_timeouts_of};
 
 use crate::dhchap::DhchapKeys;
 use crate::error::SysError;

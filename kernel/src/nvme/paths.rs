@@ -10,8 +10,10 @@ use crate::attr::{check_name, read_if_present};
 use crate::error::SysError;
 
 /// The path of one controller to one namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespacePath {
+    /// The name of the path's own disk, such as `nvme0c1n1`.
+    pub disk: String,
     /// The UUID of the namespace; nil if it has none.
     pub uuid: Uuid,
     /// Whether the target has last said that it serves requests there.
@@ -28,6 +30,7 @@ pub fn paths_of(sys: &Path, controller: &str) -> Result<Vec<NamespacePath>, SysE
                 .and_then(|text| text.parse().ok())
                 .unwrap_or_default(),
             is_optimized: get("ana_state")?.as_deref() == Some("optimized"),
+            disk,
         });
     }
     Ok(found)

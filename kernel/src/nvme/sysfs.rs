@@ -179,7 +179,16 @@ pub fn observe_again(sys: &Path, seen: &Controller) -> Result<Option<Controller>
 
 /// Like [`delete`], but leaves alone another controller that has got the same name.
 pub fn delete_observed(sys: &Path, seen: &Controller) -> Result<(), SysError> {
-    let path = controller_dir(sys, &seen.name)?.join("delete_controller");
+    trigger(sys, seen, "delete_controller")
+}
+
+/// Cancels the requests of a controller, and blocks until it has tried to reconnect. A deletion would wait for these requests instead.
+pub fn reset_observed(sys: &Path, seen: &Controller) -> Result<(), SysError> {
+    trigger(sys, seen, "reset_controller")
+}
+
+fn trigger(sys: &Path, seen: &Controller, attribute: &str) -> Result<(), SysError> {
+    let path = controller_dir(sys, &seen.name)?.join(attribute);
     // Open the file before the check. The descriptor stays with its controller.
     let written = match fs::File::options().write(true).open(&path) {
         Ok(mut file) if observe_again(sys, seen)?.is_some() => {

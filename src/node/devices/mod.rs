@@ -8,6 +8,8 @@ mod index;
 pub(crate) mod layer;
 mod owner;
 pub(super) mod request_size;
+mod request_timeout;
+pub(super) mod scans;
 pub(super) mod udev;
 mod waiters;
 
@@ -46,9 +48,12 @@ pub(super) struct Devices {
     disk_waiters: Waiters<String>,
     zvols: Arc<Zvols>,
     request_limits: Arc<RequestLimits>,
+    timeouts: Mutex<nvme::PathTimeouts>,
     pub(super) layers: Arc<Layers>,
     /// Notified when a disk may have got the kernel's own read-ahead.
     pub(super) disks_changed: Notify,
+    /// Notified when a controller may have got a new path.
+    pub(super) paths_added: Notify,
 }
 
 impl Devices {
@@ -67,8 +72,10 @@ impl Devices {
             disk_waiters: Waiters::default(),
             zvols: Zvols::start(sys, dev, ignore_missing)?,
             request_limits: RequestLimits::new(sys, host_nqn),
+            timeouts: Mutex::default(),
             layers: Layers::new(roots),
             disks_changed: Notify::new(),
+            paths_added: Notify::new(),
         });
         devices.scan()?;
         let disks = devices
@@ -280,6 +287,7 @@ impl Devices {
         self.controller_waiters.notify_all();
         self.disk_waiters.notify_all();
         self.zvols.recheck_all();
+        self.paths_added.notify_one();
         self.disks_changed.notify_one();
         Ok(())
     }
@@ -290,6 +298,9 @@ impl Devices {
         self.zvols.handle_uevent(event);
         if name.starts_with("nvme") {
             self.disks_changed.notify_one();
+            if !is_removed {
+                self.paths_added.notify_one();
+            }
         }
         match (event.subsystem.as_str(), event.devtype.as_str()) {
             ("block", "disk") if name.starts_with("nvme") => {
@@ -361,6 +372,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let devices = Devices {
             disks_changed: Notify::new(),
+            paths_added: Notify::new(),
+            timeouts: Mutex::default(),
             sys: root.path().to_owned(),
             host_nqn: String::new(),
             index: Mutex::default(),

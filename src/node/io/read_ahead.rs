@@ -1,46 +1,25 @@
 //! Keeps the read-ahead of volumes at a useful size.
 //!
 //! A zvol of OpenZFS 2.3 says that its optimal I/O size is 32 MiB, so Linux reads 64 MiB ahead, and as much around each page fault in a
-//! mapped file. The kernel restores that value whenever it scans a controller, as it does for each namespace that comes or goes. No
-//! event tells the end of a scan, so all volumes are checked a few times after each sign of one.
+//! mapped file. The kernel restores that value whenever it scans a controller, as it does for each namespace that comes or goes.
 
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep_until, timeout};
 use zvolt_kernel::block;
 
 use super::DiskSettings;
+use crate::node::devices::scans::check_after_scans;
 use crate::ops::Locked;
 
 /// Two requests of the largest size. In `cargo lab bench io`, sequential reads are as fast with this as with 64 MiB.
 const READ_AHEAD_KIB: u64 = 2048;
-/// The first check comes after the call that has caused it, and usually before a container has opened its files.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-/// The later checks are for scans that take longer, as those of many namespaces do.
-const LATER_PAUSES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(20)];
 
 impl DiskSettings {
-    /// Runs for ever. It has no timer while no disk changes.
+    /// Runs for ever.
     pub(super) async fn keep_read_ahead(self: Arc<Self>) {
-        let changed = &self.devices.disks_changed;
-        changed.notified().await;
-        'change: loop {
-            sleep_until(Instant::now() + FIRST_PAUSE).await;
-            // This check also covers the changes during the pause.
-            pin!(changed.notified()).enable();
-            self.lower_read_ahead().await;
-            for pause in LATER_PAUSES {
-                if timeout(pause, changed.notified()).await.is_ok() {
-                    continue 'change;
-                }
-                self.lower_read_ahead().await;
-            }
-            changed.notified().await;
-        }
+        check_after_scans(&self.devices.disks_changed, || self.lower_read_ahead()).await;
     }
 
     async fn lower_read_ahead(&self) {

@@ -55,6 +55,7 @@ impl DiskSettings {
         table.policy = policy;
         tokio::spawn(self.clone().run());
         tokio::spawn(self.clone().keep_read_ahead());
+        tokio::spawn(self.devices.clone().keep_timeouts());
         tokio::spawn(self.clone().adopt_in_background(kubelet_dir));
         FlushGuard(self.clone())
     }

@@ -36,6 +36,14 @@ fn volume_move_there_and_back_costs_a_writer_nothing() {
                               cat /sys/dev/block/$disk/queue/write_cache; done; true";
                 hosts.node.vm().ok(script).unwrap().trim() == "write back"
             });
+            wait_until("the new path has the longer timeout", || {
+                let timeouts = "cat /sys/block/nvme*c*n*/queue/io_timeout | sort -u";
+                hosts
+                    .node
+                    .vm()
+                    .ok(timeouts)
+                    .is_ok_and(|all| all.trim() == "300000")
+            });
             volume.assert_gone_from(1 - host);
             writer = volume.assert_writes(writer);
             beside = stays.assert_writes(beside);

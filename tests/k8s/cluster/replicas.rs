@@ -1,10 +1,13 @@
 //! Volumes fail over to their replicas.
 
+use std::time::Duration;
+
 use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::SHARED;
 
 use super::two_pools::start;
-use crate::copies::{FIRST, PATIENCE, SECOND};
+use crate::copies::{FIRST, PATIENCE, SECOND, small, wait_until};
+use crate::hung_pool::Hung;
 
 #[test]
 fn rule_16_replica_serves_the_same_node_while_the_old_host_is_off_and_after_it_returns() {
@@ -64,6 +67,53 @@ fn rule_16_replica_serves_the_same_node_while_the_old_host_is_off_and_after_it_r
         volume.delete();
     }
     hosts.assert_clean();
+}
+
+/// No agent holds the requests back, and another volume keeps sending more over the same connection.
+#[test]
+fn replica_of_a_hung_pool_takes_over_before_the_nodes_requests_time_out() {
+    let hosts = start();
+    let hung = Hung::make(hosts.vm(FIRST));
+    let wanted = hosts.replicated("pvc-stuck", RAW).parameter("pool", "hung");
+    wait_until("the pool is known", || {
+        hosts.controller(FIRST).create(&wanted).is_ok()
+    });
+    let volume = hosts.create(&wanted);
+    let beside = hosts.create(&small("pvc-beside", RAW).parameter("pool", "hung"));
+    let [mut writer, other] = [&volume, &beside].map(|one| {
+        one.attach_and_mount();
+        one.start_writer()
+    });
+    let confirmed = writer.confirmed().unwrap();
+    volume.round();
+    volume.on_node("grep -x 300000 /sys/block/nvme*c*n*/queue/io_timeout");
+    hosts.agents[FIRST].stop().unwrap();
+    hung.hang();
+    for one in [&writer, &other] {
+        one.write_slowly().unwrap();
+    }
+
+    hosts.zvolt(
+        SECOND,
+        "volume failover pvc-stuck --host-is-off storage0 --yes",
+    );
+    volume.wait_for_arrival(SECOND);
+    assert!(!writer.advance(Duration::from_secs(90)).unwrap());
+    for one in [writer, other] {
+        one.wait_for_failure().unwrap();
+    }
+    volume.remount();
+    volume.assert_records(confirmed);
+
+    hung.resume();
+    hosts.restart(FIRST);
+    volume.wait_for_divergence();
+    for one in [&volume, &beside] {
+        one.unmount_and_detach();
+        one.delete();
+    }
+    hosts.assert_clean();
+    hung.undo();
 }
 
 #[test]

@@ -1,11 +1,15 @@
 //! Who gets in on a closed storage host, and how its keys change. The outsiders use stock tools.
 
+use std::time::Duration;
+
 use zvolt::model::names;
 use zvolt_lab::fleet::{Member, TICKETS};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::{Vm, quote};
 
 use crate::fleet::{Fleet, MACHINES, TestVolume, lab};
+use crate::hung_pool::Hung;
+use crate::waiting::in_use;
 
 const WRONG_KEY: &str = "DHHC-1:00:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAACtVQoZ:";
 
@@ -258,6 +262,33 @@ fn closed_every_change_of_keys_ends_old_connections_and_does_not_pause_io() {
     );
     remove(&fleet, &[&pooled, &alone, &read]);
     set_tlshd("stop");
+}
+
+#[test]
+fn slow_closed_a_change_of_keys_waits_for_a_pool_that_hangs() {
+    let fleet = Fleet::fresh();
+    let node = fleet.vm("node0");
+    let hung = Hung::make(fleet.vm("storage0"));
+    let wanted = Wanted::named("pvc-stuck").parameter("pool", "hung");
+    let (volume, mut writer) = in_use(&fleet, &wanted);
+    wait_until(node, "grep -x 300000 /sys/block/nvme*c*n*/queue/io_timeout");
+    fleet.node0.stop().unwrap();
+    restart(&fleet, &storage(Some("closed"), "next"));
+    wait_until(
+        fleet.vm("storage0"),
+        "zvolt access status | grep 'OldKeys.*node0'",
+    );
+    hung.hang();
+    fleet.node0.start().unwrap();
+    // By then, the target has dropped a controller that is being deleted.
+    node.ok("sleep 30").unwrap();
+    hung.resume();
+
+    assert!(writer.advance(Duration::from_secs(60)).unwrap());
+    wait_for_no_gaps();
+    writer.finish_and_check(lab()).unwrap();
+    remove(&fleet, &[&volume]);
+    hung.undo();
 }
 
 #[test]

@@ -5,61 +5,15 @@ mod backlog;
 use std::time::{Duration, Instant};
 
 use tonic::Code;
+use zvolt_lab::Running;
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::{Running, Vm};
 
 use crate::fleet::{Fleet, TestVolume, lab};
+use crate::hung_pool::Hung;
 
 const NODES: [&str; 2] = ["node0", "node1"];
 /// How long a fence may take on a pool that hangs.
 const FENCE_LIMIT: Duration = Duration::from_secs(10);
-
-/// A pool on a disk that can be made to hang.
-struct Hung(&'static Vm);
-
-impl Hung {
-    const DISK: &str = "/var/tmp/hung.img";
-
-    fn make(vm: &'static Vm) -> Self {
-        let disk = Self::DISK;
-        let hung = Self(vm);
-        hung.undo(); // a killed test may have left it
-        vm.ok(&format!(
-            "truncate -s 2G {disk} && loop=$(losetup -f --show {disk}) && \
-             dmsetup create hung --table \"0 $(blockdev --getsz $loop) linear $loop 0\" && \
-             zpool create -f hung /dev/mapper/hung"
-        ))
-        .unwrap();
-        hung
-    }
-
-    fn undo(&self) {
-        let disk = Self::DISK;
-        let undone = self.0.run(&format!(
-            "{{ dmsetup resume hung; udevadm settle; zpool destroy -f hung; dmsetup remove --retry hung; \
-               losetup -j {disk} | cut -d: -f1 | xargs -r losetup -d; rm -f {disk}; }} 2>/dev/null"
-        ));
-        drop(undone);
-    }
-
-    fn hang(&self) {
-        // Without these flags, dmsetup would wait for requests that are in progress.
-        self.0
-            .ok("dmsetup suspend --noflush --nolockfs hung")
-            .unwrap();
-    }
-
-    fn resume(&self) {
-        self.0.ok("dmsetup resume hung").unwrap();
-    }
-}
-
-impl Drop for Hung {
-    /// After a failure the pool is still in use. It can be destroyed only when the next test has cleaned the machines.
-    fn drop(&mut self) {
-        drop(self.0.run("dmsetup resume hung 2>/dev/null"));
-    }
-}
 
 /// Writes in large pieces, to fill the queues of the node, until `/run/flood-*` is removed. The first error ends it.
 fn flood(volume: &TestVolume<'_>, node: &str) -> Running<'static> {

@@ -27,6 +27,8 @@ mod faults;
 mod fences;
 mod fleet;
 mod hung;
+#[path = "../../hung_pool/mod.rs"]
+mod hung_pool;
 mod image;
 mod imports;
 mod input;

@@ -2,6 +2,7 @@
 //! they use TLS, or before Linux 6.12. A live controller stays, unless a failed pool keeps its host from removing a namespace that has
 //! failed over.
 
+use std::iter;
 use std::time::Instant;
 
 use uuid::Uuid;
@@ -10,6 +11,7 @@ use zvolt_kernel::nvme::{self, Controller, NamespacePath};
 
 use super::disconnect::disconnect;
 use super::gates::Purpose;
+use super::in_flight;
 use crate::model::authentication::Guest;
 use crate::model::subsystem::Subsystem;
 use crate::node::devices::layer;
@@ -35,12 +37,13 @@ impl Connection {
     }
 
     /// Whether it has a path to the namespace that neither serves nor fails its requests.
-    fn stalls(&self, namespace: &NamespaceName) -> bool {
+    fn stalls(&self, namespace: &NamespaceName, is_slow: impl Fn(&NamespacePath) -> bool) -> bool {
+        let serves = |path: &NamespacePath| self.is_live() && path.is_optimized && !is_slow(path);
         namespace.nqn == self.controller.subsystem_nqn
             && self
                 .paths
                 .iter()
-                .any(|path| path.uuid == namespace.uuid && !(self.is_live() && path.is_optimized))
+                .any(|path| path.uuid == namespace.uuid && !serves(path))
     }
 
     fn may_lead_to(&self, hosts: &[String]) -> bool {
@@ -50,10 +53,13 @@ impl Connection {
     }
 
     /// Whether it keeps requests waiting for a volume that has failed over. A pooled one takes other volumes with it, so its host must be off.
-    fn is_lost(&self, list: &ByVolume) -> bool {
+    fn is_lost(&self, list: &ByVolume, is_slow: impl Fn(&NamespacePath) -> bool) -> bool {
         list.values().any(|known| {
-            known.lost.as_ref().is_some_and(|lost| self.stalls(lost))
-                && (!self.is_pooled() || self.may_lead_to(&known.hosts_off))
+            (!self.is_pooled() || self.may_lead_to(&known.hosts_off))
+                && known
+                    .lost
+                    .as_ref()
+                    .is_some_and(|lost| self.stalls(lost, &is_slow))
         })
     }
 
@@ -131,14 +137,17 @@ impl Node {
             });
         }
         let is_unused = |uuid| self.is_disk_unused(uuid).unwrap_or(false);
+        let sys = &self.config.roots.sys;
+        let is_slow = |path: &NamespacePath| in_flight::is_any_slow(sys, iter::once(path));
         for connection in &all {
             let controller = &connection.controller;
-            if connection.is_lost(&list) {
+            if connection.is_lost(&list, is_slow) {
                 tracing::warn!(
                     controller = controller.name,
                     subsystem = nqn,
                     "a volume has failed over from its host: its pods get I/O errors and must be restarted"
                 );
+                in_flight::give_up(sys, controller);
             } else if alone.is_ok() && connection.is_useless(&all, &list, is_unused) {
                 tracing::info!(
                     controller = controller.name,
@@ -188,6 +197,7 @@ mod tests {
         Connection {
             controller,
             paths: vec![NamespacePath {
+                disk: "nvme0c0n1".into(),
                 uuid: UUID,
                 is_optimized,
             }],
@@ -243,6 +253,9 @@ mod tests {
         for (nqn, state, off, is_lost) in [
             (own_nqn("v"), "connecting", None, true),
             (own_nqn("v"), "live", Some("a"), false),
+            (own_nqn("v"), "live but slow", None, true),
+            (pooled_nqn(), "live but slow", None, false),
+            (pooled_nqn(), "live but slow", Some("a"), true),
             (pooled_nqn(), "connecting", None, false),
             (pooled_nqn(), "connecting", Some("c"), false),
             (pooled_nqn(), "connecting", Some("a"), true),
@@ -253,8 +266,9 @@ mod tests {
                 ..Relocation::default()
             };
             let list = ByVolume::from([("v".into(), known)]);
+            let connection = connection(&nqn, "a", state.trim_end_matches(" but slow"), true);
             assert_eq!(
-                connection(&nqn, "a", state, true).is_lost(&list),
+                connection.is_lost(&list, |_| state.ends_with("slow")),
                 is_lost,
                 "{nqn} {state} {off:?}"
             );

@@ -4,6 +4,7 @@ pub(super) mod connection;
 pub(crate) mod disconnect;
 mod discovery;
 pub(crate) mod gates;
+mod in_flight;
 mod left_behind;
 mod limits;
 pub(crate) mod metrics;

@@ -97,6 +97,8 @@ impl Node {
                 for controller in &controllers {
                     limit_paths(roots, &controller.name, [disk.nsid], &events, deadline)?;
                 }
+                // A further path of a disk has no uevent.
+                self.devices.paths_added.notify_one();
                 return Ok(());
             }
             has_rescanned = has_rescanned || self.observer().rescan(&controllers)?;

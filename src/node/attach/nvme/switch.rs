@@ -10,7 +10,7 @@ use zvolt_kernel::keyring;
 use zvolt_kernel::nvme::{self, Controller};
 
 use super::gates::Purpose;
-use super::{connection, disconnect, refused};
+use super::{connection, disconnect, in_flight, refused};
 use crate::model::login::{Login, tls_subsystem};
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
@@ -101,8 +101,24 @@ impl<'a> Switch<'a> {
         Ok(Controllers { old, new })
     }
 
+    /// The deletion of an old controller would keep a slow pool's requests waiting until their timeout, even if the pool recovers.
+    fn check_answers_promptly(&self, nqn: &str) -> Result<(), Error> {
+        let sys = &self.node.config.roots.sys;
+        let mut paths = Vec::new();
+        for controller in self.controllers(nqn)?.old {
+            paths.extend(nvme::paths_of(sys, &controller.name)?);
+        }
+        match in_flight::is_any_slow(sys, paths.iter()) {
+            true => Err(Error::unavailable(format!(
+                "the pool of {nqn} is slow or hangs"
+            ))),
+            false => Ok(()),
+        }
+    }
+
     /// Switches one subsystem. Returns the portals whose paths were down, and so have no successor yet.
     fn run(&self, nqn: &str) -> Result<Vec<SocketAddr>, Error> {
+        self.check_answers_promptly(nqn)?;
         let (node, deadline) = (self.node, Instant::now() + LIMIT);
         let _alone = node.gates.enter(nqn, Purpose::Replace, deadline)?;
         self.check_is_newest()?;

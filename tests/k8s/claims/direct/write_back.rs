@@ -17,6 +17,7 @@ use crate::claims::admissions::wait_until_fenced;
 use crate::claims::fixture::{Cluster, driver_objects};
 use crate::claims::kubelet::Pod;
 use crate::cluster::fixture::lab;
+use crate::hung_pool::{Hung, shorten_timeouts};
 
 /// Fills a file with so many MiB through a mapping. Closing the file would write those pages, so that comes first.
 fn write_by_mapping(file: &str, mib: u32) -> String {
@@ -257,16 +258,10 @@ fn two_short_drops_of_the_connection_are_no_outage(cluster: &mut Cluster) {
     assert!(kib < 4096, "{kib} KiB were not written");
 }
 
-/// The node's requests time out every 30 s, and each time it connects again.
+/// The node's requests time out every 31 s, and each time it connects again.
 fn a_pod_stays_while_its_pool_hangs(cluster: &mut Cluster) {
     const HANG: Duration = Duration::from_secs(100);
-    const DISK: &str = "/var/tmp/hung.img";
-    let storage = lab().vm("storage0");
-    let make_pool = format!(
-        "truncate -s 1G {DISK} && loop=$(losetup -f --show {DISK}) && \
-         dmsetup create hung --table \"0 $(blockdev --getsz $loop) linear $loop 0\" && zpool create hung /dev/mapper/hung"
-    );
-    storage.ok(&make_pool).unwrap();
+    let hung = Hung::make(lab().vm("storage0"));
     let host = driver_objects("storagenodes/storage0");
     cluster.objects.wait_for(&host, "with the pool", |host| {
         let mut pools = host["status"]["pools"].as_array()?.iter();
@@ -275,14 +270,14 @@ fn a_pod_stays_while_its_pool_hangs(cluster: &mut Cluster) {
     let volume = new_claim_of(cluster, "hung", "hung", json!({}));
     let pod = Pod::run(cluster, "hung", "node0");
     let last = write_unsynced(&pod);
-    let hang = "dmsetup suspend --noflush --nolockfs hung";
-    storage.ok(hang).unwrap();
+    shorten_timeouts(lab().vm("node0"));
+    hung.hang();
     let begin = Instant::now();
     let mut let_go_after = None;
     while begin.elapsed() < HANG && let_go_after.is_none() {
         let_go_after = pod.unpublish().is_ok().then(|| begin.elapsed());
     }
-    storage.ok("dmsetup resume hung").unwrap();
+    hung.resume();
     unpublish_patiently(&pod);
     pod.stop();
     let next = Pod::create(cluster, "after-hung", "hung", "node1");
@@ -290,9 +285,6 @@ fn a_pod_stays_while_its_pool_hangs(cluster: &mut Cluster) {
     assert_eq!(last_number(&next), last);
     next.stop();
     cluster.objects.delete_claim(&volume);
-    let remove_pool = format!(
-        "udevadm settle; zpool destroy hung && dmsetup remove --retry hung && losetup -d $(losetup -nO name -j {DISK}) && rm {DISK}"
-    );
-    storage.ok(&remove_pool).unwrap();
+    hung.undo();
     assert_eq!(let_go_after, None, "the data was not written yet");
 }

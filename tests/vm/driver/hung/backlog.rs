@@ -9,8 +9,8 @@ use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::{Running, Vm};
 
-use super::Hung;
 use crate::fleet::{Fleet, TestVolume};
+use crate::hung_pool::{Hung, shorten_timeouts};
 use crate::metrics::{ADDRESS, scrape};
 use crate::waiting::{PATIENCE, assert_goes_on, in_use, wait_until};
 
@@ -79,6 +79,7 @@ fn slow_a_pool_that_hangs_for_ten_minutes_costs_no_more_than_after_one() {
     ))
     .expect("a pool that is only busy is not held back");
 
+    shorten_timeouts(fleet.vm("node1"));
     hung.hang();
     let end = Instant::now() + Duration::from_secs(600);
     let mut most = 0;
@@ -216,7 +217,7 @@ impl Drop for Slow {
     }
 }
 
-/// The writes in flight need longer than the 30 s after which the node sends them again.
+/// The writes in flight need longer than the 30 s after which Linux would send them again.
 #[test]
 fn slow_a_pool_that_is_too_slow_for_its_queue_gets_no_write_twice_at_a_time() {
     let fleet = Fleet::fresh();
@@ -233,23 +234,33 @@ fn slow_a_pool_that_is_too_slow_for_its_queue_gets_no_write_twice_at_a_time() {
     // The first write of a zvol waits for a whole transaction group.
     fleet.vm("node1").ok(&fio("")).unwrap();
     host.ok("zpool sync hung").unwrap();
-    let slow = Slow::begin(host);
-    let mut load = fleet
-        .vm("node1")
-        .spawn(&fio("--verify=crc32c --verify_state_save=0"))
-        .unwrap();
-    let end = Instant::now() + Duration::from_secs(300);
-    let mut was_held_back = false;
-    while !load.is_done().unwrap() {
-        assert!(Instant::now() < end, "the pool does not catch up");
-        let in_flight = number(host, &counter(&volume, 9));
-        assert!(in_flight <= 120, "the target holds {in_flight} writes");
-        was_held_back |= number(host, HELD_BACK) == 1;
-        std::thread::sleep(Duration::from_secs(3));
-    }
-    drop(slow);
-    assert_eq!(load.wait().unwrap().status, 0);
-    assert!(was_held_back, "the pool was not slow enough");
+    let node = fleet.vm("node1");
+    // Lets the pool be slow until the load ends, or for so many seconds. Returns whether it has ended.
+    let load_for = |seconds| {
+        let slow = Slow::begin(host);
+        node.ok("dmesg --clear").unwrap();
+        let verified = fio("--verify=crc32c --verify_state_save=0 --randrepeat=0");
+        let mut load = node.spawn(&verified).unwrap();
+        let end = Instant::now() + Duration::from_secs(seconds);
+        let mut was_held_back = false;
+        while !load.is_done().unwrap() && Instant::now() < end {
+            let in_flight = number(host, &counter(&volume, 9));
+            assert!(in_flight <= 120, "the target holds {in_flight} writes");
+            was_held_back |= number(host, HELD_BACK) == 1;
+            std::thread::sleep(Duration::from_secs(3));
+        }
+        let has_ended = load.is_done().unwrap();
+        drop(slow);
+        assert_eq!(load.wait().unwrap().status, 0);
+        assert!(was_held_back, "the pool was not slow enough");
+        has_ended
+    };
+    let timeouts = || number(node, "$(dmesg | grep -c 'nvme.* timeout')");
+    assert!(load_for(300), "the pool does not catch up");
+    assert_eq!(timeouts(), 0);
+    shorten_timeouts(node);
+    load_for(100);
+    assert!(timeouts() > 0, "no write was sent again");
     volume.unmount_and_detach("node1");
     volume.delete();
     hung.undo();

@@ -1,6 +1,6 @@
 //! Makes the requests for a hung or slow pool wait on the nodes, and not in the target (rule 17).
 //!
-//! A node whose request has no answer after 30 s reconnects and sends it again, while the target keeps the old one. Each copy takes memory
+//! A node whose request has no answer in time reconnects and sends it again, while the target keeps the old one. Each copy takes memory
 //! and a thread that all pools share, and an old copy can overwrite newer data. So we hold back the namespaces of a zvol before that
 //! happens, and let them serve again when all its requests have ended.
 //!

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::Activity;
 
-/// A request of this age is overdue. Noticing one can take twice as long, which is still well below the 30 s after which a node gives up.
+/// A request of this age is overdue. Noticing one can take twice as long, which is still well below Linux's default timeout of 30 s.
 pub(super) const OVERDUE: Duration = Duration::from_secs(10);
 /// A pool that needs this long for one transaction group may hang.
 pub(super) const STUCK: Duration = Duration::from_secs(30);
