@@ -46,7 +46,7 @@ pub trait Continuity {
     fn activity(&self, pool: &str) -> Result<Activity, Failure>;
     /// Makes the pool assign only namespace IDs above `used`, and above those that this agent has assigned. Returns the lowest such ID.
     fn skip_namespace_ids(&self, pool: &str, guid: u64, used: u32) -> Result<u32, Failure>;
-    /// Whether the driver of the node with this label is known to be away. A host with the access mode `none` cannot tell.
+    /// Whether the driver of the node with this label may be away.
     fn misses_node(&self, node: &str) -> bool;
     /// Waits for the entries that `record_ended` was given for this dataset.
     fn await_ended(&self, dataset: &str, deadline: Instant) -> FenceRecord;

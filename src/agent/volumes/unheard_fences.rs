@@ -12,7 +12,7 @@ use crate::agent::export::nvme::plan::is_for_readers;
 use crate::agent::host::Host;
 use crate::agent::host::continuity::FenceRecord;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::{ENDED_DIGITS, ENDED_MAX_ENTRIES};
+use crate::agent::host::properties::{ENDED, ENDED_DIGITS, ENDED_MAX_ENTRIES};
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{Step, VolumeStep};
@@ -40,9 +40,19 @@ fn carried(volume: &Volume) -> impl Iterator<Item = String> {
 impl<S: Store, H: Host> Reconciler<S, H> {
     /// Has the carried entries written, if nodes use the volume or are about to. An earlier agent may have died before it could.
     pub(super) fn record_unheard_fences(&self, volume: &Volume) {
-        if !volume.status.mapped_initiators.is_empty() {
-            for entry in carried(volume) {
-                self.host.record_ended(&volume.dataset(), entry);
+        if volume.status.mapped_initiators.is_empty() || volume.condition(CONDITION).is_none() {
+            return;
+        }
+        // A second write would delay the admission. But the pool may hang, so we ask it only if no fence can be due.
+        let dataset = volume.dataset();
+        let is_unused = volume.status.published_initiators.is_empty();
+        let found = is_unused
+            .then(|| self.host.dataset(&dataset).ok()?)
+            .flatten();
+        let record = found.as_ref().and_then(|found| found.property(ENDED));
+        for entry in carried(volume) {
+            if !record.is_some_and(|record| record.contains(&entry)) {
+                self.host.record_ended(&dataset, entry);
             }
         }
     }

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use zvolt_bench::job::RAW;
-use zvolt_lab::fleet::STORE;
+use zvolt_lab::fleet::{Member, STORE};
 use zvolt_lab::orchestrator::Wanted;
 
-use crate::fleet::{Fleet, TestVolume};
+use crate::fleet::{Fleet, TestVolume, lab};
 use crate::shares;
 
 /// When the network of the node is cut, relative to the fence.
@@ -162,54 +162,77 @@ fn rule_04_old_writes_do_not_land_after_the_store_is_restored() {
         block("per-volume"),
         shares::wanted("pvc-fenced"),
     ] {
-        let mut fleet = Fleet::fresh();
-        let volume = fleet.create(&wanted);
-        let (node, storage) = (fleet.vm("node0"), fleet.vm("storage0"));
-        let file = data_path(&volume);
-        let write = |from| {
-            format!("dd if={from} of={file} bs=64k count=1 oflag=direct conv=notrunc status=none")
-        };
-        let read = format!("dd if={file} bs=64k count=1 iflag=direct status=none | sha256sum");
-        volume.attach_and_mount("node0");
-        node.ok(&write("/dev/zero")).unwrap();
-        storage
-            .ok(&format!("cp -aT {STORE} /var/tmp/backup"))
-            .unwrap();
-        node.cut_network().unwrap();
-        let old = node.spawn(&write("/dev/zero")).unwrap();
-        volume.detach("node0").unwrap();
-        volume.attach_and_mount("node1");
-        fleet.vm("node1").ok(&write("/dev/urandom")).unwrap();
-        let written = fleet.vm("node1").ok(&read).unwrap();
-        volume.unmount_and_detach("node1");
-
-        let id = volume.id;
-        fleet.storage.stop().unwrap();
-        let restore = format!("rm -r {STORE} && mv /var/tmp/backup {STORE}");
-        storage.ok(&restore).unwrap();
-        if wanted.parameters.contains_key("nfsExportCIDRs") {
-            // Until then, the NFS server would refuse the old share from its cache.
-            storage.ok("sync").unwrap();
-            storage.reboot_hard().unwrap();
-            storage.wait_ready(Duration::from_secs(300)).unwrap();
-            let import = "systemctl start zvolt-lab-pool && udevadm settle";
-            storage.ok(import).unwrap();
-        }
-        fleet.start_storage();
-        node.restore_network().unwrap();
-        let late = old.wait().unwrap();
-        assert_ne!(late.status, 0, "{wanted:?}: the old write has landed");
-        let volume = TestVolume {
-            fleet: &fleet,
-            id,
-            fs_type: wanted.fs_type.clone(),
-        };
-        volume.unpublish("node0").unwrap();
-        volume.unstage("node0").unwrap();
-        volume.attach_and_mount("node0");
-        assert_eq!(node.ok(&read).unwrap(), written, "{wanted:?}");
-        volume.unmount_and_detach("node0");
-        volume.delete();
-        fleet.assert_clean();
+        check_restored_store(Fleet::fresh(), &wanted, |_| {});
     }
+}
+
+/// Without keys, no driver is connected to the agent, which so cannot tell a node that has let go from one that is away.
+#[test]
+fn rule_04_a_fence_outlasts_its_agent_and_a_restore_on_a_host_without_keys() {
+    let mut fleet = Fleet::fresh().with_storage(Member::storage(lab()).with_access(None));
+    for name in ["node0", "node1"] {
+        let without_ticket = Member::node(lab(), name).with_access(None);
+        without_ticket.stop().unwrap();
+        without_ticket.start().unwrap();
+        fleet.nodes.insert(name, without_ticket.csi().unwrap());
+    }
+    check_restored_store(fleet, &Wanted::named("pvc-fenced").fs(RAW), |fleet| {
+        // The pool is as if the agent had died before it could write the record.
+        fleet.storage.kill().unwrap();
+        let forget = "zpool sync tank; zfs inherit zfs.csi.randomvariable.co.uk:ended tank/csi/block/pvc-fenced";
+        fleet.vm("storage0").ok(forget).unwrap();
+        fleet.storage.start().unwrap();
+    });
+}
+
+fn check_restored_store(mut fleet: Fleet, wanted: &Wanted, after_fence: impl FnOnce(&Fleet)) {
+    let volume = fleet.create(wanted);
+    let (node, storage) = (fleet.vm("node0"), fleet.vm("storage0"));
+    let file = data_path(&volume);
+    let write = |from| {
+        format!("dd if={from} of={file} bs=64k count=1 oflag=direct conv=notrunc status=none")
+    };
+    let read = format!("dd if={file} bs=64k count=1 iflag=direct status=none | sha256sum");
+    volume.attach_and_mount("node0");
+    node.ok(&write("/dev/zero")).unwrap();
+    storage
+        .ok(&format!("cp -aT {STORE} /var/tmp/backup"))
+        .unwrap();
+    node.cut_network().unwrap();
+    let old = node.spawn(&write("/dev/zero")).unwrap();
+    volume.detach("node0").unwrap();
+    after_fence(&fleet);
+    volume.attach_and_mount("node1");
+    fleet.vm("node1").ok(&write("/dev/urandom")).unwrap();
+    let written = fleet.vm("node1").ok(&read).unwrap();
+    volume.unmount_and_detach("node1");
+
+    let id = volume.id;
+    fleet.storage.stop().unwrap();
+    let restore = format!("rm -r {STORE} && mv /var/tmp/backup {STORE}");
+    storage.ok(&restore).unwrap();
+    if wanted.parameters.contains_key("nfsExportCIDRs") {
+        // Until then, the NFS server would refuse the old share from its cache.
+        storage.ok("sync").unwrap();
+        storage.reboot_hard().unwrap();
+        storage.wait_ready(Duration::from_secs(300)).unwrap();
+        let import = "systemctl start zvolt-lab-pool && udevadm settle";
+        storage.ok(import).unwrap();
+    }
+    fleet.start_storage();
+    node.restore_network().unwrap();
+    let late = old.wait().unwrap();
+    assert_ne!(late.status, 0, "{wanted:?}: the old write has landed");
+    let volume = TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type: wanted.fs_type.clone(),
+    };
+    volume.unpublish("node0").unwrap();
+    volume.unstage("node0").unwrap();
+    volume.attach_and_mount("node0");
+    assert_eq!(node.ok(&read).unwrap(), written, "{wanted:?}");
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
 }

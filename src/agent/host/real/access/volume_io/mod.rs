@@ -57,10 +57,10 @@ impl Access {
         self.state.locked().io.local_node = Some((self.node.clone(), sender));
     }
 
-    /// Whether nodes connect to this agent, and no driver of this one is connected.
+    /// Whether no driver of this node is connected. With the access mode `none`, none ever is.
     pub(crate) fn misses_driver(&self, node: &str) -> bool {
         let state = self.state.locked();
-        self.settings.mode.is_some() && !state.sessions.values().any(|s| s.is_driver_of(node))
+        !state.sessions.values().any(|s| s.is_driver_of(node))
     }
 
     /// Notes the limits and the nodes that a volume has now. This only changes memory.
