@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{Copies, busy};
 use crate::agent::host::failure::Failure;
+use crate::agent::keys::acts::is_own;
 use crate::agent::keys::elsewhere::{KeySearch, OtherHosts, SearchedPool};
 use crate::model::volume::Volume;
 use crate::model::volume::copies::Place;
@@ -72,20 +73,39 @@ impl<S: Store> Copies<S> {
         serde_json::to_value(searched).map_err(Failure::kernel)
     }
 
-    /// Notes that a volume takes its key to another pool. A failure is only logged, because a volume must be able to leave a full pool,
-    /// and to move to an older agent.
+    /// Notes that a volume takes its key to another pool.
     pub(super) fn note_moving_key(&self, volume: &Volume, to: &Place) {
         let reference = volume.spec.encryption_key_ref.as_ref();
         let Some(reference) = reference.filter(|_| !self.peers.is_foreign(&to.node)) else {
             return;
         };
         let ask = |search: &KeySearch| self.search_on(&[&to.node], search);
-        if let Err(error) = self
-            .reconciler
-            .keys()
-            .note_parting(&volume.spec.pool, reference, ask)
+        let keys = self.reconciler.keys();
+        warn_if_failed(
+            reference,
+            keys.note_parting(&volume.spec.pool, reference, ask),
+        );
+    }
+
+    /// Notes in `pool` which pool has last served the volume. Both sides of a failover do that, whatever else uses the key, because the
+    /// former pool may be out of reach.
+    pub(super) fn note_last_pool(&self, volume: &Volume, pool: &str) {
+        if let Some(reference) = volume
+            .spec
+            .encryption_key_ref
+            .as_ref()
+            .filter(|r| is_own(r))
+            && let Some(guid) = &volume.status.pool_guid
         {
-            tracing::warn!(%error, reference, "keep both pools imported while volumes with this key are deleted");
+            let keys = self.reconciler.keys();
+            warn_if_failed(reference, keys.note_other_pool(pool, reference, guid));
         }
+    }
+}
+
+/// A note that fails stops nothing, because a volume must be able to leave a full pool, and to move to an older agent.
+fn warn_if_failed(reference: &str, noted: Result<(), Failure>) {
+    if let Err(error) = noted {
+        tracing::warn!(%error, reference, "keep both pools imported while volumes with this key are deleted");
     }
 }

@@ -57,7 +57,7 @@ impl OwnKey {
     }
 }
 
-pub(super) fn is_own(reference: &str) -> bool {
+pub(crate) fn is_own(reference: &str) -> bool {
     KeyRef::parse(reference).is_some_and(KeyRef::is_per_volume)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A volume shares its key with its clones, and any of them can move. If it is then retained, no object says that it still needs the key.
 //! So every pool of the cluster is searched before a key or a version of it is destroyed. A search misses a pool that is not imported, so
-//! a move that parts the users of a key also leaves each pool a note with the GUID of the other.
+//! a move or failover that may part the users of a key also leaves each pool a note with the GUID of the other.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,9 @@ pub(crate) struct SearchedPool {
     pub(crate) host: String,
     pub(crate) guid: String,
     pub(crate) users: Vec<FoundUser>,
+    /// The GUIDs in its own notes. They lead to the users that are several moves away.
+    #[serde(default)]
+    pub(crate) noted: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +88,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             }
             searched.push(SearchedPool {
                 host: self.node.to_owned(),
+                noted: self.noted_pools(&pool.name, reference)?,
                 guid: pool.guid,
                 users,
             });
@@ -92,14 +96,17 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         Ok(searched)
     }
 
-    /// Before a volume leaves `pool`: if its key has other users there, both pools note that. `ask` searches the destination's host.
+    /// Before a volume leaves `pool`: if its key may have other users, both pools note that. `ask` searches the destination's host.
     pub(crate) fn note_parting(
         &self,
         pool: &str,
         reference: &str,
         ask: impl FnOnce(&KeySearch) -> Result<Vec<SearchedPool>, Failure>,
     ) -> Result<(), Failure> {
-        if !is_own(reference) || self.host.key_users(pool, reference)?.len() < 2 {
+        if !is_own(reference)
+            || (self.host.key_users(pool, reference)?.len() < 2
+                && self.noted_pools(pool, reference)?.is_empty())
+        {
             return Ok(());
         }
         let search = KeySearch {
@@ -112,7 +119,13 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         Ok(())
     }
 
-    fn note_other_pool(&self, pool: &str, reference: &str, guid: &str) -> Result<(), Failure> {
+    /// Notes in `pool` that the pool with this GUID may have users of the key.
+    pub(crate) fn note_other_pool(
+        &self,
+        pool: &str,
+        reference: &str,
+        guid: &str,
+    ) -> Result<(), Failure> {
         let name = notes::other_pool_prefix(reference) + guid;
         self.host.write_key_note(pool, &name, Some(reference))
     }
@@ -158,6 +171,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             });
         let own = self.pool_guid(pool)?.to_string();
         let mut noted = self.noted_pools(pool, reference)?;
+        for other in searched.iter().flatten() {
+            noted.extend_from_slice(&other.noted);
+        }
         noted.retain(|guid| *guid != own);
         Ok(match searched {
             Ok(searched) => verdict::from_other_pools(&searched, &noted, referrers),

@@ -359,7 +359,10 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             Verdict::Later(why) if why.starts_with(UNSEARCHED) => {
                 return Err(Failure::transient(reason::PEER, why));
             }
-            Verdict::Later(_) => Notes::Left,
+            Verdict::Later(why) => {
+                self.report_kept(&key.reference, &format!("is not deleted yet: {why}"));
+                Notes::Left
+            }
             _ => Notes::Done,
         })
     }

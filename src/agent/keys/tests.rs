@@ -427,6 +427,21 @@ fn rule_15_a_key_and_its_versions_stay_for_a_retained_volume_that_has_moved() {
 }
 
 #[test]
+fn rule_15_a_key_waits_for_a_pool_that_is_two_moves_away() {
+    let agent = with_a();
+    agent
+        .world()
+        .pools
+        .insert("depot".into(), (99, "ONLINE".into()));
+    let keys = agent.reconciler.keys();
+    keys.note_other_pool("tank", KEY, "99").unwrap();
+    keys.note_other_pool("depot", KEY, "77").unwrap();
+    assert_eq!(agent.remove("a"), None);
+    agent.collect();
+    assert!(agent.has_key() && agent.kept().contains("GUID 77"));
+}
+
+#[test]
 fn rule_15_a_key_waits_for_the_pool_to_which_it_has_gone() {
     let agent = with_a();
     agent.make(clone_of_a("b"));

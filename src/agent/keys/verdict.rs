@@ -59,7 +59,7 @@ pub(crate) fn from_other_pools(
     let is_missing = |guid: &&String| searched.iter().all(|pool| pool.guid != **guid);
     match noted.iter().find(is_missing) {
         Some(guid) => Verdict::Later(format!(
-            "the pool with GUID {guid} has had a volume with it, and no storage host has imported that pool"
+            "the pool with GUID {guid} has had a volume with it, and no storage host has imported that pool; if it is gone for good, remove the properties `key-in-pool.*.{guid}` of POOL/csi/keys in all pools"
         )),
         None => verdict,
     }

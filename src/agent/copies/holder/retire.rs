@@ -54,6 +54,13 @@ impl<S: Store> Visit<'_, S> {
             })?;
         }
         self.cut_off()?;
+        if role == Role::Diverged
+            && copy.is_some()
+            && !self.is_from_foreign_peer()
+            && let Some(volume) = self.volume.filter(|v| v.pending_arrival().is_none())
+        {
+            copies.note_last_pool(volume, self.subject.place.pool());
+        }
         if let Some((copy, volume)) = copy
             .zip(self.volume.or(self.stand_in.as_ref()))
             .filter(|(copy, _)| copy.dataset.volsize.is_some() && copy.record.is_some())

@@ -64,6 +64,7 @@ impl<S: Store> Job<'_, S> {
         if arrival.kind == ArrivalKind::Failover {
             admissions.clear();
             self.confirm_stops(volume, arrival, &record)?;
+            copies.note_last_pool(volume, &pool.name);
         }
         if admissions.is_empty() {
             let _volume = copies.reconciler.lock_volume(&handle, deadline())?;
