@@ -22,6 +22,8 @@ use crate::store::{self, Objects as _, Store, stale_mounts};
 const RISE_BYTES: u64 = 64 << 20;
 /// It rises no more often than this, unless that was requested.
 const RISE_PAUSE: Duration = Duration::from_secs(60);
+/// The counter jumps by this much when an agent begins to serve the pool. A smaller lead over the store is only a report that is missing.
+pub(crate) const JUMP: u64 = 10_000;
 
 /// What this agent knows of the progress of its pools.
 #[derive(Debug, Default)]
@@ -36,7 +38,7 @@ pub(crate) struct Progress {
 struct Known {
     /// Whether the pool was compared with the store since it was imported.
     is_checked: bool,
-    /// The highest count that the pool or the store is known to have had.
+    /// The next count is above this one. Neither the pool nor the store is known to have had a higher one.
     highest: u64,
     /// The last count that this agent has brought to disk.
     written: u64,
@@ -122,12 +124,12 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         // The store comes first, because the counter may rise in between.
         let stored = self.stored_progress(guid)?;
         let found = self.host.read_progress(pool)?;
-        let mut highest = stored.count.max(found.unwrap_or_default());
+        let highest = stored.count.max(found.unwrap_or_default());
+        let highest = highest.saturating_add(JUMP);
         if let Some(cause) = self.find_loss(pool, found, &stored)? {
             tracing::warn!("{cause}: the mounts of its volumes are ended");
             self.declare_pool_stale(pool, guid, &cause)?;
             // This removes the evidence, so it comes last.
-            highest = highest.saturating_add(1);
             self.host.write_progress(pool, highest)?;
         }
         self.progress.with(guid, |known| {
@@ -161,13 +163,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if found.is_some_and(|count| count < stored.count) {
             return Ok(Some(format!("pool {pool} has gone back to an older state")));
         }
-        // A log device that fails under a running host loses nothing. A higher count means that the pool was served since.
+        // A log device that fails under a running host loses nothing. A jump of the count means that the pool was served since.
         let has_rebooted = stored
             .log_worked_in
             .as_ref()
             .is_some_and(|boot| *boot != self.site.boot_id);
         let is_dropped = has_rebooted
-            && found == Some(stored.count)
+            && found.is_some_and(|count| count - stored.count < JUMP)
             && self.host.activity(pool)?.logs == LogDevices::Missing;
         Ok(is_dropped.then(|| format!("pool {pool} was imported without its log device")))
     }

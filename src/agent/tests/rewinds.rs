@@ -7,6 +7,7 @@ use super::write_caches::{
 };
 use super::*;
 use crate::agent::host::continuity::{FenceRecord, LogDevices};
+use crate::agent::reconcile::progress::JUMP;
 use crate::model::storage_node::PoolProgress;
 use crate::model::volume::AttachMode;
 use crate::model::write_cache::{LOST_CONDITION, STALE_CONDITION};
@@ -32,6 +33,8 @@ fn rule_14_no_mount_reaches_a_pool_that_has_lost_writes() {
         (4, LogDevices::Working, AttachMode::Pooled, false),
         (4, LogDevices::Unused, AttachMode::Pooled, true),
         (5, LogDevices::Missing, AttachMode::PerVolume, false),
+        // The store was away before the power cut.
+        (8, LogDevices::Missing, AttachMode::Pooled, false),
     ] {
         with_each_kill(|acts| {
             let mut agent = published("", attach);
@@ -70,7 +73,7 @@ fn a_power_cut_a_move_and_a_restored_store_are_no_rewind() {
     for (count, logs) in [
         (Some(5), LogDevices::Working),
         (Some(9), LogDevices::Working),
-        (Some(6), LogDevices::Missing),
+        (Some(6 + JUMP), LogDevices::Missing),
         (None, LogDevices::Working),
     ] {
         let mut agent = published("", AttachMode::Pooled);

@@ -138,7 +138,9 @@ fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
         );
         let written = writer.stop().unwrap();
         let volume = volume_of(&fleet, Case::new("ext4", "", "pooled"), id);
-        volume.unmount_and_detach("node0");
+        volume.unpublish("node0").unwrap();
+        retry_while_busy(|| volume.unstage("node0"));
+        volume.detach("node0").unwrap();
         volume.attach_and_mount("node1");
         written.check(fleet.vm("node1"), &volume.target()).unwrap();
         volume.unmount_and_detach("node1");
