@@ -111,10 +111,10 @@ pub struct Restarts {
     pub last: String,
 }
 
-/// Whose pods may be deleted without having opted in.
+/// Whose pods may be deleted without having opted in, unless they have an ephemeral claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owners {
-    /// Those of these kinds (`Kind.group`), unless they have an ephemeral claim.
+    /// Those of these kinds (`Kind.group`).
     Kinds(Vec<String>),
     /// Those of any controller. This is for restarts that an administrator has asked for, by a command or by the failover policy.
     Any,
@@ -128,7 +128,6 @@ impl Owners {
         }
         match (self, &pod.owner_kind) {
             (_, None) => Some("has no controller that would replace it".into()),
-            (Self::Any, _) => None,
             (Self::Kinds(kinds), Some(kind)) if !kinds.contains(kind) => {
                 Some(format!("belongs to a {kind}, which its deletion may harm"))
             }

@@ -159,6 +159,15 @@ fn one_pod_that_would_be_harmed_keeps_all_until_it_opts_in() {
 }
 
 #[test]
+fn a_restart_that_a_person_has_asked_for_spares_an_ephemeral_claim_too() {
+    let mut pod = Scene::new(&["p"]).facts.users.remove(0).pod;
+    pod.owner_kind = Some("Job.batch".into());
+    assert_eq!(Owners::Any.obstacle(&pod), None);
+    pod.claims[0].is_ephemeral = true;
+    assert!(Owners::Any.obstacle(&pod).is_some());
+}
+
+#[test]
 fn no_pod_is_deleted_while_healing_is_off_or_the_volume_cannot_be_served() {
     let with = |change: fn(&mut Scene)| {
         let mut scene = Scene::new(&["p"]);
