@@ -186,6 +186,28 @@ async fn rule_17_ports_that_nobody_else_needs_wait_for_whatever_is_late() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rule_17_a_late_volume_is_retried_promptly_however_often_it_has_failed() {
+    let mut rig = Rig::new().await;
+    rig.create_pooled("v").await;
+    rig.stop().await;
+    rig.host.reboot();
+    let no_device = Failure::kernel("no device has appeared");
+    *rig.host.failing_act.lock().unwrap() = Some(("namespace", 1000, no_device));
+    rig.start().await;
+    let failures_left = || rig.host.failing_act.lock().unwrap().as_ref().unwrap().1;
+    // That takes the back-off to a minute.
+    for _ in 0..15 {
+        let before = failures_left();
+        rig.send_event(HostEvent::ZvolAppeared("tank/csi/block/v".into()));
+        eventually(|| failures_left() < before).await;
+        sleep_until(Instant::now() + Duration::from_millis(50)).await;
+    }
+    *rig.host.failing_act.lock().unwrap() = None;
+    eventually(|| !rig.host.world.lock().unwrap().ports_held).await;
+    assert_eq!(rig.get("v").await.why_not_ready(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pool_that_is_gone_holds_the_ports_only_until_its_nodes_are_fenced() {
     let mut rig = Rig::new().await;
     rig.create_pooled("v").await;

@@ -23,7 +23,7 @@ const WELL_PAST: Duration = Duration::from_secs(50);
 #[test]
 fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
     let policy = format!(
-        "unattended=false,attach.failoverAfterSeconds={}",
+        "unattended=true,attach.failoverAfterSeconds={}",
         AFTER.as_secs()
     );
     let cluster = Cluster::fresh_with(Attach::Direct, 2, &["--set", &policy]);
