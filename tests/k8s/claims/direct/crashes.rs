@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use zvolt_lab::orchestrator::Csi;
 
-use super::writer::{last_number, start_writer, write_unsynced};
+use super::writer::{finish_writer, last_number, start_writer, write_unsynced};
 use super::{new_claim, run, scenarios, wait_until_active, wait_until_ending};
 use crate::claims::admissions::{assert_exported_only_to, wait_until_fenced};
 use crate::claims::fixture::Cluster;
@@ -67,6 +67,7 @@ fn the_controller_dies_at_each_step_of_a_move(cluster: &mut Cluster) {
     let volumes = ["moving", "bystander"].map(|name| new_claim(cluster, name));
     let bystander = Pod::run(cluster, "bystander", "node0");
     let writer = start_writer(&bystander);
+    writer.write_slowly().unwrap();
     let admission = || {
         (
             wait_until_active(&bystander),
@@ -100,7 +101,7 @@ fn the_controller_dies_at_each_step_of_a_move(cluster: &mut Cluster) {
     replica.restart();
     cluster.replicas.push(replica);
     assert_eq!(admission(), before);
-    writer.finish().unwrap();
+    finish_writer(writer, &bystander);
     bystander.stop();
     for volume in &volumes {
         cluster.objects.delete_claim(volume);

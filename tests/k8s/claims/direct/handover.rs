@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::writer::{last_number, start_writer, write_unsynced};
+use super::writer::{finish_writer, last_number, start_writer, write_unsynced};
 use super::{
     A_WHILE, PAST_THE_GRACE, assert_stage_waits, assert_stays_with, new_claim, run, scenarios,
     wait_for_event, wait_until_active, wait_until_ending, wait_until_staging_is_removed,
@@ -167,7 +167,7 @@ fn back_while_the_volume_is_staged(cluster: &mut Cluster) {
     back.vm().ok(&is_staged).unwrap();
     back.publish().unwrap();
     assert_eq!(last_number(&back), last);
-    start_writer(&back).finish().unwrap();
+    finish_writer(start_writer(&back), &back);
     assert_eq!(assert_exported_only_to(&volume.handle, "node0"), uuid);
     back.stop();
     cluster.objects.delete_claim(&volume);

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use zvolt_lab::durability::Writer;
 use zvolt_lab::quote;
 
-use super::writer::{last_number, start_writer, write_unsynced};
+use super::writer::{finish_writer, last_number, start_writer, write_unsynced};
 use super::{
     A_WHILE, assert_stays_with, new_claim, new_claim_of, run_on, scenarios, wait_until_ending,
 };
@@ -231,7 +231,7 @@ fn an_ephemeral_volume_outlives_its_pod_until_the_unmount(cluster: &mut Cluster)
             .then_some(())
     });
     assert_stays_with(objects, &pod.volume, &["node0"], A_WHILE);
-    writer.finish().unwrap();
+    finish_writer(writer, &pod);
     pod.unmount();
     objects.wait_until_gone(&volume_at(&pod.volume.volume));
     objects.wait_until_gone(&volume_of(&pod.volume.handle));

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::writer::{last_number, start_writer, write_unsynced};
+use super::writer::{finish_writer, last_number, start_writer, write_unsynced};
 use super::{A_WHILE, new_claim, run, scenarios, wait_until_active, wait_until_ending};
 use crate::claims::admissions::{assert_exported_only_to, wait_until_fenced};
 use crate::claims::fixture::{CONSUMERS, Cluster};
@@ -167,6 +167,9 @@ fn every_part_is_away_for_ten_minutes(cluster: &mut Cluster) {
     let volumes = ["living", "leaving"].map(|name| new_claim(cluster, name));
     let pods = [0, 1].map(|at| Pod::run(cluster, &volumes[at].claim, CONSUMERS[at]));
     let writers = pods.each_ref().map(start_writer);
+    for writer in &writers {
+        writer.write_slowly().unwrap();
+    }
     let exports = || {
         pods.each_ref()
             .map(|pod| assert_exported_only_to(&pod.volume.handle, pod.node))
@@ -202,10 +205,12 @@ fn every_part_is_away_for_ten_minutes(cluster: &mut Cluster) {
     }
     assert_eq!((exports(), wait_until_active(living)), (uuids, id));
 
-    let lasts = writers.map(|writer| writer.finish().unwrap().confirmed);
+    let [of_living, of_leaving] = writers;
+    finish_writer(of_living, living);
+    let last = of_leaving.finish().unwrap().confirmed;
     leaving.unmount();
     next.mount();
-    assert_eq!([last_number(living), last_number(&next)], lasts);
+    assert_eq!(last_number(&next), last);
     let [living, _] = pods;
     living.stop();
     next.stop();

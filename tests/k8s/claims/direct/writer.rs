@@ -3,6 +3,7 @@
 use zvolt_lab::durability::{self, Writer, count_records};
 
 use crate::claims::kubelet::Pod;
+use crate::cluster::fixture::lab;
 
 /// The pod's path. Without a volume there, the records would go to the machine's own disk.
 fn mounted(pod: &Pod) -> String {
@@ -13,6 +14,12 @@ fn mounted(pod: &Pod) -> String {
 
 pub(in crate::claims) fn start_writer(pod: &Pod) -> Writer<'static> {
     Writer::resume(pod.vm(), &pod.uid, &mounted(pod)).unwrap()
+}
+
+/// Stops the writer of a pod that keeps its mount. The pool must have all its records.
+pub(super) fn finish_writer(writer: Writer<'_>, pod: &Pod) {
+    let written = writer.finish().unwrap();
+    written.check_in_pool(lab(), &pod.volume.handle).unwrap();
 }
 
 /// Appends records that stay in the node's page cache for half a minute. Returns the number of the last.
