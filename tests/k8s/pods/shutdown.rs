@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::admissions::wait_for_admissions;
-use super::fixture::Cluster;
+use super::fixture::{Cluster, Mode};
 use super::machine;
 use super::pod::{Pod, PodVolume, pod_spec};
 use crate::claims::objects::{USERS, pod_at};
@@ -19,11 +19,11 @@ const FENCE: Duration = Duration::from_secs(360);
 /// Lets kubelet give pods 20 s at the next shutdown, as Talos does. The setting lasts until kubelet ends.
 fn enable_graceful_shutdown(node: &str) {
     let vm = lab().vm(node);
-    let periods = r#""shutdownGracePeriod":"80s","shutdownGracePeriodCriticalPods":"60s","#;
+    let periods = r#""shutdownGracePeriod":"140s","shutdownGracePeriodCriticalPods":"120s","#;
     machine::stop_kubelet(node);
     vm.ok(&format!(
         "mkdir -p /run/systemd/logind.conf.d && \
-         printf '[Login]\\nInhibitDelayMaxSec=120\\n' > /run/systemd/logind.conf.d/delay.conf && \
+         printf '[Login]\\nInhibitDelayMaxSec=180\\n' > /run/systemd/logind.conf.d/delay.conf && \
          systemctl unmask {UNITS} && systemctl start {UNITS} && sed -i.usual '1s/^{{/{{{periods}/' /etc/kubelet.json"
     ))
     .unwrap();
@@ -36,7 +36,7 @@ fn enable_graceful_shutdown(node: &str) {
 
 #[test]
 fn slow_a_node_that_shuts_down_releases_the_volume_of_a_pod_that_ignores_sigterm() {
-    let cluster = Cluster::fresh();
+    let cluster = Cluster::bare().with_release(Mode::Direct, &[]);
     let objects = &cluster.objects;
     enable_graceful_shutdown("node0");
     cluster.wait_for_node("node0");
