@@ -173,12 +173,15 @@ fn forward_api_service(vm: &Vm) {
     vm.ok(&script).unwrap();
 }
 
+/// By default, containerd asks every container for its statistics each second, which keeps an emulated machine busy.
 fn runtime_config() -> String {
     let image = small_image();
     format!(
         "version = 3\n\
          [plugins.'io.containerd.cri.v1.images'.pinned_images]\n\
          sandbox = '{image}'\n\
+         [plugins.'io.containerd.cri.v1.runtime']\n\
+         stats_collect_period = '10m'\n\
          [plugins.'io.containerd.cri.v1.runtime'.cni]\n\
          use_internal_loopback = true\n\
          [plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.runc]\n\
