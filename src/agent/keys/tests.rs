@@ -81,7 +81,7 @@ impl SimAgent {
     }
 
     fn has_notes(&self) -> bool {
-        !self.host.keys.notes.lock().unwrap().is_empty()
+        !self.host.key_notes("tank").unwrap().is_empty()
     }
 
     /// The messages of all Events about keys that were kept.
@@ -388,7 +388,8 @@ fn rule_15_old_versions_stay_for_the_longest_time_that_a_volume_of_the_key_asks_
     assert!(agent.retired().is_empty() && agent.reconciler.take_full_gc_request());
     let name = notes::old_name(KEY);
     let change = |change: &dyn Fn(&mut OldVersions)| {
-        let mut notes = agent.host.keys.notes.lock().unwrap();
+        let mut pools = agent.host.keys.notes.lock().unwrap();
+        let notes = pools.get_mut("tank").unwrap();
         let mut old = OldVersions::parse(&notes[&name]).unwrap();
         change(&mut old);
         notes.insert(name.clone(), old.to_string());
@@ -435,10 +436,10 @@ fn rule_15_a_key_waits_for_a_pool_that_is_two_moves_away() {
         .insert("depot".into(), (99, "ONLINE".into()));
     let keys = agent.reconciler.keys();
     keys.note_other_pool("tank", KEY, "99").unwrap();
-    keys.note_other_pool("depot", KEY, "77").unwrap();
+    keys.note_other_pool("depot", KEY, "55").unwrap();
     assert_eq!(agent.remove("a"), None);
     agent.collect();
-    assert!(agent.has_key() && agent.kept().contains("GUID 77"));
+    assert!(agent.has_key() && agent.kept().contains("GUID 55"));
 }
 
 #[test]

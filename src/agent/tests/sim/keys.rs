@@ -1,6 +1,6 @@
 //! Simulates the encryption keys of the host, and the key source.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::agent::host::properties::{KEY, KEY_ROTATION, property_name};
 #[derive(Default)]
 pub(crate) struct SimKeys {
     locks: PoolLocks,
-    pub(crate) notes: Mutex<Properties>,
+    pub(crate) notes: Mutex<BTreeMap<String, Properties>>,
     /// The key versions that were destroyed, for all keys together.
     pub(crate) retired: Mutex<BTreeSet<u64>>,
     /// Zvols whose key cannot be loaded, and the failure to return.
@@ -67,13 +67,15 @@ impl KeyHost for SimHost {
         Ok(*self.keys.has_checkpoint.lock().unwrap())
     }
 
-    fn key_notes(&self, _pool: &str) -> Result<Properties, Failure> {
-        Ok(self.keys.notes.lock().unwrap().clone())
+    fn key_notes(&self, pool: &str) -> Result<Properties, Failure> {
+        let pools = self.keys.notes.lock().unwrap();
+        Ok(pools.get(pool).cloned().unwrap_or_default())
     }
 
-    fn write_key_note(&self, _pool: &str, name: &str, text: Option<&str>) -> Result<(), Failure> {
+    fn write_key_note(&self, pool: &str, name: &str, text: Option<&str>) -> Result<(), Failure> {
         self.record("key.note".into())?;
-        let mut notes = self.keys.notes.lock().unwrap();
+        let mut pools = self.keys.notes.lock().unwrap();
+        let notes = pools.entry(pool.to_owned()).or_default();
         match text {
             Some(text) => notes.insert(name.to_owned(), text.to_owned()),
             None => notes.remove(name),
