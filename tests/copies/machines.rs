@@ -5,6 +5,8 @@ use zvolt::model::DRIVER_NAME;
 use zvolt_lab::fleet::{STORE, TICKETS, scrub};
 use zvolt_lab::{BOOT, Lab, Vm};
 
+use crate::hung_pool::Hung;
+
 /// Makes a machine a storage host without `tank`, so that a pool's name says where a volume is. Sets `$disk` to its third disk or a file.
 const PREPARE: &str = "set -e; modprobe -a nvmet nvmet-tcp zfs; \
     mountpoint -q /sys/kernel/config || mount -t configfs none /sys/kernel/config; \
@@ -61,6 +63,7 @@ pub(crate) fn reset(lab: &Lab, second: &str) -> Result<()> {
     }
     scrub(lab.vm("node0"))?;
     scrub(lab.vm("storage0"))?;
+    Hung::remove_from(lab.vm("storage0"));
     lab.vm("storage0").ok(
         "zfs set quota=none tank/csi; zpool destroy -f extra; rm -f /var/tmp/extra.img; \
          zfs get -Hr -s local -o property,name all tank | grep -E ':(unused-copy|unused-key|shared-key|key-in-pool|old-versions)' | xargs -r -n2 zfs inherit; true",

@@ -21,8 +21,12 @@ impl Hung {
     }
 
     pub(crate) fn undo(&self) {
+        Self::remove_from(self.0);
+    }
+
+    pub(crate) fn remove_from(vm: &Vm) {
         let disk = Self::DISK;
-        let undone = self.0.run(&format!(
+        let undone = vm.run(&format!(
             "{{ dmsetup resume hung; udevadm settle; zpool destroy -f hung; dmsetup remove --retry hung; \
                losetup -j {disk} | cut -d: -f1 | xargs -r losetup -d; rm -f {disk}; }} 2>/dev/null"
         ));

@@ -91,10 +91,14 @@ fn rule_15_a_key_stays_for_an_exported_pool_after_a_failover() {
     kept.wait("its replica is gone", |v| v.status.copies.is_empty());
     hosts.controller(SECOND).delete(&kept.id).unwrap();
     export(SECOND, "depot");
+    let since = hosts.ok(FIRST, "date +@%s");
     hosts.controller(FIRST).delete(&deleted_clone.id).unwrap();
-    let has_judged = "zfs get -Ho property -s local all tank/csi/keys | grep -c unused-key; true";
+    let has_judged = format!(
+        "journalctl --since={} | grep -c 'is not deleted yet'; true",
+        since.trim()
+    );
     wait_until("the key is kept for later, or deleted", || {
-        hosts.ok(FIRST, has_judged).trim() != "0" || hosts.key_server.keys() != keys
+        hosts.ok(FIRST, &has_judged).trim() != "0" || hosts.key_server.keys() != keys
     });
     import_second_pool(hosts.vm(SECOND));
     assert_eq!(hosts.key_server.keys(), keys);
