@@ -79,6 +79,13 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
         ensure!(!options.yes, "nothing was changed: {why}");
         say(output, &format!("! {why}"))?;
     }
+    let restarts = match store.cluster().filter(|_| !plan.failovers.is_empty()) {
+        Some(cluster) => pods::find(cluster, &plan, &request.host_is_off).await,
+        None => Ok(Vec::new()),
+    };
+    for warning in restarts.iter().flatten().filter_map(pods::Restart::warning) {
+        say(output, &warning)?;
+    }
     take_foreign_pools(&store, &plan, &copies, options).await?;
     if plan.failovers.is_empty() || !options.yes {
         let next = if plan.failovers.is_empty() {
@@ -91,10 +98,6 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
         return Ok(Exit::success_if(!options.yes || plan.refused.is_empty()));
     }
 
-    let restarts = match store.cluster() {
-        Some(cluster) => pods::find(cluster, &plan, &request.host_is_off).await,
-        None => Ok(Vec::new()),
-    };
     let mut is_fine = restarts.is_ok();
     let restarts = restarts.inspect_err(|error| {
         eprintln!("zvolt: delete the pods of these volumes yourself: {error:#}")

@@ -36,6 +36,17 @@ pub(super) struct Restart {
     pub(super) volumes: Vec<String>,
 }
 
+impl Restart {
+    /// What to know beforehand, if the failover cannot end without a person.
+    pub(super) fn warning(&self) -> Option<String> {
+        let why = Owners::Any.obstacle(&self.pod)?;
+        let (id, node) = (&self.pod.id, &self.pod.node);
+        (self.turn == Turn::First).then(|| {
+            format!("! Pod {id} {why}, and has the zvol open on {node}. Nobody serves its volume until you have deleted that pod.")
+        })
+    }
+}
+
 /// `None` for a pod that has only ever seen the new copy. `off` are the hosts that this run declares to be off.
 pub(super) fn turn_of(
     pod: &Pod,
