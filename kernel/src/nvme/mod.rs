@@ -45,7 +45,7 @@ pub use sysfs::{
     namespaces_by_nqn, observe_again, rescan, reset_observed, subsystem_of, use_all_paths,
     use_one_path,
 };
-pub use timeouts::{PathTimeouts, set_timeouts_of};
+pub use timeouts::{PathTimeouts, set_timeout};
 
 use crate::dhchap::DhchapKeys;
 use crate::error::SysError;

@@ -6,8 +6,6 @@ use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::queue::disks_in;
-use super::sysfs::controller_dir;
 use crate::attr;
 use crate::error::SysError;
 
@@ -53,11 +51,10 @@ impl PathTimeouts {
     }
 }
 
-/// Gives `timeout` to all paths of a controller. Requests in flight keep their own, and some kernels wait for them.
-pub fn set_timeouts_of(sys: &Path, controller: &str, timeout: Duration) -> Result<(), SysError> {
-    let dir = controller_dir(sys, controller)?;
-    let mut disks = disks_in(&dir)?.into_iter();
-    disks.try_for_each(|disk| write(&dir.join(disk).join(ATTRIBUTE), timeout))
+/// Gives `timeout` to the path `disk`. Requests in flight keep their own. Many kernels stop new requests, and wait for those in flight.
+pub fn set_timeout(sys: &Path, disk: &str, timeout: Duration) -> Result<(), SysError> {
+    let disk = sys.join("block").join(attr::check_name(disk)?);
+    write(&disk.join(ATTRIBUTE), timeout)
 }
 
 fn write(attribute: &Path, timeout: Duration) -> Result<(), SysError> {

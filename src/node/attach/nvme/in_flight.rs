@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use zvolt_kernel::block::Activity;
+use zvolt_kernel::error::SysError;
 use zvolt_kernel::nvme::{self, Controller, NamespacePath};
 
 /// Less than the five seconds for which a target keeps a connection without a keep-alive.
@@ -35,16 +36,24 @@ fn owes(first: Activity, now: Activity) -> bool {
 }
 
 /// Cancels the requests of a controller, and lets later ones time out at once. If a step fails, the deletion only takes longer.
-pub(super) fn give_up(sys: &Path, controller: &Controller) {
-    // Some kernels change the timeout only when no request is in flight. And a reset sends the cancelled requests again.
-    let steps = [
-        nvme::reset_observed(sys, controller),
-        nvme::set_timeouts_of(sys, &controller.name, LAST_TIMEOUT),
-        nvme::reset_observed(sys, controller),
-    ];
-    for error in steps.into_iter().filter_map(Result::err) {
-        tracing::debug!(%error, "its requests may not be cancelled");
-    }
+pub(super) fn give_up(sys: &Path, controller: &Controller, paths: &[NamespacePath]) {
+    let note = |outcome| {
+        if let Err::<(), SysError>(error) = outcome {
+            tracing::debug!(%error, "its requests may not be cancelled");
+        }
+    };
+    // A reset cancels the requests, but sends them again. A change of the timeout may wait for them, but keeps new ones out meanwhile. So
+    // all changes have to be under way during a reset, and the last reset has to follow them.
+    thread::scope(|scope| {
+        let shorten = |path: &NamespacePath| note(nvme::set_timeout(sys, &path.disk, LAST_TIMEOUT));
+        let changes = Vec::from_iter(paths.iter().map(|path| scope.spawn(move || shorten(path))));
+        let mut are_done = false;
+        while !are_done {
+            thread::park_timeout(POLL);
+            are_done = changes.iter().all(|change| change.is_finished());
+            note(nvme::reset_observed(sys, controller));
+        }
+    });
 }
 
 #[cfg(test)]
