@@ -175,3 +175,23 @@ pub(super) async fn delete(
     advice.iter().try_for_each(|line| say(output, line))?;
     Ok(is_fine)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_spared_pod_on_the_old_host_gets_a_warning() {
+        let warns = |turn, owner: Option<&str>| {
+            let pod = Pod {
+                owner_kind: owner.map(String::from),
+                ..Pod::default()
+            };
+            let volumes = Vec::new();
+            Restart { pod, turn, volumes }.warning().is_some()
+        };
+        assert!(warns(Turn::First, None));
+        assert!(!warns(Turn::First, Some("StatefulSet.apps")));
+        assert!(!warns(Turn::Afterwards, None));
+    }
+}
