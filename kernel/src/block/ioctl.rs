@@ -1,4 +1,4 @@
-//! Block device ioctls: `linux/fs.h`, and OpenZFS `sys/fs/zfs.h` for `BLKZNAME`.
+//! Block device ioctls: `linux/fs.h`, `linux/loop.h`, and OpenZFS `sys/fs/zfs.h` for `BLKZNAME`.
 
 use std::os::fd::{AsFd, AsRawFd};
 
@@ -15,6 +15,17 @@ const BLKFLSBUF: Ioctl = nix::request_code_none!(0x12, 97);
 const BLKROGET: Ioctl = nix::request_code_none!(0x12, 94);
 /// `_IOR(0x12, 125, char[ZFS_MAX_DATASET_NAME_LEN])`.
 const BLKZNAME: Ioctl = nix::request_code_read!(0x12, 125, 256);
+const LOOP_GET_STATUS64: Ioctl = 0x4c05;
+
+/// `struct loop_info64`.
+#[repr(C)]
+#[derive(Default)]
+struct LoopInfo {
+    device: u64,
+    inode: u64,
+    rdevice: u64,
+    rest: [u64; 26],
+}
 
 pub(super) fn get_size(device: impl AsFd) -> Result<u64, Errno> {
     let mut size: u64 = 0;
@@ -57,6 +68,15 @@ pub(super) fn get_zvol_name(device: impl AsFd) -> Result<Vec<u8>, Errno> {
     Ok(name)
 }
 
+/// The `st_rdev` of a loop device's backing file, which is 0 for a regular file.
+pub(super) fn get_loop_backing(device: impl AsFd) -> Result<u64, Errno> {
+    let mut info = LoopInfo::default();
+    // SAFETY: the kernel writes one struct loop_info64 through the pointer (drivers/block/loop.c, loop_get_status64).
+    let code =
+        unsafe { nix::libc::ioctl(device.as_fd().as_raw_fd(), LOOP_GET_STATUS64, &raw mut info) };
+    Errno::result(code).map(|_| info.rdevice)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -69,5 +89,7 @@ mod tests {
         assert_eq!(BLKROSET, 0x125d);
         assert_eq!(BLKFLSBUF, 0x1261);
         assert_eq!(BLKZNAME, 0x8100_127d);
+        assert_eq!(size_of::<LoopInfo>(), 232);
+        assert_eq!(std::mem::offset_of!(LoopInfo, rdevice), 16);
     }
 }

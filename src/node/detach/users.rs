@@ -5,12 +5,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::block::{self, CloseWatch, DevId};
-use zvolt_kernel::{SysError, process};
+use zvolt_kernel::block::{self, CloseWatch, Stack};
+use zvolt_kernel::process;
 
 use crate::node::holders::{self, Holder};
 use crate::node::observe::{Attachment, MountedDevice};
-use crate::node::{Error, Node, Roots};
+use crate::node::{Error, Node};
 use crate::ops::Locked as _;
 use crate::ops::bounded::bounded;
 
@@ -60,7 +60,8 @@ impl Node {
         })
     }
 
-    /// Fails while another process has one of these disks open, through any device node. Only processes in our PID namespace are seen.
+    /// Fails while another process has one of these disks open, through any device node, or while a loop device on it is in use. Only
+    /// processes in our PID namespace are seen.
     pub(in crate::node) fn check_closed(
         &self,
         disks: impl IntoIterator<Item = String>,
@@ -70,9 +71,17 @@ impl Node {
         let end = deadline.min(Instant::now() + CLOSE_LIMIT);
         for disk in disks {
             let path = roots.dev.join(&disk);
-            let devices = ways_into(roots, &disk)?;
+            let stack = Stack::on(&roots.sys, &roots.dev, &disk)?;
+            // An idle loop device is no use, because kubelet makes one for each raw volume and sometimes forgets it.
+            if let Some(looped) = stack.held_loop()? {
+                return Err(Error::failed_precondition(format!(
+                    "{} is still in use: its loop device {} is mounted or held",
+                    path.display(),
+                    looped.display()
+                )));
+            }
             let mut closings: Option<CloseWatch> = None;
-            while !process::openers(&roots.proc, &devices)?.is_empty() {
+            while !process::openers(&roots.proc, &stack.devices)?.is_empty() {
                 match (&closings, end.checked_duration_since(Instant::now())) {
                     // Look again before the first wait, because the device may have been closed before the watch began.
                     (None, _) => closings = Some(CloseWatch::of(&path)?),
@@ -115,24 +124,6 @@ impl Node {
         });
         list(search.ok()??.ok()?)
     }
-}
-
-/// A disk, its partitions, and the loop devices on them. A loop device is no use in itself, because kubelet makes one for each raw volume
-/// and sometimes forgets it.
-fn ways_into(roots: &Roots, disk: &str) -> Result<Vec<DevId>, SysError> {
-    let mut names = vec![disk.to_owned()];
-    let built_on_it = block::holders(&roots.sys, disk)?;
-    names.extend(built_on_it.into_iter().map(|holder| holder.name));
-    for (name, file) in block::loops(&roots.sys)? {
-        if names.iter().any(|known| roots.dev.join(known) == file) {
-            names.push(name);
-        }
-    }
-    let mut devices = Vec::new();
-    for name in names {
-        devices.extend(block::number(&roots.sys, &name)?);
-    }
-    Ok(devices)
 }
 
 fn list(mut users: Vec<Holder>) -> Option<String> {

@@ -154,6 +154,7 @@ pub(crate) fn holders_of(roots: &Roots, mut devices: Vec<DevId>) -> Result<Vec<H
 fn stacked_devices(roots: &Roots, devices: &mut Vec<DevId>) -> Result<Vec<Holder>, SysError> {
     let mut found = Vec::new();
     let loops = block::loops(&roots.sys)?;
+    let on_devices = block::loops_on_devices(&roots.sys, &roots.dev)?;
     let mut next = 0;
     while let Some(id) = devices.get(next).copied() {
         next += 1;
@@ -163,7 +164,7 @@ fn stacked_devices(roots: &Roots, devices: &mut Vec<DevId>) -> Result<Vec<Holder
             stacked.extend(holders.into_iter().map(|h| (h.id, h.name, h.kind)));
         }
         for (name, file) in &loops {
-            if is_on(file, &[id])
+            if (on_devices.contains(&(name.clone(), id)) || is_on(file, &[id]))
                 && let Some(id) = block::number(&roots.sys, name)?
             {
                 stacked.push((

@@ -8,7 +8,7 @@ use zvolt_lab::durability::{Case, Writer};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 use zvolt_lab::{Vm, quote};
 
-use crate::fleet::{Fleet, assert_refused, retry_while_busy};
+use crate::fleet::{Fleet, assert_refused, retry_until_explained, retry_while_busy};
 
 /// A process with private copies of all mounts, as a pod with the hostPath `/var/lib` has them.
 struct Neighbour<'a>(&'a Vm);
@@ -147,6 +147,60 @@ fn rule_04_a_raw_volume_stays_while_a_process_has_it_open_by_a_node_of_its_own()
         volume.unmount_and_detach("node1");
         volume.delete();
     }
+    fleet.assert_clean();
+}
+
+/// No process has a device open here, and the path that sysfs gives for the loop device is gone.
+#[test]
+fn rule_04_a_raw_volume_stays_while_a_loop_device_on_it_is_mounted() {
+    let fleet = Fleet::fresh();
+    let vm = fleet.vm("node0");
+    let volume = fleet.create(&Case::new(RAW, "", "pooled").wanted());
+    volume.attach_and_mount("node0");
+    let target = volume.target();
+    let mount = format!(
+        "mknod /dev/guest b $(stat -c '%Hr %Lr' {target}) && mount -o loop /dev/guest /mnt && rm /dev/guest"
+    );
+    vm.ok(&format!("mkfs.ext4 -q {target} && {mount}")).unwrap();
+    let writer = Writer::start(vm, &volume.id, "/mnt").unwrap();
+    volume.unpublish("node0").unwrap();
+    let unstaged = volume.unstage("node0");
+    let written = writer.finish();
+    vm.ok("umount /mnt").unwrap();
+    assert_refused(unstaged, Code::FailedPrecondition, &["/dev/loop", "/mnt"]);
+    retry_while_busy(|| volume.unstage("node0"));
+    volume.detach("node0").unwrap();
+
+    let next = fleet.vm("node1");
+    volume.attach_and_mount("node1");
+    next.ok(&mount).unwrap();
+    let checked = written.and_then(|written| written.check(next, "/mnt"));
+    next.ok("umount /mnt").unwrap();
+    checked.unwrap();
+    volume.unmount_and_detach("node1");
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_04_a_local_raw_volume_stays_while_a_loop_device_on_it_is_mounted() {
+    let fleet = Fleet::fresh();
+    let host = fleet.vm("storage0");
+    let volume = fleet.create(&Wanted::named("pvc-looped").fs(RAW));
+    volume.attach_and_mount("storage0");
+    let zvol = "/dev/zvol/tank/csi/block/pvc-looped";
+    host.ok(&format!(
+        "udevadm settle && mkfs.ext4 -q {zvol} && mount -o loop {zvol} /mnt && udevadm settle"
+    ))
+    .unwrap();
+    volume.unpublish("storage0").unwrap();
+    volume.unstage("storage0").unwrap();
+    let hasty = fleet.controller.within(Duration::from_secs(5));
+    let refused = retry_until_explained(|| hasty.controller_unpublish(&volume.id, "storage0"));
+    host.ok("umount /mnt").unwrap();
+    assert_refused(refused, Code::DeadlineExceeded, &["/dev/loop"]);
+    volume.detach("storage0").unwrap();
+    volume.delete();
     fleet.assert_clean();
 }
 

@@ -257,6 +257,12 @@ impl KernelHost {
             }
         }
         let ids: Vec<_> = devices.iter().map(|(id, ..)| *id).collect();
+        let loops = block::loops_on_devices(&self.sys, "/dev".as_ref())?;
+        if let Some((name, _)) = loops.iter().find(|(_, below)| ids.contains(below)) {
+            return Ok(Some(format!(
+                "one of its zvols is behind a loop device: losetup --detach /dev/{name}"
+            )));
+        }
         let openers = process::openers("/proc".as_ref(), &ids)?;
         Ok(openers.first().map(|pid| {
             format!("process {pid} has one of its zvols open: see ls -l /proc/{pid}/fd")

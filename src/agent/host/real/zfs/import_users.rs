@@ -95,9 +95,8 @@ fn check_zvol(host: &KernelHost, dataset: &str) -> Result<(), Failure> {
             return refuse(dataset, why);
         }
     }
-    for (name, file) in block::loops(&host.sys)? {
-        // Check only paths in `/dev`, because any other path may be on a filesystem that hangs.
-        if file.starts_with("/dev") && block::dev_id(&file).is_ok_and(|id| ids.contains(&id)) {
+    for (name, below) in block::loops_on_devices(&host.sys, Path::new("/dev"))? {
+        if ids.contains(&below) {
             let why = format!("is behind a loop device: losetup --detach /dev/{name}");
             return refuse(dataset, why);
         }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::block::{self, CloseWatch};
+use zvolt_kernel::block::{self, CloseWatch, Stack};
 use zvolt_kernel::{process, users, zfs};
 
 use super::check_guid;
@@ -103,8 +103,16 @@ pub(crate) fn check_unused(zvols: &Zvols, dataset: &str, mode: VolumeMode) -> Re
             ),
         ));
     }
-    let id = block::dev_id(&device)?;
-    let openers = process::openers(Path::new(PROC), &[id])?;
+    let sys = Path::new("/sys");
+    let disk = block::kernel_name(sys, block::dev_id(&device)?)?;
+    let stack = Stack::on(sys, Path::new("/dev"), &disk)?;
+    if let Some(looped) = stack.held_loop()? {
+        return Err(busy(format!(
+            "its loop device {} is mounted or held: see zvolt holders {path}",
+            looped.display()
+        )));
+    }
+    let openers = process::openers(Path::new(PROC), &stack.devices)?;
     match openers.first() {
         None => Ok(()),
         Some(first) => Err(busy(format!(
