@@ -266,10 +266,37 @@ fn closed_every_change_of_keys_ends_old_connections_and_does_not_pause_io() {
 
 #[test]
 fn slow_closed_a_change_of_keys_waits_for_a_pool_that_hangs() {
+    change_keys_on_a_hung_pool("pooled", |driver, hung| {
+        hung.hang();
+        driver.start().unwrap();
+    });
+}
+
+#[test]
+fn slow_closed_a_change_of_keys_waits_for_a_pool_that_hangs_halfway() {
+    change_keys_on_a_hung_pool("per-volume", |driver, hung| {
+        let node = driver.vm();
+        let hold = "/run/holds/pvc-stuck@queue.bound";
+        node.ok(&format!("mkdir -p /run/holds && touch {hold}"))
+            .unwrap();
+        driver
+            .start_with(&[("ZVOLT_HOLD_IN", "/run/holds")])
+            .unwrap();
+        wait_until(node, &format!("[ -e {hold}.held ]"));
+        hung.hang();
+        wait_until(node, "grep '[1-9]' /sys/block/nvme*c*n*/inflight");
+        node.ok("rm -r /run/holds").unwrap();
+    });
+}
+
+/// `begin` hangs the pool and starts the node's driver, for which a new key is waiting.
+fn change_keys_on_a_hung_pool(attach: &str, begin: fn(&Member<'_>, &Hung)) {
     let fleet = Fleet::fresh();
     let node = fleet.vm("node0");
     let hung = Hung::make(fleet.vm("storage0"));
-    let wanted = Wanted::named("pvc-stuck").parameter("pool", "hung");
+    let wanted = Wanted::named("pvc-stuck")
+        .parameter("pool", "hung")
+        .parameter("attach", attach);
     let (volume, mut writer) = in_use(&fleet, &wanted);
     wait_until(node, "grep -x 300000 /sys/block/nvme*c*n*/queue/io_timeout");
     fleet.node0.stop().unwrap();
@@ -278,8 +305,7 @@ fn slow_closed_a_change_of_keys_waits_for_a_pool_that_hangs() {
         fleet.vm("storage0"),
         "zvolt access status | grep 'OldKeys.*node0'",
     );
-    hung.hang();
-    fleet.node0.start().unwrap();
+    begin(&fleet.node0, &hung);
     // By then, the target has dropped a controller that is being deleted.
     node.ok("sleep 30").unwrap();
     hung.resume();

@@ -200,6 +200,8 @@ impl<'a> Switch<'a> {
                 || limit_new_paths(&self.node.config.roots, &successor.name, &events, deadline);
             timeline.step("queue.bound", limit)?;
         }
+        // The connects may have taken seconds.
+        self.check_answers_promptly(nqn)?;
         timeline.step("predecessor.delete", || {
             disconnect::disconnect(self.node, old)
         })?;
