@@ -8,7 +8,8 @@ use zvolt_kernel::zfs::Snapshot;
 
 use super::failure::Failure;
 use super::properties::{PropertyList, property_name};
-use super::snapshots::user_property;
+use super::snapshots::{Snapshots, user_property};
+use crate::model::volume::reason;
 
 /// The filesystems on zvols. All calls block.
 pub trait Filesystems {
@@ -78,7 +79,17 @@ pub fn is_for_check(snapshot: &Snapshot) -> bool {
     user_property(snapshot, CHECK).is_some()
 }
 
-/// Whether a check may still roll its zvol back to this snapshot.
-pub fn is_unfinished(snapshot: &Snapshot) -> bool {
-    user_property(snapshot, CHECK).is_some_and(|record| !record.starts_with("ended:"))
+/// Refuses a snapshot of a dataset that a check may still roll back. It would have half a repair, and keep the check from being undone.
+pub fn allow_snapshot(host: &impl Snapshots, dataset: &str, guid: u64) -> Result<(), Failure> {
+    let name = snapshot_name(dataset, guid);
+    let found = host.snapshot(&name)?;
+    match found.as_ref().and_then(|own| user_property(own, CHECK)) {
+        Some(record) if !record.starts_with("ended:") => Err(Failure::transient(
+            reason::BUSY,
+            format!(
+                "the filesystem of {dataset} is being checked: the snapshot follows after that; if you have repaired it yourself, destroy {name}"
+            ),
+        )),
+        _ => Ok(()),
+    }
 }

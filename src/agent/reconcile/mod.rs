@@ -35,7 +35,6 @@ use self::snapshot_moves::SnapshotMoves;
 use self::stale_mounts::StaleMounts;
 use self::steps::VolumeAct;
 use crate::agent::export::nvme::namespaces::Namespaces;
-use crate::agent::host::Host;
 use crate::agent::host::claim::Claims;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::{PoolLock, PoolLocks};
@@ -43,6 +42,7 @@ use crate::agent::host::real::access::Access;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
+use crate::agent::host::{Host, checks};
 use crate::agent::keys::elsewhere::OtherHosts;
 use crate::agent::keys::keeper::KeyKeeper;
 use crate::model::host_access::AccessStatus;
@@ -217,7 +217,10 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             }
             VolumeAct::Snapshot(act @ SnapshotAct::Take { names, .. }) => {
                 for snapshot in names {
-                    self.filesystems.allow_snapshot(snapshot)?;
+                    let (dataset, _) = names::split_snapshot(snapshot);
+                    if let Some(found) = self.host.dataset(dataset)? {
+                        checks::allow_snapshot(&self.host, dataset, found.guid)?;
+                    }
                 }
                 self.host.act_on_snapshots(act)?;
             }

@@ -7,7 +7,7 @@ use zvolt_kernel::zfs::{Bookmark, Destroy, Properties, Snapshot};
 
 use super::Job;
 use crate::agent::copies::protocol::Subject;
-use crate::agent::copies::{Copies, busy, deadline, plan};
+use crate::agent::copies::{Copies, deadline, plan};
 use crate::agent::host::checks;
 use crate::agent::host::copy_record::{CopyRecord, Role, label, parse_snapshot};
 use crate::agent::host::dataset::Dataset;
@@ -182,13 +182,7 @@ impl<S: Store> Job<'_, S> {
 
     /// Fails while e2fsck works on the zvol. A copy must not get that state, and a newer snapshot would keep the check from being undone.
     pub(super) fn check_not_in_repair(&self, source: &Source) -> Result<(), Failure> {
-        let name = checks::snapshot_name(&source.name, source.dataset.guid);
-        match self.copies.host().snapshot(&name)? {
-            Some(found) if checks::is_unfinished(&found) => {
-                Err(busy("its filesystem is being checked"))
-            }
-            _ => Ok(()),
-        }
+        checks::allow_snapshot(self.copies.host(), &source.name, source.dataset.guid)
     }
 
     /// Fails if a snapshot would take too much of the pool. That of a thick volume needs the space of its data once more.

@@ -88,7 +88,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         let reconciler = self.reconciler;
         match reconciler.filesystems.get(volume) {
             Some(Known::Sound) => false,
-            Some(Known::InRepair | Known::WritesFailed(..)) => true,
+            Some(Known::WritesFailed(..)) => true,
             // An agent that starts does not open all idle zvols.
             None => is_awaited(volume),
             Some(Known::Used) => {

@@ -17,6 +17,8 @@ pub(super) struct Seen {
     pub can_roll_back: bool,
     /// Whether a node is admitted, or something on this host holds the zvol.
     pub is_used: bool,
+    /// Whether healing has ended its last mount. The error may then be only in the journal.
+    pub was_healed: bool,
     /// How many bytes were free when the writes of a recent check failed.
     pub too_little: Option<u64>,
 }
@@ -26,9 +28,9 @@ pub(super) struct Seen {
 pub(super) enum Next {
     /// Take the snapshot, and run e2fsck.
     Begin,
-    /// Roll back if that is possible, and make this attempt.
+    /// Roll back, and make this attempt.
     Repeat(u8),
-    /// Roll back if that is possible, and make no further attempt.
+    /// Roll back, and make no further attempt.
     GiveUp,
     /// Roll back, and destroy the snapshot.
     Undo,
@@ -82,7 +84,9 @@ pub(super) fn next(seen: &Seen) -> Next {
             return Next::Stop(Verdict::Clear);
         }
         // A mere replay is not worth a part of the reservation. A node can do it too, and keeps the journal if that fails.
-        let is_left_to_node = !filesystem.has_errors && reduced_reservation(&seen.space).is_some();
+        let is_left_to_node = !filesystem.has_errors
+            && !seen.was_healed
+            && reduced_reservation(&seen.space).is_some();
         return match has_room {
             true if is_left_to_node => Next::Stop(Verdict::Clear),
             true => Next::Begin,
@@ -93,11 +97,11 @@ pub(super) fn next(seen: &Seen) -> Next {
         None => Next::Discard,
         Some(Stage::Ended) if filesystem.has_errors => Next::Stop(Verdict::BeyondRepair),
         Some(Stage::Ended) => Next::Stop(Verdict::AwaitsMount),
-        Some(_) if seen.is_used => Next::Stop(Verdict::Unfinished),
+        // An interrupted run may have emptied the journal without replaying it, and a second run would not notice.
+        Some(_) if seen.is_used || !seen.can_roll_back => Next::Stop(Verdict::Unfinished),
         Some(Stage::Started(MOST_ATTEMPTS)) if has_room => Next::GiveUp,
         Some(Stage::Started(attempt)) if has_room => Next::Repeat(attempt + 1),
-        Some(_) if seen.can_roll_back => Next::Undo,
-        Some(_) => Next::Stop(Verdict::Unfinished),
+        Some(_) => Next::Undo,
     }
 }
 
@@ -130,6 +134,7 @@ mod tests {
             }),
             can_roll_back: true,
             is_used: false,
+            was_healed: false,
             too_little: None,
         };
         change(&mut seen);
@@ -154,9 +159,14 @@ mod tests {
 
     #[test]
     fn a_thick_volume_does_not_wait_for_a_full_pool() {
-        for (has_errors, expected) in [(false, Next::Stop(Verdict::Clear)), (true, Next::Begin)] {
+        for (has_errors, was_healed, expected) in [
+            (false, false, Next::Stop(Verdict::Clear)),
+            (true, false, Next::Begin),
+            (false, true, Next::Begin),
+        ] {
             let next = next_at(None, |seen| {
                 seen.filesystem.has_errors = has_errors;
+                seen.was_healed = was_healed;
                 seen.space.refreservation = 2 * GIB;
                 seen.space.unused_refreservation = GIB;
             });

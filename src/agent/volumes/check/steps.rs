@@ -21,7 +21,7 @@ use crate::agent::reconcile::{DEADLINE, operation};
 use crate::model::event;
 use crate::model::volume::{Provisioning, Volume, reason};
 use crate::ops::Step as _;
-use crate::store::Store;
+use crate::store::{Store, time};
 
 pub(super) struct Check<'a, 'p, S, H> {
     pub pass: &'a mut Pass<'p, S, H>,
@@ -78,12 +78,16 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
             }
             _ => None,
         };
+        let restarts = self.volume.status.restarts.as_ref();
+        let restarted =
+            restarts.and_then(|restarts| u64::try_from(time::seconds(&restarts.last)?).ok());
         Ok(Some(Seen {
             filesystem,
             space: self.dataset.space,
             snapshot,
             can_roll_back,
             is_used: is_admitted || reconciler.host.is_held(&name)?,
+            was_healed: restarted.is_some_and(|at| at >= filesystem.mount_stamp),
             too_little,
         }))
     }
@@ -113,16 +117,16 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                 self.run_e2fsck(seen)?;
             }
             Next::Repeat(attempt) => {
-                self.roll_back(seen)?;
+                self.roll_back()?;
                 self.record(Stage::Started(attempt), seen)?;
                 self.run_e2fsck(seen)?;
             }
             Next::GiveUp => {
-                self.roll_back(seen)?;
+                self.roll_back()?;
                 self.record(Stage::Ended, seen)?;
             }
             Next::Undo => {
-                self.roll_back(seen)?;
+                self.roll_back()?;
                 self.discard()?;
             }
             Next::Discard => match self.discard() {
@@ -172,7 +176,6 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         let reconciler = self.pass.reconciler;
         let dataset = self.volume.dataset();
         let run = || reconciler.host.repair_ext4(&dataset);
-        reconciler.filesystems.set(self.volume, Known::InRepair);
         let outcome = self.pass.operation.timeline.step("zvol.e2fsck", run);
         reconciler.filesystems.set(self.volume, Known::Used);
         // The check of a large filesystem takes longer than a reconcile may.
@@ -221,13 +224,10 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         })
     }
 
-    fn roll_back(&mut self, seen: &Seen) -> Result<(), Failure> {
-        match seen.can_roll_back {
-            true => self.act(DatasetAct::Rollback {
-                snapshot: self.snapshot(),
-            }),
-            false => Ok(()),
-        }
+    fn roll_back(&mut self) -> Result<(), Failure> {
+        self.act(DatasetAct::Rollback {
+            snapshot: self.snapshot(),
+        })
     }
 
     pub(super) fn discard(&mut self) -> Result<(), Failure> {
@@ -290,8 +290,9 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                 "the check of its ext4 was interrupted, and goes on when nothing uses {dataset} any more: see zvolt holders on {host}"
             ),
             Verdict::Unfinished => format!(
-                "the check of its ext4 lacked space, and cannot be undone because {dataset} has a newer snapshot or has grown: on \
-                 {host}, free space in pool {pool}, and run zfs rollback -r {snapshot}, which destroys the newer snapshots"
+                "the check of its ext4 lacked space or was interrupted, and cannot be undone because {dataset} has a newer snapshot or \
+                 has grown: on {host}, see that pool {pool} has room, and run zfs rollback -r {snapshot}, which destroys the newer \
+                 snapshots"
             ),
         }
     }

@@ -1,7 +1,7 @@
 //! Tests of checks, with an agent on a simulated host.
 
 use super::CHECKED;
-use crate::agent::reconcile::filesystems::Known;
+use crate::agent::host::snapshots::{SnapshotAct, Snapshots as _};
 use crate::agent::tests::sim::SimHost;
 use crate::agent::tests::sim::agent::SimAgent;
 use crate::agent::tests::sim::zfs::snapshot;
@@ -87,14 +87,43 @@ fn the_filesystem_of_an_import_is_not_repaired() {
     assert_eq!(snapshots(&agent), 0);
 }
 
+/// A new agent, whose predecessor was killed between the check's snapshot and its end.
+fn interrupted() -> SimAgent {
+    let killed_at = |acts| {
+        let agent = damaged_on_node0();
+        agent.kill_after(acts);
+        give_to(&agent, "node1");
+        agent
+    };
+    let mut agent = (0..100).map(killed_at).find(|a| snapshots(a) == 1).unwrap();
+    agent.stop_killing();
+    agent.restart();
+    agent
+}
+
 #[test]
-fn a_snapshot_waits_for_e2fsck() {
-    let agent = damaged_on_node0();
+fn a_snapshot_waits_for_a_check_also_after_a_restart() {
+    let agent = interrupted();
     let source = agent.store.volumes.find("v").unwrap();
     agent.store.snapshots.put(snapshot("s", &[&source]));
-    for (known, taken) in [(Known::InRepair, 0), (Known::Used, 1)] {
-        agent.reconciler.filesystems.set(&source, known);
-        agent.reconcile::<Snapshot>("s");
-        assert_eq!(snapshots(&agent), taken);
-    }
+    agent.reconcile::<Snapshot>("s");
+    assert_eq!(snapshots(&agent), 1);
+    agent.reconcile::<Volume>("v");
+    agent.reconcile::<Snapshot>("s");
+    assert_eq!(snapshots(&agent), 2);
+}
+
+#[test]
+fn an_interrupted_check_that_cannot_be_undone_admits_no_node() {
+    let agent = interrupted();
+    let hourly = SnapshotAct::Take {
+        names: vec![format!("{ZVOL}@hourly")],
+        properties: Vec::new(),
+    };
+    agent.host.act_on_snapshots(&hourly).unwrap();
+    agent.reconcile::<Volume>("v");
+    let stored = agent.store.volumes.find("v").unwrap();
+    assert!(!stored.is_published(&names::host_nqn("node1")));
+    let message = &stored.condition(CHECKED).unwrap().message;
+    assert!(message.contains("zfs rollback"), "{message}");
 }
