@@ -16,6 +16,8 @@ use crate::store::connections::{Findings, SAMPLE_LIFETIME, SAMPLE_PERIOD};
 
 /// Shorter silences are not reported. An idle NFS client sends a renewal only after two thirds of its lease, which is every 10 s.
 pub(super) const USUAL_SILENCE: Duration = Duration::from_secs(12);
+/// After this time without a connection, the address of a former node may have gone to another one.
+const ADDRESS_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// A node that uses volumes of this host over the network.
 #[derive(Debug, Clone, Default)]
@@ -62,6 +64,9 @@ pub(super) struct TrafficTracker {
     peers: BTreeMap<Path, Peer>,
     nodes: BTreeMap<String, Node>,
     seen: BTreeSet<String>,
+    /// The addresses of present and former nodes, and when each was last reported or connected. A former node connects again after its
+    /// reboot, and on a host without keys nothing else says whose connections those are.
+    addresses: BTreeMap<IpAddr, Instant>,
 }
 
 impl TrafficTracker {
@@ -72,6 +77,7 @@ impl TrafficTracker {
             last_look: None,
             peers: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             seen,
         }
     }
@@ -95,7 +101,14 @@ impl TrafficTracker {
         {
             *nodes_per_address.entry(*address).or_default() += 1;
         }
-        self.update_peers(connections, &nodes_per_address, now);
+        let known = self.peers.iter().filter(|(_, peer)| peer.is_known);
+        let connected = known.map(|((address, _), _)| address);
+        let current = nodes_per_address.keys().chain(connected);
+        self.addresses
+            .extend(current.map(|address| (*address, now)));
+        self.addresses
+            .retain(|_, last| now.duration_since(*last) < ADDRESS_LIFETIME);
+        self.update_peers(connections, now);
         let strangers = self.peers.iter();
         let strangers: Vec<_> = strangers.filter(|(_, peer)| peer.is_stranger()).collect();
         self.nodes.retain(|name, _| admitted.contains_key(name));
@@ -145,12 +158,7 @@ impl TrafficTracker {
         found.map(|((address, _), _)| *address).collect()
     }
 
-    fn update_peers(
-        &mut self,
-        connections: &[Connection],
-        nodes_per_address: &BTreeMap<IpAddr, usize>,
-        now: Instant,
-    ) {
+    fn update_peers(&mut self, connections: &[Connection], now: Instant) {
         let before = std::mem::take(&mut self.peers);
         for connection in connections {
             let path = (connection.peer, connection.local.ip());
@@ -167,8 +175,7 @@ impl TrafficTracker {
                 since: known.map_or(now, |peer| peer.since),
                 heard,
                 has_volumes: connection.local.port() == nfsd::PORT,
-                is_known: nodes_per_address.contains_key(&path.0)
-                    || known.is_some_and(|peer| peer.is_known),
+                is_known: self.addresses.contains_key(&path.0),
             });
             peer.heard = peer.heard.max(heard);
         }

@@ -179,6 +179,16 @@ fn an_idle_node_that_reconnects_does_not_hide_a_silent_node() {
 }
 
 #[test]
+fn a_former_node_that_reboots_is_known_without_a_session_for_keys() {
+    let mut host = Host::connected();
+    host.nodes.remove("b");
+    assert_eq!(host.run(60, &[]), Some(58));
+    assert_eq!(host.run(60, &["192.0.2.2"]), Some(118));
+    host.run(3700, &[]);
+    assert_eq!(host.run(60, &["192.0.2.2"]), None, "`a` may have it by now");
+}
+
+#[test]
 fn traffic_on_a_second_path_through_nat_keeps_a_node_alive() {
     let translated = [connection("198.51.100.10:4420", "198.51.100.1"); 2];
     let both = [translated, [connection(PORTAL, "192.0.2.1"); 2]].concat();
