@@ -33,18 +33,15 @@ pub(super) fn next_volume<'a>(view: &'a View, pod: &'a Pod) -> Option<&'a str> {
         .min()
 }
 
-/// A volume of the pod that one of its rivals has, while the pod itself has none. A rival can have a later volume without the earlier
-/// ones if it has inherited that from another pod of its node, as after healing. It then goes first.
-fn taken_by_a_rival<'a>(view: &'a View, pod: &'a Pod, rivals: &[User]) -> Option<&'a str> {
+/// A volume of the pod that another node has, while the pod itself has none. The pod then takes none of the others, because a rival can
+/// inherit that volume out of order from an earlier pod of its node, as in a rollout or after healing.
+fn taken_elsewhere<'a>(view: &'a View, pod: &'a Pod) -> Option<&'a str> {
     if ordered(view, pod).any(|handle| has(view, &pod.node, handle)) {
         return None;
     }
     ordered(view, pod).find(|handle| {
-        rivals.iter().any(|User { pod: rival, .. }| {
-            !rival.is_terminating
-                && has(view, &rival.node, handle)
-                && ordered(view, rival).any(|own| own == *handle)
-        })
+        let volume = view.volume(handle);
+        volume.is_some_and(|volume| volume.holders().next().is_some())
     })
 }
 
@@ -57,7 +54,7 @@ pub(super) fn needed_first(view: &View, users: &[User], node: &str) -> Option<St
         }
         let handle = ordered(view, pod).find(|handle| *handle == source.handle)?;
         let earlier = next_volume(view, pod).filter(|next| *next < handle);
-        let taken = || taken_by_a_rival(view, pod, users).filter(|taken| *taken != handle);
+        let taken = || taken_elsewhere(view, pod).filter(|taken| *taken != handle);
         needed = Some(earlier.or_else(taken)?);
     }
     needed.map(str::to_owned)

@@ -272,10 +272,16 @@ fn may_admit(volume: &Volume, facts: &Facts, user: &User) -> Result<Change, Wait
 fn held_by(handle: &str, holder: &MappedInitiator, facts: &Facts) -> Wait {
     let node = &holder.node_name;
     let message = match (facts.user_on(node), &holder.direct) {
-        (Some(user), _) => format!(
-            "volume {handle} is used by pod {} on node {node}, and its access mode allows no second node",
-            user.pod.id
-        ),
+        (Some(user), _) => {
+            let deadlock = facts.node(node).needs_first.map(|other| {
+                format!("; that pod waits for volume {other}, so if this pod has that one, delete one of the two")
+            });
+            format!(
+                "volume {handle} is used by pod {} on node {node}, and its access mode allows no second node{}",
+                user.pod.id,
+                deadlock.unwrap_or_default()
+            )
+        }
         (None, Some(_)) if facts.node(node).object.is_none() => format!(
             "volume {handle} is still with the deleted node {node}, which has up to a minute to let go of it"
         ),

@@ -119,3 +119,30 @@ fn a_pod_that_has_inherited_the_second_volume_gets_the_first() {
     assert!(view.apply(ClusterUpdate::Volumes(freed)).contains(FIRST));
     assert_eq!(needed_first(&view, &users, "a"), None);
 }
+
+#[test]
+fn a_pod_takes_no_volume_while_its_other_one_could_be_inherited() {
+    let mut view = rivals(|_, _| {});
+    // Node `a` has the second volume for a pod that needs only that. Its successor will need both.
+    view.apply(ClusterUpdate::Pods(Update::One("a".into(), None)));
+    let held = VolumeSummary {
+        nodes: vec!["a".into()],
+        ..VolumeSummary::default()
+    };
+    view.apply(ClusterUpdate::Volumes(Update::One(
+        HANDLE.into(),
+        Some(held),
+    )));
+    let needed = needed_first(&view, &view.users(FIRST), "b");
+    assert_eq!(needed.as_deref(), Some(HANDLE));
+}
+
+#[test]
+fn pods_that_have_inherited_one_volume_each_are_told_so() {
+    let mut volume = ready_volume();
+    let mut facts = facts(&[pod("a", "a"), pod("b", "b")]);
+    plan::changes(&volume, &facts)[0].apply(&mut volume, "id".into());
+    facts.nodes.get_mut("a").unwrap().needs_first = Some(FIRST.into());
+    let wait = plan::wait(Some(&volume), &facts, &facts.users[1]).unwrap();
+    assert!(wait.message.contains("waits for volume pvc-0"), "{wait:?}");
+}
