@@ -1,12 +1,12 @@
 //! Finds the mounts that have failed. Only an error from the kernel counts: nothing is known of a mount that does not answer.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use std::{cmp, fmt};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -76,11 +76,9 @@ impl Node {
                 tracing::debug!(volume, %error, "nothing is known of the volume's mount");
                 None
             });
-            // A dead device can be mounted beside its successor. The worse state counts.
-            let is_worse =
-                |new: &MountState| states.get(&volume).is_none_or(|old| new.cause > old.cause);
-            if let Some(state) = state.filter(is_worse) {
-                states.insert(volume, state);
+            if let Some(state) = state {
+                let known = states.remove(&volume);
+                states.insert(volume, known.into_iter().fold(state, merge));
             }
         }
         Ok(states)
@@ -192,6 +190,20 @@ impl Node {
     }
 }
 
+/// The state of a volume that has two mounts, because a dead one was left beside its successor. The worse one counts. If both are dead,
+/// the pods of both are reported, since those of the leftover may be long gone.
+fn merge(one: MountState, other: MountState) -> MountState {
+    let milder = one.cause.min(other.cause);
+    match milder.is_some_and(Cause::is_dead) {
+        // Only the successor can still have a disk, and so the milder cause.
+        true => MountState {
+            cause: milder,
+            pods: [one.pods, other.pods].concat(),
+        },
+        false => cmp::max_by_key(one, other, |state| state.cause),
+    }
+}
+
 /// Whether the kernel has made an ext4 read-only after an error. Without an error, a person has done it.
 pub(super) fn has_aborted(options: &mount::Options, errors: u64) -> bool {
     errors > 0 && options.filesystem_is_read_only() && !options.mount_is_read_only()
@@ -235,6 +247,22 @@ impl Collector for FaultMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leftover_mount_hides_no_dead_one_and_blames_no_live_one() {
+        let state = |cause, pods: &[&str]| MountState {
+            cause,
+            pods: pods.iter().map(ToString::to_string).collect(),
+        };
+        let leftover = state(Some(Cause::DeviceGone), &["old"]);
+        let beside = |cause| merge(leftover.clone(), state(cause, &["new"]));
+        for dead in [Cause::FilesystemShutDown, Cause::DeviceGone].map(Some) {
+            assert_eq!(beside(dead), state(dead, &["old", "new"]));
+        }
+        for alive in [None, Some(Cause::FilesystemErrors)] {
+            assert_eq!(beside(alive), leftover);
+        }
+    }
 
     #[test]
     fn a_read_only_filesystem_is_dead_only_if_an_error_has_made_it_so() {
