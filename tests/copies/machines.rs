@@ -16,8 +16,9 @@ const PREPARE: &str = "set -e; modprobe -a nvmet nvmet-tcp zfs; \
 pub(super) const NAMESPACES: &str = "for n in /sys/kernel/config/nvmet/subsystems/*/namespaces/*; do \
     read -r id < $n/device_nguid && read -r group < $n/ana_grpid && read -r on < $n/enable && \
     echo ${id//-/} group=$group enabled=$on ${n#*/subsystems/}; done 2>/dev/null; true";
-/// Undoes [`cut_link`] on one machine.
-pub(crate) const RESTORE_LINK: &str = "ip neighbour flush dev lan0 nud permanent";
+/// Undoes [`cut_link`] on one machine, and removes its packet filters.
+pub(crate) const RESTORE_LINK: &str =
+    "tc qdisc del dev lan0 ingress 2>/dev/null; ip neighbour flush dev lan0 nud permanent";
 
 pub(crate) fn create_second_pool(vm: &Vm) {
     let create = "[ -b $disk ] || truncate -s 2G $disk; zpool create -f -o cachefile=none -O mountpoint=none -O compression=off depot $disk";

@@ -183,6 +183,7 @@ pub fn delete_observed(sys: &Path, seen: &Controller) -> Result<(), SysError> {
 }
 
 /// Cancels the requests of a controller, and blocks until it has tried to reconnect. A deletion would wait for these requests instead.
+/// Fails if the controller was not connected before, or is not afterwards.
 pub fn reset_observed(sys: &Path, seen: &Controller) -> Result<(), SysError> {
     trigger(sys, seen, "reset_controller")
 }

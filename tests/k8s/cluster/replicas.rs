@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use zvolt_bench::job::RAW;
+use zvolt_lab::Vm;
 use zvolt_lab::orchestrator::SHARED;
 
 use super::two_pools::start;
+use crate::copies::machines::RESTORE_LINK;
+use crate::copies::volume::Copied;
 use crate::copies::{FIRST, PATIENCE, SECOND, small, wait_until};
 use crate::hung_pool::Hung;
 
@@ -69,9 +72,35 @@ fn rule_16_replica_serves_the_same_node_while_the_old_host_is_off_and_after_it_r
     hosts.assert_clean();
 }
 
-/// No agent holds the requests back, and another volume keeps sending more over the same connection.
 #[test]
 fn replica_of_a_hung_pool_takes_over_before_the_nodes_requests_time_out() {
+    fail_over_from_a_hung_pool(Duration::from_secs(90), |_, _| {});
+}
+
+/// The node's reconnect takes two minutes to fail, and leaves requests in a stopped queue.
+#[test]
+fn slow_replica_of_a_hung_pool_takes_over_from_a_full_queue_and_a_silent_host() {
+    fail_over_from_a_hung_pool(Duration::from_secs(220), |host, beside| {
+        beside.on_node(&format!(
+            "systemd-run --quiet --collect fio --name=deep --filename={} --ioengine=libaio --direct=1 --rw=randwrite --bs=4k \
+             --iodepth=512 --thread --invalidate=0 --offset=50%",
+            beside.target()
+        ));
+        wait_until("the queue is full", || {
+            let stacks = beside.on_node("cat /proc/$(pgrep -x fio)/task/*/stack; true");
+            stacks.contains("blk_mq_get_tag")
+        });
+        host.ok(
+            "tc qdisc add dev lan0 ingress && tc filter add dev lan0 ingress protocol ip \
+             u32 match ip dport 4420 0xffff match u8 0x02 0x12 at 33 action drop",
+        )
+        .expect("each SYN is dropped");
+    });
+}
+
+/// No agent holds the requests back, and another volume keeps sending more over the same connection. `worsen` gets the old host and that
+/// volume before the failover.
+fn fail_over_from_a_hung_pool(patience: Duration, worsen: fn(&Vm, &Copied<'_>)) {
     let hosts = start();
     let hung = Hung::make(hosts.vm(FIRST));
     let wanted = hosts.replicated("pvc-stuck", RAW).parameter("pool", "hung");
@@ -92,13 +121,14 @@ fn replica_of_a_hung_pool_takes_over_before_the_nodes_requests_time_out() {
     for one in [&writer, &other] {
         one.write_slowly().unwrap();
     }
+    worsen(hosts.vm(FIRST), &beside);
 
     hosts.zvolt(
         SECOND,
         "volume failover pvc-stuck --host-is-off storage0 --yes",
     );
     volume.wait_for_arrival(SECOND);
-    assert!(!writer.advance(Duration::from_secs(90)).unwrap());
+    assert!(!writer.advance(patience).unwrap());
     for one in [writer, other] {
         one.wait_for_failure().unwrap();
     }
@@ -106,6 +136,7 @@ fn replica_of_a_hung_pool_takes_over_before_the_nodes_requests_time_out() {
     volume.assert_records(confirmed);
 
     hung.resume();
+    hosts.ok(FIRST, RESTORE_LINK);
     hosts.restart(FIRST);
     volume.wait_for_divergence();
     for one in [&volume, &beside] {

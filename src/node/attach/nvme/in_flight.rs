@@ -35,25 +35,32 @@ fn owes(first: Activity, now: Activity) -> bool {
     now.in_flight > 0 && now.done.wrapping_sub(first.done) < first.in_flight
 }
 
-/// Cancels the requests of a controller, and lets later ones time out at once. If a step fails, the deletion only takes longer.
-pub(super) fn give_up(sys: &Path, controller: &Controller, paths: &[NamespacePath]) {
-    let note = |outcome| {
-        if let Err::<(), SysError>(error) = outcome {
-            tracing::debug!(%error, "its requests may not be cancelled");
+/// Deletes a controller without waiting for its requests.
+pub(super) fn give_up(
+    sys: &Path,
+    controller: &Controller,
+    paths: &[NamespacePath],
+) -> Result<(), SysError> {
+    let shorten = |path: &NamespacePath| {
+        if let Err(error) = nvme::set_timeout(sys, &path.disk, LAST_TIMEOUT) {
+            tracing::debug!(%error, "the deletion may wait for this path's requests");
         }
     };
     // A reset cancels the requests, but sends them again. A change of the timeout may wait for them, but keeps new ones out meanwhile. So
     // all changes have to be under way during a reset, and the last reset has to follow them.
     thread::scope(|scope| {
-        let shorten = |path: &NamespacePath| note(nvme::set_timeout(sys, &path.disk, LAST_TIMEOUT));
         let changes = Vec::from_iter(paths.iter().map(|path| scope.spawn(move || shorten(path))));
-        let mut are_done = false;
-        while !are_done {
+        loop {
             thread::park_timeout(POLL);
-            are_done = changes.iter().all(|change| change.is_finished());
-            note(nvme::reset_observed(sys, controller));
+            let are_done = changes.iter().all(|change| change.is_finished());
+            let is_connected = nvme::reset_observed(sys, controller).is_ok();
+            if are_done || !is_connected {
+                break;
+            }
         }
-    });
+        // A reset that cannot reconnect leaves the queues stopped. A change then waits until the deletion empties them.
+        nvme::delete_observed(sys, controller)
+    })
 }
 
 #[cfg(test)]

@@ -147,7 +147,7 @@ impl Node {
                     subsystem = nqn,
                     "a volume has failed over from its host: its pods get I/O errors and must be restarted"
                 );
-                in_flight::give_up(sys, controller, &connection.paths);
+                in_flight::give_up(sys, controller, &connection.paths)?;
             } else if alone.is_ok() && connection.is_useless(&all, &list, is_unused) {
                 tracing::info!(
                     controller = controller.name,
