@@ -19,6 +19,7 @@ fn a_mount_that_has_failed_is_replaced_on_the_same_node() {
     run(scenarios![
         a_successor_gets_a_checked_filesystem_with_or_without_an_unstage,
         a_dead_mount_is_found_after_an_upgrade_and_its_pod_is_deleted_once_it_opts_in,
+        a_policy_that_refuses_the_deletion_is_named,
     ]);
 }
 
@@ -107,5 +108,39 @@ fn a_dead_mount_is_found_after_an_upgrade_and_its_pod_is_deleted_once_it_opts_in
         1
     );
     next.stop();
+    objects.delete_claim(&volume);
+}
+
+fn a_policy_that_refuses_the_deletion_is_named(cluster: &mut Cluster) {
+    let group = "admissionregistration.k8s.io/v1";
+    let volume = new_claim(cluster, "guarded");
+    let objects = &cluster.objects;
+    let deletions = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["pods"]});
+    let policy = json!({
+        "apiVersion": group, "kind": "ValidatingAdmissionPolicy", "metadata": {"name": "keep-pods"},
+        "spec": {
+            "matchConstraints": {"objectSelector": {"matchLabels": {"guarded": "yes"}}, "resourceRules": [deletions]},
+            "validations": [{"expression": "false"}],
+        },
+    });
+    let binding = json!({
+        "apiVersion": group, "kind": "ValidatingAdmissionPolicyBinding", "metadata": {"name": "keep-pods"},
+        "spec": {"policyName": "keep-pods", "validationActions": ["Deny"]},
+    });
+    let policies = format!("/apis/{group}/validatingadmissionpolicies");
+    let bindings = format!("/apis/{group}/validatingadmissionpolicybindings");
+    objects.create(&policies, &policy);
+    objects.create(&bindings, &binding);
+    let pod = Pod::run(cluster, "guarded", "node0");
+    let marks = json!({"labels": {"guarded": "yes"}, "annotations": {ANNOTATION: "true"}});
+    objects.patch(&pod_at(&pod.name), &json!({"metadata": marks}));
+
+    cause_error(&pod, "remount-ro");
+    wait_for_event(&pod, "HealingWithheld", &["keep-pods"]);
+    for collection in [bindings, policies] {
+        objects.delete(&format!("{collection}/keep-pods"));
+    }
+    wait_for_event(&pod, "PodRestarted", &[]);
+    pod.stop();
     objects.delete_claim(&volume);
 }

@@ -152,7 +152,11 @@ impl DirectAttach {
                     }
                 }
                 Some(Step::Delete(pods, cause)) => {
-                    self.restart(&handle, &pods, cause, confirmed_until).await?
+                    let outcome = self.restart(&handle, &pods, cause, confirmed_until).await;
+                    if let Err(error) = &outcome {
+                        self.withhold(volume, node, format!("a pod cannot be deleted: {error}"));
+                    }
+                    outcome?;
                 }
                 Some(Step::Withhold(why)) => self.withhold(volume, node, why),
                 None => {}
