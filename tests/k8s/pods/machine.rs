@@ -156,6 +156,15 @@ pub(super) fn stop_kubelet(name: &str) {
     lab().vm(name).ok("systemctl stop kubelet").unwrap();
 }
 
+/// Waits until kubelet has cleaned up after its pods' volumes. With direct attach the Node lists none, so only its files show that.
+pub(super) fn wait_for_no_volumes(name: &str) {
+    let of_volumes = "/var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/*";
+    let wait = format!(
+        "for _ in {{1..150}}; do compgen -G '{of_volumes}' || exit 0; sleep 1; done; false"
+    );
+    lab().vm(name).ok(&wait).unwrap();
+}
+
 /// Starts kubelet again.
 pub(super) fn start_kubelet(name: &str) {
     start(lab().vm(name));

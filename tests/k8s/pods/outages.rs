@@ -9,7 +9,6 @@ use super::pod::{Pod, PodVolume, container_of, pod_spec};
 use super::writer::{finish_writer, run_writer};
 use crate::claims::fixture::upgrade;
 use crate::claims::objects::{Bound, USERS, pod_at};
-use crate::cluster::fixture::lab;
 
 const CLASS: &str = "zvolt-ext4";
 
@@ -106,12 +105,7 @@ fn rule_04_a_pod_on_a_node_out_of_service_can_write_no_more() {
     objects.wait_for(node, "without the volume of its old pod", |node| {
         node["status"]["volumesInUse"].is_null().then_some(())
     });
-    // With direct attach the Node lists no volumes, so only its files show when kubelet has cleaned up after the old pod.
-    let of_volumes = "/var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/*";
-    let wait = format!(
-        "for _ in {{1..150}}; do compgen -G '{of_volumes}' || exit 0; sleep 1; done; false"
-    );
-    lab().vm("node0").ok(&wait).unwrap();
+    machine::wait_for_no_volumes("node0");
     next.stop();
     objects.delete_claim(&bound);
     cluster.assert_clean();

@@ -66,6 +66,7 @@ fn slow_a_node_that_shuts_down_releases_the_volume_of_a_pod_that_ignores_sigterm
     cluster.wait_for_node("node0");
     cluster.wait_for_drivers(&[]);
     objects.delete_and_wait(&pod_at("slow"));
+    machine::wait_for_no_volumes("node0");
     next.stop();
     objects.delete_claim(&bound);
     cluster.assert_clean();

@@ -13,7 +13,6 @@ use super::fixture::{Cluster, Mode};
 use super::machine;
 use crate::claims::fixture::{DRIVER, in_release};
 use crate::cluster::fixture::{MACHINES, lab};
-use crate::copies::wait_until;
 use crate::scenarios::{Scenario, run_each, scenarios};
 use workload::{Kind, Workload, finish, remove, start, start_both};
 
@@ -152,7 +151,12 @@ fn a_late_pool_and_a_lost_write_cache(cluster: &mut Cluster) {
         "parameters": {"pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "sync": "standard"},
     });
     objects.create(classes, &class);
-    let waiting = start_both(objects, "late", EXT4);
+    let wanted = [
+        (Kind::StatefulSet, EXT4),
+        (Kind::Deployment, EXT4),
+        (Kind::Deployment, NFS),
+    ];
+    let waiting = start(objects, "late", "node0", wanted);
     let kinds = [Kind::StatefulSet, Kind::Deployment, Kind::Raw];
     let mut cached = start(
         objects,
@@ -184,6 +188,8 @@ fn a_late_pool_and_a_lost_write_cache(cluster: &mut Cluster) {
 /// For ten minutes, node1 cannot reach the storage host. Meanwhile node0 has dead mounts whose pods must not be restarted, or only once.
 fn ten_minutes_without_a_restart(cluster: &mut Cluster) {
     let objects = cluster.objects.clone();
+    // The first one is the agent.
+    let node_drivers = cluster.wait_for_drivers(&[]).split_off(1);
     let wanted = [
         (Kind::StatefulSet, EXT4),
         (Kind::Deployment, XFS),
@@ -209,8 +215,8 @@ fn ten_minutes_without_a_restart(cluster: &mut Cluster) {
         spared.on_node(SHUT_DOWN);
         spared.wait_for_event("HealingWithheld");
     }
-    wait_until("the pod with the broken filesystem is replaced", || {
-        !broken.has_its_pod() && !broken.live_pods().is_empty()
+    objects.wait_for(&broken.volume(), "wanted by a new pod", |_| {
+        (!broken.has_its_pod() && !broken.live_pods().is_empty()).then_some(())
     });
     let successor = broken.live_pods();
 
@@ -223,10 +229,11 @@ fn ten_minutes_without_a_restart(cluster: &mut Cluster) {
     let rest = Duration::from_secs(600).saturating_sub(cut_at.elapsed());
     thread::sleep(rest.max(Duration::from_secs(180)));
 
+    lab().vm("node1").restore_network().unwrap();
+    cluster.wait_for_drivers(&node_drivers);
+    waiting.iter().for_each(Workload::assert_undisturbed);
     assert!(job.has_its_pod() && ephemeral.has_its_pod());
     assert_eq!(broken.live_pods(), successor, "there is no loop");
-    lab().vm("node1").restore_network().unwrap();
-    waiting.iter().for_each(Workload::assert_undisturbed);
     remove([job, ephemeral, broken]);
     finish(waiting);
 }
