@@ -123,7 +123,7 @@ fn few_zvol_threads(machine: &Machine) -> Option<Finding> {
             "ZFS has few threads for zvols (zvol_threads)",
             "a pool that hangs can block all of them, and with them the volumes of other pools",
             "# from the next boot on:\n\
-             echo options zfs zvol_threads=1024 zvol_num_taskqs=1 > /etc/modprobe.d/zvolt.conf",
+             echo options zfs zvol_threads=1024 zvol_num_taskqs=1 \\\n  > /etc/modprobe.d/zvolt.conf",
         )
     })
 }
