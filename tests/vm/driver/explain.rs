@@ -280,12 +280,15 @@ fn fault_each_is_named_by_the_machine_that_has_it() {
 
 /// Destroys the zvol, and removes its export by `zvolt orphans`.
 fn assert_an_export_without_its_zvol_is_an_orphan(scene: &Scene<'_>) {
+    // After the fence, the zvol has the snapshot of a check until it is mounted again.
+    scene.volume.attach_and_mount(NODE);
+    scene.volume.unmount_and_detach(NODE);
     scene.volume.attach(NODE).unwrap();
     assert_eq!(scene.ask(STORAGE, "orphans").status, 0);
     scene.on(
         STORAGE,
         "rm {subsystem}/allowed_hosts/*; rmdir /sys/kernel/config/nvmet/hosts/*:node0*; \
-         echo 0 > {subsystem}/namespaces/*/enable; udevadm settle; zfs destroy {zvol}; udevadm settle",
+         echo 0 > {subsystem}/namespaces/*/enable; udevadm settle; zfs destroy {zvol} && udevadm settle",
     );
     let output = scene.ask(STORAGE, "orphans");
     assert_eq!(output.status, 1, "{}{}", output.stdout, output.stderr);

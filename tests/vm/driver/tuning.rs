@@ -3,12 +3,13 @@
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::closed::wait_until;
-use crate::fleet::{Fleet, TestVolume};
+use crate::durability::flushes::skipping_fleet;
+use crate::fleet::TestVolume;
 use crate::has_linux;
 
 #[test]
 fn a_commit_takes_one_round_trip_and_a_scan_does_not_undo_the_read_ahead() {
-    let fleet = Fleet::fresh();
+    let fleet = skipping_fleet();
     let node = fleet.vm("node0");
     let attribute = |volume: &TestVolume<'_>, name: &str| {
         format!(

@@ -66,7 +66,9 @@ fn rule_17_a_pool_that_comes_late_costs_no_mount() {
     host.ok("zpool import tank").unwrap();
     assert!(metrics.unwrap().contains("zvolt_late_volumes 1"));
     assert_goes_on(&volume, writer);
-    assert!(scrape(host).contains("zvolt_late_volumes 0"));
+    let metrics = scrape(host);
+    assert!(metrics.contains("zvolt_late_volumes 0"));
+    assert!(metrics.contains("\nzvolt_zvol_queue_threads "));
     fleet.assert_clean();
     fleet.storage.stop().unwrap();
 }

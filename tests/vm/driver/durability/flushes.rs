@@ -44,7 +44,7 @@ fn count_flushes(node: &Vm, folder: &str) -> u64 {
 }
 
 /// A fleet whose nodes skip flushes where they may.
-fn skipping_fleet() -> Fleet {
+pub(crate) fn skipping_fleet() -> Fleet {
     let mut fleet = Fleet::fresh();
     let skipping = |name| Member::node(lab(), name).with_options("--skip-flushes");
     for name in ["node0", "node1"] {

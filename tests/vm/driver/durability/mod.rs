@@ -2,7 +2,7 @@
 //!
 //! Moves and takeovers need two storage hosts, and are in `tests/k8s/cluster/durability.rs`.
 
-mod flushes;
+pub(crate) mod flushes;
 mod from_release;
 mod mixed_versions;
 pub(crate) mod postgres;
