@@ -36,9 +36,16 @@ impl StorageNode {
             spec: StorageNodeSpec {
                 node_name: node_name.to_owned(),
                 unschedulable: false,
+                drain: None,
             },
             status: StorageNodeStatus::default(),
         }
+    }
+
+    /// The drain that is under way.
+    pub fn drain(&self) -> Option<&DrainIntent> {
+        let drain = self.spec.drain.as_ref();
+        drain.filter(|drain| self.spec.unschedulable && drain.uid == self.metadata.uid)
     }
 
     /// Whether the host has ever reported its pools.
@@ -58,6 +65,26 @@ pub struct StorageNodeSpec {
     /// Whether the host gets no new volumes, and only replicas that no other host can take. `zvolt host drain` sets it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unschedulable: bool,
+    /// The drain that `zvolt host drain` has asked for. It counts only while the host is unschedulable, and is removed when it is done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainIntent>,
+}
+
+/// A request to move all volumes and replicas away from a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct DrainIntent {
+    /// The UID of this StorageNode. So an object that an agent or a backup tool creates starts no drain.
+    #[cfg_attr(test, schemars(length(max = 64)))]
+    pub uid: String,
+    /// The pool or dataset to which the volumes go. If absent, each goes to one with the name of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(length(min = 1, max = names::BASE_MAX)))]
+    pub pool: Option<String>,
+    /// The CSI node ID of the host to which they go. If absent, any other host will do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(length(min = 1, max = 256)))]
+    pub node: Option<String>,
 }
 
 /// What the agent has observed. Only the agent writes it.

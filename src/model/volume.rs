@@ -19,10 +19,13 @@ use super::write_cache::{self, CacheMode};
 mod admission;
 pub mod conversion;
 pub mod copies;
+pub mod failover;
 pub mod reason;
+mod relocation;
 mod spec;
 
 pub use admission::{Admission, NamespaceAdmission, ShareAdmission};
+pub use relocation::{Relocation, RelocationState};
 pub use spec::{
     AttachMode, BlockTransport, Claim, DeletionPolicy, FsType, NfsRootUser, Provenance,
     Provisioning, RootDirectory, Tuning, VolumeMode, VolumeSpec, VolumeType,

@@ -18,13 +18,15 @@ use crate::model::snapshot::{
     SnapshotStatus,
 };
 use crate::model::storage_node::{
-    CopyEndpoint, PoolProgress, PoolStatus, StorageNode, StorageNodeSpec, StorageNodeStatus,
+    CopyEndpoint, DrainIntent, PoolProgress, PoolStatus, StorageNode, StorageNodeSpec,
+    StorageNodeStatus,
 };
 use crate::model::volume::NamespaceAdmission;
 use crate::model::volume::copies::{
     Arrival, ArrivalKind, ArrivalStatus, CopyState, CopyStatus, MovePhase, MoveStatus, Place,
     Progress,
 };
+use crate::model::volume::failover::{self, FailoverIntent, PodRestart, Turn};
 use crate::model::volume::{
     self, Admission, AttachMode, BlockTransport, Claim, Condition, DeletionPolicy, DirectAdmission,
     FsType, MappedInitiator, Metadata, Provenance, Provisioning, State, Tuning, Volume, VolumeMode,
@@ -139,6 +141,7 @@ pub fn volume(name: &str) -> Volume {
             }),
             replica: Some(place("storage1")),
             move_to: Some(place("storage2")),
+            failovers: vec![failover(name)],
             arrival: Some(Arrival {
                 number: 2,
                 kind: ArrivalKind::Failover,
@@ -341,6 +344,11 @@ pub fn storage_node(name: &str) -> StorageNode {
         spec: StorageNodeSpec {
             node_name: "Storage_0.example".into(),
             unschedulable: true,
+            drain: Some(DrainIntent {
+                uid: "uid-of-a-host".into(),
+                pool: Some("tank/k8s".into()),
+                node: Some("storage1".into()),
+            }),
         },
         status: StorageNodeStatus {
             pools: vec![PoolStatus {
@@ -387,5 +395,31 @@ pub fn storage_node(name: &str) -> StorageNode {
             }],
             observed_at: time::now(),
         },
+    }
+}
+
+fn failover(name: &str) -> FailoverIntent {
+    FailoverIntent {
+        requested_at: time::now(),
+        members: vec![failover::Member {
+            name: name.into(),
+            uid: "uid-of-a-volume".into(),
+            from: place("storage0"),
+            to: place("storage1"),
+            arrival: 3,
+            as_of: Some(time::now()),
+            rebuilt: "{}".into(),
+        }],
+        hosts_off: vec!["storage0".into()],
+        is_reassigned: true,
+        pods: vec![PodRestart {
+            pod: PodRef {
+                namespace: "default".into(),
+                name: "db-0".into(),
+                uid: "uid-of-a-pod".into(),
+            },
+            turn: Turn::Afterwards,
+            volumes: vec![name.into()],
+        }],
     }
 }

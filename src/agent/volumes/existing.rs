@@ -49,6 +49,7 @@ pub fn volume(handle: &str, pool: &PoolState, dataset: &Dataset, site: &Site) ->
             claim: None,
             replica: None,
             move_to: None,
+            failovers: Vec::new(),
             arrival: None,
             resyncs: 0,
         },

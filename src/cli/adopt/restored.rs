@@ -14,6 +14,7 @@ pub(super) fn volume(stored: &Volume, found: &Volume) -> Option<Volume> {
     let recorded = VolumeSpec {
         replica: None,
         move_to: None,
+        failovers: Vec::new(),
         resyncs: 0,
         ..next.spec.clone()
     };

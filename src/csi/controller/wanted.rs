@@ -231,6 +231,7 @@ impl WantedVolume {
             claim: self.claim.clone(),
             replica: reservation.replica.clone(),
             move_to: None,
+            failovers: Vec::new(),
             arrival: None,
             resyncs: 0,
         };

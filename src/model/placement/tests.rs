@@ -27,6 +27,7 @@ fn node(name: &str, pools: Vec<PoolStatus>) -> StorageNode {
         spec: StorageNodeSpec {
             node_name: name.into(),
             unschedulable: false,
+            drain: None,
         },
         status: StorageNodeStatus {
             access: None,

@@ -256,32 +256,13 @@ impl Volume {
         self.status.moving.as_ref().map(|moving| moving.phase)
     }
 
-    /// The move or failover that the new host has not completed yet. Until it has, the status still describes the old pool.
-    pub fn pending_arrival(&self) -> Option<&Arrival> {
-        self.spec
-            .arrival
-            .as_ref()
-            .filter(|arrival| arrival.number != self.status.arrival.number)
-            // Snapshots follow only a finished arrival. If that were repeated, it could promote a copy that is outdated by now.
-            .filter(|arrival| !(self.is_restored() && arrival.has_snapshots))
-    }
-
-    /// Whether the volume is between two pools, so that no node can be admitted or fenced at the moment.
-    pub fn is_changing_pools(&self) -> bool {
-        self.pending_arrival().is_some() || self.move_phase() >= Some(MovePhase::Switching)
-    }
-
     /// The volume as the destination of its move exports it, from the switch until the arrival is complete. `None` at other times, and
     /// if no node uses it. The result is never stored.
     pub fn as_incoming(&self) -> Option<Self> {
         let is_move = self
             .pending_arrival()
             .is_none_or(|arrival| arrival.kind == ArrivalKind::Move);
-        let moving = self
-            .status
-            .moving
-            .as_ref()
-            .filter(|moving| is_move && moving.phase >= MovePhase::Switching)?;
+        let moving = self.switch().filter(|_| is_move)?;
         let (first, mut incoming) = (moving.admissions.first()?, self.clone());
         let Self { spec, status, .. } = &mut incoming;
         (spec.owner_node, spec.arrival) = (moving.to.node.clone(), None);
@@ -310,13 +291,6 @@ impl Volume {
                 .is_some_and(|moving| moving.to == self.place())
     }
 
-    /// Whether new admissions wait, because the volume was detached and its move can now be finished.
-    pub fn is_held_for_move(&self) -> bool {
-        self.move_phase() == Some(MovePhase::AwaitingDetach)
-            && self.spec.move_to.is_some()
-            && self.status.published_initiators.is_empty()
-    }
-
     /// Changes the spec so that `to` serves the volume. If the replica was there, the old place gets the replica. Returns the new arrival,
     /// to which a failover adds what the administrator has said.
     pub fn relocate(&mut self, to: &Place, kind: ArrivalKind) -> &mut Arrival {
@@ -324,15 +298,11 @@ impl Volume {
         let (mut from, hosts_off) = pending.map(|p| (p.from, p.hosts_off)).unwrap_or_default();
         from.push(old.clone());
         // The destination of a move begins to serve before the store learns of it.
-        let switching = self
-            .status
-            .moving
-            .iter()
-            .filter(|m| m.phase >= MovePhase::Switching);
-        from.extend(switching.map(|moving| moving.to.clone()));
+        from.extend(self.switch().map(|moving| moving.to.clone()));
         from.retain(|place| place != to);
         from.sort();
         from.dedup();
+        let number = self.next_arrival();
         let (former_admissions, spec) = (self.admissions(), &mut self.spec);
         if old != *to
             && spec
@@ -345,9 +315,12 @@ impl Volume {
         spec.owner_node.clone_from(&to.node);
         spec.set_base(&to.base);
         spec.move_to = None;
-        let last = spec.arrival.as_ref().map_or(0, |last| last.number);
+        if kind == ArrivalKind::Move {
+            // A standalone host stores the spec that its peer has sent, and a peer may not order failovers.
+            spec.failovers.clear();
+        }
         spec.arrival.insert(Arrival {
-            number: last.max(self.status.arrival.number).saturating_add(1),
+            number,
             kind,
             from,
             hosts_off,

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::copies::{Arrival, Place};
+use super::failover::FailoverIntent;
 use crate::model::authentication;
 use crate::model::io_limits::IoLimits;
 use crate::model::names;
@@ -332,6 +333,10 @@ pub struct VolumeSpec {
     /// Where the volume is to move. `zvolt volume move` sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_to: Option<Place>,
+    /// The failovers that `zvolt volume failover` has asked for, of this volume and of those that go with it. Each is removed when it is done.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(length(max = FailoverIntent::MOST)))]
+    pub failovers: Vec<FailoverIntent>,
     /// The last move or failover. Absent if the volume is still in the pool in which it was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<Arrival>,

@@ -69,6 +69,7 @@ impl Record {
             // The controller chooses the replica's place again, and the property `copy` says how a move has ended.
             replica: _,
             move_to: _,
+            failovers: _,
             arrival: _,
             resyncs: _,
             // These are in the properties `format` and `key`, which are written when the filesystem and the key are created.

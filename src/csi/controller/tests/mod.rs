@@ -157,6 +157,7 @@ impl Cluster {
             spec: StorageNodeSpec {
                 node_name: node.into(),
                 unschedulable: false,
+                drain: None,
             },
             status: Default::default(),
         };
