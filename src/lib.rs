@@ -9,6 +9,7 @@
 mod agent;
 pub mod channel;
 mod cli;
+mod controller;
 mod csi;
 #[cfg(debug_assertions)]
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 //! its public key.
 
 pub mod messages;
+pub(crate) mod notice;
 pub mod peers;
 pub mod ticket;
 mod tls;

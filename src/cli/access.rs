@@ -14,8 +14,8 @@ use super::{Exit, current_thread_runtime};
 use crate::channel::ServerKey;
 use crate::channel::messages::addresses_in;
 use crate::channel::ticket::Claim;
-use crate::csi::keys::TicketFile;
 use crate::model::host_access::AccessStatus;
+use crate::node::link::keys::TicketFile;
 use crate::store::dir::{DirStore, MemberFolder};
 use crate::store::{Objects as _, Store as _};
 

@@ -6,8 +6,8 @@ use clap::Args;
 
 use super::options::parse_directory;
 use crate::agent::AccessSettings;
-use crate::csi::keys::TicketSource;
 use crate::model::host_access::AccessLevel;
+use crate::node::link::keys::TicketSource;
 
 /// Options of a storage host.
 #[derive(Debug, Args)]

@@ -16,13 +16,13 @@ use super::access_options::TicketOptions;
 use super::driver::DriverSocket;
 use super::options::{host_name, parse_directory};
 use crate::agent::adopt;
-use crate::csi::keys;
 use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::{Content, Published, Target};
 use crate::model::volume::{Volume, VolumeType};
 use crate::node::KUBELET_DIR;
 use crate::node::Node;
+use crate::node::link::keys;
 
 /// Where to read the publish context.
 #[derive(Debug, Args)]

@@ -20,9 +20,10 @@ use zvolt_kernel::net::OwnAddress;
 
 use crate::agent::{self, AgentConfig};
 use crate::channel::peers::Peer;
+use crate::controller::Failover;
+use crate::csi::healthz;
 use crate::csi::registration;
 use crate::csi::socket::Endpoint;
-use crate::csi::{Failover, healthz};
 use crate::model::names;
 use crate::node::{KUBELET_DIR, NodeConfig, RULES_DIR};
 use crate::telemetry::spans::parse_collector;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::timeout_at;
 use tonic::metadata::MetadataMap;
@@ -17,6 +16,7 @@ use tracing::{Instrument, Span};
 use super::requests::RpcRequest;
 use crate::model::error::Error;
 use crate::model::names::CSI_STRING_MAX;
+use crate::ops::Running;
 use crate::ops::locks::Locks;
 use crate::telemetry;
 
@@ -25,22 +25,19 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Runs the calls of one service. Clones share their locks.
 #[derive(Debug, Clone)]
-pub(super) struct Calls {
+pub struct Calls {
     default_timeout: Duration,
     locks: Locks,
     running: Running,
     count: Arc<AtomicU64>,
 }
 
-/// Tracks the running calls: each holds a clone. Nothing is ever sent. The channel closes when all calls have ended.
-pub(super) type Running = mpsc::Sender<std::convert::Infallible>;
-
 type WorkFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 /// Starts the work. Its argument is the deadline.
 type StartWork<T> = Box<dyn FnOnce(Instant) -> WorkFuture<T> + Send>;
 
 /// The work that a validated request needs.
-pub(super) enum Work<T> {
+pub enum Work<T> {
     /// There is nothing left to do, and this is the answer.
     Done(T),
     Start {
@@ -52,10 +49,7 @@ pub(super) enum Work<T> {
 
 impl<T> Work<T> {
     /// Work that holds the lock of a volume.
-    pub(super) fn on_volume<F>(
-        volume: String,
-        start: impl FnOnce(Instant) -> F + Send + 'static,
-    ) -> Self
+    pub fn on_volume<F>(volume: String, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
@@ -63,10 +57,7 @@ impl<T> Work<T> {
     }
 
     /// Work that holds the lock of a snapshot or a group, given by its object's name. It does not lock the source volumes.
-    pub(super) fn on_snapshot<F>(
-        object: &str,
-        start: impl FnOnce(Instant) -> F + Send + 'static,
-    ) -> Self
+    pub fn on_snapshot<F>(object: &str, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
@@ -74,7 +65,7 @@ impl<T> Work<T> {
     }
 
     /// Work that holds the lock of a pod's path. It does not lock the volume.
-    pub(super) fn on_path<F>(path: &Path, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
+    pub fn on_path<F>(path: &Path, start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
@@ -82,7 +73,7 @@ impl<T> Work<T> {
     }
 
     /// Adds the lock of this path.
-    pub(super) fn and_on_path(mut self, path: &Path) -> Self {
+    pub fn and_on_path(mut self, path: &Path) -> Self {
         if let Self::Start { locks, .. } = &mut self {
             locks.push(format!("path {}", path.display()));
         }
@@ -90,7 +81,7 @@ impl<T> Work<T> {
     }
 
     /// Work that only reads, and takes no lock.
-    pub(super) fn read_only<F>(start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
+    pub fn read_only<F>(start: impl FnOnce(Instant) -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
@@ -131,7 +122,7 @@ impl Deadlines {
 
 impl Calls {
     /// `default_timeout` is for calls whose client sets no deadline.
-    pub(super) fn new(default_timeout: Duration, running: Running) -> Self {
+    pub fn new(default_timeout: Duration, running: Running) -> Self {
         Self {
             default_timeout: default_timeout.min(MAX_TIMEOUT),
             locks: Locks::default(),
@@ -141,7 +132,7 @@ impl Calls {
     }
 
     /// Answers one call: `start` checks the request and returns the work.
-    pub(super) async fn serve<M: RpcRequest, T: Send + 'static>(
+    pub async fn serve<M: RpcRequest, T: Send + 'static>(
         &self,
         request: Request<M>,
         start: impl FnOnce(M) -> Result<Work<T>, Error>,
@@ -228,7 +219,7 @@ impl Calls {
 }
 
 /// The answer for a task that has panicked.
-pub(super) fn task_failed(error: &JoinError) -> Error {
+pub fn task_failed(error: &JoinError) -> Error {
     Error::internal(format!("the call failed: {error}; see the log"))
 }
 
@@ -278,6 +269,8 @@ fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::sync::mpsc;
+
     use super::*;
 
     impl RpcRequest for () {

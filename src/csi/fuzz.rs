@@ -12,12 +12,11 @@ use zvolt_proto::csi::volume_capability::{
 use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 
 use super::check::{self, PublishCall, StageCall};
-use super::controller::WantedVolume;
-use super::keys::{Host, TicketFile, moves, volume_io};
-use super::notice::{MountReport, Notice};
 use super::topology;
 use crate::channel::messages::{decode_login, encode_login};
+use crate::channel::notice::{MountReport, Notice};
 use crate::channel::{PublicKey, ServerKey};
+use crate::controller::volumes::wanted::WantedVolume;
 use crate::model::authentication::KeyMaterial;
 use crate::model::login::Login;
 use crate::model::mount_options::{MOUNT_FLAG_MAX, for_nfs};
@@ -26,6 +25,7 @@ use crate::model::parameters::DEFAULT_BLOCK;
 use crate::model::publish::Published;
 use crate::model::volume::VolumeType;
 use crate::node::KubeletDir;
+use crate::node::link::keys::{Host, TicketFile, moves, volume_io};
 
 const KUBELET_DIR: &str = "/var/lib/kubelet";
 

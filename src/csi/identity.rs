@@ -7,7 +7,7 @@ use zvolt_proto::csi::plugin_capability::{
 };
 
 use super::calls::{Calls, Work};
-use super::topology::Topology;
+use crate::controller::context::Topology;
 use crate::model::DRIVER_NAME;
 
 #[derive(Debug)]

@@ -16,7 +16,6 @@ use zvolt_proto::csi::node_service_capability::{self, Type};
 use zvolt_proto::csi::volume_health::VolumeHealthEntry;
 use zvolt_proto::csi::volume_usage::Unit;
 
-use super::admissions::{Admissions, Permit};
 use super::calls::{self, Calls, Work};
 use super::check;
 use super::pod_waits::{PodCall, PodWaits};
@@ -24,6 +23,7 @@ use super::topology;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::publish::Published;
 use crate::node::health::{HealthProblem, Severity};
+use crate::node::link::admissions::{Admissions, Permit};
 use crate::node::{KubeletDir, Node, PublishRequest, StageRequest, Stats, kubelet};
 
 const CAPABILITIES: [Rpc; 6] = [

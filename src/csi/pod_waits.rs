@@ -6,9 +6,9 @@ use std::time::SystemTime;
 
 use zvolt_proto::csi::NodePublishVolumeRequest;
 
-use super::admissions::Admissions;
 use crate::model::names::is_object_name;
 use crate::node::KubeletDir;
+use crate::node::link::admissions::Admissions;
 use crate::node::pod_wait::{self, Attach, Moments};
 use crate::ops::Journal;
 use crate::ops::timeline::unix_nanos;

@@ -3,7 +3,7 @@
 use zvolt_proto::{csi, trace};
 
 /// The request message of one RPC.
-pub(super) trait RpcRequest {
+pub trait RpcRequest {
     /// The RPC's name.
     const METHOD: &'static str;
 

@@ -13,19 +13,20 @@ use zvolt_proto::csi::node_server::NodeServer;
 use zvolt_proto::csi::snapshot_metadata_server::SnapshotMetadataServer;
 use zvolt_proto::trace::trace_server::TraceServer;
 
-use super::admissions::{self, NodeChannel};
-use super::attach_limit::AttachLimit;
 use super::calls::Calls;
-pub use super::controller::AgentRoute;
-use super::controller::{Controller, ControllerConfig, ControllerService, MetadataService};
+use super::controller::{ControllerService, MetadataService};
 use super::identity::IdentityService;
 use super::node::NodeService;
 use super::pod_waits::PodWaits;
 use super::recreated_socket::RecreatedSocket;
 use super::socket;
-use super::topology::Topology;
 use super::trace::TraceService;
+use crate::controller::attach_limit::AttachLimit;
+use crate::controller::changed_blocks::route::AgentRoute;
+use crate::controller::context::Topology;
+use crate::controller::context::{Controller, ControllerConfig};
 use crate::node::Node;
+use crate::node::link::admissions::{self, NodeChannel};
 use crate::ops::Journal;
 use crate::store::Store;
 

@@ -46,7 +46,7 @@ fn kind_of_store(error: &store::Error) -> ErrorKind {
 }
 
 /// Maps the reason of a false condition to an error kind. The agent keeps retrying the failures that map to `Internal`.
-pub(super) fn kind_of_reason(reason: &str) -> ErrorKind {
+pub fn kind_of_reason(reason: &str) -> ErrorKind {
     match reason {
         volume::reason::POOL_NOT_FOUND
         | volume::reason::BASE_MISSING

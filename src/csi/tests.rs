@@ -24,7 +24,7 @@ use zvolt_proto::trace::trace_client::TraceClient;
 use super::recreated_socket::RecreatedSocket;
 use super::server::{ControllerBackend, Error, NodeBackend, Services, serve};
 use super::socket::{Endpoint, ListeningSocket};
-use super::topology::Topology;
+use crate::controller::context::Topology;
 use crate::node::{Node, NodeConfig};
 use crate::ops::Journal;
 use crate::store::dir::DirStore;

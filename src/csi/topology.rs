@@ -8,37 +8,18 @@ use crate::model::placement::Reach;
 use crate::model::{names, quote};
 
 /// The key of the segment. kubelet makes it a label of the Node.
-pub(super) const KEY: &str = crate::model::persistent_volume::NETWORK_DOMAIN_LABEL;
+pub const KEY: &str = crate::model::persistent_volume::NETWORK_DOMAIN_LABEL;
 
 const FIELD: &str = "accessibility_requirements";
 
-/// How consumers reach storage hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topology {
-    /// Every consumer reaches every storage host.
-    Flat,
-    /// Consumers and storage hosts are in network domains, and report them.
-    Domains,
-}
-
-impl Topology {
-    /// The topology for a process that is in this network domain, or in none.
-    pub fn of(network_domain: Option<&str>) -> Self {
-        match network_domain {
-            Some(_) => Self::Domains,
-            None => Self::Flat,
-        }
-    }
-}
-
-pub(super) fn segment(domain: &str) -> csi::Topology {
+pub fn segment(domain: &str) -> csi::Topology {
     csi::Topology {
         segments: [(KEY.to_owned(), domain.to_owned())].into(),
     }
 }
 
 /// Parses the topology requirement of CreateVolume.
-pub(super) fn parse_requirement(given: Option<&csi::TopologyRequirement>) -> Result<Reach, Error> {
+pub fn parse_requirement(given: Option<&csi::TopologyRequirement>) -> Result<Reach, Error> {
     let Some(given) = given else {
         return Ok(Reach::default());
     };
@@ -63,7 +44,7 @@ pub(super) fn parse_requirement(given: Option<&csi::TopologyRequirement>) -> Res
 
 /// Parses the topology of GetCapacity. Without a topology, all pools are included. Returns `None` if no node of this driver can have this
 /// topology.
-pub(super) fn parse_accessible(given: Option<&csi::Topology>) -> Option<Reach> {
+pub fn parse_accessible(given: Option<&csi::Topology>) -> Option<Reach> {
     let domains = match given {
         None => None,
         // The provisioner sends an empty topology for nodes that report none.

@@ -7,10 +7,11 @@ use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 use zvolt_proto::trace as proto;
 
-use super::admissions::Admissions;
 use super::calls::{Calls, Work};
 use super::check;
-use crate::ops::{Journal, Operation, timeline::StepRecord};
+use crate::node::link::admissions::Admissions;
+use crate::ops::timeline::StepRecord;
+use crate::ops::{Journal, Operation};
 
 #[derive(Debug)]
 pub(super) struct TraceService {

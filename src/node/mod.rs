@@ -17,6 +17,7 @@
 //! - `devices/`: an index of NVMe devices, kept current by uevents, and the layers of raw volumes.
 //! - `paths/`: resolves the paths of a call, and mounts on them.
 //! - `io/`: the limits and the flushes of published volumes, which are set in the background.
+//! - `link/`: the connections to controllers and agents.
 //! - `logins.rs`: the keys that storage hosts have given to this node.
 //! - `relocations.rs`: where this node's volumes have moved or failed over to.
 //! - `kubelet.rs`: the layout of kubelet's directories.
@@ -32,6 +33,7 @@ mod expand;
 mod inspect;
 pub(crate) mod io;
 pub mod kubelet;
+pub mod link;
 mod logins;
 mod observe;
 mod paths;

@@ -66,6 +66,9 @@ pub fn run<S: Step, E: std::fmt::Display>(
     Ok(())
 }
 
+/// Tracks the running calls: each holds a clone. Nothing is ever sent. The channel closes when all calls have ended.
+pub type Running = tokio::sync::mpsc::Sender<std::convert::Infallible>;
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -119,10 +119,13 @@ mod tests {
         Metrics::new(journal.totals())
             .with_collector(Controllers { sys })
             .with_collector(crate::node::io::VolumeMetrics::Example)
-            .with_collector(crate::csi::NodeChannel::new("/nowhere".into(), journal))
+            .with_collector(crate::node::link::admissions::NodeChannel::new(
+                "/nowhere".into(),
+                journal,
+            ))
             .with_collector(crate::node::FaultMetrics::Example)
-            .with_collector(crate::csi::AgentMetrics::example())
-            .with_collector(crate::csi::Failover::after(std::time::Duration::MAX).metrics())
+            .with_collector(crate::controller::AgentMetrics::example())
+            .with_collector(crate::controller::Failover::after(std::time::Duration::MAX).metrics())
             .with_collector(Pools::from(watch::Sender::new(vec![pool]).subscribe()))
     }
 

@@ -7,9 +7,10 @@ use tokio::sync::watch;
 use super::super::serve::metrics::metrics;
 use super::{code, format_table};
 use crate::agent::Pools;
-use crate::csi::{AgentMetrics, Failover, NodeChannel};
+use crate::controller::{AgentMetrics, Failover};
 use crate::model::storage_node::PoolStatus;
 use crate::node::io::VolumeMetrics;
+use crate::node::link::admissions::NodeChannel;
 use crate::node::{Controllers, FaultMetrics};
 use crate::ops::{Journal, Timeline};
 

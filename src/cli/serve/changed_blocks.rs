@@ -11,7 +11,7 @@ use super::copy_options::{parse_switch, portals_at, ports_of};
 use crate::agent::{AgentConfig, ChangedBlocks, CopySettings};
 use crate::channel::ServerKey;
 use crate::channel::peers::LinkSettings;
-use crate::csi::server::AgentRoute;
+use crate::controller::changed_blocks::route::AgentRoute;
 use crate::store::kube::KubeStore;
 
 /// Whether changed blocks are listed.

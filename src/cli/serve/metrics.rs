@@ -1,7 +1,7 @@
 //! The metrics of a process.
 
 use crate::agent::Pools;
-use crate::csi::AgentMetrics;
+use crate::controller::AgentMetrics;
 use crate::node::Controllers;
 use crate::ops::Journal;
 use crate::telemetry::metrics::Metrics;

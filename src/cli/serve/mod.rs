@@ -33,17 +33,19 @@ use super::doctor::{Role, preflight_findings};
 use super::notify::{READY, STOPPING, WAITING, notify};
 use super::options::{self, host_name};
 use crate::channel::ServerKey;
+use crate::controller::context::Topology;
+use crate::controller::{
+    AgentMetrics, DirectOptions, Failover, follow_moves, follow_moves_with_peers, follow_owners,
+    mark_data, serve_channel,
+};
 use crate::csi::recreated_socket::RecreatedSocket;
 use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
 use crate::csi::socket::{Endpoint, ListeningSocket};
-use crate::csi::topology::Topology;
-use crate::csi::{
-    AgentMetrics, DirectOptions, Failover, NodeChannel, follow_moves, follow_moves_with_peers,
-    follow_owners, keys, mark_data, serve_channel,
-};
 use crate::model::healing::Owners;
 use crate::model::portals;
 use crate::node::io::{FlushGuard, VolumeMetrics};
+use crate::node::link::admissions::NodeChannel;
+use crate::node::link::keys;
 use crate::node::{Controllers, FaultMetrics, KubeletDir, Node};
 use crate::ops::Journal;
 use crate::store::dir::{DirStore, MemberFolder};

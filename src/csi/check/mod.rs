@@ -7,7 +7,7 @@ mod paths;
 #[cfg(test)]
 mod tests;
 
-pub(super) use capabilities::{capabilities, capability};
-pub(super) use ids::{VolumeId, handle, handle_or_not_found, id, node_id, string, volume_id};
-pub(super) use node_calls::{PublishCall, StageCall, expand};
-pub(super) use paths::{any_path, kubelet_path, optional_path};
+pub use capabilities::{capabilities, capability};
+pub use ids::{VolumeId, handle, handle_or_not_found, id, node_id, string, volume_id};
+pub use node_calls::{PublishCall, StageCall, expand};
+pub use paths::{any_path, kubelet_path, optional_path};

@@ -7,7 +7,7 @@ use zvolt_proto::csi::group_controller_service_capability::rpc::Type as Rpc;
 use zvolt_proto::csi::group_controller_service_capability::{self, Type};
 
 use super::ControllerService;
-use super::snapshot::WantedSnapshot;
+use crate::controller::snapshots::WantedSnapshot;
 use crate::csi::calls::Work;
 use crate::csi::check::{self, VolumeId};
 use crate::store::Store;

@@ -4,25 +4,19 @@ use std::time::Instant;
 
 use zvolt_proto::csi;
 
-use super::Controller;
-use super::holders::published_nodes;
 use super::page::Page;
-use super::source::Source;
-use super::wait::within;
-use crate::csi::topology::{self, Topology};
+use crate::controller::context::Controller;
+use crate::controller::context::Topology;
+use crate::controller::holders::published_nodes;
+use crate::controller::holders::size_of;
+use crate::controller::volumes::source::Source;
+use crate::controller::wait::within;
+use crate::csi::topology;
 use crate::model::error::Error;
 use crate::model::volume::Volume;
 use crate::store::{Objects, Store};
 
-/// The volume's actual size in bytes, or its requested size if the agent has not reported one yet.
-pub(super) fn size_of(volume: &Volume) -> u64 {
-    volume
-        .status
-        .actual_capacity
-        .unwrap_or(volume.spec.capacity)
-}
-
-pub(super) fn to_i64(name: &str, bytes: u64) -> Result<i64, Error> {
+pub fn to_i64(name: &str, bytes: u64) -> Result<i64, Error> {
     i64::try_from(bytes).map_err(|_| {
         Error::internal(format!(
             "{name} has {bytes} bytes, more than CSI can express"
@@ -31,7 +25,7 @@ pub(super) fn to_i64(name: &str, bytes: u64) -> Result<i64, Error> {
 }
 
 impl<S: Store> Controller<S> {
-    pub(super) fn to_csi(&self, volume: &Volume) -> Result<csi::Volume, Error> {
+    pub fn to_csi(&self, volume: &Volume) -> Result<csi::Volume, Error> {
         let domain = match self.config.topology {
             Topology::Domains => volume.spec.network_domain.as_deref(),
             Topology::Flat => None,
@@ -45,7 +39,7 @@ impl<S: Store> Controller<S> {
         })
     }
 
-    pub(super) async fn list(
+    pub async fn list(
         &self,
         page: Page,
         deadline: Instant,
@@ -66,7 +60,7 @@ impl<S: Store> Controller<S> {
         })
     }
 
-    pub(super) async fn get(
+    pub async fn get(
         &self,
         handle: &str,
         deadline: Instant,

@@ -13,7 +13,7 @@ const PREFIX: &str = "after:";
 
 /// A range of a list's entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Page {
+pub struct Page {
     /// The key of the last entry before this page; `None` for the first page.
     after: Option<String>,
     /// The maximum number of entries; `None` for no limit.
@@ -22,18 +22,14 @@ pub(super) struct Page {
 
 /// The kind of entries in a list, which determines the valid keys in a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Entries {
+pub enum Entries {
     Volumes,
     Snapshots,
 }
 
 impl Page {
     /// Checks the fields of a list request.
-    pub(super) fn new(
-        max_entries: i32,
-        starting_token: &str,
-        entries: Entries,
-    ) -> Result<Self, Error> {
+    pub fn new(max_entries: i32, starting_token: &str, entries: Entries) -> Result<Self, Error> {
         let max = usize::try_from(max_entries).map_err(|_| {
             Error::invalid(format!(
                 "max_entries is {max_entries}: it cannot be negative"
@@ -55,11 +51,7 @@ impl Page {
     }
 
     /// Selects this page from `all`. Also returns the token of the next page, which is empty if there is none.
-    pub(super) fn select<T>(
-        &self,
-        mut all: Vec<T>,
-        key: impl Fn(&T) -> String,
-    ) -> (Vec<T>, String) {
+    pub fn select<T>(&self, mut all: Vec<T>, key: impl Fn(&T) -> String) -> (Vec<T>, String) {
         all.sort_by(|one, other| compare_keys(&key(one), &key(other)));
         if let Some(after) = &self.after {
             all.retain(|entry| compare_keys(&key(entry), after) == Ordering::Greater);

@@ -7,12 +7,13 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::controller_service_capability::rpc::Type as Rpc;
 use zvolt_proto::csi::controller_service_capability::{self, Type};
 
-use super::capacity::CapacityQuery;
-use super::holders::{Consumer, volume_not_found};
 use super::page::{Entries, Page};
-use super::snapshot::{Filter, WantedSnapshot};
-use super::wanted::WantedVolume;
-use super::{Controller, validate};
+use crate::controller::context::Controller;
+use crate::controller::holders::{Consumer, volume_not_found};
+use crate::controller::placement::capacity::CapacityQuery;
+use crate::controller::snapshots::{Filter, WantedSnapshot};
+use crate::controller::volumes::validate;
+use crate::controller::volumes::wanted::WantedVolume;
 use crate::csi::calls::{Calls, Work};
 use crate::csi::check::{self, VolumeId};
 use crate::csi::requests::RpcRequest;
@@ -45,18 +46,18 @@ const CAPABILITIES: [Rpc; 16] = [
 /// The Controller and GroupController services. They share their locks, because both work on the same volumes and
 /// snapshots.
 #[derive(Debug)]
-pub(in crate::csi) struct ControllerService<S> {
+pub struct ControllerService<S> {
     controller: Arc<Controller<S>>,
     calls: Calls,
 }
 
 impl<S: Store> ControllerService<S> {
-    pub(in crate::csi) fn new(controller: Arc<Controller<S>>, calls: Calls) -> Self {
+    pub fn new(controller: Arc<Controller<S>>, calls: Calls) -> Self {
         Self { controller, calls }
     }
 
     /// Answers one call: `start` checks the request and returns the work for the controller.
-    pub(super) async fn serve<M: RpcRequest, T: Send + 'static>(
+    pub async fn serve<M: RpcRequest, T: Send + 'static>(
         &self,
         request: Request<M>,
         start: impl FnOnce(Arc<Controller<S>>, M) -> Result<Work<T>, Error>,

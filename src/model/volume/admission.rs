@@ -196,7 +196,8 @@ mod tests {
     #[test]
     fn volume_move_guests_are_told_apart_by_their_host_nqns() {
         use crate::model::authentication::Method;
-        use crate::model::{login::Login, names};
+        use crate::model::login::Login;
+        use crate::model::names;
 
         let node = names::host_nqn("guest-1");
         assert_eq!(Guest::in_host_nqn(&node), None);

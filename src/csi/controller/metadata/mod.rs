@@ -2,8 +2,6 @@
 //!
 //! A stream changes nothing and can last for hours, so it has neither the lock nor the deadline of other calls.
 
-mod pages;
-mod route;
 #[cfg(test)]
 mod tests;
 
@@ -16,9 +14,9 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 use zvolt_proto::csi;
 
-use self::pages::{Pages, Queues};
-pub use self::route::AgentRoute;
 use super::list::to_i64;
+use crate::controller::changed_blocks::pages::{Pages, Queues};
+use crate::controller::changed_blocks::route::AgentRoute;
 use crate::csi::check;
 use crate::model::error::Error;
 use crate::model::quote;
@@ -38,9 +36,9 @@ pub(in crate::csi) struct MetadataService<S> {
 }
 
 /// A request of either kind, which is not checked yet.
-struct Wanted {
-    base: Option<String>,
-    target: String,
+pub struct Wanted {
+    pub base: Option<String>,
+    pub target: String,
     offset: i64,
     max_results: i32,
 }

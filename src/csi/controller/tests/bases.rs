@@ -1,7 +1,7 @@
 //! Volumes below a dataset of the user's, and the reasons why a pool cannot take a volume.
 
-use super::super::capacity::CapacityQuery;
 use super::*;
+use crate::controller::placement::capacity::CapacityQuery;
 use crate::model::storage_node::{DatasetSpace, FOREIGN, LOST};
 use crate::model::volume::{Provenance, reason};
 

@@ -1,7 +1,7 @@
 //! The capabilities of CreateVolume and ValidateVolumeCapabilities, with their mount options and filesystem types.
 
-use super::super::validate::validate;
 use super::*;
+use crate::controller::volumes::validate::validate;
 
 fn capability(mode: Mode, fs_type: &str, options: &[&str]) -> csi::VolumeCapability {
     csi::VolumeCapability {

@@ -1,7 +1,7 @@
 //! Replicas of volumes, and volumes that change pools.
 
-use super::super::moves::{Outcome, advance, follow_moves};
 use super::*;
+use crate::controller::moves::{Outcome, advance, follow_moves};
 use crate::model::parameters::Changes;
 use crate::model::volume::copies::{MovePhase, MoveStatus, Place};
 use crate::model::volume::reason;
@@ -202,7 +202,7 @@ async fn volume_move_takes_snapshots_along_and_the_class_keeps_working() {
         "changing pools",
     );
     let between = cluster.volume().await.unwrap();
-    let context = super::super::holders::publish_context(&between, &writer("b"));
+    let context = crate::controller::holders::publish_context(&between, &writer("b"));
     assert_refused(context, ErrorKind::Unavailable, "changing pools");
 
     let arrive = |v: &mut Volume| {

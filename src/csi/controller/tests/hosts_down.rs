@@ -1,7 +1,7 @@
 //! Tests the placement of new volumes while a storage host is down, which means that its agent does not renew its Lease.
 
-use super::super::capacity::CapacityQuery;
 use super::*;
+use crate::controller::placement::capacity::CapacityQuery;
 use crate::store::agents::Agents;
 use crate::store::conformance;
 

@@ -1,9 +1,9 @@
 //! Lists, single volumes and snapshots, and ValidateVolumeCapabilities.
 
 use super::super::page::{Entries, Page};
-use super::super::snapshot::Filter;
-use super::super::validate::validate as validate_request;
 use super::*;
+use crate::controller::snapshots::Filter;
+use crate::controller::volumes::validate::validate as validate_request;
 
 fn page(max_entries: i32, token: &str, entries: Entries) -> Page {
     Page::new(max_entries, token, entries).unwrap()

@@ -24,12 +24,12 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
 use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
-use super::holders::Consumer;
-use super::snapshot::WantedSnapshot;
-use super::wanted::WantedVolume;
-use super::{Controller, ControllerConfig};
+use crate::controller::context::Topology;
+use crate::controller::context::{Controller, ControllerConfig};
+use crate::controller::holders::Consumer;
+use crate::controller::snapshots::WantedSnapshot;
+use crate::controller::volumes::wanted::WantedVolume;
 use crate::csi::check;
-use crate::csi::topology::Topology;
 use crate::model::capacity::Range;
 use crate::model::error::{Error, ErrorKind};
 use crate::model::names;
@@ -42,12 +42,12 @@ use crate::ops::Journal;
 use crate::store::dir::DirStore;
 use crate::store::{Change, Objects, Store, Watch, time};
 
-pub(super) const GIB: u64 = 1 << 30;
-pub(super) const BLOCK: u64 = 16 << 10;
+pub const GIB: u64 = 1 << 30;
+pub const BLOCK: u64 = 16 << 10;
 
 /// What the simulated agent does with new objects and with changed specs.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Agent {
+pub enum Agent {
     Succeeds,
     /// Fails with this reason in the condition.
     Fails(&'static str),
@@ -55,8 +55,8 @@ pub(super) enum Agent {
     Silent,
 }
 
-pub(super) struct Cluster {
-    pub(super) controller: Arc<Controller<DirStore>>,
+pub struct Cluster {
+    pub controller: Arc<Controller<DirStore>>,
     /// What the simulated agent does from now on.
     agent: Arc<Mutex<Agent>>,
     /// The store's directory, removed when the last controller is dropped.
@@ -64,11 +64,11 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(agent: Agent) -> Self {
+    pub fn new(agent: Agent) -> Self {
         Self::with_consumers(agent, &[])
     }
 
-    pub(super) fn with_consumers(agent: Agent, consumers: &[&str]) -> Self {
+    pub fn with_consumers(agent: Agent, consumers: &[&str]) -> Self {
         Self::with_config(
             agent,
             ControllerConfig {
@@ -81,7 +81,7 @@ impl Cluster {
         )
     }
 
-    pub(super) fn with_direct_attach() -> Self {
+    pub fn with_direct_attach() -> Self {
         let config = ControllerConfig {
             owner: Some("storage0".into()),
             consumers: Default::default(),
@@ -93,11 +93,11 @@ impl Cluster {
     }
 
     /// A controller that has no fixed storage host, as in Kubernetes.
-    pub(super) fn without_owner(agent: Agent) -> Self {
+    pub fn without_owner(agent: Agent) -> Self {
         Self::in_network(agent, Topology::Flat)
     }
 
-    pub(super) fn in_network(agent: Agent, topology: Topology) -> Self {
+    pub fn in_network(agent: Agent, topology: Topology) -> Self {
         Self::with_config(
             agent,
             ControllerConfig {
@@ -125,17 +125,12 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn report_pools(&self, node: &str, pools: Vec<PoolStatus>) {
+    pub async fn report_pools(&self, node: &str, pools: Vec<PoolStatus>) {
         self.report_pools_in(None, node, pools).await;
     }
 
     /// A storage host reports its pools.
-    pub(super) async fn report_pools_in(
-        &self,
-        domain: Option<&str>,
-        node: &str,
-        pools: Vec<PoolStatus>,
-    ) {
+    pub async fn report_pools_in(&self, domain: Option<&str>, node: &str, pools: Vec<PoolStatus>) {
         let status = StorageNodeStatus {
             access: None,
             changed_blocks: None,
@@ -171,14 +166,11 @@ impl Cluster {
             .unwrap();
     }
 
-    pub(super) fn set_agent(&self, agent: Agent) {
+    pub fn set_agent(&self, agent: Agent) {
         *self.agent.lock().unwrap() = agent;
     }
 
-    pub(super) async fn create(
-        &self,
-        request: &csi::CreateVolumeRequest,
-    ) -> Result<csi::Volume, Error> {
+    pub async fn create(&self, request: &csi::CreateVolumeRequest) -> Result<csi::Volume, Error> {
         let wanted = WantedVolume::parse(request)?;
         // Box the future, as the server does. A test with a dozen unboxed ones would overflow its stack.
         let answer = Box::pin(self.controller.create(wanted, deadline())).await?;
@@ -186,11 +178,11 @@ impl Cluster {
     }
 
     /// Creates the default volume `pvc-1`.
-    pub(super) async fn create_default(&self) -> csi::Volume {
+    pub async fn create_default(&self) -> csi::Volume {
         self.create(&request()).await.unwrap()
     }
 
-    pub(super) async fn publish_as(
+    pub async fn publish_as(
         &self,
         node: &str,
         capability: &csi::VolumeCapability,
@@ -205,24 +197,24 @@ impl Cluster {
         Ok(Target::from_context(&context).unwrap())
     }
 
-    pub(super) async fn publish(&self, node: &str) -> Result<Target, Error> {
+    pub async fn publish(&self, node: &str) -> Result<Target, Error> {
         Box::pin(self.publish_as(node, &mount(Mode::SingleNodeWriter), false)).await
     }
 
-    pub(super) async fn unpublish(&self, node: &str) -> Result<(), Error> {
+    pub async fn unpublish(&self, node: &str) -> Result<(), Error> {
         Box::pin(self.controller.unpublish("pvc-1", Some(node), deadline())).await
     }
 
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Error> {
+    pub async fn delete(&self, name: &str) -> Result<(), Error> {
         Box::pin(self.controller.delete(name, deadline())).await
     }
 
-    pub(super) async fn expand(&self, required: u64, limit: u64) -> Result<u64, Error> {
+    pub async fn expand(&self, required: u64, limit: u64) -> Result<u64, Error> {
         self.expand_by(required, limit, deadline()).await
     }
 
     /// Expands `pvc-1` with this deadline, and returns its new size.
-    pub(super) async fn expand_by(
+    pub async fn expand_by(
         &self,
         required: u64,
         limit: u64,
@@ -237,12 +229,12 @@ impl Cluster {
         Ok(answer.capacity_bytes.unsigned_abs())
     }
 
-    pub(super) async fn snapshot(&self, name: &str, volume: &str) -> Result<csi::Snapshot, Error> {
+    pub async fn snapshot(&self, name: &str, volume: &str) -> Result<csi::Snapshot, Error> {
         self.snapshot_by(name, volume, deadline()).await
     }
 
     /// Creates a snapshot with this deadline.
-    pub(super) async fn snapshot_by(
+    pub async fn snapshot_by(
         &self,
         name: &str,
         volume: &str,
@@ -259,19 +251,19 @@ impl Cluster {
     }
 
     /// Creates the object of `pvc-1` without an answer from the agent, like a CreateVolume that was interrupted. The agent stays `Silent`.
-    pub(super) async fn write_unanswered(&self) {
+    pub async fn write_unanswered(&self) {
         self.set_agent(Agent::Silent);
         let wanted = WantedVolume::parse(&request()).unwrap();
         let timed_out = self.controller.create(wanted, short_deadline()).await;
         assert_refused(timed_out, ErrorKind::DeadlineExceeded, "pvc-1");
     }
 
-    pub(super) async fn volume(&self) -> Option<Volume> {
+    pub async fn volume(&self) -> Option<Volume> {
         self.controller.store.volumes().get("pvc-1").await.unwrap()
     }
 
     /// Writes the status as another process would.
-    pub(super) async fn edit_status(&self, change: impl Fn(&mut Volume)) {
+    pub async fn edit_status(&self, change: impl Fn(&mut Volume)) {
         loop {
             let mut volume = self.volume().await.unwrap();
             change(&mut volume);
@@ -283,7 +275,7 @@ impl Cluster {
     }
 
     /// The names of the steps of each operation so far.
-    pub(super) fn steps(&self) -> Vec<Vec<String>> {
+    pub fn steps(&self) -> Vec<Vec<String>> {
         let operations = self.controller.journal.operations(None);
         operations
             .into_iter()
@@ -292,12 +284,12 @@ impl Cluster {
     }
 }
 
-pub(super) fn deadline() -> Instant {
+pub fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
 /// A deadline for calls that should time out while they wait for the agent. It leaves enough time to write an object to a busy disk.
-pub(super) fn short_deadline() -> Instant {
+pub fn short_deadline() -> Instant {
     Instant::now() + Duration::from_millis(1500)
 }
 
@@ -342,7 +334,7 @@ async fn simulate_volumes(
 }
 
 /// Writes the status that the agent would report after trying to apply a changed spec.
-pub(super) fn apply_change(volume: &mut Volume, agent: Agent) {
+pub fn apply_change(volume: &mut Volume, agent: Agent) {
     let generation = volume.metadata.generation;
     let status = &mut volume.status;
     status.observed_generation = generation;
@@ -396,7 +388,7 @@ async fn simulate_snapshots(
 }
 
 /// Sets the status that the agent would report after taking the snapshot.
-pub(super) fn make_taken(snapshot: &mut Snapshot) {
+pub fn make_taken(snapshot: &mut Snapshot) {
     let member = |m: &crate::model::snapshot::MemberSpec| MemberStatus {
         volume_id: m.volume_id.clone(),
         snapshot_path: format!("{}@{}", m.dataset_path, snapshot.metadata.name),
@@ -409,7 +401,7 @@ pub(super) fn make_taken(snapshot: &mut Snapshot) {
     snapshot.status.was_ready = true;
 }
 
-pub(super) fn make_ready(volume: &mut Volume) {
+pub fn make_ready(volume: &mut Volume) {
     let generation = volume.metadata.generation;
     let status = &mut volume.status;
     status.state = State::Ready;
@@ -435,11 +427,11 @@ pub(super) fn make_ready(volume: &mut Volume) {
 }
 
 /// Derives a GUID from the pool's name.
-pub(super) fn guid_of(pool: &str) -> String {
+pub fn guid_of(pool: &str) -> String {
     pool.bytes().map(u64::from).sum::<u64>().to_string()
 }
 
-pub(super) fn pool(name: &str, available: u64) -> PoolStatus {
+pub fn pool(name: &str, available: u64) -> PoolStatus {
     PoolStatus {
         name: name.into(),
         guid: guid_of(name),
@@ -449,7 +441,7 @@ pub(super) fn pool(name: &str, available: u64) -> PoolStatus {
     }
 }
 
-pub(super) fn ready_is_false(reason: &str, message: &str) -> Condition {
+pub fn ready_is_false(reason: &str, message: &str) -> Condition {
     Condition {
         kind: "Ready".into(),
         status: "False".into(),
@@ -460,26 +452,26 @@ pub(super) fn ready_is_false(reason: &str, message: &str) -> Condition {
     }
 }
 
-pub(super) fn writer(node: &str) -> Consumer {
+pub fn writer(node: &str) -> Consumer {
     let capability = check::capability(Some(&mount(Mode::SingleNodeWriter))).unwrap();
     Consumer::new(node, capability, false)
 }
 
-pub(super) fn mount(mode: Mode) -> csi::VolumeCapability {
+pub fn mount(mode: Mode) -> csi::VolumeCapability {
     csi::VolumeCapability {
         access_mode: Some(AccessMode { mode: mode.into() }),
         access_type: Some(AccessType::Mount(MountVolume::default())),
     }
 }
 
-pub(super) fn block(mode: Mode) -> csi::VolumeCapability {
+pub fn block(mode: Mode) -> csi::VolumeCapability {
     csi::VolumeCapability {
         access_mode: Some(AccessMode { mode: mode.into() }),
         access_type: Some(AccessType::Block(BlockVolume {})),
     }
 }
 
-pub(super) fn request() -> csi::CreateVolumeRequest {
+pub fn request() -> csi::CreateVolumeRequest {
     csi::CreateVolumeRequest {
         name: "pvc-1".into(),
         capacity_range: Some(range((1 << 30) + 1, 0)),
@@ -490,20 +482,18 @@ pub(super) fn request() -> csi::CreateVolumeRequest {
 }
 
 /// The default request with a change.
-pub(super) fn request_with(
-    change: impl Fn(&mut csi::CreateVolumeRequest),
-) -> csi::CreateVolumeRequest {
+pub fn request_with(change: impl Fn(&mut csi::CreateVolumeRequest)) -> csi::CreateVolumeRequest {
     let mut request = request();
     change(&mut request);
     request
 }
 
 /// The default request with one more parameter.
-pub(super) fn request_with_parameter(key: &str, value: &str) -> csi::CreateVolumeRequest {
+pub fn request_with_parameter(key: &str, value: &str) -> csi::CreateVolumeRequest {
     request_with(|r| drop(r.parameters.insert(key.into(), value.into())))
 }
 
-pub(super) fn range(required_bytes: i64, limit_bytes: i64) -> csi::CapacityRange {
+pub fn range(required_bytes: i64, limit_bytes: i64) -> csi::CapacityRange {
     csi::CapacityRange {
         required_bytes,
         limit_bytes,
@@ -511,11 +501,7 @@ pub(super) fn range(required_bytes: i64, limit_bytes: i64) -> csi::CapacityRange
 }
 
 #[track_caller]
-pub(super) fn assert_refused<T: std::fmt::Debug>(
-    outcome: Result<T, Error>,
-    kind: ErrorKind,
-    word: &str,
-) {
+pub fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Error>, kind: ErrorKind, word: &str) {
     let refusal = outcome.expect_err("must be refused");
     assert_eq!(refusal.kind, kind, "{}", refusal.message);
     assert!(

@@ -1,7 +1,7 @@
 //! Placement of new volumes, and GetCapacity.
 
-use super::super::capacity::CapacityQuery;
 use super::*;
+use crate::controller::placement::capacity::CapacityQuery;
 use crate::model::volume::reason;
 
 fn capacity(change: impl Fn(&mut csi::GetCapacityRequest)) -> Result<Option<CapacityQuery>, Error> {

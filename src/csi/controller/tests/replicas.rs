@@ -1,9 +1,9 @@
 //! Tests of several controllers that share one store. Each test interleaves two controllers at the worst moment. The controller that is
 //! declared first acts last.
 
-use super::super::delete::check_unpublished;
-use super::super::wait::{delete_and_wait, delete_failed};
 use super::*;
+use crate::controller::volumes::delete::check_unpublished;
+use crate::controller::wait::{delete_and_wait, delete_failed};
 use crate::model::volume::reason;
 
 impl Cluster {

@@ -1,8 +1,8 @@
 //! Volumes in a network with several domains: their placement, and the topology that they report.
 
-use super::super::capacity::CapacityQuery;
 use super::super::page::{Entries, Page};
 use super::*;
+use crate::controller::placement::capacity::CapacityQuery;
 use crate::csi::topology::segment;
 
 /// Storage hosts in the domains `a` and `b`, and one without a domain, which every domain reaches.

@@ -1,0 +1,27 @@
+//! The controller: writes the desired state into the store and waits for the agent. It never touches the kernel.
+//!
+//! Any number of controllers may serve one store, without a leader. Each decides based on an object's latest state, and its write or delete
+//! fails if the object has changed since. If two controllers reserve the same space in a pool, the agent refuses one of the volumes.
+
+mod attach;
+pub mod attach_limit;
+pub mod changed_blocks;
+mod channel;
+pub mod context;
+mod facts;
+mod healing;
+pub mod holders;
+mod metrics;
+pub mod moves;
+mod owners;
+pub mod placement;
+pub mod snapshots;
+pub mod volumes;
+pub mod wait;
+
+pub use self::attach::{DirectOptions, Failover};
+pub use self::channel::serve_channel;
+pub use self::metrics::agents::AgentMetrics;
+pub use self::moves::{follow_moves, follow_moves_with_peers};
+pub use self::owners::follow_owners;
+pub use self::volumes::marks::mark_data;

@@ -1,0 +1,5 @@
+//! Chooses the storage host and the pool of a volume and of its replica.
+
+pub mod capacity;
+pub mod place;
+pub mod replica;
