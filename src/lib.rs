@@ -6,6 +6,10 @@
     reason = "a program exports nothing: `pub` marks what a module offers to the others"
 )]
 
+// In unit tests, tasks can run in a simulation. Outside of one, this crate behaves like tokio.
+#[cfg(test)]
+extern crate zvolt_sim_runtime as tokio;
+
 mod agent;
 pub mod channel;
 mod cli;
@@ -21,6 +25,8 @@ mod ops;
 #[doc(hidden)]
 pub mod store;
 mod telemetry;
+#[cfg(test)]
+mod tests;
 mod zvols;
 
 pub use cli::{command, run};

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::error::Errno;
+
+use super::{clock, threads};
 
 /// Runs `work` on a thread of its own. Returns `None` if the deadline passes first. The thread then continues in the
 /// background, and keeps what it has captured until the kernel lets it finish.
@@ -28,24 +30,28 @@ impl<T: Send + 'static> Background<T> {
     /// Starts the thread.
     pub fn start(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<Self, SysError> {
         let (answer, answered) = channel();
-        std::thread::Builder::new()
-            .name(name.into())
-            .spawn(move || {
-                // This fails if nobody waits any more.
-                let _ = answer.send(work());
-            })
-            .map_err(|e| SysError::io("clone3", Path::new(name), &e))?;
+        threads::spawn(name, move || {
+            // This fails if nobody waits any more.
+            let _ = answer.send(work());
+        })
+        .map_err(|e| SysError::io("clone3", Path::new(name), &e))?;
         let name = name.to_owned();
         Ok(Self { name, answered })
+    }
+
+    /// Waits for the result, however long that takes.
+    pub fn join(self) -> Result<T, SysError> {
+        loop {
+            if let Some(done) = self.wait(clock::now() + Duration::from_secs(3600))? {
+                return Ok(done);
+            }
+        }
     }
 
     /// Waits for the result. Returns `None` if the deadline passes first. The result is delivered only once, so do not
     /// wait again after that.
     pub fn wait(&self, deadline: Instant) -> Result<Option<T>, SysError> {
-        match self
-            .answered
-            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
-        {
+        match threads::receive(&self.answered, deadline) {
             Ok(done) => Ok(Some(done)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {

@@ -19,6 +19,33 @@ pub enum Side {
     After,
 }
 
+/// A fault that the simulation plants in the product, to show that it finds such faults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Planted {
+    /// The destination of a move serves before the source has released the volume.
+    ServedBeforeRelease,
+    /// A move does not send its last increment.
+    LastIncrementSkipped,
+    /// A node's old login is revoked without its word.
+    LoginInUseRevoked,
+    /// A node is admitted while another one is not fenced yet.
+    AdmittedBeforeFence,
+    /// Nodes go on using a zvol that has lost its write cache.
+    CacheLostInSilence,
+}
+
+/// Whether the running simulation has planted this fault.
+#[cfg(test)]
+pub fn is_planted(fault: Planted) -> bool {
+    tokio::sim::get::<Planted>().is_some_and(|planted| *planted == fault)
+}
+
+/// Only unit tests can plant a fault.
+#[cfg(not(test))]
+pub const fn is_planted(_: Planted) -> bool {
+    false
+}
+
 /// Kills the process if `ZVOLT_KILL_AT` names this point.
 #[cfg(feature = "fault-points")]
 pub fn kill_point(step: &str, side: Side) {

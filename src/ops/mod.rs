@@ -5,10 +5,12 @@
 //! again and plans what is left.
 
 pub mod bounded;
+pub mod clock;
 pub mod fault;
 pub mod folder_changes;
 pub mod locks;
 mod mutex;
+pub mod threads;
 pub mod timeline;
 mod totals;
 pub mod turns;
@@ -53,7 +55,7 @@ pub fn run<S: Step, E: std::fmt::Display>(
     mut act: impl FnMut(&S) -> Result<(), E>,
 ) -> Result<(), RunError<E>> {
     for step in plan {
-        if Instant::now() >= deadline {
+        if clock::now() >= deadline {
             return Err(RunError::Deadline { step: step.name() });
         }
         timeline

@@ -9,6 +9,12 @@ pub(crate) trait Locked<T> {
 
 impl<T> Locked<T> for Mutex<T> {
     fn locked(&self) -> MutexGuard<'_, T> {
+        // The holder may be a coroutine on this very thread.
+        #[cfg(test)]
+        if tokio::sim::is_running() {
+            let is_held = || matches!(self.try_lock(), Err(std::sync::TryLockError::WouldBlock));
+            tokio::sim::block_until(None, || (!is_held()).then_some(()));
+        }
         self.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::clock;
 use super::fault::{self, Side};
 use super::totals::Totals;
 use crate::ops::Locked as _;
@@ -70,11 +71,11 @@ impl Timeline {
             operation: Operation {
                 name: Cow::Borrowed(name),
                 volume: volume.to_owned(),
-                started: unix_nanos(SystemTime::now()),
+                started: unix_nanos(clock::wall()),
                 steps: Vec::with_capacity(12),
                 ..Operation::default()
             },
-            began: Instant::now(),
+            began: clock::now(),
             journal: journal.cloned(),
         }
     }
@@ -86,7 +87,7 @@ impl Timeline {
         act: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
         fault::kill_point(name, Side::Before);
-        let begin = self.began.elapsed();
+        let begin = clock::since(self.began);
         let outcome = act();
         self.record(name, begin, &outcome);
         outcome
@@ -99,7 +100,7 @@ impl Timeline {
         act: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         fault::kill_point(name, Side::Before);
-        let begin = self.began.elapsed();
+        let begin = clock::since(self.began);
         let outcome = act.await;
         self.record(name, begin, &outcome);
         outcome
@@ -118,7 +119,7 @@ impl Timeline {
         begin: Duration,
         outcome: &Result<T, E>,
     ) {
-        let end = self.began.elapsed();
+        let end = clock::since(self.began);
         self.operation.steps.push(StepRecord {
             name: Cow::Borrowed(name),
             offset: nanos(begin),
@@ -143,7 +144,7 @@ impl Timeline {
     /// Ends the operation and returns it, without adding it to the journal.
     pub fn end(mut self, outcome: Result<(), String>) -> Operation {
         self.journal = None;
-        self.operation.total = nanos(self.began.elapsed());
+        self.operation.total = nanos(clock::since(self.began));
         self.operation.error = outcome.err();
         std::mem::take(&mut self.operation)
     }
@@ -152,7 +153,7 @@ impl Timeline {
 impl Drop for Timeline {
     fn drop(&mut self) {
         if let Some(journal) = self.journal.take() {
-            self.operation.total = nanos(self.began.elapsed());
+            self.operation.total = nanos(clock::since(self.began));
             self.operation.error = Some("cut short".into());
             journal.push(self.operation.clone());
         }

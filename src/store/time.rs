@@ -4,12 +4,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::civil::{DateTime, datetime};
 
+use crate::ops::clock;
+
 // We do not use `jiff::Timestamp`, because its range ends a day before the last date that RFC 3339 allows.
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// The current time as RFC 3339 in UTC, in seconds.
 pub fn now() -> String {
-    rfc3339(SystemTime::now())
+    rfc3339(clock::wall())
 }
 
 /// Formats a time as RFC 3339 in UTC, in seconds. A time before 1970 becomes 1970.

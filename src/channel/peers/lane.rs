@@ -33,7 +33,7 @@ impl Lane {
                 .build()
             {
                 Ok(runtime) => {
-                    drop(started.send(Ok(runtime.handle().clone())));
+                    drop(started.send(Ok(runtime.block_on(async { Handle::current() }))));
                     let _ = runtime.block_on(stopped);
                     runtime.shutdown_background();
                 }

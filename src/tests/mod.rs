@@ -1,0 +1,3 @@
+//! Tests that join several roles.
+
+pub(crate) mod simulation;

@@ -1,0 +1,6 @@
+//! The whole cluster in one process.
+
+#![allow(dead_code)]
+
+mod io;
+mod network;
