@@ -3,22 +3,24 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep_until;
 
 use super::schedule::{Ending, Schedule};
 use super::{Copies, owner, plan};
+use crate::agent::host::copies::CopyHost;
 use crate::agent::reconcile::listing::list_when_reachable;
 use crate::model::volume::Volume;
 use crate::ops::Locked;
+use crate::ops::clock;
 use crate::store::{self, Change, Objects, Store};
 
 /// How often we check the space that unsent snapshots take, and retry to destroy the copies of deleted volumes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
 
-pub(super) async fn run<S: Store>(copies: Arc<Copies<S>>) {
+pub(super) async fn run<S: Store, H: CopyHost>(copies: Arc<Copies<S, H>>) {
     tokio::select! {
         Err(error) = follow(&copies) => tracing::error!(%error, "no volume is copied any more: restart the agent"),
         () = repeat(&copies, |c| !c.unsent.locked().is_empty(), owner::free_space) => {}
@@ -26,13 +28,13 @@ pub(super) async fn run<S: Store>(copies: Arc<Copies<S>>) {
     }
 }
 
-async fn repeat<S: Store>(
-    copies: &Arc<Copies<S>>,
-    is_needed: fn(&Copies<S>) -> bool,
-    work: fn(&Copies<S>),
+async fn repeat<S: Store, H: CopyHost>(
+    copies: &Arc<Copies<S, H>>,
+    is_needed: fn(&Copies<S, H>) -> bool,
+    work: fn(&Copies<S, H>),
 ) {
     loop {
-        sleep_until((Instant::now() + UPKEEP_INTERVAL).into()).await;
+        sleep_until((clock::now() + UPKEEP_INTERVAL).into()).await;
         if is_needed(copies) {
             let copies = copies.clone();
             // This fails only if the thread panics, which is logged.
@@ -41,13 +43,13 @@ async fn repeat<S: Store>(
     }
 }
 
-async fn follow<S: Store>(copies: &Arc<Copies<S>>) -> Result<(), store::Error> {
+async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(), store::Error> {
     let store = copies.store();
     let (mut volumes, mut hosts) = (
         store.volumes().watch(None),
         store.storage_nodes().watch(None),
     );
-    let (mut schedule, mut jobs) = (Schedule::new(copies.node(), Instant::now()), JoinSet::new());
+    let (mut schedule, mut jobs) = (Schedule::new(copies.node(), clock::now()), JoinSet::new());
     for host in list_when_reachable(store.storage_nodes()).await?.objects {
         copies.peers.note(&Change::Stored(Arc::new(host)));
     }
@@ -55,7 +57,7 @@ async fn follow<S: Store>(copies: &Arc<Copies<S>>) -> Result<(), store::Error> {
         note(copies, &mut schedule, Change::Stored(Arc::new(volume)));
     }
     loop {
-        let now = Instant::now();
+        let now = clock::now();
         for order in schedule.start(now) {
             let copies = copies.clone();
             jobs.spawn_blocking(move || {
@@ -71,8 +73,8 @@ async fn follow<S: Store>(copies: &Arc<Copies<S>>) -> Result<(), store::Error> {
                     Some(change) => if !note(copies, &mut schedule, change) { continue },
                     None => return Ok(()),
                 },
-                Some(change) = hosts.next() => if copies.peers.note(&change) { schedule.retry_now(Instant::now()) },
-                Some(Ok((order, ending))) = jobs.join_next() => schedule.finish(&order, ending, Instant::now()),
+                Some(change) = hosts.next() => if copies.peers.note(&change) { schedule.retry_now(clock::now()) },
+                Some(Ok((order, ending))) = jobs.join_next() => schedule.finish(&order, ending, clock::now()),
                 () = sleep_until(next.unwrap_or(now).into()), if next.is_some() => {}
             }
             break;
@@ -81,7 +83,11 @@ async fn follow<S: Store>(copies: &Arc<Copies<S>>) -> Result<(), store::Error> {
 }
 
 /// Returns whether the schedule may have new work.
-fn note<S: Store>(copies: &Copies<S>, schedule: &mut Schedule, change: Change<Volume>) -> bool {
+fn note<S: Store, H: CopyHost>(
+    copies: &Copies<S, H>,
+    schedule: &mut Schedule,
+    change: Change<Volume>,
+) -> bool {
     if matches!(&change, Change::Stored(volume) if awaits_admission(volume, copies.node())) {
         copies.peers.make_way();
     }
@@ -91,7 +97,7 @@ fn note<S: Store>(copies: &Copies<S>, schedule: &mut Schedule, change: Change<Vo
                 .volumes
                 .locked()
                 .insert(volume.metadata.name.clone(), volume.clone());
-            schedule.note(volume, Instant::now());
+            schedule.note(volume, clock::now());
             return true;
         }
         Change::Stored(volume) => volume.metadata.name.clone(),

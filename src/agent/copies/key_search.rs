@@ -1,22 +1,24 @@
 //! Carries the [search for the users of a key](crate::agent::keys::elsewhere) to the other agents of the cluster.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
 use super::{Copies, busy};
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::keys::acts::is_own;
 use crate::agent::keys::elsewhere::{KeySearch, OtherHosts, SearchedPool};
 use crate::model::volume::Volume;
 use crate::model::volume::copies::Place;
+use crate::ops::clock;
 use crate::store::{Objects, Store};
 
 /// How long a deletion waits for the other agents. After that the key is left for later.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-impl<S: Store> OtherHosts for Copies<S> {
+impl<S: Store, H: CopyHost> OtherHosts for Copies<S, H> {
     fn search(&self, search: &KeySearch) -> Result<Vec<SearchedPool>, Failure> {
         if self.reconciler.copy_endpoint.is_none() {
             return Ok(Vec::new());
@@ -43,16 +45,16 @@ impl<S: Store> OtherHosts for Copies<S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     fn search_on(&self, nodes: &[&str], search: &KeySearch) -> Result<Vec<SearchedPool>, Failure> {
-        let end = Instant::now() + ANSWER_LIMIT;
+        let end = clock::now() + ANSWER_LIMIT;
         let calls = nodes
             .iter()
             .map(|node| self.peers.send(self.node(), node, search, None));
         let calls = calls.collect::<Result<Vec<_>, _>>()?;
         let mut searched = Vec::new();
         for (node, mut call) in nodes.iter().zip(calls) {
-            let answer = call.wait(end.saturating_duration_since(Instant::now()));
+            let answer = call.wait(clock::until(end));
             let answer = answer.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
             searched.extend(self.peers.parse_answer::<Vec<SearchedPool>>(node, answer)?);
         }

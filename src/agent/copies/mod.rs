@@ -30,14 +30,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tokio::task::{JoinSet, spawn_blocking};
-use zvolt_kernel::zfs::Zfs;
 
 use self::peers::Peers;
+use super::host::copies::{CopyHost, ZfsCalls};
 use super::host::copy_record::{COPY, CopyRecord};
 use super::host::failure::Failure;
 use super::host::locks::{PoolLock, PoolLocks};
 use super::host::properties::property_name;
-use super::host::real::KernelHost;
 use super::host::real::zfs_errors::zfs_failure;
 use super::reconcile::error::Error;
 use super::reconcile::steps::VolumeAct;
@@ -47,6 +46,7 @@ use crate::channel::peers::{LinkSettings, Peer};
 use crate::model::storage_node::CopyEndpoint;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, reason};
+use crate::ops::clock;
 use crate::store::{self, Objects, Store};
 
 /// How an agent talks to other agents.
@@ -68,8 +68,8 @@ impl CopySettings {
 }
 
 /// What the jobs and the answers to other agents share.
-struct Copies<S> {
-    reconciler: Arc<Reconciler<S, KernelHost>>,
+struct Copies<S, H> {
+    reconciler: Arc<Reconciler<S, H>>,
     peers: Peers,
     /// Whether the agent has restored its exports. Until then, other agents may only look at copies.
     is_started: AtomicBool,
@@ -94,8 +94,8 @@ pub(super) type Start = Box<dyn FnOnce() -> JoinSet<()> + Send>;
 pub(super) type Preparation = Pin<Box<dyn Future<Output = Result<Start, Error>> + Send>>;
 
 /// Does what must come before any export is restored. Without settings no copy can be made, but volumes that have some can be deleted.
-pub(super) fn prepare<S: Store>(
-    reconciler: Arc<Reconciler<S, KernelHost>>,
+pub(super) fn prepare<S: Store, H: CopyHost>(
+    reconciler: Arc<Reconciler<S, H>>,
     settings: Option<CopySettings>,
 ) -> Preparation {
     Box::pin(async move {
@@ -131,13 +131,13 @@ pub(super) fn prepare<S: Store>(
     })
 }
 
-impl<S: Store> Copies<S> {
-    fn host(&self) -> &KernelHost {
+impl<S: Store, H: CopyHost> Copies<S, H> {
+    fn host(&self) -> &H {
         &self.reconciler.host
     }
 
-    fn zfs(&self) -> &Zfs {
-        &self.host().zfs
+    fn zfs(&self) -> &impl ZfsCalls {
+        self.host().zfs()
     }
 
     fn node(&self) -> &str {
@@ -184,7 +184,7 @@ impl<S: Store> Copies<S> {
 
 /// The deadline of a step that begins now.
 fn deadline() -> Instant {
-    Instant::now() + DEADLINE
+    clock::now() + DEADLINE
 }
 
 fn busy(message: impl Into<String>) -> Failure {

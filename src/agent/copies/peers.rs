@@ -17,6 +17,7 @@ use crate::model::names;
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::reason;
 use crate::ops::Locked;
+use crate::ops::clock;
 use crate::store::Change;
 
 /// After a peer has not answered, calls to it fail at once for this long. Otherwise its volumes would each wait for the timeout in turn,
@@ -120,7 +121,7 @@ impl Peers {
             missing(format!("storage host {node} is not known: start its agent with --copy-port, or name it with --peer if it is standalone"))
         })?;
         if let Some((at, failure)) = self.failures.locked().get(node)
-            && at.elapsed() < PAUSE_AFTER_FAILURE
+            && clock::since(*at) < PAUSE_AFTER_FAILURE
         {
             return Err(failure.clone());
         }
@@ -143,7 +144,7 @@ impl Peers {
                 );
                 self.failures
                     .locked()
-                    .insert(node.to_owned(), (Instant::now(), failure.clone()));
+                    .insert(node.to_owned(), (clock::now(), failure.clone()));
                 Err(failure)
             }
         }

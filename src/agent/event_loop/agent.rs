@@ -23,6 +23,7 @@ use crate::agent::copies::{self, CopySettings};
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
 use crate::agent::host::config::AgentConfig;
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::access::Access;
@@ -55,7 +56,7 @@ pub struct Agent<S, H = KernelHost> {
     access_status: watch::Sender<Option<AccessStatus>>,
     key_server: Option<KeyServer>,
     copy_settings: Option<CopySettings>,
-    /// `None` on a simulated host, which has no copies.
+    /// `None` on a host that has no copies.
     prepare_copies: Option<PrepareCopies<S, H>>,
     changed_blocks: Option<ChangedBlocks>,
     serve_changed_blocks: Option<changed_blocks::Serve<S, H>>,
@@ -67,21 +68,35 @@ impl<S: Store> Agent<S> {
     /// Loads ZFS and subscribes to the kernel's events. Blocks for some milliseconds.
     pub fn new(config: AgentConfig, store: Arc<S>, journal: Journal) -> Result<Self, Error> {
         let host = KernelHost::new(&config)?;
-        let access = Some(host.access.clone());
         Ok(Self {
-            access,
             shared_threads: Some(SharedThreads {
                 backlogs: host.nvme.backlogs.clone(),
                 nfs: BlockedThreads::new(host.nfs.clone()),
             }),
-            prepare_copies: Some(copies::prepare),
             serve_changed_blocks: Some(changed_blocks::serve),
-            ..Self::with_host(host, config, store, journal)?
+            ..Self::on(host, config, store, journal)?
         })
     }
 }
 
 impl<S: Store, H: Host> Agent<S, H> {
+    /// An agent that also hands out keys and copies volumes.
+    pub(crate) fn on(
+        host: H,
+        config: AgentConfig,
+        store: Arc<S>,
+        journal: Journal,
+    ) -> Result<Self, Error>
+    where
+        H: CopyHost,
+    {
+        Ok(Self {
+            access: Some(host.access().clone()),
+            prepare_copies: Some(copies::prepare),
+            ..Self::with_host(host, config, store, journal)?
+        })
+    }
+
     pub(crate) fn with_host(
         host: H,
         config: AgentConfig,

@@ -5,12 +5,12 @@
 //! forever, and a search through the pool could miss a snapshot that moves during the search.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
 
 use super::failure::Failure;
 use crate::model::volume::reason;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, threads};
 
 /// The locks of all pools.
 #[derive(Debug, Clone, Default)]
@@ -33,9 +33,7 @@ impl PoolLocks {
     /// Locks the pool, waiting for it until `deadline`.
     pub(crate) fn lock(&self, pool: &str, deadline: Instant) -> Result<PoolLock, Failure> {
         let Shared { held, unlocked } = &*self.0;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let waited = unlocked.wait_timeout_while(held.locked(), left, |held| held.contains(pool));
-        let (mut held, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut held = threads::wait_while(held, unlocked, deadline, |held| held.contains(pool));
         if !held.insert(pool.to_owned()) {
             return Err(Failure::transient(
                 reason::BUSY,

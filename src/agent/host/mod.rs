@@ -8,6 +8,7 @@ pub(crate) mod checks;
 pub(crate) mod claim;
 pub(crate) mod config;
 pub(crate) mod continuity;
+pub(crate) mod copies;
 pub(crate) mod copy_record;
 pub(crate) mod dataset;
 pub(crate) mod failure;

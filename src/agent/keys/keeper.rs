@@ -5,7 +5,7 @@
 
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
 use zvolt_kernel::zfs::SUSPENDED;
@@ -22,6 +22,7 @@ use crate::agent::host::locks::PoolLocks;
 use crate::model::event::{self, Event, Kind, Severity, Subject};
 use crate::model::names;
 use crate::model::volume::reason;
+use crate::ops::clock;
 use crate::store::{Objects, Store};
 
 /// The reason that we report for keeping a key, or its old versions, while the pool has a checkpoint.
@@ -334,7 +335,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
     }
 
     fn collect_unused(&self, pool: &str, note: &str) -> Result<Notes, Failure> {
-        let deadline = Instant::now() + KEY_WORK_LIMIT;
+        let deadline = clock::now() + KEY_WORK_LIMIT;
         // Lock the pool. The garbage collection of a deleted volume's zvol holds this lock from writing the note until the zvol is
         // destroyed.
         let _lock = self.pool_locks.lock(pool, deadline)?;
@@ -375,7 +376,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         if until.values().all(|until| *until > now()) {
             return Ok(Notes::Left);
         }
-        self.retire_unused(pool, &reference, Instant::now() + KEY_WORK_LIMIT)?;
+        self.retire_unused(pool, &reference, clock::now() + KEY_WORK_LIMIT)?;
         Ok(Notes::Done)
     }
 
@@ -441,6 +442,6 @@ fn went_away(pool: &str) -> Failure {
 
 /// Seconds since the Unix epoch.
 fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    let since = clock::wall().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
 }

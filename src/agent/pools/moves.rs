@@ -17,6 +17,7 @@ use crate::agent::volumes::plan::ended;
 use crate::agent::volumes::restore::{PreparedVolume, RestoredExports};
 use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume, reason};
+use crate::ops::clock;
 use crate::store::{Objects as _, Store};
 
 /// How long releasing a pool may take. After that, this host serves the pool again.
@@ -47,7 +48,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Releases a pool: cuts off the nodes, flushes their writes to disk, and runs `zpool export`. Nodes are never rejected. They get no
     /// answer, and so keep retrying until the next host answers. Blocks.
     pub(super) fn release_pool(&self, pool: &str, guid: u64) -> Result<(), Failure> {
-        let deadline = Instant::now() + LEAVE_LIMIT;
+        let deadline = clock::now() + LEAVE_LIMIT;
         let mut leaving = RunningOperation::start(pool);
         leaving.switch_to(operation::LEAVE, &self.journal);
         let timeline = &mut leaving.timeline;

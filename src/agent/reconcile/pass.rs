@@ -18,6 +18,7 @@ use crate::model::names;
 use crate::model::object::Object;
 use crate::model::volume::reason;
 use crate::ops;
+use crate::ops::clock;
 use crate::store::{Objects, Store, time};
 use crate::zvols::Opened;
 
@@ -49,7 +50,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         Self {
             reconciler,
             operation: RunningOperation::start(object),
-            deadline: Instant::now() + DEADLINE,
+            deadline: clock::now() + DEADLINE,
             pool_lock: None,
             volume_lock: None,
             to_collect: Vec::new(),

@@ -6,6 +6,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 use crate::ops::Locked as _;
+use crate::ops::clock;
 
 /// The gates of all pools. A pool without one is open.
 #[derive(Debug, Default)]
@@ -80,7 +81,7 @@ impl PoolGates {
     pub(crate) fn close(&self, pool: &str, deadline: Instant) -> bool {
         let mut gates = self.gates.locked();
         gates.entry(pool.to_owned()).or_default().is_closed = true;
-        let left = deadline.saturating_duration_since(Instant::now());
+        let left = clock::until(deadline);
         let is_busy = |gates: &mut HashMap<String, Gate>| gates[pool].running > 0;
         let waited = self.changed.wait_timeout_while(gates, left, is_busy);
         let (gates, _) = waited.unwrap_or_else(PoisonError::into_inner);

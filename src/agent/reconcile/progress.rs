@@ -15,7 +15,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
 use crate::model::storage_node::{PoolProgress, PoolStatus};
 use crate::model::volume::Volume;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, clock, threads};
 use crate::store::{self, Objects as _, Store, stale_mounts};
 
 /// The counter rises after so many bytes. That is far more than its own write takes, so an idle pool stays idle.
@@ -112,7 +112,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if is_checked() {
             return Ok(());
         }
-        let lock = self.progress.locks.lock(pool, Instant::now() + DEADLINE);
+        let lock = self.progress.locks.lock(pool, clock::now() + DEADLINE);
         let _lock = lock.map_err(|_| {
             Failure::kernel(format!(
                 "pool {pool} or the store does not answer: it is tried again"
@@ -217,12 +217,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let activity = self.host.activity(pool)?;
         let count = self.progress.with(guid, |known| known.written);
         if let Some(next) = self.progress.with(guid, |known| {
-            known.begin_rise(activity.written, Instant::now())
+            known.begin_rise(activity.written, clock::now())
         }) {
             let this = self.clone();
             let pool = pool.to_owned();
-            let thread = std::thread::Builder::new().name("pool-progress".into());
-            if let Err(error) = thread.spawn(move || this.rise(&pool, guid, next)) {
+            if let Err(error) =
+                threads::spawn("pool-progress", move || this.rise(&pool, guid, next))
+            {
                 self.progress.with(guid, |known| known.is_rising = false);
                 return Err(Failure::kernel(error));
             }

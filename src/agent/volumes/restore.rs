@@ -1,7 +1,7 @@
 //! Restores the exports of volumes when the agent starts or a pool arrives: builds them all, and then links them together.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 
@@ -19,6 +19,7 @@ use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::{DEADLINE, Reconciler, operation};
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked as _;
+use crate::ops::clock;
 use crate::ops::{self, Step as _};
 use crate::store::Store;
 
@@ -88,7 +89,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Loads the keys of these volumes. If a key fails to load, the volume's reconcile retries it.
     async fn load_keys(self: &Arc<Self>, volumes: &[Arc<Volume>]) -> Result<(), Error> {
         let datasets = volumes.iter().map(|volume| volume.dataset()).collect();
-        let (reconciler, deadline) = (self.clone(), Instant::now() + KEYS_LIMIT);
+        let (reconciler, deadline) = (self.clone(), clock::now() + KEYS_LIMIT);
         let load = move || reconciler.host.load_keys(datasets, deadline);
         if let Err(error) = tokio::task::spawn_blocking(load).await? {
             tracing::warn!(%error, "not all keys could be loaded: encrypted volumes wait for them, and others do not");
@@ -216,7 +217,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             );
             return Ok(());
         }
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = clock::now() + DEADLINE;
         for act in plan_startup_cleanup(volumes(), &found) {
             if let Err(error) = self.host.act_on_target(&act, deadline) {
                 tracing::warn!(?act, %error, "an unused namespace or subsystem stays until the next start");
@@ -278,7 +279,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     fn link_each(&self, exports: Vec<UnlinkedExport>) {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = clock::now() + DEADLINE;
         let linked: Vec<_> = exports
             .into_iter()
             .map(|mut export| {

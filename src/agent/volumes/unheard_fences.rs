@@ -4,7 +4,7 @@
 //! restored store from letting them in. The fence cannot wait for that record, because the pool may hang. So the status carries the
 //! entries through crashes and moves, until the next admission has waited for them. That takes no additional write to the store.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::plan::ended;
 use super::status;
@@ -18,6 +18,7 @@ use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{Step, VolumeStep};
 use crate::model::volume::{Admission, Volume, VolumeStatus, reason};
 use crate::model::{event, names};
+use crate::ops::clock;
 use crate::store::{Store, time};
 
 /// The condition whose message lists the entries. Older agents and definitions keep a condition, but would not keep a new field.
@@ -114,7 +115,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 
     fn await_record(&mut self, volume: &Volume) -> Result<FenceRecord, Failure> {
-        let deadline = self.deadline.min(Instant::now() + WAIT_LIMIT);
+        let deadline = self.deadline.min(clock::now() + WAIT_LIMIT);
         let host = &self.reconciler.host;
         let wait = || match host.await_ended(&volume.dataset(), deadline) {
             FenceRecord::Pending => {

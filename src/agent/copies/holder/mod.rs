@@ -19,11 +19,11 @@ use zvolt_kernel::zfs::{self, PoolState};
 pub(super) use self::paths::PathState;
 use super::protocol::{Action, Refusal, Request, Subject};
 use super::{Copies, busy, plan};
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::zfs::Datasets;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::running_operation::RunningOperation;
 use crate::agent::volumes::existing;
@@ -65,8 +65,8 @@ impl Held {
 }
 
 /// A request that is being carried out.
-struct Visit<'a, S> {
-    copies: &'a Copies<S>,
+struct Visit<'a, S, H> {
+    copies: &'a Copies<S, H>,
     subject: &'a Subject,
     /// The Volume of that name in our store.
     volume: Option<&'a Volume>,
@@ -75,7 +75,7 @@ struct Visit<'a, S> {
     operation: RunningOperation,
 }
 
-impl<S: Store> Handler for Copies<S> {
+impl<S: Store, H: CopyHost> Handler for Copies<S, H> {
     fn key_of(&self, peer: &str) -> Option<PublicKey> {
         self.peers.find(peer).map(|peer| peer.key)
     }
@@ -93,7 +93,7 @@ impl<S: Store> Handler for Copies<S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     /// Checks that this peer may make the request. Returns the Volume that it is about, if our store has it.
     fn authorize(
         &self,
@@ -259,7 +259,7 @@ impl<S: Store> Copies<S> {
     }
 }
 
-impl<S: Store> Visit<'_, S> {
+impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     fn run(&mut self, action: Action, stream: Option<OwnedFd>) -> Result<Value, Failure> {
         let (copies, place) = (self.copies, &self.subject.place);
         let entered = copies.reconciler.pool_gates.enter(place.pool());
@@ -364,7 +364,7 @@ impl<S: Store> Visit<'_, S> {
     fn step<T>(
         &mut self,
         name: &'static str,
-        act: impl FnOnce(&Copies<S>) -> Result<T, Failure>,
+        act: impl FnOnce(&Copies<S, H>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         self.operation.name_if_unnamed(operation::SERVE_COPY);
         self.operation.timeline.step(name, || act(self.copies))

@@ -3,9 +3,9 @@
 use zvolt_kernel::zfs::{self, PoolState};
 
 use crate::agent::copies::Copies;
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::{restore_size, user_property};
-use crate::agent::host::zfs::Datasets;
 use crate::agent::snapshots::record::Record;
 use crate::model::names;
 use crate::model::object::{Metadata, Object};
@@ -15,7 +15,7 @@ use crate::model::snapshot::{
 use crate::model::volume::Volume;
 use crate::store::{self, Objects, Store};
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     /// The Snapshot object that needs this ZFS snapshot in its present pool.
     pub(super) fn snapshot_object(
         &self,

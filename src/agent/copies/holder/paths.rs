@@ -1,6 +1,6 @@
 //! The exports of a volume that is arriving or has left, which no reconcile looks after.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use zvolt_kernel::nvmet::ObservedNamespace;
 use zvolt_kernel::zfs::PoolState;
@@ -10,14 +10,16 @@ use crate::agent::copies::{Copies, deadline};
 use crate::agent::export::Export;
 use crate::agent::export::nfs::NfsExport;
 use crate::agent::export::nvme::plan::NvmeExport;
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
-use crate::agent::host::nvme::{NvmeAct, NvmeTarget, ZvolNamespace};
+use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::model::names;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Admission, NamespaceAdmission, Volume, VolumeStatus, reason};
 use crate::ops::Timeline;
+use crate::ops::clock;
 use crate::store::Store;
 
 /// How long a node may take to confirm a path.
@@ -38,7 +40,7 @@ fn placed(volume: &Volume, place: &Place) -> Volume {
     placed
 }
 
-impl<S: Store> Visit<'_, S> {
+impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     pub(super) fn add_paths(
         &mut self,
         mut copy: Held,
@@ -62,7 +64,7 @@ impl<S: Store> Visit<'_, S> {
             .retain(|mapped| volume.is_published(&mapped.initiator_id));
         reconciler.load_access(&pool.name, pool.guid);
         let admit = |old| {
-            copies.host().access.admission_for_move(
+            copies.host().access().admission_for_move(
                 pool.guid,
                 &guest,
                 old,
@@ -120,7 +122,7 @@ impl<S: Store> Visit<'_, S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     /// The acts that remove all exports of a volume from this host: those that cut off the nodes, and those that wait for the pool.
     pub(super) fn plan_cut_off(
         &self,
@@ -215,7 +217,7 @@ impl<S: Store> Copies<S> {
         admission: &NamespaceAdmission,
     ) -> Result<(), Failure> {
         self.host()
-            .access
-            .confirm_path(volume, admission, Instant::now() + CONFIRMATION_LIMIT)
+            .access()
+            .confirm_path(volume, admission, clock::now() + CONFIRMATION_LIMIT)
     }
 }

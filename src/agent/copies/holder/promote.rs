@@ -5,11 +5,11 @@ use zvolt_kernel::zfs::Properties;
 use super::{Held, PathState, Visit, foreign};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::host::copies::{Children, CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::{WRITE_CACHE, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::snapshots::Snapshots;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::volumes::plan::preconditions;
 use crate::model::names;
@@ -19,7 +19,7 @@ use crate::model::volume::{
 };
 use crate::store::{Objects, Store};
 
-impl<S: Store> Visit<'_, S> {
+impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     /// The volume with this spec, as it would be after its move to this host.
     fn moved(&self, spec: VolumeSpec) -> Result<Volume, Failure> {
         let metadata = Metadata {
@@ -103,7 +103,7 @@ impl<S: Store> Visit<'_, S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     /// Fails unless this host could serve the volume from this copy. Loads its key.
     pub(in crate::agent::copies) fn check_usable(
         &self,
@@ -174,10 +174,13 @@ impl<S: Store> Copies<S> {
     ) -> Result<(), Failure> {
         let is_zvol = !names::is_filesystem(name);
         if copy.name != name {
-            match is_zvol {
-                true => self.host().ensure_parent_datasets(names::base_of(name))?,
-                false => self.host().ensure_filesystem_parent(names::base_of(name))?,
-            }
+            let children = if is_zvol {
+                Children::Zvols
+            } else {
+                Children::Filesystems
+            };
+            self.host()
+                .ensure_parent_of(children, names::base_of(name))?;
             self.zfs().rename(&copy.name, name).map_err(zfs_failure)?;
             name.clone_into(&mut copy.name);
         }

@@ -8,17 +8,17 @@ use zvolt_kernel::zfs::{self, Destroy, Properties, Snapshot};
 use super::{HOLD, Held, Visit, first_name};
 use crate::agent::copies::protocol::{Found, Increment, Purpose, Records};
 use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::host::copies::{Children, CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::{KeyRecord, reference_in};
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::snapshots::{SnapshotAct, Snapshots};
-use crate::agent::host::zfs::Datasets;
+use crate::agent::host::snapshots::SnapshotAct;
 use crate::model::volume::reason;
 use crate::store::Store;
 
-impl<S: Store> Visit<'_, S> {
+impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     pub(super) fn observe(&self, copy: Option<Held>) -> Result<Found, Failure> {
         let (host, base) = (self.copies.host(), &self.subject.place.base);
         let Some(Held {
@@ -46,7 +46,7 @@ impl<S: Store> Visit<'_, S> {
                 .map(|s| plan::describe(s))
                 .collect(),
             partial: host
-                .zfs
+                .zfs()
                 .resume_point(&name)
                 .map_err(zfs_failure)?
                 .map(Into::into),
@@ -75,7 +75,9 @@ impl<S: Store> Visit<'_, S> {
             |copy| copy.name.clone(),
         );
         if copy.is_none() {
-            copies.host().ensure_replica_parent(&place.base)?;
+            copies
+                .host()
+                .ensure_parent_of(Children::Replicas, &place.base)?;
         }
         let mut record = self.record_as(Role::Replica, copy.as_ref());
         let known = copy.filter(|copy| copy.record.is_some());
@@ -171,7 +173,7 @@ impl<S: Store> Visit<'_, S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     pub(super) fn set_properties(
         &self,
         name: &str,

@@ -6,18 +6,19 @@ use super::{Held, Visit, foreign};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{Copies, busy, deadline, plan};
 use crate::agent::host::checks::is_for_check;
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::Role;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::real::zfs::bookmarks::is_for_deltas;
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::snapshots::{Dependents, Snapshots};
+use crate::agent::host::snapshots::Dependents;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::volumes::plan::delete::{self, Next};
 use crate::model::names;
 use crate::store::Store;
 
-impl<S: Store> Visit<'_, S> {
+impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     fn check_superseded(&self, copy: Option<&Held>) -> Result<(), Failure> {
         let Some((copy, record)) = copy.and_then(|copy| Some((copy, copy.record.as_ref()?))) else {
             return Ok(());
@@ -179,7 +180,7 @@ impl<S: Store> Visit<'_, S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     /// Whether a snapshot is needed in this pool, although its volume has left.
     fn stays(&self, snapshot: &Snapshot) -> Result<bool, Failure> {
         Ok(match plan::describe(snapshot).purpose {

@@ -4,6 +4,7 @@ use super::Job;
 use crate::agent::copies::holder::{Held, PathState};
 use crate::agent::copies::protocol::{Action, Purpose, Subject};
 use crate::agent::copies::{deadline, plan};
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::reconcile::operation;
@@ -15,7 +16,7 @@ use crate::model::volume::{Admission, Volume, reason};
 use crate::model::write_cache::LOST_CONDITION;
 use crate::store::{Store, time};
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn arrive(&self, volume: &mut Volume, arrival: &Arrival) -> Result<(), Failure> {
         self.begin_operation(operation::VOLUME_ARRIVE);
         let Err(failure) = self.take_over(volume, arrival) else {

@@ -6,18 +6,17 @@ use std::sync::atomic::Ordering;
 use super::Job;
 use crate::agent::copies::Copies;
 use crate::agent::copies::protocol::{Action, Subject};
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::copy_record::{Role, label};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::keys::KeyHost;
 use crate::agent::host::properties::property_name;
-use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
 /// The beginning of the names of the notes. The text of each is a [`Subject`].
 const NOTE: &str = "unused-copy.";
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Empties the list of copies, for which the deletion of the volume waits.
     pub(super) fn leave_copies(&self, volume: &mut Volume) -> Result<(), Failure> {
         let is_retained = volume.keeps_data();
@@ -95,13 +94,12 @@ impl<S: Store> Job<'_, S> {
 }
 
 /// Does what the notes of all pools ask for. Blocks.
-pub(in crate::agent::copies) fn discard_noted<S: Store>(copies: &Copies<S>) {
+pub(in crate::agent::copies) fn discard_noted<S: Store, H: CopyHost>(copies: &Copies<S, H>) {
     let job = Job::new(copies, "");
     let outcomes = copies
-        .zfs()
-        .pools()
-        .map_err(zfs_failure)
-        .map(|pools| Vec::from_iter(pools.iter().map(|pool| job.discard_noted_in(&pool.name))));
+        .host()
+        .pool_names()
+        .map(|pools| Vec::from_iter(pools.iter().map(|pool| job.discard_noted_in(pool))));
     if let Err(error) = outcomes.and_then(Result::<(), _>::from_iter) {
         tracing::debug!(%error, "some copies of deleted volumes are left for later");
         copies.has_notes.store(true, Ordering::Relaxed);

@@ -24,12 +24,14 @@ pub(super) use self::source::free_space;
 use super::protocol::{Action, Subject};
 use super::schedule::{Ending, Order, Task};
 use super::{Copies, busy, store_failure};
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::running_operation::RunningOperation;
 use crate::channel::peers::Pace;
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyStatus, Place};
 use crate::model::{event, truncate};
+use crate::ops::clock;
 use crate::store::{self, Objects, Store};
 
 /// How often a job that waits for another agent checks whether it should stop.
@@ -38,7 +40,7 @@ const TICK: Duration = Duration::from_millis(100);
 const ANSWER_LIMIT: Duration = Duration::from_secs(90);
 
 /// Runs a job. Blocks.
-pub(super) fn run<S: Store>(copies: &Copies<S>, order: &Order) -> Ending {
+pub(super) fn run<S: Store, H: CopyHost>(copies: &Copies<S, H>, order: &Order) -> Ending {
     let job = Job {
         due: order.due.into(),
         stop: order.stop.clone(),
@@ -55,8 +57,8 @@ pub(super) fn run<S: Store>(copies: &Copies<S>, order: &Order) -> Ending {
     ending
 }
 
-struct Job<'a, S> {
-    copies: &'a Copies<S>,
+struct Job<'a, S, H> {
+    copies: &'a Copies<S, H>,
     /// A round covers at least what was written before this time.
     due: Cell<Instant>,
     stop: Arc<AtomicBool>,
@@ -68,11 +70,11 @@ struct Job<'a, S> {
     has_paused: Cell<bool>,
 }
 
-impl<'a, S: Store> Job<'a, S> {
-    fn new(copies: &'a Copies<S>, handle: &str) -> Self {
+impl<'a, S: Store, H: CopyHost> Job<'a, S, H> {
+    fn new(copies: &'a Copies<S, H>, handle: &str) -> Self {
         Self {
             copies,
-            due: Instant::now().into(),
+            due: clock::now().into(),
             stop: Arc::default(),
             operation: RefCell::new(RunningOperation::start(handle)),
             turn_ends: Cell::default(),
@@ -115,7 +117,7 @@ impl<'a, S: Store> Job<'a, S> {
     fn check_time(&self) -> Result<(), Failure> {
         match self.deadline.get() {
             _ if self.is_stopped() => Err(busy("it has made way for other work")),
-            Some(deadline) if Instant::now() > deadline => {
+            Some(deadline) if clock::now() > deadline => {
                 Err(busy("the other host took too long while pods were waiting"))
             }
             _ => Ok(()),
@@ -152,11 +154,12 @@ impl<'a, S: Store> Job<'a, S> {
 
     /// Sends a request to the agent that holds a copy, and waits for the answer.
     fn ask<T: DeserializeOwned>(&self, subject: &Subject, action: Action) -> Result<T, Failure> {
-        let (peers, began) = (&self.copies.peers, Instant::now());
+        let (peers, began) = (&self.copies.peers, clock::now());
         let mut call = peers.call(subject, action, None)?;
         loop {
-            let too_late =
-                || (began.elapsed() > ANSWER_LIMIT).then(|| Err(io::ErrorKind::TimedOut.into()));
+            let too_late = || {
+                (clock::since(began) > ANSWER_LIMIT).then(|| Err(io::ErrorKind::TimedOut.into()))
+            };
             if let Some(answer) = call.wait(TICK).or_else(too_late) {
                 return peers.parse_answer(&subject.place.node, answer);
             }

@@ -1,18 +1,18 @@
 //! Copies a volume to the destination of its move, until so little is left that [`super::switch`] can finish.
 
 use std::slice;
-use std::time::{Duration, Instant};
-
-use zvolt_kernel::nvmet;
+use std::time::Duration;
 
 use super::route::Route;
 use super::{Job, message_of};
 use crate::agent::copies::protocol::{Action, Purpose};
 use crate::agent::copies::{busy, plan};
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::reconcile::operation;
 use crate::model::volume::copies::{MovePhase, Place};
 use crate::model::volume::{NamespaceAdmission, Volume};
+use crate::ops::clock;
 use crate::store::Store;
 
 /// An increment is small if it has at most this many bytes, or if its round takes at most [`SHORT`].
@@ -32,14 +32,14 @@ enum Attempt {
     AwaitsDetach(String),
 }
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn advance_move(&self, volume: &mut Volume) -> Result<(), Failure> {
         let Some(to) = volume.spec.move_to.clone() else {
             return Ok(());
         };
         self.begin_operation(operation::MOVE);
         if volume.is_held_for_move() {
-            self.deadline.set(Some(Instant::now() + HOLD_LIMIT));
+            self.deadline.set(Some(clock::now() + HOLD_LIMIT));
         }
         let attempt = self.try_move(volume, &to);
         let (phase, message) = match &attempt {
@@ -79,7 +79,7 @@ impl<S: Store> Job<'_, S> {
             && (!has_all || volume.move_phase() == Some(MovePhase::AwaitingDetach))
         {
             self.turn_ends.set(Some(
-                Instant::now() + volume.spec.tuning.interval().max(SHORTEST_TURN),
+                clock::now() + volume.spec.tuning.interval().max(SHORTEST_TURN),
             ));
         }
         let too_fast =
@@ -136,11 +136,11 @@ impl<S: Store> Job<'_, S> {
                 "the hosts are standalone",
             ),
             (
-                copies.host().access.settings.mode.is_none(),
+                copies.host().access().settings.mode.is_none(),
                 "its agent runs without --access",
             ),
             (
-                !nvmet::can_pause("/proc".as_ref()),
+                !copies.host().can_pause(),
                 "the kernel of its host is too old to pause a namespace",
             ),
         ];
@@ -159,10 +159,10 @@ impl<S: Store> Job<'_, S> {
             .is_some_and(|copy| !copy.group.is_empty());
         let (mut smallest, mut setbacks) = (u64::MAX, 0);
         while setbacks < MAX_SETBACKS {
-            let (began, before) = (Instant::now(), route.sent);
+            let (began, before) = (clock::now(), route.sent);
             self.due.set(began);
             let reached = self.send_round(slice::from_mut(route))?;
-            let (took, bytes) = (began.elapsed(), route.sent - before);
+            let (took, bytes) = (clock::since(began), route.sent - before);
             if !is_in_group {
                 self.commit(slice::from_mut(route), reached, "")?;
             }

@@ -3,12 +3,11 @@
 //! No copy's moment advances before all copies have their snapshots, and no older snapshot is destroyed before all have recorded the new
 //! moment. So every member of a group can always be rolled back to the oldest moment that any of them records.
 
-use std::time::Instant;
-
 use super::route::Route;
 use super::{Job, message_of};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{busy, deadline};
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::snapshot_name;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::KeyRecord;
@@ -17,6 +16,7 @@ use crate::agent::host::snapshots::SnapshotAct;
 use crate::model::volume::copies::{CopyState, Place, format_moment, parse_moment};
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked;
+use crate::ops::clock;
 use crate::store::Store;
 
 /// The moment that a round has reached.
@@ -28,7 +28,7 @@ pub(super) struct Reached {
 
 /// Milliseconds since the Unix epoch.
 fn now() -> i64 {
-    jiff::Timestamp::now().as_millisecond()
+    clock::timestamp().as_millisecond()
 }
 
 /// The newest moment that these copies know.
@@ -57,7 +57,7 @@ pub(super) fn next_snapshots(routes: &[Route]) -> (i64, Vec<String>) {
     (moment, routes.iter().map(name).collect())
 }
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Updates the replicas of these volumes. `group` is empty unless they are all the members of that group.
     pub(super) fn replicate(&self, mut volumes: Vec<Volume>, group: &str) -> Result<(), Failure> {
         let mut routes = Vec::new();
@@ -131,7 +131,7 @@ impl<S: Store> Job<'_, S> {
                 return Ok(());
             }
             if !copies.replayed.locked().contains(name) {
-                copies.host().replay_intent_log(name)?;
+                copies.host().replay_log(name)?;
                 copies.replayed.locked().insert(name.clone());
                 copies.syncs.locked().remove(pool);
             }
@@ -148,7 +148,7 @@ impl<S: Store> Job<'_, S> {
         if let Some((_, moment)) = last.filter(|(began, _)| *began >= self.due.get()) {
             return Ok(moment);
         }
-        let (began, moment) = (Instant::now(), now());
+        let (began, moment) = (clock::now(), now());
         self.copies.zfs().sync_pool(pool).map_err(zfs_failure)?;
         self.copies
             .syncs

@@ -1,7 +1,7 @@
 //! A volume and one of its copies, as both were observed, and the increments that bring the copy up to date.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use zvolt_kernel::zfs::{Bookmark, Snapshot};
 
@@ -9,15 +9,16 @@ use super::Job;
 use super::source::Source;
 use crate::agent::copies::protocol::{Action, Found, Purpose, Records, Subject};
 use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role, label};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::zfs::Datasets;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::preconditions;
 use crate::agent::volumes::status;
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyState, Place};
 use crate::ops::Locked;
+use crate::ops::clock;
 use crate::store::{Store, time};
 
 /// How long the start of a standalone host waits for one answer of a peer.
@@ -53,7 +54,7 @@ impl Route {
     }
 }
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Observes both ends, and checks that the copy may receive from the volume.
     pub(super) fn open_route(&self, volume: &Volume, place: &Place) -> Result<Route, Failure> {
         let (copies, handle) = (self.copies, &volume.metadata.name);
@@ -304,8 +305,8 @@ impl<S: Store> Job<'_, S> {
 
 /// Asks foreign peers whether they have taken over any of these volumes while this host was off. A peer that does not answer holds up
 /// nothing: it is asked again in the next round. Blocks.
-pub(in crate::agent::copies) fn ask_for_failovers<S: Store>(
-    copies: &Copies<S>,
+pub(in crate::agent::copies) fn ask_for_failovers<S: Store, H: CopyHost>(
+    copies: &Copies<S, H>,
     volumes: &[Volume],
 ) {
     // The kernel may still have the exports of an earlier agent.
@@ -318,7 +319,7 @@ pub(in crate::agent::copies) fn ask_for_failovers<S: Store>(
         for place in plan::destinations(volume).filter(|place| copies.peers.is_foreign(&place.node))
         {
             let job = Job::new(copies, &volume.metadata.name);
-            job.deadline.set(Some(Instant::now() + START_LIMIT));
+            job.deadline.set(Some(clock::now() + START_LIMIT));
             if !slow.contains(&place.node)
                 && job.open_route(volume, place).is_err()
                 && job.check_time().is_err()

@@ -5,6 +5,7 @@ use super::source::Source;
 use crate::agent::copies::protocol::{Action, Subject};
 use crate::agent::copies::{busy, plan};
 use crate::agent::export::nvme::namespaces::namespace_key;
+use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::volumes::plan::preconditions;
 use crate::model::names;
@@ -49,7 +50,7 @@ fn note_spec(volume: &mut Volume) {
     }
 }
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn settle(&self, volume: &mut Volume) -> Result<(), Failure> {
         if let Some(arrival) = volume.pending_arrival().cloned() {
             return self.arrive(volume, &arrival);

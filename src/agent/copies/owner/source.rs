@@ -9,14 +9,14 @@ use super::Job;
 use crate::agent::copies::protocol::Subject;
 use crate::agent::copies::{Copies, deadline, plan};
 use crate::agent::host::checks;
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role, label, parse_snapshot};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::properties::{KEY, SIZE, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::snapshots::{SnapshotAct, Snapshots};
-use crate::agent::host::zfs::Datasets;
+use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::volumes::plan::preconditions;
 use crate::model::names;
 use crate::model::volume::copies::Place;
@@ -53,7 +53,7 @@ impl Source {
     }
 }
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Observes the volume's dataset, whatever its role.
     pub(super) fn observe_source(&self, volume: &Volume) -> Result<Source, Failure> {
         let (copies, name) = (self.copies, volume.dataset());
@@ -201,7 +201,7 @@ impl<S: Store> Job<'_, S> {
     }
 }
 
-impl<S: Store> Copies<S> {
+impl<S: Store, H: CopyHost> Copies<S, H> {
     /// Destroys the snapshot of a round.
     pub(super) fn destroy_sent(&self, snapshot: &str) -> Result<(), Failure> {
         self.act(SnapshotAct::Destroy {
@@ -251,7 +251,7 @@ impl<S: Store> Copies<S> {
 }
 
 /// Destroys the unsent snapshots that take too much space. Their transfers start over with newer ones. Blocks.
-pub(in crate::agent::copies) fn free_space<S: Store>(copies: &Copies<S>) {
+pub(in crate::agent::copies) fn free_space<S: Store, H: CopyHost>(copies: &Copies<S, H>) {
     let unsent = copies.unsent.locked().clone();
     for snapshot in &unsent {
         let prefix = format!("{}@", names::split_snapshot(snapshot).0);

@@ -4,7 +4,7 @@
 //! after the node has confirmed that it has the other one. The pause does not depend on the store.
 
 use std::slice;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::moves::HOLD_LIMIT;
 use super::round::next_snapshots;
@@ -15,21 +15,23 @@ use crate::agent::copies::holder::PathState;
 use crate::agent::copies::protocol::Action;
 use crate::agent::copies::{busy, deadline};
 use crate::agent::export::nvme::namespaces::namespace_key;
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::NvmeAct;
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::zfs::{DatasetAct, ZvolDevices};
+use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::{self, Plan, preconditions};
 use crate::model::volume::copies::{MovePhase, MoveStatus, Place};
 use crate::model::volume::{NamespaceAdmission, Volume};
+use crate::ops::{clock, threads};
 use crate::store::Store;
 
 /// How long the I/O of pods is paused before the switch is given up.
 const PAUSE_LIMIT: Duration = Duration::from_secs(15);
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Hands the volume over to its copy. The nodes have these admissions there.
     pub(super) fn switch(
         &self,
@@ -48,7 +50,7 @@ impl<S: Store> Job<'_, S> {
         self.send_records(route, None)?;
         let (name, mode) = (route.source.name.clone(), route.volume.spec.volume_mode);
         if admissions.is_empty() {
-            copies.host().replay_intent_log(&name)?;
+            copies.host().replay_log(&name)?;
             if route.volume.is_zvol() {
                 copies.act(DatasetAct::CheckUnused {
                     dataset: name.clone(),
@@ -82,7 +84,7 @@ impl<S: Store> Job<'_, S> {
             PAUSE_LIMIT
         };
         self.deadline
-            .set(self.deadline.get().or(Some(Instant::now() + limit)));
+            .set(self.deadline.get().or(Some(clock::now() + limit)));
         self.begin_operation(operation::MOVE_PAUSE);
         if let Err(failure) = self.send_the_rest(route) {
             self.resume(&route.volume)?;
@@ -172,7 +174,7 @@ impl<S: Store> Job<'_, S> {
         let Some(moving) = volume.status.moving.clone() else {
             return Ok(());
         };
-        self.deadline.set(Some(Instant::now() + PAUSE_LIMIT));
+        self.deadline.set(Some(clock::now() + PAUSE_LIMIT));
         let open = Action::Open {
             spec: Box::new(volume.spec.clone()),
             admissions: moving.admissions,
@@ -237,7 +239,7 @@ impl<S: Store> Job<'_, S> {
         let (dataset, admissions, end) = (
             volume.dataset(),
             volume.namespaces(),
-            Instant::now() + PAUSE_LIMIT,
+            clock::now() + PAUSE_LIMIT,
         );
         self.copies
             .set_paths(&dataset, &admissions, PathState::Paused)?;
@@ -245,12 +247,12 @@ impl<S: Store> Job<'_, S> {
             while self
                 .copies
                 .host()
-                .access
+                .access()
                 .confirm_path(volume, admission, end)
                 .is_err()
-                && Instant::now() < end
+                && clock::now() < end
             {
-                std::thread::sleep(TICK);
+                threads::sleep(TICK);
             }
         }
         self.copies

@@ -1,16 +1,16 @@
 //! Sends one snapshot.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use zvolt_kernel::zfs::{ResumePoint, Snapshot};
+use zvolt_kernel::zfs::{self, ResumePoint, Snapshot};
 
 use super::route::Route;
 use super::{Job, TICK};
 use crate::agent::copies::protocol::{Action, Increment};
 use crate::agent::copies::{busy, deadline, plan};
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::lock_key;
 use crate::agent::host::locks::PoolLock;
@@ -20,6 +20,8 @@ use crate::model::names;
 use crate::model::volume::copies::Progress;
 use crate::model::volume::reason;
 use crate::ops::Locked;
+use crate::ops::bounded::Background;
+use crate::ops::clock;
 use crate::store::Store;
 
 /// How often the progress of a transfer is written to the status.
@@ -27,7 +29,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A transfer is given up when no byte was sent for this long, as when the other pool hangs.
 const STALL_LIMIT: Duration = Duration::from_secs(600);
 
-impl<S: Store> Job<'_, S> {
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Sends a snapshot, or the rest of it if a part has arrived before.
     pub(super) fn send(&self, route: &mut Route, snapshot: &Snapshot) -> Result<(), Failure> {
         let (zfs, base) = (self.copies.zfs(), route.base()?);
@@ -78,25 +80,38 @@ impl<S: Store> Job<'_, S> {
                 .peers
                 .call(&route.subject, Action::Receive(increment), Some(upload))?;
         let resume = partial.map(ResumePoint::from);
-        thread::scope(|scope| {
-            let sender =
-                scope.spawn(move || zfs.send(&snapshot.name, from, resume.as_ref(), into.as_fd()));
-            let answer = self.wait_for_transfer(route, snapshot, &mut call, progress, key_lock);
-            route.sent += call.sent();
-            // This closes the pipe, which ends the send.
-            drop(call);
-            match (answer, sender.join()) {
-                // Either failure may be the cause of the other.
-                (Err(failure), Ok(Err(error))) if failure.reason == reason::PEER => Err(Failure {
-                    message: format!("{failure} (here: {})", zfs_failure(error)),
-                    ..failure
-                }),
-                (answer, _) => answer,
-            }
-        })?;
+        let sender = self.start_sending(&snapshot.name, from, resume, into)?;
+        let answer = self.wait_for_transfer(route, snapshot, &mut call, progress, key_lock);
+        route.sent += call.sent();
+        // This closes the pipe, which ends the send.
+        drop(call);
+        match (answer, sender.join()) {
+            // Either failure may be the cause of the other.
+            (Err(failure), Ok(Err(error))) if failure.reason == reason::PEER => Err(Failure {
+                message: format!("{failure} (here: {})", zfs_failure(error)),
+                ..failure
+            }),
+            (answer, _) => answer,
+        }?;
         route.found.snapshots.push(plan::describe(snapshot));
         route.found.key = key;
         Ok(())
+    }
+
+    fn start_sending(
+        &self,
+        snapshot: &str,
+        from: Option<&str>,
+        resume: Option<ResumePoint>,
+        into: OwnedFd,
+    ) -> Result<Background<Result<(), zfs::Error>>, Failure> {
+        let reconciler = self.copies.reconciler.clone();
+        let snapshot = snapshot.to_owned();
+        let from = from.map(str::to_owned);
+        Ok(Background::start("zfs-send", move || {
+            let zfs = reconciler.host.zfs();
+            zfs.send(&snapshot, from.as_deref(), resume.as_ref(), into.as_fd())
+        })?)
     }
 
     fn wait_for_transfer(
@@ -108,13 +123,13 @@ impl<S: Store> Job<'_, S> {
         mut key_lock: Option<PoolLock>,
     ) -> Result<(), Failure> {
         let (reconciler, place) = (&self.copies.reconciler, &route.subject.place);
-        let (mut reported, mut advanced, mut sent) = (Instant::now(), Instant::now(), 0);
+        let (mut reported, mut advanced, mut sent) = (clock::now(), clock::now(), 0);
         loop {
             if let Some(answer) = call.wait(TICK) {
                 return self.copies.peers.parse_answer(&place.node, answer);
             }
             if call.sent() > sent {
-                (advanced, sent) = (Instant::now(), call.sent());
+                (advanced, sent) = (clock::now(), call.sent());
                 drop(key_lock.take());
             }
             if reconciler
@@ -127,19 +142,19 @@ impl<S: Store> Job<'_, S> {
                     snapshot.name
                 )));
             }
-            if advanced.elapsed() > STALL_LIMIT {
+            if clock::since(advanced) > STALL_LIMIT {
                 return Err(busy(format!(
                     "the transfer has stalled: see zpool status here and on {}",
                     place.node
                 )));
             }
             let is_turn_over = self.pace() == Pace::Limited
-                && self.turn_ends.get().is_some_and(|end| Instant::now() > end);
+                && self.turn_ends.get().is_some_and(|end| clock::now() > end);
             if is_turn_over || reconciler.pool_gates.is_closed(&route.volume.spec.pool) {
                 self.stop.store(true, Ordering::Relaxed);
             }
             self.check_time()?;
-            if self.pace() == Pace::Limited && reported.elapsed() > PROGRESS_INTERVAL {
+            if self.pace() == Pace::Limited && clock::since(reported) > PROGRESS_INTERVAL {
                 let done_bytes = start.done_bytes.saturating_add(sent);
                 let progress = Some(Progress {
                     done_bytes,
@@ -150,7 +165,7 @@ impl<S: Store> Job<'_, S> {
                 {
                     tracing::debug!(%error, "the progress of a transfer was not reported");
                 }
-                reported = Instant::now();
+                reported = clock::now();
             }
         }
     }

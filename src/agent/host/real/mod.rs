@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 mod continuity;
+mod copies;
 pub(crate) mod keys;
 pub(crate) mod nfs;
 pub(crate) mod nvme;

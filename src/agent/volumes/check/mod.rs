@@ -11,7 +11,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use self::plan::{Next, Verdict};
 use self::steps::Check;
@@ -28,6 +28,7 @@ use crate::agent::reconcile::operation;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeStep, Work};
 use crate::model::volume::{FsType, Volume, reason};
+use crate::ops::clock;
 use crate::store::{Store, time};
 
 /// After this time, a check whose writes have failed is tried again even if the pool has no more room than before.
@@ -92,11 +93,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             // An agent that starts does not open all idle zvols.
             None => is_awaited(volume),
             Some(Known::Used) => {
-                let read = || {
-                    reconciler
-                        .host
-                        .superblock(&volume.dataset(), Instant::now())
-                };
+                let read = || reconciler.host.superblock(&volume.dataset(), clock::now());
                 let Ok(found) = self.operation.timeline.step("zvol.mend", read) else {
                     reconciler.filesystems.forget(&volume.metadata.name);
                     return is_awaited(volume);

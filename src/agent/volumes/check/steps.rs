@@ -1,7 +1,5 @@
 //! The observations and the steps of a check.
 
-use std::time::Instant;
-
 use zvolt_kernel::format::Repair;
 use zvolt_kernel::probe::{FsKind, Superblock};
 use zvolt_kernel::zfs::Destroy;
@@ -21,6 +19,7 @@ use crate::agent::reconcile::{DEADLINE, operation};
 use crate::model::event;
 use crate::model::volume::{Provisioning, Volume, reason};
 use crate::ops::Step as _;
+use crate::ops::clock;
 use crate::store::{Store, time};
 
 pub(super) struct Check<'a, 'p, S, H> {
@@ -73,7 +72,7 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
             .map(|s| s.snapshot)
             .find(|s| s.name == own);
         let too_little = match reconciler.filesystems.get(self.volume) {
-            Some(Known::WritesFailed(at, free)) if at.elapsed() < PAUSE_AFTER_FAILED_WRITES => {
+            Some(Known::WritesFailed(at, free)) if clock::since(at) < PAUSE_AFTER_FAILED_WRITES => {
                 Some(free)
             }
             _ => None,
@@ -179,7 +178,7 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         let outcome = self.pass.operation.timeline.step("zvol.e2fsck", run);
         reconciler.filesystems.set(self.volume, Known::Used);
         // The check of a large filesystem takes longer than a reconcile may.
-        self.pass.deadline = Instant::now() + DEADLINE;
+        self.pass.deadline = clock::now() + DEADLINE;
         match outcome? {
             Repair::WritesFailed(error) => {
                 tracing::warn!(
@@ -187,7 +186,7 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
                     error,
                     "the check of its filesystem could not write, and is undone"
                 );
-                let known = Known::WritesFailed(Instant::now(), seen.space.available);
+                let known = Known::WritesFailed(clock::now(), seen.space.available);
                 reconciler.filesystems.set(self.volume, known);
                 return self.record(Stage::Spoiled, seen);
             }
