@@ -2,7 +2,6 @@
 //! `k8s` runs them in a cluster.
 
 #![allow(dead_code, reason = "each of the two test programs uses only a part")]
-#![allow(clippy::disallowed_methods, reason = "the tests poll the hosts")]
 
 mod listing;
 pub(crate) mod machines;
@@ -18,6 +17,7 @@ use zvolt::model::volume::Volume;
 use zvolt_lab::fleet::{Member, assert_clean};
 use zvolt_lab::openbao::{OpenBao, ROOT_TOKEN};
 use zvolt_lab::orchestrator::{Csi, SHARED, Wanted};
+use zvolt_lab::wait::{Wait, accept};
 use zvolt_lab::{Lab, Output, Vm};
 
 /// The index of storage0, where the volumes are created.
@@ -28,6 +28,7 @@ pub(crate) const SECOND: usize = 1;
 pub(crate) const POOLS: [&str; 2] = ["tank", "depot"];
 /// How long a test waits for anything but a boot.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const WAIT: Wait = Wait::up_to(PATIENCE).every_ms(500);
 /// If this variable is set, a failed test leaves the machines as they are.
 const KEEP: &str = "ZVOLT_LAB_KEEP";
 const KEYS: &str = "/etc/zvolt-keys";
@@ -63,24 +64,6 @@ pub(crate) fn small(name: &str, fs_type: &str) -> Wanted {
             .parameter("nfsExportCIDRs", "10.77.0.0/24"),
         _ => wanted,
     }
-}
-
-/// Waits until `check` returns a value.
-#[track_caller]
-pub(crate) fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        if let Some(value) = check() {
-            return value;
-        }
-        assert!(Instant::now() < end, "not in time: {what}");
-        thread::sleep(Duration::from_millis(500));
-    }
-}
-
-#[track_caller]
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    wait_for(what, || is_so().then_some(()));
 }
 
 impl Hosts {
@@ -211,15 +194,12 @@ impl Hosts {
     pub(crate) fn assert_clean(&self) {
         let list = "zfs list -Ho name -t all | grep -E '/csi/(block|fs|deleted|replicas)/'; true";
         for host in [FIRST, SECOND] {
-            wait_until("all datasets are destroyed", || {
-                self.ok(host, list).is_empty()
+            WAIT.until("all datasets are destroyed", || {
+                accept(self.ok(host, list), String::is_empty)
             });
         }
         let names = [self.vm(FIRST), self.vm(SECOND), self.node.vm()].map(Vm::name);
-        let end = Instant::now() + PATIENCE;
-        while let Err(error) = assert_clean(self.lab, &names) {
-            assert!(Instant::now() < end, "{error:#}");
-        }
+        WAIT.until("the machines are clean", || assert_clean(self.lab, &names));
     }
 
     fn print_state(&self) {

@@ -15,7 +15,7 @@ use zvolt_lab::snapshots::ContentSource;
 use zvolt_proto::csi;
 
 use super::machines::clock;
-use super::{FIRST, Hosts, PATIENCE, POOLS, small, wait_for, wait_until};
+use super::{FIRST, Hosts, PATIENCE, POOLS, WAIT, small};
 
 pub(crate) struct Copied<'a> {
     hosts: &'a Hosts,
@@ -36,7 +36,7 @@ pub(crate) fn replicated_at(volume: &Volume) -> Option<i64> {
 /// Repeats a call, as an orchestrator does, while its answer is that it may succeed later.
 #[track_caller]
 fn retry<T>(call: impl Fn() -> Result<T, Status>) -> T {
-    let outcome = wait_for("the call ends", || match call() {
+    let outcome = WAIT.until("the call ends", || match call() {
         Err(status)
             if matches!(
                 status.code(),
@@ -44,9 +44,9 @@ fn retry<T>(call: impl Fn() -> Result<T, Status>) -> T {
             ) =>
         {
             eprintln!("{status}");
-            None
+            Err(status)
         }
-        outcome => Some(outcome),
+        outcome => Ok(outcome),
     });
     outcome.unwrap()
 }
@@ -234,7 +234,7 @@ impl Copied<'_> {
             self.file()
         );
         let mut write = self.hosts.node.vm().spawn(&write).unwrap();
-        wait_until("the write ends", || write.is_done().unwrap());
+        WAIT.until("the write ends", || write.is_done().unwrap());
         assert_ne!(
             write.wait().unwrap().status,
             0,
@@ -289,8 +289,9 @@ impl Copied<'_> {
 
     #[track_caller]
     pub(crate) fn wait(&self, what: &str, is_so: impl Fn(&Volume) -> bool) -> Volume {
-        wait_for(&format!("{}: {what}", self.id), || {
-            self.object().filter(&is_so)
+        WAIT.until(&format!("{}: {what}", self.id), || match self.object() {
+            Some(volume) if is_so(&volume) => Ok(volume),
+            other => Err(other.map(Box::new)),
         })
     }
 
@@ -356,7 +357,7 @@ impl Copied<'_> {
 
     #[track_caller]
     pub(crate) fn wait_for_arrival(&self, host: usize) {
-        wait_until(&format!("{} arrives in {}", self.id, POOLS[host]), || {
+        WAIT.until(&format!("{} arrives in {}", self.id, POOLS[host]), || {
             self.has_arrived(host)
         });
     }
@@ -414,7 +415,7 @@ impl Copied<'_> {
             self.id,
             self.hosts.vm(host).name()
         );
-        wait_until(&what, || !self.hosts.listing(host).has(&self.id));
+        WAIT.until(&what, || !self.hosts.listing(host).has(&self.id));
     }
 
     /// The snapshots (`@`) or bookmarks (`#`) that the volume keeps for its copies.

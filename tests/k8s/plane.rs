@@ -10,6 +10,7 @@ use kube::{Client, Config, Error};
 use serde_json::{Value, json};
 use zvolt::store::kube::KubeStore;
 use zvolt_lab::control_plane::ControlPlane;
+use zvolt_lab::wait::{Wait, accept};
 
 pub(crate) const GROUP: &str = "/apis/zfs.csi.randomvariable.co.uk/v1alpha1";
 pub(crate) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -76,15 +77,11 @@ async fn apply_definitions(kubeconfig: &Path) {
             serde_saphyr::from_str(&read_deploy_file(&format!("crds/{kind}.yaml"))).unwrap();
         api.apply(&definition, "").await.unwrap();
         let target = format!("{DEFINITIONS}/{kind}.zfs.csi.randomvariable.co.uk");
-        let established = async {
-            while !is_established(&api.get(&target).await) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        let within = tokio::time::timeout(Duration::from_secs(60), established);
-        within
-            .await
-            .unwrap_or_else(|_| panic!("{kind} is not established"));
+        let look = || async { accept(api.get(&target).await, is_established) };
+        Wait::seconds(60)
+            .every_ms(50)
+            .until_async(&format!("{kind} is established"), look)
+            .await;
     }
 }
 

@@ -12,6 +12,7 @@ use zvolt::model::volume::Volume;
 use zvolt::store::conformance::{self, initiator, volume};
 use zvolt::store::kube::KubeStore;
 use zvolt::store::{Change, Error, ObjectList, Objects, Store, Watch, full};
+use zvolt_lab::wait::{Wait, accept};
 
 use crate::plane::{GROUP, namespace, open, plane};
 
@@ -229,13 +230,11 @@ async fn an_idle_store_sends_no_requests() {
         requests.collect::<BTreeSet<_>>().len()
     };
     // The changes may have come from a list whose watch has not reached the server yet.
-    let watching = async {
-        while count_requests("watch=true") < watches.len() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let within = tokio::time::timeout(Duration::from_secs(10), watching);
-    within.await.expect("two watches");
+    let look = || async { accept(count_requests("watch=true"), |n| *n >= watches.len()) };
+    Wait::seconds(10)
+        .every_ms(20)
+        .until_async("the server has both watches", look)
+        .await;
     let before = count_requests("");
     assert_eq!(before, 6, "a create, an update, two lists and two watches");
     tokio::time::sleep(IDLE).await;

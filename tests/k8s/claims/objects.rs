@@ -1,11 +1,11 @@
 //! Objects that users create, and waiting for their states.
 
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
+use zvolt_lab::wait::{Wait, accept};
 
 use crate::plane::{Api, Refusal};
 
@@ -18,7 +18,6 @@ pub(crate) const GROUPS: &str =
 pub(crate) const VOLUMES: &str = "/api/v1/persistentvolumes";
 /// How long a state may take to be reached.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 
 /// A blocking client of the API server with all rights.
 #[derive(Clone)]
@@ -102,29 +101,22 @@ impl Objects {
         state: &str,
         check: impl Fn(&Value) -> Option<T>,
     ) -> T {
-        let begin = Instant::now();
-        loop {
+        self.wait(&format!("{target} is {state}"), || {
             let found = self.find(target);
-            if let Some(value) = found.as_ref().and_then(&check) {
-                return value;
-            }
-            if begin.elapsed() >= self.timeout {
-                let events = self.events();
-                panic!("{target}: not {state}: {found:#?}\n{events}");
-            }
-            pause(begin);
-        }
+            found.as_ref().and_then(&check).ok_or(found)
+        })
     }
 
     pub(crate) fn wait_until_gone(&self, target: &str) {
-        let begin = Instant::now();
-        while let Some(found) = self.find(target) {
-            if begin.elapsed() >= self.timeout {
-                let events = self.events();
-                panic!("{target}: still exists: {found:#}\n{events}");
-            }
-            pause(begin);
-        }
+        self.wait(&format!("{target} is gone"), || {
+            accept(self.find(target), Option::is_none)
+        });
+    }
+
+    /// A failure also shows the Events.
+    fn wait<T>(&self, what: &str, look: impl Fn() -> Result<T, Option<Value>>) -> T {
+        let outcome = Wait::up_to(self.timeout).try_until(what, look);
+        outcome.unwrap_or_else(|failure| panic!("{failure}\n{}", self.events()))
     }
 
     pub(crate) fn delete_and_wait(&self, target: &str) {
@@ -175,12 +167,6 @@ impl Objects {
         self.delete_and_wait(&claim_at(&bound.claim));
         self.wait_until_gone(&volume_at(&bound.volume));
     }
-}
-
-/// Pauses before the next look at a state that is awaited since `begin`. The pauses grow: hundreds of pods that wait must not keep
-/// the API server busy.
-fn pause(begin: Instant) {
-    thread::sleep(SHORTEST_PAUSE.max(begin.elapsed() / 20));
 }
 
 pub(crate) fn pod_at(name: &str) -> String {

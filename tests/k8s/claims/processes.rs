@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use zvolt_lab::orchestrator::Csi;
+use zvolt_lab::wait::Wait;
 
 /// The lines of a log that are shown when a test fails.
 const LOG_LINES: usize = 40;
@@ -117,13 +117,9 @@ impl Drop for Process {
 
 /// Connects to a controller that has just been started, once it serves.
 pub(crate) fn connect(socket: &Path, controller: &mut Process) -> Csi {
-    let end = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Ok(csi) = Csi::connect(socket) {
-            return csi;
-        }
-        controller.assert_runs();
-        assert!(Instant::now() < end, "the controller does not serve");
-        thread::sleep(Duration::from_millis(20));
-    }
+    Wait::seconds(30)
+        .every_ms(20)
+        .until("the controller serves", || {
+            Csi::connect(socket).inspect_err(|_| controller.assert_runs())
+        })
 }

@@ -1,9 +1,9 @@
 //! What `zvolt trace`, `zvolt explain` and `zvolt doctor` say on a node about the waits of its pods.
 
 use std::thread;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use zvolt_lab::wait::{Wait, accept};
 
 use super::fixture::{Attach, Cluster};
 use super::kubelet::Pod;
@@ -18,17 +18,13 @@ fn new_claim(cluster: &Cluster) -> Bound {
 
 /// Runs a command of zvolt on the pod's node until its output has this text, and returns that.
 fn wait_for_answer(pod: &Pod, command: &str, text: &str) -> String {
-    let end = Instant::now() + Duration::from_secs(90);
-    loop {
+    let output = Wait::seconds(90).every_ms(500).until(text, || {
         let output = pod.vm().run(&format!("zvolt {command}")).unwrap();
-        let words: Vec<_> = output.stdout.split_whitespace().collect();
-        if words.join(" ").contains(text) {
-            print_uncaptured(&format!("# zvolt {command}\n{}", output.stdout));
-            return output.stdout;
-        }
-        assert!(Instant::now() < end, "{text}: {output:#?}");
-        thread::sleep(Duration::from_millis(500));
-    }
+        let words = Vec::from_iter(output.stdout.split_whitespace()).join(" ");
+        accept(output, |_| words.contains(text))
+    });
+    print_uncaptured(&format!("# zvolt {command}\n{}", output.stdout));
+    output.stdout
 }
 
 fn explain(pod: &Pod, text: &str) -> String {

@@ -17,7 +17,7 @@ use super::two_pools::start;
 use crate::claims::objects::Objects;
 use crate::copies::machines::clock;
 use crate::copies::volume::{Copied, replicated_at};
-use crate::copies::{FIRST, Hosts, SECOND, small, wait_for, wait_until};
+use crate::copies::{FIRST, Hosts, SECOND, WAIT, small};
 
 /// The data of a full copy is twelve times the memory that an agent may need for it.
 const MEBIBYTES: i64 = 384;
@@ -104,7 +104,7 @@ fn time_operation(hosts: &Hosts, host: usize, name: &str, act: impl FnOnce()) ->
     let is_it = |o: &Operation| {
         o.name == name && o.error.is_empty() && o.started_unix_nanos + o.total_nanos > since
     };
-    let operation = wait_for(name, || {
+    let operation = WAIT.until(name, || {
         agent.operations("").unwrap().into_iter().find(is_it)
     });
     let steps = Vec::from_iter(
@@ -213,7 +213,7 @@ fn measure_publish(hosts: &Hosts, large: &Copied<'_>) {
     // Each publish meets a copy that is at full speed again, and well before its end.
     while received() < MEBIBYTES.unsigned_abs() - 64 {
         let last = received();
-        wait_until("the copy runs", || received() >= last + 24);
+        WAIT.until("the copy runs", || received() >= last + 24);
         beside.push(publish());
     }
     record_ratio(
@@ -240,14 +240,14 @@ fn measure_pause(hosts: &Hosts) {
                 volume.target()
             ))
             .unwrap();
-        wait_until("the writer runs", || {
+        WAIT.until("the writer runs", || {
             node.ok(&format!("[ -e {flag} ]")).is_ok()
         });
         pauses.push(time_operation(hosts, from, "agent.move-pause", || {
             volume.move_to(1 - from)
         }));
         volume.on_node(&format!("rm {flag}"));
-        wait_until("the writer ends", || writer.is_done().unwrap());
+        WAIT.until("the writer ends", || writer.is_done().unwrap());
         let ended = writer.wait().unwrap();
         assert_eq!(ended.status, 0, "{}", ended.stderr);
         stalls.push(ended.stdout.parse().unwrap());
@@ -276,7 +276,7 @@ fn measure_rounds(hosts: &Hosts) {
     let wait_for_replicas = |count: usize, since: i64| {
         let mut done = 0;
         while done < count {
-            done = wait_for("another replica is updated", || {
+            done = WAIT.until("another replica is updated", || {
                 let volumes = objects.items(&driver_objects("volumes"));
                 let moments = volumes
                     .iter()

@@ -1,9 +1,7 @@
 //! The keys of a node end with its Node object.
 
-use std::thread;
-use std::time::{Duration, Instant};
-
 use zvolt_lab::Vm;
+use zvolt_lab::wait::Wait;
 
 use super::fixture::{Cluster, lab};
 use crate::claims::objects::Objects;
@@ -76,11 +74,9 @@ fn closed_the_key_of_a_deleted_node_is_refused_also_when_its_name_is_used_again(
 
     let objects = Objects::new();
     objects.delete_and_wait("/api/v1/nodes/node0");
-    let end = Instant::now() + Duration::from_secs(60);
-    while old.connects_from(other) {
-        assert!(Instant::now() < end, "{}", cluster.agent.log().unwrap());
-        thread::sleep(Duration::from_secs(1));
-    }
+    Wait::seconds(60)
+        .every_ms(1000)
+        .until("the old key is refused", || !old.connects_from(other));
 
     // The driver runs on, and finds a new token.
     cluster.register(&objects, "node0");

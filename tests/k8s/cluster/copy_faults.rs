@@ -11,6 +11,7 @@ use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::durability::Writer;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::accept;
 
 use super::fixture::driver_objects;
 use super::two_pools::{start, zvolt_command};
@@ -18,7 +19,7 @@ use crate::claims::objects::Objects;
 use crate::claims::processes::Process;
 use crate::copies::machines::{RESTORE_LINK, cut_link};
 use crate::copies::volume::{Copied, replicated_at};
-use crate::copies::{FIRST, Hosts, SECOND, small, wait_for, wait_until};
+use crate::copies::{FIRST, Hosts, SECOND, WAIT, small};
 
 /// The variable that selects steps by parts of their names, with commas between them. A name is like `move/move.release`.
 const SELECTION: &str = "ZVOLT_K8S_SCENARIOS";
@@ -103,7 +104,7 @@ fn allow_holds(hosts: &Hosts) {
 #[track_caller]
 fn wait_until_held(hosts: &Hosts, host: usize, id: &str, step: &str) {
     let test = format!("[ -e {HOLDS}/{id}@{step}.held ]");
-    wait_until(&format!("{id} reaches {step}"), || {
+    WAIT.until(&format!("{id} reaches {step}"), || {
         hosts.vm(host).ok(&test).is_ok()
     });
 }
@@ -113,9 +114,7 @@ fn wait_until_held(hosts: &Hosts, host: usize, id: &str, step: &str) {
 fn wait_for_all(what: &str, pending: impl Fn() -> Vec<String>) {
     let mut left = pending();
     while !left.is_empty() {
-        left = wait_for(&format!("{what}: {left:?}"), || {
-            Some(pending()).filter(|now| now.len() < left.len())
-        });
+        left = WAIT.until(what, || accept(pending(), |now| now.len() < left.len()));
     }
 }
 
@@ -193,7 +192,7 @@ impl<'a> Scene<'a> {
                 release(FIRST);
                 release(SECOND);
                 let end = Instant::now() + CUT;
-                wait_until("the cut is over", || {
+                WAIT.until("the cut is over", || {
                     self.assert_none_is_served_twice();
                     Instant::now() > end
                 });
@@ -449,7 +448,7 @@ fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
         FIRST,
         &format!("zfs snapshot {foreign} && rm {HOLDS}/*.held"),
     );
-    wait_until("the disk grows", || {
+    WAIT.until("the disk grows", || {
         held.on_node(&format!("blockdev --getsize64 {}", held.target())) == format!("{size}\n")
     });
     hosts.ok(FIRST, &format!("zfs destroy {foreign}"));

@@ -1,11 +1,12 @@
 //! Events about a volume and its claim: one for each transition, and none for a retry.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::wait::{Wait, accept};
 
 use super::fixture::Cluster;
 use crate::plane::{Api, block_on, events_about};
@@ -16,15 +17,11 @@ fn wait_for_events(
     name: &str,
     is_expected: impl Fn(&[Value]) -> bool,
 ) -> Vec<Value> {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
+    let what = format!("the Events about {name} are as expected");
+    Wait::seconds(60).every_ms(100).until(&what, || {
         let all = block_on(async { events_about(&Api::new().await, namespace, name).await });
-        if is_expected(&all) {
-            return all;
-        }
-        assert!(Instant::now() < end, "Events about {name}: {all:#?}");
-        thread::sleep(Duration::from_millis(100));
-    }
+        accept(all, |all| is_expected(all))
+    })
 }
 
 fn reasons(events: &[Value]) -> Vec<&str> {

@@ -1,12 +1,13 @@
 //! A zvol of another driver becomes a volume of the cluster, with a PersistentVolume for its old claim.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use zvolt_lab::chart::NAMESPACE;
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
 use super::fixture::Cluster;
+use crate::claims::objects::Objects;
 use crate::plane::{Api, block_on};
 
 const ZVOL: &str = "tank/old/pvc-a";
@@ -27,15 +28,8 @@ fn an_import_gets_a_persistent_volume_for_its_claim() {
     let handle = imported["status"]["volumeHandle"].as_str().unwrap();
 
     let path = format!("/api/v1/persistentvolumes/{handle}");
-    let made = block_on(async {
-        let (api, end) = (Api::new().await, Instant::now() + Duration::from_secs(30));
-        loop {
-            match api.try_send("GET", &path, None).await {
-                Ok(found) => return found,
-                Err(refused) => assert!(Instant::now() < end, "{refused:?}"),
-            }
-        }
-    });
+    let objects = Objects::with_timeout(Duration::from_secs(30));
+    let made = objects.wait_for(&path, "created", |found| Some(found.clone()));
     let spec = &made["spec"];
     assert_eq!(spec["csi"]["volumeHandle"], handle);
     assert_eq!(spec["claimRef"]["name"], "db");

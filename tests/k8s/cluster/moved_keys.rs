@@ -4,11 +4,12 @@ use zvolt_bench::job::RAW;
 use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::accept;
 
 use super::fixture::lab;
 use super::two_pools::start;
 use crate::copies::machines::import_second_pool;
-use crate::copies::{FIRST, SECOND, small, wait_until};
+use crate::copies::{FIRST, SECOND, WAIT, small};
 
 #[test]
 fn rule_15_a_key_stays_for_a_retained_volume_on_another_host() {
@@ -38,7 +39,9 @@ fn rule_15_a_key_stays_for_a_retained_volume_on_another_host() {
     hosts.controller(FIRST).delete(&alone.id).unwrap();
     assert_ne!(hosts.key_server.keys(), keys);
     hosts.restart(SECOND);
-    wait_until("the key is deleted", || hosts.key_server.keys() == keys);
+    WAIT.until("the key is deleted", || {
+        accept(hosts.key_server.keys(), |now| *now == keys)
+    });
     hosts.ok(
         SECOND,
         "zfs list -Ho name | grep pvc-kept | xargs zfs destroy -r",
@@ -97,7 +100,7 @@ fn rule_15_a_key_stays_for_an_exported_pool_after_a_failover() {
         "journalctl --since={} | grep -c 'is not deleted yet'; true",
         since.trim()
     );
-    wait_until("the key is kept for later, or deleted", || {
+    WAIT.until("the key is kept for later, or deleted", || {
         hosts.ok(FIRST, &has_judged).trim() != "0" || hosts.key_server.keys() != keys
     });
     import_second_pool(hosts.vm(SECOND));

@@ -8,7 +8,7 @@ use super::fixture::driver_objects;
 use super::two_pools::start;
 use crate::claims::objects::Objects;
 use crate::copies::volume::replicated_at;
-use crate::copies::{FIRST, SECOND, small, wait_until};
+use crate::copies::{FIRST, SECOND, WAIT, small};
 
 #[test]
 fn volume_move_there_and_back_costs_a_writer_nothing() {
@@ -31,12 +31,12 @@ fn volume_move_there_and_back_costs_a_writer_nothing() {
             volume.move_to(host);
             assert!(volume.is_open_on(host));
             // The limited disk is that of the moved volume.
-            wait_until("the disk keeps its limit, and sends flushes", || {
+            WAIT.until("the disk keeps its limit, and sends flushes", || {
                 let script = "for disk in $(grep -h riops=50000 /sys/fs/cgroup/*/io.max | cut -d' ' -f1 | sort -u); do \
                               cat /sys/dev/block/$disk/queue/write_cache; done; true";
                 hosts.node.vm().ok(script).unwrap().trim() == "write back"
             });
-            wait_until("the new path has the longer timeout", || {
+            WAIT.until("the new path has the longer timeout", || {
                 let timeouts = "cat /sys/block/nvme*c*n*/queue/io_timeout | sort -u";
                 hosts
                     .node
@@ -91,7 +91,7 @@ fn volume_move_between_pools_of_the_same_name_keeps_tls() {
 
     for volume in &volumes {
         volume.attach_and_mount();
-        wait_until("the node uses TLS", has_only_tls);
+        WAIT.until("the node uses TLS", has_only_tls);
         let mut writer = volume.start_writer();
         // Only a volume that has moved before needs the name of the host.
         for (host, options) in [(SECOND, ""), (FIRST, "--host storage0")] {

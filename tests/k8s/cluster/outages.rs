@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tonic::{Code, Status};
 use zvolt_lab::orchestrator::{Csi, Wanted};
+use zvolt_lab::wait::Wait;
 
 use super::fixture::{Cluster, Controller, lab};
 use crate::plane::plane;
@@ -30,14 +31,9 @@ fn call_in_time<T>(timeout: Duration, call: impl FnOnce() -> Result<T, Status>) 
 
 /// Repeats a call until it succeeds, as an orchestrator does.
 fn retry<T>(call: impl Fn() -> Result<T, Status>) -> T {
-    let end = Instant::now() + Duration::from_secs(120);
-    loop {
-        match call() {
-            Ok(answer) => return answer,
-            Err(status) => assert!(Instant::now() < end, "{status}"),
-        }
-        thread::sleep(Duration::from_millis(200));
-    }
+    Wait::seconds(120)
+        .every_ms(200)
+        .until("the call succeeds", call)
 }
 
 #[test]

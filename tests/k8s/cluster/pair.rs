@@ -8,6 +8,7 @@ use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::durability::Writer;
 use zvolt_lab::fleet::{Member, scrub};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
+use zvolt_lab::wait::Wait;
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
 use super::fixture::{Cluster, Volume, agent_on, install_kubeconfig, lab};
@@ -132,10 +133,8 @@ impl Pair {
     }
 
     pub(super) fn wait_until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let end = Instant::now() + Duration::from_secs(240);
-        while !is_so() {
-            assert!(Instant::now() < end, "not in time: {what}\n{}", self.logs());
-            std::thread::sleep(Duration::from_secs(1));
+        if let Err(failure) = Wait::seconds(240).every_ms(1000).try_until(what, is_so) {
+            panic!("{failure}\n{}", self.logs());
         }
     }
 

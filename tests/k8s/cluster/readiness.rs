@@ -1,10 +1,11 @@
 //! The readiness probe of an agent, with a real pool that is missing.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::REMOVE_EXPORTS;
+use zvolt_lab::wait::{Wait, accept};
 
 use super::fixture::Cluster;
 
@@ -15,15 +16,9 @@ fn wait_for_answer(vm: &Vm, text: &str) -> String {
     let path = ADDRESS.replace(':', "/");
     let ask = "printf \"GET /readyz HTTP/1.0\\r\\n\\r\\n\" >&3; cat <&3";
     let script = format!("bash -c 'exec 3<>/dev/tcp/{path}; {ask}'");
-    let end = Instant::now() + Duration::from_secs(90);
-    loop {
-        let answer = vm.ok(&script).unwrap();
-        if answer.contains(text) {
-            return answer;
-        }
-        assert!(Instant::now() < end, "no {text:?} in: {answer}");
-        thread::sleep(Duration::from_millis(500));
-    }
+    Wait::seconds(90).every_ms(500).until(text, || {
+        accept(vm.ok(&script).unwrap(), |answer| answer.contains(text))
+    })
 }
 
 /// Imports the pool if a failed test has left it exported, because the next tests need it.

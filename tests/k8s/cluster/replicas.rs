@@ -9,7 +9,7 @@ use zvolt_lab::orchestrator::SHARED;
 use super::two_pools::start;
 use crate::copies::machines::RESTORE_LINK;
 use crate::copies::volume::Copied;
-use crate::copies::{FIRST, PATIENCE, SECOND, small, wait_until};
+use crate::copies::{FIRST, PATIENCE, SECOND, WAIT, small};
 use crate::hung_pool::Hung;
 
 #[test]
@@ -86,7 +86,7 @@ fn slow_replica_of_a_hung_pool_takes_over_from_a_full_queue_and_a_silent_host() 
              --iodepth=512 --thread --invalidate=0 --offset=50%",
             beside.target()
         ));
-        wait_until("the queue is full", || {
+        WAIT.until("the queue is full", || {
             let stacks = beside.on_node("cat /proc/$(pgrep -x fio)/task/*/stack; true");
             stacks.contains("blk_mq_get_tag")
         });
@@ -104,8 +104,8 @@ fn fail_over_from_a_hung_pool(patience: Duration, worsen: fn(&Vm, &Copied<'_>)) 
     let hosts = start();
     let hung = Hung::make(hosts.vm(FIRST));
     let wanted = hosts.replicated("pvc-stuck", RAW).parameter("pool", "hung");
-    wait_until("the pool is known", || {
-        hosts.controller(FIRST).create(&wanted).is_ok()
+    WAIT.until("the pool is known", || {
+        hosts.controller(FIRST).create(&wanted)
     });
     let volume = hosts.create(&wanted);
     let beside = hosts.create(&small("pvc-beside", RAW).parameter("pool", "hung"));

@@ -7,7 +7,7 @@ use zvolt_proto::csi::ControllerModifyVolumeRequest;
 
 use super::fixture::Cluster;
 use super::pod::{DATA, Pod, PodVolume};
-use crate::copies::wait_until;
+use crate::copies::WAIT;
 
 #[test]
 fn io_limit_holds_for_buffered_writes_of_a_pod() {
@@ -29,7 +29,7 @@ fn io_limit_holds_for_buffered_writes_of_a_pod() {
                     .controller_modify_volume(controller.request(request)),
             )
             .unwrap();
-        wait_until("the node has the limit", || {
+        WAIT.until("the node has the limit", || {
             let rules = pod.vm().ok("cat /sys/fs/cgroup/*/io.max; true").unwrap();
             rules.contains(&format!("wbps={}", kib * 1024))
         });

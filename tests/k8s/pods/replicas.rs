@@ -10,8 +10,8 @@ use super::writer::{finish_writer, writer_of, writer_spec};
 use crate::claims::fixture::{DRIVER, NAMESPACE, driver_objects};
 use crate::claims::objects::{Objects, pod_at};
 use crate::cluster::two_pools::zvolt_command;
+use crate::copies::WAIT;
 use crate::copies::machines::clock;
-use crate::copies::wait_until;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
@@ -103,7 +103,7 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     drop(workload);
     objects.wait_until_gone(&pod_at(POD));
     objects.delete_claim(&bound);
-    wait_until("the old copy is destroyed", || {
+    WAIT.until("the old copy is destroyed", || {
         vm.ok("zfs list -Ho name -t volume").unwrap().is_empty()
     });
     cluster.assert_clean();

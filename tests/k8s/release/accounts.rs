@@ -1,11 +1,8 @@
 //! The rights of each service account of an installed chart, by SubjectAccessReview.
 
-use std::time::Duration;
-
-use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 
-use super::fixture::{PROPAGATION_TIMEOUT, Release, chart_folder};
+use super::fixture::{PROPAGATION, Release, chart_folder};
 
 /// The values with the fewest rights. `access.rs` tests what the access modes add.
 const NO_CHANNEL: &str = "--set=dataPolicy.enabled=false,attach.mode=attacher,access.mode=none";
@@ -276,12 +273,7 @@ async fn only_the_controller_gains_rights_by_direct_attach_and_by_failover() {
                 let may = |account| release.may(account, verb, resource, namespace);
                 let right = format!("{values}: {verb} {resource} in {namespace:?}");
                 if step >= first {
-                    let granted = async {
-                        while !may("controller").await {
-                            sleep(Duration::from_millis(50)).await;
-                        }
-                    };
-                    timeout(PROPAGATION_TIMEOUT, granted).await.expect(&right);
+                    PROPAGATION.until_async(&right, || may("controller")).await;
                 } else {
                     assert!(!may("controller").await, "{right}");
                 }

@@ -1,9 +1,6 @@
 //! Events that the store creates with the token of an agent, and Events that this token may not create.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 use zvolt::model::event::{Event, of_volume};
 use zvolt::model::names::host_nqn;
@@ -11,8 +8,9 @@ use zvolt::model::object::{Verdict, set_condition};
 use zvolt::model::volume::{Volume, reason};
 use zvolt::store::kube::{KubeStore, Reporter};
 use zvolt::store::{Objects, Store};
+use zvolt_lab::wait::{Wait, accept};
 
-use super::fixture::{PROPAGATION_TIMEOUT, Release, kubeconfig_of};
+use super::fixture::{PROPAGATION, Release, kubeconfig_of};
 use crate::plane::{Api, events_about, namespace};
 
 const UID: &str = "5a1c3c60-2f63-4f0e-9d0e-6a5f1f2f9a11";
@@ -44,19 +42,17 @@ async fn wait_for_rights(agent: &Api, target: &str) {
         event(here, "storage0", CLAIM),
         event(here, "storage1", CLAIM),
     );
-    let applied = async {
-        loop {
-            let own = agent.try_send("POST", &dry, Some(&mine)).await;
-            let foreign = agent.try_send("POST", &dry, Some(&others)).await;
-            if own.is_ok() && foreign.is_err() {
-                break;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
+    let look = || async {
+        let own = agent.try_send("POST", &dry, Some(&mine)).await;
+        let foreign = agent.try_send("POST", &dry, Some(&others)).await;
+        accept((own, foreign), |(own, foreign)| {
+            own.is_ok() && foreign.is_err()
+        })
+        .map(drop)
     };
-    timeout(PROPAGATION_TIMEOUT, applied)
-        .await
-        .expect("rights and policy apply in time");
+    PROPAGATION
+        .until_async("rights and policy apply", look)
+        .await;
 }
 
 /// Sets the condition Ready to false, as an agent does, and reports what that has changed. Returns the reported Events.
@@ -96,17 +92,15 @@ async fn report_fence(store: &KubeStore) {
 
 /// Waits for an Event with this reason, and returns all Events about volume or claim `v`.
 async fn wait_for_event(api: &Api, namespace: &str, reason: &str) -> Vec<Value> {
-    let seen = async {
-        loop {
-            let all = events_about(api, namespace, "v").await;
-            if all.iter().any(|event| event["reason"] == reason) {
-                return all;
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
+    let look = || async {
+        let all = events_about(api, namespace, "v").await;
+        accept(all, |all| all.iter().any(|event| event["reason"] == reason))
     };
-    let seen = timeout(Duration::from_secs(30), seen).await;
-    seen.unwrap_or_else(|_| panic!("no {reason} in {namespace}"))
+    let what = format!("{namespace} has the Event {reason}");
+    Wait::seconds(30)
+        .every_ms(50)
+        .until_async(&what, look)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

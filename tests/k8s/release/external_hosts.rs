@@ -1,15 +1,12 @@
 //! What the account of a storage host outside the cluster may and may not write.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 use zvolt::model::pool::Pool;
 use zvolt::store::kube::{KubeStore, token_expiry};
 use zvolt::store::{Objects, Store, time};
 
-use super::fixture::{PROPAGATION_TIMEOUT, Release, chart_folder, kubeconfig_of, storage_node};
+use super::fixture::{PROPAGATION, Release, chart_folder, kubeconfig_of, storage_node};
 use crate::plane::{Api, open};
 
 impl Release {
@@ -23,27 +20,10 @@ impl Release {
         );
         let token = self.token(&format!("host-{host}")).await;
         let (agent, target) = (Api::with_token(&token).await, self.target("volumes"));
-        // Not `eventually`: the caller needs a future that is `Send`, which the compiler cannot show for an async closure.
-        let allowed = async {
-            while agent.try_send("GET", &target, None).await.is_err() {
-                sleep(Duration::from_millis(100)).await;
-            }
-        };
-        let within = timeout(PROPAGATION_TIMEOUT, allowed).await;
-        within.expect("the host gets its rights in time");
+        let list = || agent.try_send("GET", &target, None);
+        PROPAGATION.until_async("the host has rights", list).await;
         token
     }
-}
-
-/// Waits until new rights or policies apply.
-async fn eventually(holds: impl AsyncFn() -> bool) {
-    let held = async {
-        while !holds().await {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    let within = timeout(PROPAGATION_TIMEOUT, held).await;
-    within.expect("rights and policies apply in time");
 }
 
 /// Asserts that a dry run of the request is allowed, or refused with these words.
@@ -53,14 +33,16 @@ async fn assert_outcome(agent: &Api, (verb, target): (&str, &str), body: &Value,
         "" => "allowed",
         words => words,
     };
-    eprintln!("{verb} {target} {body}: expecting {expected}");
-    eventually(
-        async || match agent.try_send(verb, &target, Some(body)).await {
-            Ok(_) => refusal.is_empty(),
-            Err(found) => !refusal.is_empty() && found.message.contains(refusal),
-        },
-    )
-    .await;
+    let look = || async {
+        let outcome = agent.try_send(verb, &target, Some(body)).await;
+        match &outcome {
+            Ok(_) if refusal.is_empty() => Ok(()),
+            Err(found) if !refusal.is_empty() && found.message.contains(refusal) => Ok(()),
+            _ => Err(outcome),
+        }
+    };
+    let what = format!("{verb} {target} {body}: {expected}");
+    PROPAGATION.until_async(&what, look).await;
 }
 
 fn event(namespace: &str, host: &str) -> Value {
@@ -122,7 +104,8 @@ async fn an_external_host_writes_only_its_own_objects() {
     let store = KubeStore::open(release.namespace, Some(&kubeconfig));
     let store = store.await.unwrap();
     store.identity().await.expect("the uid of its namespace");
-    eventually(async || store.check_lease(OTHER).await.is_err()).await;
+    let look = || async { store.check_lease(OTHER).await.is_err() };
+    PROPAGATION.until_async("the Lease is refused", look).await;
     let refusal = store.check_lease(OTHER).await.unwrap_err().to_string();
     assert!(refusal.contains(&format!("the host {HOST}")), "{refusal}");
     store.check_lease(HOST).await.unwrap();
@@ -140,7 +123,8 @@ async fn an_external_host_writes_only_its_own_objects() {
 
     // A host that is taken off the list loses its rights.
     release.set_external_host(OTHER).await;
-    eventually(async || store.volumes().list().await.is_err()).await;
+    let look = || async { store.volumes().list().await.is_err() };
+    PROPAGATION.until_async("the list is refused", look).await;
     let gone = release.api.try_send("GET", &secret, None).await;
     gone.expect_err("the Secret is deleted");
 }

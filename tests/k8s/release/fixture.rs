@@ -4,14 +4,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 use zvolt_lab::chart::{self, Helm};
+use zvolt_lab::wait::Wait;
 
 use crate::plane::{Api, GROUP, plane};
 
 /// How long the API server may take until new rights, policies and definitions apply.
 pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const PROPAGATION: Wait = Wait::up_to(PROPAGATION_TIMEOUT).every_ms(100);
 
 /// A release in a namespace of its own. Dropping the value uninstalls it. No controller manager runs, so the workloads have no
 /// pods: the tests act as the driver by tokens of its accounts.
@@ -39,8 +40,7 @@ impl Release {
         let folder = chart_folder();
         let chart = [folder.as_str(), "--take-ownership", "--force-conflicts"];
         release.helm("install", &[&chart, values].concat());
-        let applied = timeout(PROPAGATION_TIMEOUT, release.wait_for_policies());
-        applied.await.expect("rights and policies apply in time");
+        release.wait_for_policies().await;
         release
     }
 
@@ -49,13 +49,13 @@ impl Release {
         let without_pod = Api::with_token(&self.token("agent").await).await;
         let target = format!("{}?dryRun=All", self.target("storagenodes"));
         let probe = storage_node("probe");
-        loop {
-            let outcome = without_pod.try_send("POST", &target, Some(&probe)).await;
-            if outcome.is_err_and(|refusal| refusal.message.contains("this token names none")) {
-                break;
+        let look = || async {
+            match without_pod.try_send("POST", &target, Some(&probe)).await {
+                Err(refusal) if refusal.message.contains("this token names none") => Ok(()),
+                other => Err(other),
             }
-            sleep(Duration::from_millis(100)).await;
-        }
+        };
+        PROPAGATION.until_async("the policies apply", look).await;
     }
 
     /// The objects that an upgrade would create, as Helm renders them when it may ask the API server.

@@ -11,14 +11,12 @@ mod policies;
 mod pools;
 
 use std::fs;
-use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 use zvolt_lab::chart::{self, Helm};
 
-use self::fixture::{PROPAGATION_TIMEOUT, Release, chart_folder};
+use self::fixture::{PROPAGATION, Release, chart_folder};
 use crate::chart::{objects, parse, value_sets};
 use crate::plane::{Api, KINDS};
 
@@ -35,14 +33,9 @@ pub(crate) async fn define_snapshots(api: &Api) {
     }
     for group in ["snapshot.storage.k8s.io", "groupsnapshot.storage.k8s.io"] {
         let target = format!("/apis/{group}/v1");
-        let served = async {
-            while api.try_send("GET", &target, None).await.is_err() {
-                sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(PROPAGATION_TIMEOUT, served)
-            .await
-            .unwrap_or_else(|_| panic!("{target} is not served"));
+        let what = format!("{target} is served");
+        let get = || api.try_send("GET", &target, None);
+        PROPAGATION.until_async(&what, get).await;
     }
 }
 

@@ -1,12 +1,9 @@
 //! The admission policies: what agents may write, and who may delete data.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
 use zvolt::model::DRIVER_NAME;
 
-use super::fixture::{PROPAGATION_TIMEOUT, Release, chart_folder, storage_node};
+use super::fixture::{PROPAGATION, Release, chart_folder, storage_node};
 use crate::plane::{Api, Refusal};
 
 /// Sends a merge patch.
@@ -170,21 +167,15 @@ async fn only_the_controller_deletes_volumes_and_nobody_deletes_their_definition
     release.volume("other", "storage0").await;
     let volumes = release.target("volumes");
     // A new policy applies only after some moments. A delete that succeeds before then needs another volume to try again.
-    let refused = async {
-        loop {
-            match api
-                .try_send("DELETE", &format!("{volumes}/other"), None)
-                .await
-            {
-                Err(refusal) => break refusal.message,
-                Ok(_) => release.volume("other", "storage0").await,
-            }
-            sleep(Duration::from_millis(100)).await;
+    let other = format!("{volumes}/other");
+    let refusal = || async {
+        let outcome = api.try_send("DELETE", &other, None).await;
+        if outcome.is_ok() {
+            release.volume("other", "storage0").await;
         }
+        outcome.err().map(|refusal| refusal.message)
     };
-    let message = timeout(PROPAGATION_TIMEOUT, refused)
-        .await
-        .expect("the policy applies in time");
+    let message = PROPAGATION.until_async("the policy applies", refusal).await;
     assert!(message.contains("delete the claim"), "{message}");
     api.try_send("DELETE", &volumes, None)
         .await
@@ -216,19 +207,14 @@ async fn only_the_controller_deletes_volumes_and_nobody_deletes_their_definition
         .expect_err("the policy outlives the release");
     release.helm("install", &[&chart_folder()]);
     let controller = Api::with_token(&release.token("controller").await).await;
-    let deleted = async {
-        // New roles apply only after some moments.
-        while let Err(refusal) = controller
-            .try_send("DELETE", &format!("{volumes}/other"), None)
-            .await
-        {
-            assert!(!refusal.message.contains("destroy"), "{refusal:?}");
-            sleep(Duration::from_millis(100)).await;
-        }
+    // New roles apply only after some moments.
+    let delete = || async {
+        let outcome = controller.try_send("DELETE", &other, None).await;
+        outcome.inspect_err(|refusal| assert!(!refusal.message.contains("destroy"), "{refusal:?}"))
     };
-    timeout(PROPAGATION_TIMEOUT, deleted)
-        .await
-        .expect("the controller may delete volumes");
+    PROPAGATION
+        .until_async("the controller may delete volumes", delete)
+        .await;
     release.volume("unwanted", "storage0").await;
     let unwanted = format!("{volumes}/unwanted");
     let annotations =
@@ -244,16 +230,9 @@ async fn only_the_controller_deletes_volumes_and_nobody_deletes_their_definition
         api.try_send("DELETE", policy, None).await.unwrap();
     }
     release.volume("last", "storage0").await;
-    let deleted = async {
-        while api
-            .try_send("DELETE", &format!("{volumes}/last"), None)
-            .await
-            .is_err()
-        {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(PROPAGATION_TIMEOUT, deleted)
-        .await
-        .expect("without the policy anybody may delete volumes");
+    let last = format!("{volumes}/last");
+    let delete = || api.try_send("DELETE", &last, None);
+    PROPAGATION
+        .until_async("without the policy anybody may delete volumes", delete)
+        .await;
 }

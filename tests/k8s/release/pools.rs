@@ -1,14 +1,11 @@
 //! What an agent may write of Pools and Leases.
 
-use std::time::Duration;
-
 use serde_json::json;
-use tokio::time::{sleep, timeout};
 use zvolt::model::pool::{IMPORTER, Importer, Pool};
 use zvolt::store::kube::KubeStore;
 use zvolt::store::{Error, Objects, Store, time};
 
-use super::fixture::{PROPAGATION_TIMEOUT, Release, kubeconfig_of};
+use super::fixture::{PROPAGATION, Release, kubeconfig_of};
 use crate::plane::{Api, open};
 
 async fn store_with(release: &Release, token: &str) -> KubeStore {
@@ -25,15 +22,9 @@ async fn wait_for_refusal(
     body: serde_json::Value,
 ) -> String {
     let target = format!("{target}?dryRun=All");
-    let refused = async {
-        loop {
-            if let Err(refusal) = agent.try_send(verb, &target, Some(&body)).await {
-                break refusal.message;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(PROPAGATION_TIMEOUT, refused).await.unwrap()
+    let what = format!("{verb} {target} is refused");
+    let refusal = || async { agent.try_send(verb, &target, Some(&body)).await.err() };
+    PROPAGATION.until_async(&what, refusal).await.message
 }
 
 #[tokio::test(flavor = "multi_thread")]

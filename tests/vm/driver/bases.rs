@@ -1,6 +1,6 @@
 //! Volumes below a dataset of the user's, as with `pool: tank/k8s`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use tonic::Code;
@@ -8,6 +8,7 @@ use zvolt_lab::Vm;
 use zvolt_lab::fleet::{REMOVE_EXPORTS, STORE};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
 use crate::fleet::{Fleet, assert_refused, retry_until_explained, retry_while_busy};
@@ -44,20 +45,17 @@ fn destroy(vm: &Vm, dataset: &str) {
 
 /// Waits until GetCapacity reports at most this many MiB, and less than 8 MiB fewer.
 fn await_capacity(fleet: &Fleet, pools: &str, mib: i64) {
-    let (controller, end) = (&fleet.controller, Instant::now() + Duration::from_secs(60));
-    loop {
+    let controller = &fleet.controller;
+    let what = format!("{pools} has {mib} MiB");
+    Wait::seconds(60).every_ms(500).until(&what, || {
         let request = controller.request(csi::GetCapacityRequest {
             parameters: [("pool".to_owned(), pools.to_owned())].into(),
             ..Default::default()
         });
         let answer = controller.call(controller.controller().get_capacity(request));
         let bytes = answer.unwrap().available_capacity;
-        if ((mib - 8) * MIB..=mib * MIB).contains(&bytes) {
-            return;
-        }
-        assert!(Instant::now() < end, "{pools} has {bytes} bytes");
-        fleet.vm("storage0").ok("sleep 0.5").unwrap();
-    }
+        accept(bytes, |bytes| ((mib - 8) * MIB..=mib * MIB).contains(bytes))
+    });
 }
 
 #[test]

@@ -8,8 +8,9 @@ use zvolt_lab::durability::{Writer, Written};
 use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::wait::accept;
 
-use crate::copies::wait_until;
+use crate::copies::WAIT;
 use crate::fleet::{Fleet, TestVolume, assert_refused, lab};
 
 const ZVOL: &str = "small/csi/block/pvc-checked";
@@ -84,7 +85,7 @@ fn abort_in_full_pool(volume: &TestVolume<'_>) {
         "cd {} && head -c 1M /dev/urandom > $RANDOM; sync -f .; touch x",
         volume.target()
     );
-    wait_until("the journal is aborted", || {
+    WAIT.until("the journal is aborted", || {
         volume.fleet.vm("node0").run(&write).unwrap().status != 0
     });
 }
@@ -92,7 +93,7 @@ fn abort_in_full_pool(volume: &TestVolume<'_>) {
 /// Asks for the volume until the refusal has these words. The node goes on waiting.
 fn assert_waits(volume: &TestVolume<'_>, words: &str) {
     let controller = volume.fleet.controller.within(Duration::from_secs(4));
-    wait_until(words, || {
+    WAIT.until(words, || {
         let refusal = controller.controller_publish(&volume.id, "node0", "ext4");
         refusal.unwrap_err().message().contains(words)
     });
@@ -100,14 +101,14 @@ fn assert_waits(volume: &TestVolume<'_>, words: &str) {
 
 /// Mounts the checked volume, reads and writes it, and takes it from the node again.
 fn assert_recovers(volume: &TestVolume<'_>, written: &Written) {
-    wait_until("the node is admitted", || volume.attach("node0").is_ok());
+    WAIT.until("the node is admitted", || volume.attach("node0"));
     assert!(has_snapshot(volume), "no mount has worked yet");
     volume.attach_and_mount("node0");
     written
         .check(volume.fleet.vm("node0"), &volume.target())
         .unwrap();
     volume.write("node0");
-    wait_until("the snapshot is destroyed", || !has_snapshot(volume));
+    WAIT.until("the snapshot is destroyed", || !has_snapshot(volume));
     volume.unmount_and_detach("node0");
 }
 
@@ -187,21 +188,25 @@ fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice
         root.contains("fill") && !root.contains("lost+found"),
         "{root}"
     );
-    wait_until("the volume is thick again", || reservation() == before);
+    WAIT.until("the volume is thick again", || {
+        accept(reservation(), |now| *now == before)
+    });
 
     // Another tool's snapshot keeps the space that the check has borrowed.
     volume.attach_and_mount("node0");
     record_error(&volume);
     volume.unmount_and_detach("node0");
-    wait_until("the node is admitted", || volume.attach("node0").is_ok());
+    WAIT.until("the node is admitted", || volume.attach("node0"));
     on_host(&volume, &format!("zfs snapshot {ZVOL}@hourly"));
     assert_recovers(&volume, &written);
-    wait_until("the volume says what it lacks", || {
+    WAIT.until("the volume says what it lacks", || {
         on_host(&volume, &format!("cat {STORE}/volumes/{}*", volume.id))
             .contains("not fully reserved")
     });
     on_host(&volume, &format!("zfs destroy {ZVOL}@hourly"));
-    wait_until("the volume is thick again", || reservation() == before);
+    WAIT.until("the volume is thick again", || {
+        accept(reservation(), |now| *now == before)
+    });
     finish(&volume);
 }
 
@@ -274,14 +279,14 @@ fn fault_a_failed_mount_or_deletion_names_the_holder_or_the_full_pool() {
     on_host(&volume, &leave(200));
     volume.detach("node0").unwrap();
 
-    wait_until("the zvol is held", || {
+    WAIT.until("the zvol is held", || {
         fleet
             .vm("storage0")
             .ok(&hold(&format!("/dev/zvol/{ZVOL}")))
             .is_ok()
     });
     let controller = fleet.controller.within(Duration::from_secs(6));
-    wait_until("the deletion names the holder", || {
+    WAIT.until("the deletion names the holder", || {
         controller
             .delete(&volume.id)
             .unwrap_err()

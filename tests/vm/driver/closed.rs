@@ -5,9 +5,9 @@ use std::time::Duration;
 use zvolt::model::names;
 use zvolt_lab::fleet::{Member, TICKETS};
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::{Vm, quote};
+use zvolt_lab::quote;
 
-use crate::fleet::{Fleet, MACHINES, TestVolume, lab};
+use crate::fleet::{Fleet, MACHINES, SOON, TestVolume, lab};
 use crate::hung_pool::Hung;
 use crate::waiting::in_use;
 
@@ -53,19 +53,12 @@ impl Login {
     }
 }
 
-pub(crate) fn wait_until(vm: &Vm, condition: &str) {
-    let script = format!(
-        "for _ in $(seq 120); do {{ {condition}; }} > /dev/null 2>&1 && exit; sleep 0.5; done; {{ {condition}; }} >&2"
-    );
-    vm.ok(&script).unwrap();
-}
-
 fn wait_for_no_gaps() {
     Member::storage(lab()).wait_for_keys().unwrap();
 }
 
 fn wait_until_node1_is_out() {
-    wait_until(lab().vm("node1"), "! grep live /sys/class/nvme/*/state");
+    SOON.until_ok(lab().vm("node1"), "! grep live /sys/class/nvme/*/state");
     lab().vm("node1").ok("nvme disconnect-all").unwrap();
 }
 
@@ -148,11 +141,11 @@ fn rule_11_closed_names_are_not_enough_and_a_removed_node_loses_its_key() {
     assert_eq!(volume.read("node0"), written);
     volume.unmount_and_detach("node0");
     wait_until_node1_is_out();
-    wait_until(node0, "! ls /sys/class/nvme/*");
+    SOON.until_ok(node0, "! ls /sys/class/nvme/*");
 
     // A new machine gets its name, and a volume.
     fleet.storage.grant(node0).unwrap();
-    wait_until(
+    SOON.until_ok(
         node0,
         "journalctl -u zvolt | grep 'to the agent' | tail -n 1 | grep connected",
     );
@@ -178,14 +171,14 @@ fn start_io(volumes: &[&TestVolume<'_>]) {
     );
     let node = lab().vm("node0");
     node.ok(&format!("systemctl stop closed-io; rm -f /run/io.*; dmesg -C; systemd-run -q -G -u closed-io --expand-environment=no bash -c {}", quote(&script))).unwrap();
-    wait_until(node, "[ -e /run/io.began ]");
+    SOON.until_ok(node, "[ -e /run/io.began ]");
 }
 
 /// Returns the kernel's log since [`start_io`].
 fn stop_io() -> String {
     let node = lab().vm("node0");
     node.ok("touch /run/io.stop").unwrap();
-    wait_until(
+    SOON.until_ok(
         node,
         "[ -e /run/io.done ] || ! journalctl -u closed-io -n 9",
     );
@@ -282,9 +275,9 @@ fn slow_closed_a_change_of_keys_waits_for_a_pool_that_hangs_halfway() {
         driver
             .start_with(&[("ZVOLT_HOLD_IN", "/run/holds")])
             .unwrap();
-        wait_until(node, &format!("[ -e {hold}.held ]"));
+        SOON.until_ok(node, &format!("[ -e {hold}.held ]"));
         hung.hang();
-        wait_until(node, "grep '[1-9]' /sys/block/nvme*c*n*/inflight");
+        SOON.until_ok(node, "grep '[1-9]' /sys/block/nvme*c*n*/inflight");
         node.ok("rm -r /run/holds").unwrap();
     });
 }
@@ -298,10 +291,10 @@ fn change_keys_on_a_hung_pool(attach: &str, begin: fn(&Member<'_>, &Hung)) {
         .parameter("pool", "hung")
         .parameter("attach", attach);
     let (volume, mut writer) = in_use(&fleet, &wanted);
-    wait_until(node, "grep -x 300000 /sys/block/nvme*c*n*/queue/io_timeout");
+    SOON.until_ok(node, "grep -x 300000 /sys/block/nvme*c*n*/queue/io_timeout");
     fleet.node0.stop().unwrap();
     restart(&fleet, &storage(Some("closed"), "next"));
-    wait_until(
+    SOON.until_ok(
         fleet.vm("storage0"),
         "zvolt access status | grep 'OldKeys.*node0'",
     );
@@ -333,13 +326,13 @@ fn closed_a_change_of_keys_survives_crashes_of_the_node_and_power_cuts_of_the_ho
             .unwrap();
         member.start().unwrap();
         fleet.vm("node0").ok("rm /run/io.began").unwrap();
-        wait_until(fleet.vm("node0"), "[ -e /run/io.began ]");
+        SOON.until_ok(fleet.vm("node0"), "[ -e /run/io.began ]");
     };
 
     // The host's first closed start is after a power cut, and the node's driver is down.
     fleet.node0.stop().unwrap();
     power_cut(&storage(Some("closed"), ""));
-    wait_until(host, "zvolt access status | grep 'OldKeys.*node0'");
+    SOON.until_ok(host, "zvolt access status | grep 'OldKeys.*node0'");
 
     // The driver dies with two paths, and then with only the new one, which the host does not know.
     let with_tls = storage(Some("tls"), "");
@@ -422,7 +415,7 @@ fn closed_a_failed_authentication_gives_io_errors_and_keeps_what_was_flushed() {
     let key = host.ok(&format!("cat {file}")).unwrap();
     host.ok(&format!("echo {WRONG_KEY} > {file} && ss -K sport 4420"))
         .unwrap();
-    wait_until(
+    SOON.until_ok(
         node,
         "dmesg | grep 'Removing controller (-129)' && ! ls /dev/nvme*n*",
     );
@@ -453,10 +446,10 @@ fn closed_with_tls_a_removed_node_can_join_again_without_a_reboot() {
     let written = volume.write("node0");
     volume.unmount_and_detach("node0");
     host.ok("zvolt access revoke node0").unwrap();
-    wait_until(node, "grep connecting /sys/class/nvme/*/state");
+    SOON.until_ok(node, "grep connecting /sys/class/nvme/*/state");
 
     fleet.storage.grant(node).unwrap();
-    wait_until(node, "! grep connecting /sys/class/nvme/*/state");
+    SOON.until_ok(node, "! grep connecting /sys/class/nvme/*/state");
     volume.attach_and_mount("node0");
     assert_eq!(volume.read("node0"), written);
 
@@ -464,18 +457,18 @@ fn closed_with_tls_a_removed_node_can_join_again_without_a_reboot() {
     volume.unpublish("node0").unwrap();
     volume.unstage("node0").unwrap();
     node.ok("systemctl stop tlshd; ss -K dport 4424").unwrap();
-    wait_until(node, "grep connecting /sys/class/nvme/*/state");
+    SOON.until_ok(node, "grep connecting /sys/class/nvme/*/state");
     let login = host_nqns_of_node0().remove(0);
     volume.detach("node0").unwrap();
     host.ok("zvolt access revoke node0").unwrap();
-    wait_until(
+    SOON.until_ok(
         host,
         &format!("[ ! -e /sys/kernel/config/nvmet/hosts/{login} ]"),
     );
     node.ok("ls /dev/nvme*n* && systemctl start tlshd").unwrap();
     fleet.storage.grant(node).unwrap();
     volume.attach("node0").unwrap();
-    wait_until(node, "! grep connecting /sys/class/nvme/*/state");
+    SOON.until_ok(node, "! grep connecting /sys/class/nvme/*/state");
     volume.attach_and_mount("node0");
     assert_eq!(volume.read("node0"), written);
     remove(&fleet, &[&volume]);
@@ -505,14 +498,14 @@ fn closed_nodes_keep_their_mounts_while_the_keys_in_the_pool_cannot_be_read() {
         .storage
         .start_with(&[("ZVOLT_AWAIT_POOLS", "3")])
         .unwrap();
-    wait_until(
+    SOON.until_ok(
         host,
         "[ $(journalctl -b -u zvolt | grep -c 'stay silent') -ge 4 ]",
     );
 
     in_dataset("mv kept record.json");
     node.ok("rm /run/io.began").unwrap();
-    wait_until(node, "[ -e /run/io.began ]");
+    SOON.until_ok(node, "[ -e /run/io.began ]");
     stop_io();
     remove(&fleet, &[&volume]);
 }

@@ -1,19 +1,14 @@
 //! What a node finds out about mounts that have failed, and about mounts that only wait.
 
-#![allow(clippy::disallowed_methods, reason = "the tests poll the machines")]
-
-use std::thread;
-use std::time::{Duration, Instant};
-
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::fleet::Member;
 use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::wait::{Wait, accept};
 use zvolt_proto::csi;
 
-use crate::closed::wait_until;
 use crate::durability::Outage;
-use crate::fleet::{Fleet, TestVolume, lab, retry_while_busy};
+use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
 use crate::metrics::{ADDRESS, scrape};
 use crate::shares;
 
@@ -46,11 +41,9 @@ fn faults(vm: &Vm) -> Vec<String> {
 fn wait_for_fault(volume: &TestVolume<'_>, node: &str, cause: &str) {
     let vm = volume.fleet.vm(node);
     let expected = [format!("{{volume=\"{}\",cause=\"{cause}\"}} 1", volume.id)];
-    let end = Instant::now() + Duration::from_secs(60);
-    while faults(vm) != expected {
-        assert!(Instant::now() < end, "{expected:?}: {:?}", faults(vm));
-        thread::sleep(Duration::from_millis(500));
-    }
+    Wait::seconds(60).every_ms(500).until(&expected[0], || {
+        accept(faults(vm), |found| *found == expected)
+    });
     let explained = vm.run(&format!(
         "/usr/local/bin/zvolt explain {} --output json | jq -r .[0].reason",
         volume.id
@@ -149,7 +142,7 @@ fn fault_a_mount_that_waits_is_not_dead_but_a_fenced_one_is() {
     ];
     let volumes = volumes.map(|(wanted, cause)| (mounted(&fleet, &wanted, NODE), cause));
     vm.cut_network().unwrap();
-    wait_until(vm, "grep -q connecting /sys/class/nvme/*/state");
+    SOON.until_ok(vm, "grep -q connecting /sys/class/nvme/*/state");
     for _ in 0..3 {
         assert_eq!(faults(vm), [""; 0]);
     }
@@ -191,7 +184,7 @@ fn slow_a_path_that_stays_down_does_not_keep_a_disk_whose_cache_was_lost() {
         let context = volume.attach_and_mount(NODE);
         (volume.write(NODE), context, volume.id)
     });
-    wait_until(vm, both_live);
+    SOON.until_ok(vm, both_live);
     let route = format!("blackhole {}", fleet.vm("storage0").ipv4());
     vm.ok(&format!("ip route add {route}")).unwrap();
     Outage::PowerCut.happen(fleet.vm("storage0"));

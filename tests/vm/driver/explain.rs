@@ -1,9 +1,8 @@
 //! `zvolt volumes`, `explain`, `holders` and `orphans` on machines with real faults. `docs/why-is-my-pod-stuck.md` lists the
 //! reasons that are tested here.
 
-use std::time::{Duration, Instant};
-
 use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::wait::Wait;
 use zvolt_lab::{Output, quote};
 
 use crate::fleet::{Fleet, TestVolume};
@@ -81,14 +80,10 @@ impl Scene<'_> {
     /// Makes a fault, asks until it is named, and undoes it. The kernel notices some faults only after a while.
     fn check(&self, fault: &Fault) {
         self.on(fault.on, fault.make);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        let output = loop {
-            let output = self.ask(fault.at, fault.ask);
-            let is_named = fault.words.iter().all(|word| output.stdout.contains(word));
-            if is_named || Instant::now() > deadline {
-                break output;
-            }
-        };
+        let output = Wait::seconds(30).every_ms(0).repeat(
+            || self.ask(fault.at, fault.ask),
+            |output| !fault.words.iter().all(|word| output.stdout.contains(word)),
+        );
         self.on(fault.on, fault.undo);
         let Output { stdout, stderr, .. } = &output;
         for word in fault.words {

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use tonic::{Code, Status};
 use zvolt_lab::durability::Writer;
@@ -11,8 +10,12 @@ use zvolt_lab::fleet::{
     Member, assert_clean, disconnect_pooled, leftovers, scrub, staging_path, target_path,
 };
 use zvolt_lab::orchestrator::{Csi, Wanted, single_writer};
+use zvolt_lab::wait::Wait;
 use zvolt_lab::{Lab, Vm};
 use zvolt_proto::csi;
+
+/// For what a machine does within a minute, unless it is busy.
+pub(crate) const SOON: Wait = Wait::retries(120).every_ms(500);
 
 static LAB: LazyLock<Lab> = LazyLock::new(|| {
     Lab::attach().expect("these tests need a lab: run them by `cargo lab test vm`")
@@ -333,38 +336,30 @@ fn at_least(bytes: i64) -> Option<csi::CapacityRange> {
 
 /// Repeats a call with a short deadline until its error names the cause. On a busy host, an error may only say that the work
 /// continues, and a repeated call may be refused because the first one still runs.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "an orchestrator waits between its tries too"
-)]
 pub(crate) fn retry_until_explained<T>(call: impl Fn() -> Result<T, Status>) -> Result<T, Status> {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
-        let outcome = call();
-        let goes_on = outcome.as_ref().is_err_and(|status| {
+    Wait::seconds(60).every_ms(200).repeat(call, |outcome| {
+        outcome.as_ref().is_err_and(|status| {
             // On a busy host, the caller's own timer can come first, or the agent may not have answered yet.
             matches!(status.code(), Code::Aborted | Code::Cancelled)
                 || status.message().contains("has not ended in time")
                 || status.message().contains("see whether the agent")
-        });
-        if !goes_on || Instant::now() > end {
-            return outcome;
-        }
-        thread::sleep(Duration::from_millis(200));
-    }
+        })
+    })
 }
 
 /// Repeats a call after an outage. The kernel may still be busy with what the call has begun before, and until that has ended, the
 /// call is refused.
 pub(crate) fn retry_while_busy(call: impl Fn() -> Result<(), Status>) {
-    let end = Instant::now() + Duration::from_secs(120);
-    while let Err(status) = call() {
-        let is_busy = matches!(
-            status.code(),
-            Code::Aborted | Code::Unavailable | Code::DeadlineExceeded
-        );
-        assert!(is_busy && Instant::now() < end, "{status:?}");
-    }
+    let look = || {
+        call().inspect_err(|status| {
+            let is_busy = matches!(
+                status.code(),
+                Code::Aborted | Code::Unavailable | Code::DeadlineExceeded
+            );
+            assert!(is_busy, "{status:?}");
+        })
+    };
+    Wait::seconds(120).every_ms(0).until("the call ends", look);
 }
 
 /// Asserts that a call failed with this code, and that its message contains all of these words.

@@ -4,8 +4,7 @@ use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::orchestrator::Wanted;
 
-use crate::closed::wait_until;
-use crate::fleet::{Fleet, TestVolume};
+use crate::fleet::{Fleet, SOON, TestVolume};
 use crate::metrics::{ADDRESS, scrape};
 
 const RULES: &str = "/sys/fs/cgroup/kubepods.slice/io.max";
@@ -29,14 +28,14 @@ fn make_group_of_pods(vm: &Vm) -> Undo<'_> {
 }
 
 fn wait_for_limit(vm: &Vm, iops: u32) {
-    wait_until(
+    SOON.until_ok(
         vm,
         &format!("cat {RULES}; grep -q ' rbps=max wbps=max riops=max wiops={iops}$' {RULES}"),
     );
 }
 
 fn wait_for_no_limit(vm: &Vm) {
-    wait_until(vm, &format!("[ -e {RULES} ] && ! grep . {RULES}"));
+    SOON.until_ok(vm, &format!("[ -e {RULES} ] && ! grep . {RULES}"));
 }
 
 fn assert_limit_holds(vm: &Vm, volume: &TestVolume<'_>, iops: u32) {
@@ -128,7 +127,7 @@ fn io_limit_changes_while_the_path_is_lost() {
         volume.target()
     );
     let mut write = node.spawn(&write).unwrap();
-    wait_until(node, "grep -q connecting /sys/class/nvme/nvme*/state");
+    SOON.until_ok(node, "grep -q connecting /sys/class/nvme/nvme*/state");
     volume.modify("writeIOPS", "50").unwrap();
     wait_for_limit(node, 50);
     assert!(!write.is_done().unwrap(), "the write waits for the path");
@@ -150,7 +149,7 @@ fn io_limit_returns_if_the_unmount_fails() {
         fleet.create(&Wanted::named("pvc-limit-dirty").parameter("writeBandwidth", "64Ki"));
     let is_limited = format!("grep wbps=65536 {RULES}");
     volume.attach_and_mount("node0");
-    wait_until(node, &is_limited);
+    SOON.until_ok(node, &is_limited);
     volume.unpublish("node0").unwrap();
     // A mount inside the volume makes the unmount fail, so the limit has to return.
     let inner = format!("{}/inner", volume.staging());
@@ -159,7 +158,7 @@ fn io_limit_returns_if_the_unmount_fails() {
     let refused = volume.unstage("node0");
     node.ok(&format!("umount {inner}; sleep 2")).unwrap();
     refused.unwrap_err();
-    wait_until(node, &is_limited);
+    SOON.until_ok(node, &is_limited);
     volume.unmount_and_detach("node0");
     volume.delete();
     fleet.assert_clean();
@@ -209,7 +208,7 @@ fn io_limit_of_a_billion_requests_does_not_hang_a_write_that_waits_for_bandwidth
         .parameter("writeIOPS", "1000000000");
     let volume = fleet.create(&wanted.parameter("writeBandwidth", "64Ki"));
     volume.attach_and_mount("node0");
-    wait_until(
+    SOON.until_ok(
         vm,
         &format!("grep 'wbps=65536 riops=max wiops=max' {RULES}"),
     );

@@ -9,8 +9,7 @@ use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::fleet::target_path;
 use zvolt_lab::orchestrator::Wanted;
 
-use crate::closed::wait_until;
-use crate::fleet::{Fleet, TestVolume, assert_refused, lab, retry_while_busy};
+use crate::fleet::{Fleet, SOON, TestVolume, assert_refused, lab, retry_while_busy};
 use crate::has_linux;
 
 const NODE: &str = "node0";
@@ -94,7 +93,7 @@ fn a_raw_volume_zeroes_all_that_it_confirms_also_after_it_has_grown() {
     on_device(&volume, "mkswap -q $at 1024");
     volume.expand(2 << 30).unwrap();
     // Like a disk, it grows without NodeExpandVolume.
-    wait_until(
+    SOON.until_ok(
         node,
         &format!(
             "[ $(blockdev --getsize64 {}) = {} ]",
@@ -138,7 +137,7 @@ fn rule_14_the_path_of_a_fenced_raw_volume_never_leads_to_another_volume() {
     old.attach_and_mount(NODE);
     restart_node(&fleet);
     old.detach(NODE).unwrap();
-    wait_until(node, "! ls /sys/block | grep nvme");
+    SOON.until_ok(node, "! ls /sys/block | grep nvme");
     new.attach_and_mount(NODE);
     for flags in ["count=1 oflag=direct", "count=0 conv=fsync"] {
         on_device(&old, &format!("! dd if=/dev/urandom of=$at bs=4k {flags}"));
@@ -286,7 +285,7 @@ fn rule_10_a_layer_with_a_dead_path_blocks_no_call_and_loses_no_write() {
     // The disk grows while no driver runs. So the next one replaces the table while a write waits below it.
     fleet.node0.kill().unwrap();
     let size = volume.expand(2 << 30).unwrap();
-    wait_until(
+    SOON.until_ok(
         node,
         &format!("grep -x {} /sys/block/{device}/slaves/*/size", size / 512),
     );
@@ -298,9 +297,9 @@ fn rule_10_a_layer_with_a_dead_path_blocks_no_call_and_loses_no_write() {
             "dd if=/dev/zero of=/dev/{device} bs=4k count=1 oflag=direct"
         ))
         .unwrap();
-    wait_until(node, "grep -q connecting /sys/class/nvme/nvme*/state");
+    SOON.until_ok(node, "grep -q connecting /sys/class/nvme/nvme*/state");
     fleet.node0.start().unwrap();
-    wait_until(node, "grep dm_suspend /proc/$(pgrep -x zvolt)/task/*/stack");
+    SOON.until_ok(node, "grep dm_suspend /proc/$(pgrep -x zvolt)/task/*/stack");
     restart_node(&fleet);
     assert_refused(
         volume.expand_on_node(NODE, size),

@@ -2,9 +2,8 @@
 
 use zvolt_lab::orchestrator::Wanted;
 
-use crate::closed::wait_until;
 use crate::durability::flushes::skipping_fleet;
-use crate::fleet::TestVolume;
+use crate::fleet::{SOON, TestVolume};
 use crate::has_linux;
 
 #[test]
@@ -18,7 +17,7 @@ fn a_commit_takes_one_round_trip_and_a_scan_does_not_undo_the_read_ahead() {
         )
     };
     let wait_for_read_ahead = |host: &str, volume: &TestVolume<'_>| {
-        wait_until(
+        SOON.until_ok(
             fleet.vm(host),
             &format!("[ $(< {}) -le 2048 ]", attribute(volume, "read_ahead_kb")),
         );
@@ -27,7 +26,7 @@ fn a_commit_takes_one_round_trip_and_a_scan_does_not_undo_the_read_ahead() {
         ["pvc-first", "pvc-second"].map(|name| fleet.create(&Wanted::named(name)));
     first.attach_and_mount("node0");
     if has_linux(node, [6, 12]) {
-        wait_until(
+        SOON.until_ok(
             node,
             &format!("grep through {}", attribute(&first, "write_cache")),
         );

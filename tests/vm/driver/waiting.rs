@@ -5,21 +5,14 @@ use std::time::Duration;
 use zvolt_lab::durability::Writer;
 use zvolt_lab::fleet::REMOVE_EXPORTS;
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::{Vm, stall};
+use zvolt_lab::stall;
+use zvolt_lab::wait::Wait;
 
 use crate::fleet::{Fleet, TestVolume};
 use crate::metrics::{ADDRESS, scrape};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(180);
-
-/// Waits until a shell command succeeds.
-pub(crate) fn wait_until(vm: &Vm, condition: &str) {
-    let seconds = PATIENCE.as_secs();
-    vm.ok(&format!(
-        "end=$((SECONDS + {seconds})); until {condition}; do [ $SECONDS -lt $end ] || exit 1; sleep 1; done"
-    ))
-    .unwrap();
-}
+pub(crate) const PATIENTLY: Wait = Wait::up_to(PATIENCE).every_ms(1000);
 
 /// Mounts a new volume on node0, and starts a writer there.
 pub(crate) fn in_use<'a>(fleet: &'a Fleet, wanted: &Wanted) -> (TestVolume<'a>, Writer<'static>) {
@@ -89,8 +82,8 @@ fn fault_keys_of_nodes_that_are_destroyed_or_rolled_back_are_written_again() {
         format!("{without_keys} && zfs rollback {DATASET}@old"),
         format!("zfs destroy -r {DATASET}"),
     ] {
-        wait_until(host, &damage);
-        wait_until(host, &inside("test -s record.json"));
+        PATIENTLY.until_ok(host, &damage);
+        PATIENTLY.until_ok(host, &inside("test -s record.json"));
     }
     stop_and_empty_the_target(&fleet);
     fleet.storage.start().unwrap();
@@ -105,13 +98,13 @@ fn slow_a_stall_during_a_reconnect_costs_no_disk_while_the_driver_runs() {
     let node = fleet.vm("node0");
     let (volume, mut writer) = in_use(&fleet, &Wanted::named("pvc-stall"));
     stall::during_reconnect(host, node).unwrap();
-    wait_until(node, "! grep -q connecting /sys/class/nvme/*/state");
+    PATIENTLY.until_ok(node, "! grep -q connecting /sys/class/nvme/*/state");
     assert!(writer.advance(PATIENCE).unwrap(), "{:?}", node.kernel_log());
 
     // Without the driver, the same stall ends the mount. A new stage then works with the same admission.
     fleet.node0.stop().unwrap();
     stall::during_reconnect(host, node).unwrap();
-    wait_until(node, "! grep -q connecting /sys/class/nvme/*/state");
+    PATIENTLY.until_ok(node, "! grep -q connecting /sys/class/nvme/*/state");
     let goes_on = writer.advance(PATIENCE).unwrap();
     assert!(
         !goes_on || !crate::has_linux(node, [6, 12]),

@@ -16,7 +16,7 @@ use zvolt_kernel::nvmet::{
 use zvolt_kernel::uevent::{Received, Uevent, UeventSocket};
 
 use super::format::host::{LoopDevice, one_test_at_a_time};
-use super::{has_linux, retry};
+use super::{WAIT, has_linux};
 
 pub(super) const SYS: &str = "/sys";
 pub(super) const DEV: &str = "/dev";
@@ -235,7 +235,9 @@ impl Fabric {
             return self.await_removal(controller);
         }
         let state = || self.controller(controller).map(|c| c.state);
-        retry(|| (state()? == "connecting").then_some(()));
+        WAIT.until("the controller reconnects", || {
+            (state()? == "connecting").then_some(())
+        });
         nvme::delete(sys(), controller).unwrap();
     }
 

@@ -11,30 +11,21 @@ mod nvme;
 mod nvmet;
 mod reservation;
 mod uevent;
+#[allow(dead_code, unreachable_pub, reason = "it is a part of the lab")]
+#[allow(clippy::disallowed_methods, reason = "a test may poll")]
+#[path = "../../../vagrant/lab/src/wait.rs"]
+mod wait;
 mod zfs;
 
 use std::io::Write;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use zvolt_kernel::module;
 
-/// Tries again until `attempt` returns a value. This is for changes that the kernel sends no event of, and for devices that
-/// udev or the task queue of a zvol keep open for a moment.
-#[allow(clippy::disallowed_methods, reason = "a test may poll")]
-fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(value) = attempt() {
-            return value;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "no attempt succeeded within 30 s"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
+use crate::wait::Wait;
+
+/// For changes that the kernel sends no event of, and for devices that udev or the task queue of a zvol keep open for a moment.
+const WAIT: Wait = Wait::seconds(30).every_ms(50);
 
 /// Says why a test ends early: this machine's kernel lacks what it tests. The test then counts as skipped. `println!` would show
 /// nothing, because the test passes.

@@ -15,7 +15,7 @@ use zvolt_kernel::nvmet::{NamespaceSpec, Outcome, PortSpec, SubsystemSpec};
 
 use super::fabric::{DEV, Fabric, NSID, new_disk, sys};
 use super::format::host::LoopDevice;
-use super::{has_linux, has_module, retry, skip};
+use super::{WAIT, has_linux, has_module, skip};
 
 const IPV4: &str = "127.0.0.1";
 
@@ -104,7 +104,7 @@ fn a_connect_returns_the_controller_and_a_uevent_names_the_namespace() {
         "{listed:?}"
     );
     // The multipath head may be live before its path is registered, and there is no event for a hidden disk.
-    let path = retry(|| hidden_path(fabric.namespace.uuid));
+    let path = WAIT.until("the path appears", || hidden_path(fabric.namespace.uuid));
     assert!(!device(&path).exists(), "{path}");
     assert_eq!(nvme::namespace(sys(), &path).unwrap(), None, "{path}");
     assert_ne!(path, namespace.block);

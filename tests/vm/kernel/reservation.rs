@@ -8,9 +8,9 @@ use std::time::Instant;
 use nix::errno::Errno;
 use zvolt_kernel::{SysError, block, reservation};
 
+use super::WAIT;
 use super::fabric::{DISK_BYTES, deadline, new_disk, sys};
 use super::format::host::must;
-use super::retry;
 
 const TARGET: &str = "/sys/kernel/config/target";
 
@@ -54,7 +54,7 @@ impl Shelf {
         let address = fs::read_to_string(port.join("address")).unwrap();
         self.ports.push(port);
         let names = format!("/sys/class/scsi_device/{}:0/device/block", address.trim());
-        retry(|| {
+        WAIT.until("the device appears", || {
             let name = fs::read_dir(&names).ok()?.next()?.ok()?.file_name();
             Some(Path::new("/dev").join(name)).filter(|device| File::open(device).is_ok())
         })

@@ -1,13 +1,11 @@
 //! The driver on the lab's machines: starts, stops and kills it, and finds what it leaves behind.
 
-use std::thread;
-use std::time::{Duration, Instant};
-
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use zvolt_support::threads::in_parallel;
 
 use crate::install::DRIVER;
 use crate::orchestrator::Csi;
+use crate::wait::Wait;
 use crate::{Lab, Vm, quote};
 
 /// The driver's socket on every machine.
@@ -483,19 +481,15 @@ pub fn leftovers(vm: &Vm) -> Result<Vec<String>> {
 /// Fails if anything is left of volumes on these machines, except for what is kept [`warm`]. Waits while the agent still
 /// tries to delete a zvol, which somebody, mostly udev, may have open, and while a kernel removes a controller.
 pub fn assert_clean(lab: &Lab, names: &[&str]) -> Result<()> {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
-        let left = in_parallel(names, |name| unwanted(lab.vm(name)))?.concat();
-        if left.is_empty() {
-            return Ok(());
-        }
-        let is_being_deleted =
-            |line: &String| line.contains("/deleted/") || line.ends_with(" in state deleting");
-        if !left.iter().all(is_being_deleted) || Instant::now() > end {
-            bail!("left behind:\n{}", left.join("\n"));
-        }
-        thread::sleep(Duration::from_millis(500));
-    }
+    let is_being_deleted =
+        |line: &String| line.contains("/deleted/") || line.ends_with(" in state deleting");
+    let is_pending = |left: &Vec<String>| !left.is_empty() && left.iter().all(is_being_deleted);
+    let left = Wait::seconds(60).every_ms(500).repeat(
+        || in_parallel(names, |name| unwanted(lab.vm(name))).map(|left| left.concat()),
+        |left| left.as_ref().is_ok_and(is_pending),
+    )?;
+    ensure!(left.is_empty(), "left behind:\n{}", left.join("\n"));
+    Ok(())
 }
 
 /// What is left on a machine and not kept [`warm`], with the machine's name in each line.

@@ -42,10 +42,10 @@ pub mod started;
 pub mod test_programs;
 pub mod vagrant;
 mod vm;
+pub mod wait;
 
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 pub use zvolt_support::command::quote;
@@ -54,6 +54,7 @@ use crate::control::{Request, State};
 pub use crate::machine::machines;
 pub use crate::started::{Started, remove_stale};
 pub use crate::vm::{Output, Running, Vm};
+use crate::wait::Wait;
 
 /// How long a machine may take to boot. An emulated one needs long on a busy host.
 pub const BOOT: Duration = Duration::from_secs(600);
@@ -111,10 +112,9 @@ impl Lab {
     /// Ends the lab and removes every trace of it.
     pub fn down(self) -> Result<()> {
         control::ask(self.run_dir(), &Request::Down)?;
-        let end = Instant::now() + Duration::from_secs(10);
-        while self.run_dir().exists() && Instant::now() < end {
-            thread::sleep(Duration::from_millis(20));
-        }
+        Wait::seconds(10)
+            .every_ms(20)
+            .repeat(|| self.run_dir().exists(), |exists| *exists);
         Ok(())
     }
 }

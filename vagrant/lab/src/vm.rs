@@ -19,6 +19,7 @@ use crate::control::{self, MachineState, Request};
 use crate::keeper::{console_log, qemu_log};
 use crate::shell::Shell;
 use crate::ssh;
+use crate::wait::Wait;
 
 /// How many seconds a command may take. No test has one that needs so long.
 const COMMAND_TIMEOUT: u64 = 900;
@@ -280,12 +281,11 @@ impl Vm {
         let connection = self.connection()?;
         // The connection may end before the command's status arrives.
         let _ = self.run("systemctl reboot");
-        let end = Instant::now() + Duration::from_secs(120);
-        while self.connection().is_ok_and(|now| now == connection) {
-            ensure!(Instant::now() < end, "{} did not shut down", self.name);
-            thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
+        let is_down = || !self.connection().is_ok_and(|now| now == connection);
+        Wait::seconds(120)
+            .every_ms(50)
+            .try_until(&format!("{} shuts down", self.name), is_down)
+            .map_err(anyhow::Error::msg)
     }
 
     /// Waits until it can run commands, for at most `timeout`.
@@ -462,5 +462,15 @@ impl Running<'_> {
             self.pid_file
         ))?;
         self.wait()
+    }
+}
+
+impl Wait {
+    /// Like [`Self::until`], for a shell command that has to succeed. The loop runs on the machine.
+    #[track_caller]
+    pub fn until_ok(self, vm: &Vm, condition: &str) {
+        if let Err(error) = vm.ok(&self.script(condition)) {
+            panic!("not in time: {condition}\n{error:#}");
+        }
     }
 }

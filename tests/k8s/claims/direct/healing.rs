@@ -1,11 +1,9 @@
 //! Mounts that fail, with kubelet's calls in the orders that a real kubelet takes only now and then.
 
-use std::thread;
-use std::time::{Duration, Instant};
-
 use serde_json::json;
 use zvolt::model::healing::ANNOTATION;
 use zvolt_lab::earlier::EarlierDriver;
+use zvolt_lab::wait::Wait;
 
 use super::{new_claim, run, scenarios, wait_for_event, wait_until_active};
 use crate::claims::admissions::volume_of;
@@ -33,11 +31,9 @@ pub(super) fn cause_error(pod: &Pod, reaction: &str) {
 
 /// Repeats a call as kubelet does.
 fn retry(call: impl Fn() -> Result<(), tonic::Status>) {
-    let end = Instant::now() + Duration::from_secs(120);
-    while let Err(refusal) = call() {
-        assert!(Instant::now() < end, "{refusal}");
-        thread::sleep(Duration::from_secs(1));
-    }
+    Wait::seconds(120)
+        .every_ms(1000)
+        .until("the call succeeds", call);
 }
 
 fn a_successor_gets_a_checked_filesystem_with_or_without_an_unstage(cluster: &mut Cluster) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tonic::Code;
 use zvolt_lab::Vm;
+use zvolt_lab::wait::Wait;
 
 use super::dead_nodes::{set_taints, taint};
 use super::writer::{last_number, write_unsynced};
@@ -130,18 +131,15 @@ impl Drop for Cut {
 fn unpublish_patiently(pod: &Pod) {
     // A call waits 10 s for the data, and another 10 s for an NFS server to answer.
     const LONGEST_CALL: Duration = Duration::from_secs(25);
-    let end = Instant::now() + 4 * LONGEST_CALL;
-    while Instant::now() < end {
-        let begin = Instant::now();
-        let outcome = pod.unpublish();
-        assert!(begin.elapsed() < LONGEST_CALL, "{:?}", begin.elapsed());
-        match outcome {
-            Ok(()) => return,
-            Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status}"),
-        }
-        thread::sleep(Duration::from_millis(500));
-    }
-    panic!("pod {} would stay Terminating", pod.name);
+    let what = format!("pod {} can end", pod.name);
+    Wait::up_to(4 * LONGEST_CALL)
+        .every_ms(500)
+        .until(&what, || {
+            let begin = Instant::now();
+            let outcome = pod.unpublish();
+            assert!(begin.elapsed() < LONGEST_CALL, "{:?}", begin.elapsed());
+            outcome.inspect_err(|status| assert_eq!(status.code(), Code::Unavailable, "{status}"))
+        });
 }
 
 /// kubelet never unstages here, so the node releases the volumes by itself while its writes still wait.

@@ -14,6 +14,7 @@ use std::{env, thread};
 use rand::seq::SliceRandom;
 use serde_json::{Value, json};
 use zvolt_bench_runner::pods::{FEW_PODS, PARTS, PODS, Part};
+use zvolt_lab::wait::Wait;
 
 use super::fixture::{CONSUMERS, Cluster, Mode};
 use super::heartbeat::Heartbeat;
@@ -141,15 +142,13 @@ impl Bench<'_> {
 
     /// Waits until `check` returns a value for the object or the list at `target`.
     fn wait_for<T>(&self, target: &str, state: &str, check: impl Fn(&Value) -> Option<T>) -> T {
-        let end = Instant::now() + TIMEOUT;
-        loop {
+        let what = format!("{target} is {state}");
+        Wait::up_to(TIMEOUT).every_ms(0).until(&what, || {
+            // The first look must not disturb the measurement either.
             thread::sleep(BETWEEN_LOOKS);
             let found = self.objects.find(target);
-            if let Some(value) = found.as_ref().and_then(&check) {
-                return value;
-            }
-            assert!(Instant::now() < end, "{target}: not {state}: {found:#?}");
-        }
+            found.as_ref().and_then(&check).ok_or(found)
+        })
     }
 
     /// Waits until a pod without a runtime has its volumes.

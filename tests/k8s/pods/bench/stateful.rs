@@ -2,9 +2,9 @@
 
 use std::sync::Mutex;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use zvolt_lab::wait::{Wait, accept};
 
 use super::journal::{Journal, Visit, now};
 use super::sample::{Sample, record_waits};
@@ -194,17 +194,14 @@ pub(super) fn failover(bench: &Bench<'_>, cluster: &Cluster) {
 
 /// Waits until Kubernetes misses the node's heartbeats. Returns the last time at which it was seen to be ready.
 fn wait_until_not_ready(bench: &Bench<'_>, node: &str) -> f64 {
-    let end = Instant::now() + TIMEOUT;
     let mut seen_ready = None;
-    loop {
+    let what = format!("{node} is not ready");
+    Wait::up_to(TIMEOUT).every_ms(100).until(&what, || {
         let before = now();
-        if !is_ready(&bench.objects.get(node)) {
-            return seen_ready.expect("the node was ready when it lost power");
-        }
-        seen_ready = Some(before);
-        assert!(Instant::now() < end, "{node} stays ready");
-        thread::sleep(Duration::from_millis(100));
-    }
+        accept(bench.objects.get(node), |found| !is_ready(found))
+            .inspect_err(|_| seen_ready = Some(before))
+    });
+    seen_ready.expect("the node was ready when it lost power")
 }
 
 /// Marks a node as out of service, when Kubernetes has set its own taints. Returns when.

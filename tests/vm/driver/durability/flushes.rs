@@ -9,8 +9,7 @@ use zvolt_lab::durability::{Case, Writer, keep_caches};
 use zvolt_lab::fleet::{Member, STORE};
 
 use super::{Outage, Used, check_and_delete, volume_of};
-use crate::closed::wait_until;
-use crate::fleet::{Fleet, lab, retry_while_busy};
+use crate::fleet::{Fleet, SOON, lab, retry_while_busy};
 use crate::has_linux;
 
 /// How the kernel describes a disk whose flushes it skips, and one whose flushes it sends.
@@ -28,7 +27,7 @@ fn can_skip_flushes(node: &Vm) -> bool {
 
 /// Waits until the node's only NVMe disk is in this mode.
 fn wait_for_mode(node: &Vm, mode: &str) {
-    wait_until(
+    SOON.until_ok(
         node,
         &format!("grep -x '{mode}' /sys/block/nvme?n*/queue/write_cache"),
     );
@@ -87,7 +86,7 @@ fn slow_rule_14_flushes_return_before_sync_changes() {
     volume_of(&fleet, case, &id)
         .modify("sync", "standard")
         .unwrap_err();
-    wait_until(
+    SOON.until_ok(
         storage,
         &format!("grep 'node0 has not turned its flushes on' {STORE}/volumes/{id}.json"),
     );
@@ -220,7 +219,7 @@ fn slow_rule_14_fsync_holds_with_a_killed_driver_and_sync_changed_by_hand() {
     assert!(writer.advance(Duration::from_secs(120)).unwrap());
 
     storage.ok(&relax).unwrap();
-    wait_until(storage, &is_set_back);
+    SOON.until_ok(storage, &is_set_back);
 
     fleet.node0.kill().unwrap();
     fleet.storage.stop().unwrap();
@@ -231,7 +230,7 @@ fn slow_rule_14_fsync_holds_with_a_killed_driver_and_sync_changed_by_hand() {
     Outage::PowerCut.happen(storage);
     fleet.start_storage();
     start_node(&mut fleet);
-    wait_until(storage, &is_set_back);
+    SOON.until_ok(storage, &is_set_back);
     let used = Used {
         case,
         id,

@@ -6,8 +6,7 @@ use zvolt_lab::earlier::EarlierDriver;
 use zvolt_lab::orchestrator::SHARED;
 
 use super::{Used, start_writers, volume_of};
-use crate::closed::wait_until;
-use crate::fleet::{Fleet, lab};
+use crate::fleet::{Fleet, SOON, lab};
 use crate::has_linux;
 
 const BUILD: &str = "ab42570";
@@ -75,7 +74,7 @@ fn slow_upgrade_with_volumes_in_use_and_back() {
     let mut all = start_writers(&fleet, &CASES);
     check_in_use(&fleet, &all);
     if has_linux(node, [6, 12]) {
-        wait_until(node, SKIPS_FLUSHES);
+        SOON.until_ok(node, SKIPS_FLUSHES);
     }
 
     eprintln!("a new node with an old storage host");

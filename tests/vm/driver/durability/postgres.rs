@@ -1,9 +1,7 @@
 //! Debian's PostgreSQL under pgbench, while its storage host reboots and loses power.
 
-use std::thread;
-use std::time::{Duration, Instant};
-
 use zvolt_lab::durability::{Case, keep_caches};
+use zvolt_lab::wait::{Wait, accept};
 use zvolt_lab::{Vm, postgres, quote};
 
 use super::{Outage, volume_of};
@@ -100,14 +98,12 @@ impl Database {
     }
 
     pub(crate) fn wait_for_commits(&self) {
-        let (wanted, end) = (
-            self.commits() + 20,
-            Instant::now() + Duration::from_secs(300),
-        );
-        while self.commits() < wanted {
-            assert!(Instant::now() < end, "nothing is committed: {}", self.log());
-            #[allow(clippy::disallowed_methods, reason = "the load needs the processor")]
-            thread::sleep(Duration::from_secs(3));
+        let wanted = self.commits() + 20;
+        // The pauses are long, because the load needs the processor.
+        let wait = Wait::seconds(300).every_ms(3000);
+        let look = || accept(self.commits(), |commits| *commits >= wanted);
+        if let Err(failure) = wait.try_until(&format!("{wanted} commits"), look) {
+            panic!("{failure}\n{}", self.log());
         }
     }
 

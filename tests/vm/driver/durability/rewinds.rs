@@ -9,14 +9,13 @@ use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::{Outage, health, start_writers, volume_of};
-use crate::closed::wait_until;
-use crate::fleet::{Fleet, retry_while_busy};
+use crate::fleet::{Fleet, SOON, retry_while_busy};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Waits until the agent has replaced the admissions of a volume for this cause.
 fn wait_for_loss(storage: &Vm, id: &str, cause: &str) {
-    wait_until(
+    SOON.until_ok(
         storage,
         &format!("grep '{cause}.*which was found' {STORE}/volumes/{id}.json"),
     );
@@ -111,7 +110,7 @@ fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
          grep guid:$(zpool get -Ho value guid rewound),count:$count,",
         before.trim()
     );
-    wait_until(storage, &is_stored);
+    SOON.until_ok(storage, &is_stored);
     storage.ok("sync").unwrap();
 
     Outage::PowerCut.happen(storage);

@@ -5,7 +5,7 @@
 
 mod proofs;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tonic::Code;
 use zvolt_bench::job::RAW;
@@ -13,6 +13,7 @@ use zvolt_lab::fleet::Member;
 use zvolt_lab::openbao::{Mode, OpenBao, ROOT_TOKEN};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::{Wait, accept};
 
 use crate::crash::kill_during;
 use crate::fleet::{Fleet, TestVolume, assert_refused, lab, retry_until_explained};
@@ -114,15 +115,12 @@ fn outage_storage_power_cut_while_the_key_server_is_sealed() {
     let log = fleet.storage.log().unwrap();
     assert!(log.contains("is sealed"), "{log}");
     server.set_mode(Mode::Refusing);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !fleet
-        .storage
-        .log()
-        .unwrap()
-        .contains("403 permission denied")
-    {
-        assert!(Instant::now() < deadline, "the agent does not ask again");
-    }
+    Wait::seconds(60)
+        .every_ms(0)
+        .until("the agent asks again", || {
+            let log = fleet.storage.log().unwrap();
+            accept(log, |log| log.contains("403 permission denied"))
+        });
     let rules = storage.ok("sleep 2; ip rule; ip -6 rule").unwrap();
     assert!(rules.contains("blackhole"), "the portal is silent: {rules}");
     server.set_mode(Mode::Active);

@@ -12,7 +12,7 @@ use zvolt_lab::{Running, Vm};
 use crate::fleet::{Fleet, TestVolume};
 use crate::hung_pool::{Hung, shorten_timeouts};
 use crate::metrics::{ADDRESS, scrape};
-use crate::waiting::{PATIENCE, assert_goes_on, in_use, wait_until};
+use crate::waiting::{PATIENCE, PATIENTLY, assert_goes_on, in_use};
 
 /// A shell expression for the number of namespaces that are held back.
 const HELD_BACK: &str =
@@ -73,7 +73,7 @@ fn slow_a_pool_that_hangs_for_ten_minutes_costs_no_more_than_after_one() {
     let (stuck, stuck_writer) = in_use(&fleet, &on_hung_pool("pvc-stuck"));
     let loaded = fleet.create(&on_hung_pool("pvc-loaded").fs(RAW));
     let load = start_load(&loaded);
-    wait_until(host, &format!("[ {} -gt 500 ]", counter(&loaded, 5)));
+    PATIENTLY.until_ok(host, &format!("[ {} -gt 500 ]", counter(&loaded, 5)));
     host.ok(&format!(
         "for _ in {{1..20}}; do [ {HELD_BACK} = 0 ] || exit 1; sleep 1; done"
     ))
@@ -97,7 +97,7 @@ fn slow_a_pool_that_hangs_for_ten_minutes_costs_no_more_than_after_one() {
 
     let goal = number(host, &counter(&loaded, 5)) + 500;
     hung.resume();
-    wait_until(host, &format!("[ {} -gt {goal} ]", counter(&loaded, 5)));
+    PATIENTLY.until_ok(host, &format!("[ {} -gt {goal} ]", counter(&loaded, 5)));
     end_load(&loaded, load);
     assert_goes_on(&stuck, stuck_writer);
     assert_goes_on(&steady, steady_writer);
@@ -116,7 +116,7 @@ fn slow_held_back_volumes_can_be_fenced_and_outlast_their_agent() {
     host.ok("zpool sync hung").unwrap();
     hung.hang();
     // The second volume is idle, and is held back with its pool.
-    wait_until(host, &format!("[ {HELD_BACK} = 2 ]"));
+    PATIENTLY.until_ok(host, &format!("[ {HELD_BACK} = 2 ]"));
     fenced.detach("node1").unwrap();
     assert_eq!(number(host, HELD_BACK), 1);
 
@@ -153,7 +153,7 @@ fn slow_held_back_volumes_can_be_fenced_and_outlast_their_agent() {
     fleet.vm("node0").ok(&write).unwrap();
     hung.hang();
     let writing = fleet.vm("node0").spawn(&write).unwrap();
-    wait_until(host, &format!("[ {HELD_BACK} = 1 ]"));
+    PATIENTLY.until_ok(host, &format!("[ {HELD_BACK} = 1 ]"));
     assert_eq!(number(host, &counter(&cached, 9)), 0);
     for _ in 0..2 {
         scrape(host);

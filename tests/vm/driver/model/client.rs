@@ -2,11 +2,12 @@
 //! the answers with the model.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tonic::{Code, Status};
 use zvolt_lab::fleet::KUBELET;
 use zvolt_lab::orchestrator::Csi;
+use zvolt_lab::wait::Wait;
 use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
 use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
@@ -57,20 +58,11 @@ impl Client<'_> {
     }
 
     /// Repeats a call until its outcome is known, because the driver may have been killed during the call.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "an orchestrator waits between its tries too"
-    )]
     fn until_known(&self, op: &Op) -> Result<Reply, Status> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            match self.call(op) {
-                Err(status) if is_unknown(&status) && Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(200));
-                }
-                outcome => return outcome,
-            }
-        }
+        Wait::up_to(PATIENCE).every_ms(200).repeat(
+            || self.call(op),
+            |outcome| outcome.as_ref().is_err_and(is_unknown),
+        )
     }
 
     /// Compares an answer with the model.
@@ -405,21 +397,13 @@ impl Client<'_> {
     /// Runs a command on the node of a volume, and gives its output. A read that fails must not look like lost data.
     fn run_on_node(&self, name: &str, command: &str) -> String {
         let vm = lab().vm(self.on(name).expect("attached").node);
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let output = vm
-                .run(&format!("set -o pipefail; {command}"))
-                .expect("the node answers");
-            if output.status == 0 {
-                return output.stdout.trim().to_owned();
-            }
-            let is_busy = output.stderr.contains(ZFS_IS_BUSY);
-            assert!(
-                is_busy && Instant::now() < deadline,
-                "{command}: {}",
-                output.stderr
-            );
-        }
+        let script = format!("set -o pipefail; {command}");
+        let output = Wait::up_to(PATIENCE).every_ms(0).repeat(
+            || vm.run(&script).expect("the node answers"),
+            |output| output.status != 0 && output.stderr.contains(ZFS_IS_BUSY),
+        );
+        assert_eq!(output.status, 0, "{command}: {}", output.stderr);
+        output.stdout.trim().to_owned()
     }
 
     fn any_target(&self, name: &str) -> String {

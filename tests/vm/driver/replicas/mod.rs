@@ -14,9 +14,7 @@ use zvolt_lab::orchestrator::{Csi, SHARED};
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::{Output, Vm};
 
-use crate::copies::{
-    Control, FIRST, Hosts, PATIENCE, SECOND, machines, small, wait_for, wait_until,
-};
+use crate::copies::{Control, FIRST, Hosts, PATIENCE, SECOND, WAIT, machines, small};
 use crate::fleet::{assert_refused, lab};
 use crate::snapshots::changed::{MIB, write_mebibyte};
 
@@ -211,7 +209,7 @@ fn volume_move_between_two_pools_of_a_host_finishes_at_the_detach() {
     let last = volume.write(1);
     volume.unmount_and_detach();
     volume.wait_for_arrival(FIRST);
-    wait_until("only the new pool has it", || {
+    WAIT.until("only the new pool has it", || {
         hosts.ok(FIRST, "zfs list -Ho name -t volume -r tank/csi extra")
             == "extra/csi/block/pvc-moved"
     });
@@ -258,14 +256,10 @@ fn slow_changed_blocks_after_a_move_need_a_base_that_has_moved_too() {
             .controller(SECOND)
             .changed_blocks(Some(base), &target, 0, 0)
     };
-    let (_, extents) = wait_for("the snapshots have arrived", || {
-        delta(&base)
-            .inspect_err(|status| eprintln!("{status}"))
-            .ok()
-    });
+    let (_, extents) = WAIT.until("the snapshots have arrived", || delta(&base));
     assert_eq!(extents, [(2 * MIB, 3 * MIB)]);
     assert_refused(delta(&deleted), Code::NotFound, &["full backup"]);
-    wait_until("the former host has no bookmark", || !has_bookmark());
+    WAIT.until("the former host has no bookmark", || !has_bookmark());
     volume.delete_snapshot(&base);
     volume.delete_snapshot(&target);
     volume.delete();

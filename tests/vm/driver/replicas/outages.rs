@@ -7,7 +7,7 @@ use zvolt_bench::job::RAW;
 
 use super::{start, trusting};
 use crate::copies::volume::replicated_at;
-use crate::copies::{FIRST, SECOND, small, wait_until};
+use crate::copies::{FIRST, SECOND, WAIT, small};
 
 fn failure(volume: &Volume) -> &str {
     volume.replica().map_or("", |replica| &replica.message)
@@ -40,7 +40,7 @@ fn replica_that_is_away_or_full_holds_up_nothing_and_catches_up() {
         "zfs set quota=$(($(zfs get -Hpo value used tank/csi) + (40 << 20))) tank/csi",
     );
     volume.write(12);
-    wait_until("the snapshot is given up", || {
+    WAIT.until("the snapshot is given up", || {
         !volume.kept('@').contains(&unsent)
     });
     hosts.ok(FIRST, "zfs set quota=none tank/csi");
@@ -64,7 +64,7 @@ fn replica_that_is_away_or_full_holds_up_nothing_and_catches_up() {
     volume.unmount_and_detach();
     let (began, before) = (Instant::now(), hosts.received_bytes(SECOND));
     volume.modify(&hosts.replica_parameters());
-    wait_until("half of it is sent", || {
+    WAIT.until("half of it is sent", || {
         hosts.received_bytes(SECOND) - before > 12 << 20
     });
     assert!(

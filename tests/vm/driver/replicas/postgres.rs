@@ -8,7 +8,7 @@ use zvolt_lab::postgres;
 use super::{FAIL_OVER_ALL, start};
 use crate::copies::machines::clock;
 use crate::copies::volume::replicated_at;
-use crate::copies::{FIRST, SECOND, wait_until};
+use crate::copies::{FIRST, SECOND, WAIT};
 use crate::durability::postgres::Database;
 
 #[test]
@@ -51,7 +51,7 @@ fn slow_replica_of_postgres_has_all_commits_up_to_the_time_that_the_failover_nam
     let sample = || (database.commits(), clock(hosts.vm(FIRST)));
     let mut samples = vec![sample()];
     volumes[0].start_round();
-    wait_until("one round has updated both replicas", || {
+    WAIT.until("one round has updated both replicas", || {
         samples.push(sample());
         volumes
             .iter()
@@ -75,7 +75,7 @@ fn slow_replica_of_postgres_has_all_commits_up_to_the_time_that_the_failover_nam
     // The new host has a store of its own, so it does not know the node, whose requests would wait for the old host.
     disconnect_pooled(node).unwrap();
     // The server starts new processes after an I/O error, and any of them would keep the mounts busy.
-    wait_until("PostgreSQL has ended", || {
+    WAIT.until("PostgreSQL has ended", || {
         database.kill();
         node.run("pgrep -x postgres").unwrap().status == 1
     });

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use zvolt_lab::fleet::{Member, scrub};
 
-use super::host::{SERVER, wait_until};
+use super::host::{A_MINUTE, SERVER};
 use super::wanted;
 use crate::fleet::{Fleet, lab};
 
@@ -71,7 +71,7 @@ fn closed_a_share_refuses_another_machine_and_waits_for_a_new_address_of_its_nod
     storage.ok(&format!("echo 0 > {SERVER}/threads")).unwrap();
     let has_entry =
         |mark: &str| format!("grep -q '^{mark}zvolt/{address} 6 ' /proc/net/rpc/nfsd.fh/content");
-    wait_until(storage, &has_entry("# "));
+    A_MINUTE.until_ok(storage, &has_entry("# "));
     storage
         .ok(&format!("sleep 2; ! {}", has_entry("")))
         .unwrap();
@@ -84,7 +84,7 @@ fn closed_a_share_refuses_another_machine_and_waits_for_a_new_address_of_its_nod
     driver.unstage(&volume.id, &volume.staging()).unwrap();
     node.ok(&format!("ip address del {address}/24 dev lan0"))
         .unwrap();
-    wait_until(storage, &format!("! {}", has_entry("")));
+    A_MINUTE.until_ok(storage, &format!("! {}", has_entry("")));
     volume.detach("node0").unwrap();
     volume.delete();
     fleet.assert_clean();
@@ -107,7 +107,7 @@ fn closed_shares_are_closed_and_opened_under_a_running_writer() {
     storage.ok(&serves_stranger).unwrap();
 
     restart_agent(&fleet, "closed");
-    wait_until(storage, &format!("! {serves_stranger}"));
+    A_MINUTE.until_ok(storage, &format!("! {serves_stranger}"));
     writer.wait_for_progress().unwrap();
     storage.ok(&format!("! {serves_stranger}")).unwrap();
 

@@ -1,7 +1,7 @@
 //! The NFS server outlives its agent, and others on the storage host reach it too.
 
-use zvolt_lab::Vm;
 use zvolt_lab::fleet::{Member, STORE, scrub};
+use zvolt_lab::wait::Wait;
 
 use super::{LAB, mount_another, shared, wanted};
 use crate::fleet::{Fleet, TestVolume, lab};
@@ -17,13 +17,7 @@ const START_NFSDCLD: &str = "modprobe nfsd && rm -rf /run/clients && mkdir -p /r
        sh -c 'mount -t rpc_pipefs none /run/pipes && exec nfsdcld -F -p /run/pipes -s /run/clients' && \
      timeout 60 sh -c 'until grep -qs ^inotify /proc/$(pgrep -x nfsdcld)/fdinfo/*; do sleep 0.3; done'";
 
-/// Waits until a shell command succeeds.
-#[track_caller]
-pub(super) fn wait_until(vm: &Vm, condition: &str) {
-    let waiting =
-        format!("SECONDS=0; until {condition}; do ((SECONDS < 60)) || exit 1; sleep 0.3; done");
-    vm.ok(&waiting).unwrap();
-}
+pub(super) const A_MINUTE: Wait = Wait::seconds(60).every_ms(300);
 
 /// Has a process on node0 keep a file of the volume open and locked.
 fn hold_lock(volume: &TestVolume<'_>) {
@@ -34,7 +28,7 @@ fn hold_lock(volume: &TestVolume<'_>) {
         volume.target()
     ))
     .unwrap();
-    wait_until(node, "[ -e /run/held ]");
+    A_MINUTE.until_ok(node, "[ -e /run/held ]");
 }
 
 /// Asserts that node1 does not get the lock of [`hold_lock`], and ends that.
@@ -153,7 +147,7 @@ fn fault_a_dataset_that_is_unmounted_comes_back_and_another_nfs_daemon_is_named(
             fleet.vm("node0").ipv4()
         ))
         .unwrap();
-    wait_until(
+    A_MINUTE.until_ok(
         storage,
         &format!("grep -q 'somebody else (rpc.mountd' {object}"),
     );
@@ -168,7 +162,7 @@ fn fault_a_dataset_that_is_unmounted_comes_back_and_another_nfs_daemon_is_named(
     );
     assert_ne!(volume.write("node0"), sum, "the node has its answers back");
     storage.ok("systemctl stop other-mountd").unwrap();
-    wait_until(storage, &format!("! grep -q 'somebody else' {object}"));
+    A_MINUTE.until_ok(storage, &format!("! grep -q 'somebody else' {object}"));
     volume.unmount_and_delete_by(&fleet.controller, "node0");
     fleet.assert_clean();
 }

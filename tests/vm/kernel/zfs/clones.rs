@@ -7,7 +7,7 @@ use zvolt_kernel::block;
 use zvolt_kernel::zfs::{CloneSpec, Destroy, Error, Zfs};
 
 use super::{
-    HANDLE, MIB, TestPool, assert_shown, device, get, head, must, noise, retry, write, zfs,
+    HANDLE, MIB, TestPool, WAIT, assert_shown, device, get, head, must, noise, write, zfs,
 };
 
 /// Creates a zvol with 1 MiB of noise, and a snapshot of it. Returns the name of the snapshot.
@@ -196,7 +196,7 @@ fn rule_07_a_clone_that_fails_late_is_destroyed_or_reported() {
     let is_reported = error.to_string().contains("could not be destroyed again");
     assert_eq!(zfs.exists(&spec.dataset).unwrap(), is_reported, "{error}");
     // A clone that already existed is not taken for an unfinished one.
-    retry(|| match zfs.destroy(&spec.dataset) {
+    WAIT.until("it is destroyed", || match zfs.destroy(&spec.dataset) {
         Ok(()) | Err(Error::NotFound { .. }) => Some(()),
         Err(_) => None,
     });
@@ -292,7 +292,7 @@ fn a_deferred_snapshot_can_be_cloned_and_goes_with_its_last_clone() {
     assert_eq!(deferred.clones.len(), 2);
     // The snapshot still exists, and so its dataset cannot be destroyed.
     assert!(matches!(
-        retry(|| match zfs.destroy(&pool.dataset("v")) {
+        WAIT.until("the zvol is closed", || match zfs.destroy(&pool.dataset("v")) {
             Err(Error::Busy { detail, .. }) if detail.contains("open") => None,
             other => Some(other),
         }),
@@ -304,16 +304,16 @@ fn a_deferred_snapshot_can_be_cloned_and_goes_with_its_last_clone() {
     assert!(matches!(error, Error::Exists { .. }), "{error}");
     let late = clone(&zfs, &pool, "e", &snapshot);
     for dataset in &clones {
-        retry(|| zfs.destroy(dataset).ok());
+        WAIT.until("it is destroyed", || zfs.destroy(dataset));
     }
     assert_eq!(
         zfs.snapshot_and_clones(&snapshot).unwrap().clones,
         std::slice::from_ref(&late)
     );
     assert_eq!(head(&late, MIB as usize), noise(1, MIB as usize));
-    retry(|| zfs.destroy(&late).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&late));
     assert!(is_gone(&zfs, &snapshot));
-    retry(|| zfs.destroy(&pool.dataset("v")).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&pool.dataset("v")));
 }
 
 #[test]
@@ -328,9 +328,9 @@ fn a_deferred_snapshot_is_still_deferred_after_a_promotion() {
     let deferred = zfs.snapshot_and_clones(&moved).unwrap();
     assert!(deferred.is_deferred);
     assert_eq!(deferred.clones, std::slice::from_ref(&volume));
-    retry(|| zfs.destroy(&volume).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&volume));
     assert!(is_gone(&zfs, &moved));
     assert_eq!(head(&dataset, MIB as usize), noise(1, MIB as usize));
-    retry(|| zfs.destroy(&dataset).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&dataset));
     assert!(zfs.children(&pool.name).unwrap().is_empty());
 }

@@ -10,7 +10,7 @@ use zvolt_kernel::zfs::{Destroy, Error};
 use zvolt_kernel::{block, format, probe};
 
 use super::{
-    HANDLE, MIB, TestPool, assert_shown, device, get, must, retry, write, write_and_count, zfs,
+    HANDLE, MIB, TestPool, WAIT, assert_shown, device, get, must, write, write_and_count, zfs,
 };
 use crate::skip;
 
@@ -187,7 +187,7 @@ fn rule_06_destroy_is_never_recursive_and_spares_an_open_volume() {
         "{error}"
     );
     drop(open);
-    retry(|| zfs.destroy(&spec.dataset).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&spec.dataset));
     assert!(!zfs.exists(&spec.dataset).unwrap());
     assert!(matches!(
         zfs.destroy(&spec.dataset),
@@ -435,7 +435,7 @@ fn many_threads_can_share_one_zfs_object() {
                     zfs.set_property(&spec.dataset, HANDLE, &value).unwrap();
                     assert_eq!(zfs.properties(&spec.dataset).unwrap()[HANDLE], value);
                 }
-                retry(|| zfs.destroy(&spec.dataset).ok());
+                WAIT.until("it is destroyed", || zfs.destroy(&spec.dataset));
             });
         }
     });
@@ -488,6 +488,6 @@ fn a_new_zvol_is_formatted_and_grows_while_mounted() {
             (kind, uuid, 800 * MIB)
         );
         drop(file);
-        retry(|| zfs.destroy(&spec.dataset).ok());
+        WAIT.until("it is destroyed", || zfs.destroy(&spec.dataset));
     }
 }

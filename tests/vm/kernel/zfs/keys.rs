@@ -1,6 +1,6 @@
 //! Encrypted datasets and their keys.
 
-use super::{TestPool, must, retry, run, zfs};
+use super::{TestPool, WAIT, must, run, zfs};
 
 #[test]
 fn fault_a_key_that_is_not_loaded_is_reported_with_its_encryption_root() {
@@ -29,7 +29,7 @@ fn fault_a_key_that_is_not_loaded_is_reported_with_its_encryption_root() {
     assert_eq!(key_status(&volume.dataset), available);
     assert_ne!(key_status(&pool.name).0, "unavailable");
     // udev may still have the new device open.
-    retry(|| {
+    WAIT.until("the key is unloaded", || {
         run("zfs", &["unload-key", &root])
             .status
             .success()

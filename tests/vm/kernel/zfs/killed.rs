@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{env, thread};
 
 use super::streams::send;
-use super::{TestPool, retry, zfs};
+use super::{TestPool, WAIT, zfs};
 
 /// The test starts itself as the process to be killed, with a dataset in this variable.
 const DATASET: &str = "ZVOLT_TEST_DATASET";
@@ -38,7 +38,7 @@ fn a_process_that_is_killed_in_a_rename_ends() {
         // Each round hits another moment of the call.
         thread::sleep(Duration::from_millis(7) * round);
         child.kill().unwrap();
-        let status = retry(|| child.try_wait().unwrap());
+        let status = WAIT.until("the child ends", || child.try_wait().unwrap());
         assert_eq!(status.signal(), Some(nix::libc::SIGKILL));
     }
 }
@@ -79,7 +79,7 @@ fn replica_receiver_that_is_killed_ends_although_it_has_both_ends_of_the_pipe() 
         assert!(lines.any(|line| line.unwrap().ends_with(READY)));
         thread::sleep(Duration::from_millis(1 << round));
         child.kill().unwrap();
-        let status = retry(|| child.try_wait().unwrap());
+        let status = WAIT.until("the child ends", || child.try_wait().unwrap());
         assert_eq!(status.signal(), Some(nix::libc::SIGKILL));
     }
 }

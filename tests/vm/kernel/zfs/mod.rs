@@ -24,13 +24,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
 use zvolt_kernel::block;
 use zvolt_kernel::zfs::{Zfs, ZvolSpec};
 
+use super::WAIT;
 use super::format::host::{self, one_test_at_a_time, run};
-use super::retry;
+use crate::wait::Wait;
 
 const MIB: u64 = 1 << 20;
 const HANDLE: &str = "uk.co.example.zvolt:handle";
@@ -113,7 +113,7 @@ impl TestPool {
     }
 
     fn export(&self) {
-        retry(|| {
+        WAIT.until("the pool is exported", || {
             run("zpool", &["export", &self.name])
                 .status
                 .success()
@@ -136,22 +136,16 @@ impl TestPool {
 
 impl Drop for TestPool {
     fn drop(&mut self) {
-        let destroy = || {
-            run("zpool", &["destroy", "-f", &self.name])
-                .status
-                .success()
-                .then_some(())
-        };
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while destroy().is_none() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        Wait::seconds(20).every_ms(100).repeat(
+            || run("zpool", &["destroy", "-f", &self.name]),
+            |output| !output.status.success(),
+        );
     }
 }
 
 /// The device of a zvol, found by asking every zvol device for its name: udev may leave out a link in `/dev/zvol`.
 fn device(dataset: &str) -> PathBuf {
-    retry(|| {
+    WAIT.until("the zvol has a device", || {
         let names = block::list(Path::new("/sys"), "zd").unwrap();
         names
             .iter()

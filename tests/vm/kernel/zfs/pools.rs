@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use zvolt_kernel::zfs::{CloneSpec, Error, LastHost, Pool, PoolEvent, Vdev};
 
-use super::{MIB, TestPool, device, must, noise, number, retry, run, write, write_and_count, zfs};
+use super::{MIB, TestPool, WAIT, device, must, noise, number, run, write, write_and_count, zfs};
+use crate::wait::accept;
 
 fn pool_number(pool: &str, property: &str) -> u64 {
     must("zpool", &["get", "-Hp", "-o", "value", property, pool])
@@ -98,7 +99,9 @@ fn pool_events_are_received() {
         must("zpool", &["offline", &pool.name, leg]);
     });
     must("zpool", &["online", &pool.name, leg]);
-    retry(|| (zfs.pool(&pool.name).unwrap().health == "ONLINE").then_some(()));
+    WAIT.until("the pool is online", || {
+        accept(zfs.pool(&pool.name).unwrap().health, |now| *now == "ONLINE")
+    });
     assert_causes(PoolEvent::Presence, &|| pool.export());
     assert_causes(PoolEvent::Presence, &|| pool.import());
 }
@@ -133,7 +136,9 @@ fn fault_a_degraded_pool_serves_and_names_the_failed_device() {
     };
     zfs.create_clone(&clone).unwrap();
     must("zpool", &["online", &pool.name, leg.to_str().unwrap()]);
-    retry(|| (zfs.pool(&pool.name).unwrap().health == "ONLINE").then_some(()));
+    WAIT.until("the pool is online", || {
+        accept(zfs.pool(&pool.name).unwrap().health, |now| *now == "ONLINE")
+    });
 }
 
 #[test]
@@ -233,8 +238,10 @@ fn fault_a_full_pool_refuses_reservations() {
     ] {
         assert!(matches!(result, Err(Error::NoSpace { .. })), "{result:?}");
     }
-    retry(|| zfs.destroy(&spec.dataset).ok());
-    retry(|| (number(&pool.name, "available") > 3 * MIB).then_some(()));
+    WAIT.until("it is destroyed", || zfs.destroy(&spec.dataset));
+    WAIT.until("the space is free", || {
+        accept(number(&pool.name, "available"), |now| *now > 3 * MIB)
+    });
 }
 
 #[test]

@@ -7,7 +7,8 @@ use nix::errno::Errno;
 use zvolt_kernel::block;
 use zvolt_kernel::zfs::{CloneSpec, Error};
 
-use super::{MIB, TestPool, device, head, must, noise, number, retry, write, zfs};
+use super::{MIB, TestPool, WAIT, device, head, must, noise, number, write, zfs};
+use crate::wait::accept;
 
 #[test]
 fn a_renamed_volume_keeps_its_guid_its_snapshots_and_its_clones() {
@@ -56,7 +57,9 @@ fn an_open_device_keeps_its_number_and_reports_its_new_name() {
     let number = open.metadata().unwrap().rdev();
     zfs.rename(&from, &to).unwrap();
     // A task of ZFS renames the minor after the call has returned.
-    retry(|| (block::zvol_name(&open, &path).unwrap() == to).then_some(()));
+    WAIT.until("the device has the new name", || {
+        accept(block::zvol_name(&open, &path).unwrap(), |now| *now == to)
+    });
     open.write_all_at(&noise(3, MIB as usize), 0).unwrap();
     open.sync_all().unwrap();
     drop(open);
@@ -132,7 +135,7 @@ fn a_name_too_long_for_an_existing_snapshot_is_refused() {
     let full = format!("{longest}xx");
     assert_eq!(full.len(), 255);
     must("zfs", &["destroy", &format!("{longest}@s")]);
-    retry(|| zfs.rename(&longest, &full).ok());
+    WAIT.until("it is renamed", || zfs.rename(&longest, &full));
     assert!(zfs.snapshots(&full).unwrap().is_empty());
-    retry(|| zfs.destroy(&full).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&full));
 }

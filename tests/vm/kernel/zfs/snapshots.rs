@@ -9,7 +9,7 @@ use zvolt_kernel::block;
 use zvolt_kernel::zfs::{Destroy, Error, Snapshot, Zfs};
 
 use super::{
-    HANDLE, MIB, TestPool, assert_shown, device, head, must, noise, number, retry, run, write,
+    HANDLE, MIB, TestPool, WAIT, assert_shown, device, head, must, noise, number, run, write,
     write_and_count, zfs,
 };
 
@@ -227,7 +227,7 @@ fn destroying_a_snapshot_says_what_holds_it_or_waits_for_that() {
         std::slice::from_ref(&clone)
     );
     assert_eq!(busy_detail(Destroy::Now), format!("it has clones: {clone}"));
-    retry(|| zfs.destroy(&clone).ok());
+    WAIT.until("it is destroyed", || zfs.destroy(&clone));
 
     must("zfs", &["set", "snapdev=visible", &pool.dataset("v")]);
     let open = File::open(device(&snapshot)).unwrap();
@@ -236,7 +236,9 @@ fn destroying_a_snapshot_says_what_holds_it_or_waits_for_that() {
         assert!(detail.contains("open"), "{detail}");
     }
     drop(open);
-    retry(|| zfs.destroy_snapshot(&snapshot, Destroy::Now).ok());
+    WAIT.until("it is destroyed", || {
+        zfs.destroy_snapshot(&snapshot, Destroy::Now)
+    });
     assert!(is_missing(Destroy::Now) && is_missing(Destroy::Deferred));
 }
 
@@ -275,7 +277,7 @@ fn a_rollback_goes_to_the_newest_snapshot_of_a_volume_that_nobody_uses() {
     drop(open);
     assert_eq!(head(&volume, MIB as usize), noise(2, MIB as usize));
 
-    retry(|| zfs.rollback_to(&new).ok());
+    WAIT.until("it is rolled back", || zfs.rollback_to(&new));
     assert_eq!(head(&volume, MIB as usize), noise(1, MIB as usize));
     let Snapshot { volsize, .. } = zfs.snapshot_info(&new).unwrap();
     assert_eq!(volsize, Some(64 * MIB));

@@ -12,7 +12,7 @@ use zvolt_kernel::zfs::{
     Destroy, Encryption, Error, FilesystemSpec, Properties, ResumePoint, WrappingKey, Zfs,
 };
 
-use super::{HANDLE, MIB, TestPool, assert_shown, device, head, must, noise, retry, write, zfs};
+use super::{HANDLE, MIB, TestPool, WAIT, assert_shown, device, head, must, noise, write, zfs};
 
 const DATA: usize = 2 << 20;
 
@@ -453,7 +453,7 @@ fn replica_opens_with_the_new_key_after_the_next_increment() {
     let open = File::open(device(copy)).unwrap();
     assert!(matches!(zfs.unload_key(copy), Err(Error::Busy { .. })));
     drop(open);
-    retry(|| zfs.unload_key(copy).ok());
+    WAIT.until("the key is unloaded", || zfs.unload_key(copy));
     zfs.unload_key(copy).unwrap();
     zfs.change_key(&pair.source, &key(2)).unwrap();
     pair.snapshot(2);

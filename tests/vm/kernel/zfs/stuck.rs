@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use zvolt_kernel::zfs::{Error, Zfs, ZvolSpec};
 
-use super::{MIB, TestPool, must, retry, run, zfs};
+use super::{MIB, TestPool, WAIT, must, run, zfs};
+use crate::wait::accept;
 
 /// How long a call on a healthy pool may take on a slow machine.
 const HEALTHY_CALL: Duration = Duration::from_secs(10);
@@ -109,7 +110,7 @@ fn assert_works(zfs: &Zfs, pool: &TestPool, name: &str) {
     });
     must("zfs", &["destroy", &snapshot]);
     within(2 * HEALTHY_CALL, "destroy", || {
-        retry(|| zfs.destroy(&spec.dataset).ok());
+        WAIT.until("it is destroyed", || zfs.destroy(&spec.dataset));
     });
 }
 
@@ -136,7 +137,9 @@ fn fault_a_suspended_pool_holds_up_no_other_and_goes_on_when_it_is_cleared() {
         matches!(&error, Error::Stuck { call, .. } if call.contains(&spec.dataset)),
         "{error}"
     );
-    retry(|| (health(&zfs, faulty.name()) == "SUSPENDED").then_some(()));
+    WAIT.until("the pool is suspended", || {
+        accept(health(&zfs, faulty.name()), |now| *now == "SUSPENDED")
+    });
     assert_eq!(zfs.pool(faulty.name()).unwrap().guid, guid);
     assert_works(&zfs, &healthy, "meanwhile");
     within(CALLER_TIMEOUT, "refusal", || {
@@ -163,7 +166,9 @@ fn fault_a_suspended_pool_holds_up_no_other_and_goes_on_when_it_is_cleared() {
     faulty.empty();
     must("zpool", &["clear", faulty.name()]);
     // The kernel finishes the call whose caller has given up, and the next caller sees the result.
-    retry(|| zfs.exists(&spec.dataset).ok()?.then_some(()));
+    WAIT.until("the dataset exists", || {
+        zfs.exists(&spec.dataset).ok()?.then_some(())
+    });
     assert_eq!(health(&zfs, faulty.name()), "ONLINE");
     assert_works(&zfs, faulty.pool.as_ref().unwrap(), "after");
 }
@@ -187,12 +192,14 @@ fn fault_a_pool_whose_disk_does_not_answer_holds_up_no_other() {
     assert_works(&zfs, &healthy, "meanwhile");
     assert_eq!(health(&zfs, faulty.name()), "ONLINE");
     // Once the stuck call has run for long enough, the next callers are refused without waiting.
-    assert_names_the_call(retry(|| {
+    assert_names_the_call(WAIT.until("a call is refused at once", || {
         let start = Instant::now();
         let error = impatient().exists(&spec.dataset).unwrap_err();
         (start.elapsed() < CALLER_TIMEOUT / 2).then_some(error)
     }));
     faulty.thaw();
-    retry(|| zfs.exists(&spec.dataset).ok()?.then_some(()));
+    WAIT.until("the dataset exists", || {
+        zfs.exists(&spec.dataset).ok()?.then_some(())
+    });
     assert_works(&zfs, faulty.pool.as_ref().unwrap(), "after");
 }

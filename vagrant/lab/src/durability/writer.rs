@@ -1,11 +1,11 @@
 //! The writer. It is steered by flags in a folder of its machine, and reports its counts there. So it can also run in a pod.
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{PROGRAM, Written, install, run_program};
+use crate::wait::Wait;
 use crate::{Lab, Vm};
 
 /// How long a writer may wait for its storage host.
@@ -200,15 +200,17 @@ impl<'a> Writer<'a> {
 
     /// Waits until a count has reached this number. Gives `false` if the writer ends first.
     fn wait_for(&self, name: &str, number: u64, patience: Duration) -> Result<bool> {
-        let end = Instant::now() + patience;
-        loop {
-            let (count, has_ended) = self.look_at(name)?;
-            if count >= number || has_ended {
-                return Ok(count >= number);
-            }
-            ensure!(Instant::now() < end, "the writer in {} hangs", self.notes);
-            thread::sleep(Duration::from_millis(500));
-        }
+        let is_pending = |&(count, has_ended): &(u64, bool)| count < number && !has_ended;
+        let (count, has_ended) = Wait::up_to(patience).every_ms(500).repeat(
+            || self.look_at(name),
+            |seen| seen.as_ref().is_ok_and(is_pending),
+        )?;
+        ensure!(
+            count >= number || has_ended,
+            "the writer in {} hangs at {count} of {number}",
+            self.notes
+        );
+        Ok(count >= number)
     }
 }
 
