@@ -4,7 +4,7 @@ use serde_json::json;
 use zvolt::model::DRIVER_NAME;
 use zvolt::store::kube::volume_of_claim;
 
-use crate::claims::objects::{Objects, USERS, VOLUMES, claim_at, volume_at};
+use crate::fixture::objects::{Objects, USERS, VOLUMES, claim_at, volume_at};
 use crate::plane::plane;
 
 /// `zvolt explain NAMESPACE/CLAIM` needs this on machines that do not have the zvol of the volume.

@@ -17,6 +17,7 @@ mod cluster;
 mod copies;
 mod definitions;
 mod density;
+mod fixture;
 #[path = "../hung_pool/mod.rs"]
 mod hung_pool;
 mod outage;

@@ -3,9 +3,9 @@
 use serde_json::Value;
 use zvolt::model::names::host_nqn;
 
-use super::fixture::driver_objects;
-use super::objects::Objects;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::driver_objects;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::Objects;
 
 /// The ANA group of a namespace that is fenced. The agent removes it a moment later.
 const INACCESSIBLE: u32 = 127;

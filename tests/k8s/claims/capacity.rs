@@ -5,9 +5,10 @@ use std::collections::HashMap;
 use serde_json::{Value, json};
 use zvolt_proto::csi;
 
-use super::fixture::{Cluster, delete_pod};
+use super::fixture::Cluster;
 use super::kubelet::{Pod, create_pod};
-use super::objects::{USERS, claim_at};
+use crate::fixture::kubernetes::delete_pod;
+use crate::fixture::objects::{USERS, claim_at};
 
 const CLASS: &str = "zvolt-ext4";
 

@@ -11,15 +11,15 @@ use zvolt::channel::peers::{LinkSettings, Links, Peer};
 use zvolt::model::changed_blocks::CALLER;
 use zvolt_lab::control_plane::{METADATA_DEFINITIONS, METADATA_IN, METADATA_VERIFIER};
 
-use super::fixture::{Attach, Cluster, DRIVER, driver_objects, upgrade};
+use super::fixture::Cluster;
 use super::life::snapshot;
-use super::objects::Objects;
-use super::processes::{free_port, path_from_env};
 use crate::chart::parse;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::{Attach, driver_objects, upgrade};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::Objects;
+use crate::fixture::processes::{free_port, path_from_env};
+use crate::fixture::replica::{SERVICES, advertised};
 use crate::plane::plane;
-
-const SERVICES: &str = "/apis/cbt.storage.k8s.io/v1beta1/snapshotmetadataservices";
 
 /// Creates the definition of SnapshotMetadataService, and returns Helm's argument for a sidecar on this machine.
 pub(crate) fn prepare_changed_blocks() -> String {
@@ -39,11 +39,6 @@ pub(crate) fn prepare_changed_blocks() -> String {
         "--set=changedBlocks.enabled=true,changedBlocks.address=127.0.0.1:{}",
         free_port()
     )
-}
-
-/// What the release tells backup tools about the sidecar.
-pub(super) fn advertised(objects: &Objects) -> Value {
-    objects.get(&format!("{SERVICES}/{DRIVER}"))["spec"].take()
 }
 
 /// Waits until the agent has published another endpoint than this one, and returns it.

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::fixture::Cluster;
 use super::kubelet::Pod;
-use super::objects::Objects;
-use crate::cluster::fixture::lab;
 use crate::density::{SLOW_START, Starts, fill};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::Objects;
 
 const NODE: &str = "node0";
 const CLASS: &str = "zvolt-ext4";

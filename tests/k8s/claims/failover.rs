@@ -10,10 +10,11 @@ use super::admissions::{
     assert_exported_only_to, is_published, mapping, volume_of, wait_until_fenced,
 };
 use super::direct::writer::{assert_fenced, last_number, start_writer};
-use super::fixture::{Attach, Cluster, DRIVER, NODES, in_release};
+use super::fixture::Cluster;
 use super::kubelet::{Pod, pod_object};
-use super::objects::{USERS, pod_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::{Attach, DRIVER, NODES, in_release};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{USERS, pod_at};
 
 /// The time of the policy, which is the least that it allows.
 const AFTER: Duration = Duration::from_secs(30);

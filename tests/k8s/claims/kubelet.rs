@@ -17,9 +17,10 @@ use zvolt_proto::csi::volume_capability::access_mode::Mode;
 use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
 use super::admissions;
-use super::fixture::{Cluster, DRIVER, delete_pod};
-use super::objects::{Bound, Objects, USERS, claim_at, pod_at, volume_at};
-use crate::cluster::fixture::{MACHINES, filesystem_bytes, lab, read_data, write_data};
+use super::fixture::Cluster;
+use crate::fixture::kubernetes::{DRIVER, delete_pod};
+use crate::fixture::machines::{MACHINES, filesystem_bytes, lab, read_data, write_data};
+use crate::fixture::objects::{Bound, Objects, USERS, claim_at, pod_at, volume_at};
 
 pub(super) const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 /// The deadline that kubelet gives its calls.

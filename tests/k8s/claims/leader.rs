@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::fixture::{Attach, Cluster, NAMESPACE};
+use super::fixture::Cluster;
 use super::kubelet::Pod;
+use crate::fixture::kubernetes::{Attach, NAMESPACE};
 
 const CLASS: &str = "zvolt-immediate";
 /// A lease expires 15 s after it was last renewed, and the other replica tries to take it every 5 s. The rest is for the

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::admissions::assert_exported_only_to;
-use super::fixture::{Attach, Cluster, driver_objects, in_release};
+use super::fixture::Cluster;
 use super::kubelet::{ATTACHMENTS, Pod};
-use super::objects::{Bound, GROUPS, Objects, SNAPSHOTS, claim_at, volume_at};
 use crate::cluster::closed::Login;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::{Attach, driver_objects, in_release};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{Bound, GROUPS, Objects, SNAPSHOTS, claim_at, volume_at};
 
 const CLASS: &str = "zvolt-immediate";
 const GIB: u64 = 1 << 30;

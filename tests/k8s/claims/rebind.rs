@@ -2,9 +2,10 @@
 
 use serde_json::json;
 
-use super::fixture::{Attach, Cluster, driver_objects};
+use super::fixture::Cluster;
 use super::kubelet::Pod;
-use super::objects::{VOLUMES, claim_at, volume_at};
+use crate::fixture::kubernetes::{Attach, driver_objects};
+use crate::fixture::objects::{VOLUMES, claim_at, volume_at};
 
 const CLASS: &str = "zvolt-immediate";
 

@@ -2,10 +2,11 @@
 
 use serde_json::json;
 
-use super::fixture::{Cluster, driver_objects};
+use super::fixture::Cluster;
 use super::kubelet::Pod;
-use super::objects::{claim_at, volume_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::driver_objects;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{claim_at, volume_at};
 
 #[test]
 fn a_retained_volume_serves_another_claim_and_its_zvol_outlives_both() {

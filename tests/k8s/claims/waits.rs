@@ -5,9 +5,10 @@ use std::thread;
 use serde_json::{Value, json};
 use zvolt_lab::wait::{Wait, accept};
 
-use super::fixture::{Attach, Cluster};
+use super::fixture::Cluster;
 use super::kubelet::Pod;
-use super::objects::Bound;
+use crate::fixture::kubernetes::Attach;
+use crate::fixture::objects::Bound;
 use crate::print_uncaptured;
 
 fn new_claim(cluster: &Cluster) -> Bound {

@@ -7,7 +7,8 @@ use zvolt_lab::Vm;
 use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::fleet::REMOVE_EXPORTS;
 
-use super::fixture::{CERTIFICATE, Cluster, delete_all_objects, names_of};
+use super::fixture::{Cluster, delete_all_objects, names_of};
+use crate::fixture::machines::CERTIFICATE;
 use crate::plane::{Api, block_on, plane};
 
 /// The kubeconfig file of an administrator on storage0.

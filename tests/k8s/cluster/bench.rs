@@ -14,10 +14,10 @@ use zvolt_proto::trace::Operation;
 
 use super::fixture::driver_objects;
 use super::two_pools::start;
-use crate::claims::objects::Objects;
 use crate::copies::machines::clock;
 use crate::copies::volume::{Copied, replicated_at};
 use crate::copies::{FIRST, Hosts, SECOND, WAIT, small};
+use crate::fixture::objects::Objects;
 
 /// The data of a full copy is twelve times the memory that an agent may need for it.
 const MEBIBYTES: i64 = 384;

@@ -3,8 +3,8 @@
 use zvolt_lab::Vm;
 use zvolt_lab::wait::Wait;
 
-use super::fixture::{Cluster, lab};
-use crate::claims::objects::Objects;
+use super::fixture::Cluster;
+use crate::fixture::machines::lab;
 
 /// How a node is connected to storage0, as its root user can read it in sysfs.
 pub(crate) struct Login {
@@ -72,14 +72,13 @@ fn closed_the_key_of_a_deleted_node_is_refused_also_when_its_name_is_used_again(
         "the key is good while the Node exists"
     );
 
-    let objects = Objects::new();
-    objects.delete_and_wait("/api/v1/nodes/node0");
+    cluster.objects.delete_and_wait("/api/v1/nodes/node0");
     Wait::seconds(60)
         .every_ms(1000)
         .until("the old key is refused", || !old.connects_from(other));
 
     // The driver runs on, and finds a new token.
-    cluster.register(&objects, "node0");
+    cluster.register("node0");
     volume.attach_and_mount("node0");
     assert_eq!(volume.read("node0"), sum);
     assert!(!old.connects_from(other));

@@ -14,12 +14,12 @@ use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::wait::accept;
 
 use super::fixture::driver_objects;
-use super::two_pools::{start, zvolt_command};
-use crate::claims::objects::Objects;
-use crate::claims::processes::Process;
+use super::two_pools::start;
 use crate::copies::machines::{RESTORE_LINK, cut_link};
 use crate::copies::volume::{Copied, replicated_at};
 use crate::copies::{FIRST, Hosts, SECOND, WAIT, small};
+use crate::fixture::objects::Objects;
+use crate::fixture::processes::{Process, zvolt_command};
 
 /// The variable that selects steps by parts of their names, with commas between them. A name is like `move/move.release`.
 const SELECTION: &str = "ZVOLT_K8S_SCENARIOS";

@@ -3,8 +3,9 @@
 use zvolt_lab::durability::{Case, Writer, keep_caches, write_caches_in_time};
 use zvolt_lab::fleet::Member;
 
-use super::fixture::{Volume, lab};
+use super::fixture::Volume;
 use super::pair::{POOL, Pair};
+use crate::fixture::machines::lab;
 
 type Used<'a> = (Case, Volume<'a>, Writer<'static>);
 

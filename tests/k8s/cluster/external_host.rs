@@ -8,9 +8,9 @@ use zvolt_lab::install::DRIVER;
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 use zvolt_lab::{Vm, quote};
 
-use super::fixture::{CERTIFICATE, Cluster, delete_all_objects, names_of};
+use super::fixture::{Cluster, delete_all_objects, names_of};
+use crate::fixture::machines::CERTIFICATE;
 use crate::plane::{block_on, plane};
-use crate::release::fixture::kubeconfig_text;
 
 const UNIT: &str = include_str!("../../../deploy/packages/systemd/zvolt-agent.service");
 const SETTINGS: &str = include_str!("../../../deploy/packages/settings/agent.env");
@@ -34,7 +34,7 @@ impl Service {
         let [unit, settings, kubeconfig] = [
             UNIT.replace("/usr/bin/zvolt", DRIVER),
             settings,
-            kubeconfig_text(token, Path::new(CERTIFICATE)),
+            plane().kubeconfig_of(token, Path::new(CERTIFICATE)),
         ]
         .map(|text| quote(&text));
         let script = format!(

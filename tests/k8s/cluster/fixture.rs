@@ -1,41 +1,28 @@
 //! The machines and the processes of a cluster, and the calls of a volume's life.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use serde_json::{Value, json};
 use tonic::Status;
+use zvolt_lab::Vm;
 use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::durability::Writer;
-use zvolt_lab::fleet::{Member, assert_clean, scrub, staging_path, target_path};
+use zvolt_lab::fleet::{Member, assert_clean, staging_path, target_path};
 use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::orchestrator::{Csi, Wanted};
-use zvolt_lab::{Lab, Vm};
 
-use crate::claims::drivers::{CHANNEL_DIR, write_channel_files};
-use crate::claims::objects::Objects;
-use crate::claims::processes::{Process, connect, path_from_env, unprivileged};
-use crate::plane::{Api, GROUP, block_on, plane};
-use crate::release::fixture::{Release, kubeconfig_of, kubeconfig_text};
+use crate::fixture::Suite;
+use crate::fixture::drivers::{CHANNEL_DIR, write_channel_files};
+use crate::fixture::machines::{
+    CONSUMERS, KUBECONFIG, MACHINES, filesystem_bytes, lab, put_kubeconfig, read_data,
+    scrub_machines, write_data,
+};
+use crate::fixture::processes::{Process, connect, free_port, path_from_env, unprivileged};
+use crate::plane::{Api, GROUP, block_on};
+use crate::release::fixture::{Release, kubeconfig_of};
 
-pub(crate) const MACHINES: [&str; 3] = ["storage0", "node0", "node1"];
-/// The kubeconfig file of the agent on storage0.
-pub(crate) const KUBECONFIG: &str = "/etc/zvolt-agent.kubeconfig";
-pub(crate) const CERTIFICATE: &str = "/etc/zvolt-apiserver.crt";
 pub(super) const FS: &str = "ext4";
-
-static LAB: LazyLock<Lab> = LazyLock::new(|| {
-    let lab = Lab::attach().expect("these tests need a lab: run them by `cargo lab test k8s`");
-    // The machines reach this one only through the connection that runs their commands.
-    lab.vm("storage0").reverse_forward(plane().port()).unwrap();
-    lab
-});
-
-pub(crate) fn lab() -> &'static Lab {
-    &LAB
-}
 
 /// A controller, which runs as a process of this machine without capabilities.
 pub(super) struct Controller {
@@ -75,51 +62,47 @@ impl Controller {
 }
 
 /// A driver on every machine and one controller, with the rights of a closed release of the chart.
-pub(super) struct Cluster {
-    pub(super) agent: Member<'static>,
+pub(super) type Cluster = crate::fixture::Cluster<Calls>;
+
+/// No controller of Kubernetes runs, so the tests make all calls themselves.
+pub(super) struct Calls {
     pub(super) controller: Controller,
-    pub(super) nodes: HashMap<&'static str, Csi>,
     pub(super) release: Release,
     /// Where the first controller serves tickets. The nodes have the same port on their own loopback.
-    channel: SocketAddr,
+    tickets: SocketAddr,
+}
+
+impl Suite for Calls {
+    const NAMESPACE: &str = NAMESPACE;
 }
 
 impl Cluster {
     /// Removes what earlier tests have left, and starts everything.
     pub(super) fn fresh() -> Self {
-        let lab = lab();
-        // Consumers are scrubbed first: a controller whose target is removed would try to reconnect.
-        for name in ["node0", "node1", "storage0"] {
-            scrub(lab.vm(name)).unwrap();
-        }
+        scrub_machines();
         // The tests make the calls of the attacher, and delete volumes.
         let values = "--set=attach.mode=attacher,access.mode=closed,dataPolicy.enabled=false,node.kubeletDir=/var/lib/kubelet";
         let release = block_on(Release::install_with(NAMESPACE, &[values]));
         block_on(delete_all_objects());
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr());
-        let channel = free.unwrap();
-        let mut cluster = Self {
-            agent: agent_on("storage0"),
-            controller: Controller::start_with(&release, &[&format!("--channel={channel}")]),
-            nodes: HashMap::new(),
+        let tickets = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+        let mut cluster = Self::new(Calls {
+            controller: Controller::start_with(&release, &[&format!("--channel={tickets}")]),
             release,
-            channel,
-        };
+            tickets,
+        });
         install_kubeconfig(cluster.agent.vm(), &cluster.release);
-        cluster.agent.start().unwrap();
-        let objects = Objects::new();
-        for name in ["node0", "node1"] {
-            lab.vm(name).reverse_forward(channel.port()).unwrap();
-            cluster.register(&objects, name);
-            let node = Member::node(lab, name).with_tickets_from(CHANNEL_DIR);
-            node.start().unwrap();
-            cluster.nodes.insert(name, node.csi().unwrap());
+        cluster.start_agent(agent_on("storage0"));
+        for name in CONSUMERS {
+            cluster.vm(name).reverse_forward(tickets.port()).unwrap();
+            cluster.register(name);
+            cluster.start_driver(Member::node(lab(), name).with_tickets_from(CHANNEL_DIR));
         }
         cluster
     }
 
     /// Does kubelet's part: creates the Node unless it exists, and writes the files with which its driver gets tickets.
-    pub(super) fn register(&self, objects: &Objects, name: &str) {
+    pub(super) fn register(&self, name: &str) {
+        let objects = &self.objects;
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
         objects.run(async |api| api.apply(&node, "").await).unwrap();
         let map = format!("/api/v1/namespaces/{NAMESPACE}/configmaps/zvolt-channel");
@@ -128,7 +111,7 @@ impl Cluster {
         });
         let token = block_on(self.release.channel_token_on(name));
         let files = [
-            ("address", self.channel.to_string()),
+            ("address", self.tickets.to_string()),
             ("key", key),
             ("token", token),
         ];
@@ -160,9 +143,7 @@ impl Cluster {
     /// Fails when anything is left of a volume, on a machine or in the API.
     pub(super) fn assert_clean(&self) {
         assert_clean(lab(), &MACHINES).unwrap();
-        for kind in ["volumes", "snapshots"] {
-            assert_eq!(block_on(names_of(kind)), [""; 0], "{kind}");
-        }
+        self.assert_no_objects(&[]);
     }
 }
 
@@ -173,14 +154,7 @@ pub(super) fn agent_on(name: &str) -> Member<'static> {
 
 /// Installs the kubeconfig file of an agent, with a token that is bound to a pod on its node.
 pub(super) fn install_kubeconfig(vm: &Vm, release: &Release) {
-    let token = block_on(release.token_on(vm.name()));
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("kubeconfig");
-    std::fs::write(&file, kubeconfig_text(&token, Path::new(CERTIFICATE))).unwrap();
-    let files: [(PathBuf, &str); 2] = [(file, KUBECONFIG), (plane().certificate(), CERTIFICATE)];
-    for (local, remote) in files {
-        vm.put(&local, remote).unwrap();
-    }
+    put_kubeconfig(vm, &block_on(release.token_on(vm.name())));
 }
 
 /// The path of the driver's own objects of a kind.
@@ -294,24 +268,4 @@ impl Volume<'_> {
     pub(super) fn writer(&self, node: &str) -> Writer<'static> {
         Writer::resume(self.cluster.vm(node), &self.id, &self.target()).unwrap()
     }
-}
-
-/// Writes 8 MiB to a file in the filesystem at `target`, synced; returns their checksum.
-pub(crate) fn write_data(vm: &Vm, target: &str) -> String {
-    let file = format!("{target}/data");
-    let script = format!(
-        "dd if=/dev/urandom of={file} bs=1M count=8 conv=fsync status=none && sha256sum < {file}"
-    );
-    vm.ok(&script).unwrap()
-}
-
-/// The checksum of what [`write_data`] wrote.
-pub(crate) fn read_data(vm: &Vm, target: &str) -> String {
-    vm.ok(&format!("sha256sum < {target}/data")).unwrap()
-}
-
-/// The size of the filesystem at `target`.
-pub(crate) fn filesystem_bytes(vm: &Vm, target: &str) -> u64 {
-    let script = format!("stat -f -c '%b %S' {target} | {{ read b s; echo $((b*s)); }}");
-    vm.ok(&script).unwrap().trim().parse().unwrap()
 }

@@ -8,7 +8,8 @@ use zvolt_lab::fleet::Member;
 use zvolt_lab::orchestrator::{Csi, Wanted, create_request};
 use zvolt_proto::csi;
 
-use super::fixture::{Cluster, Controller, KUBECONFIG, agent_on, install_kubeconfig, lab};
+use super::fixture::{Cluster, Controller, agent_on, install_kubeconfig};
+use crate::fixture::machines::{KUBECONFIG, lab};
 use crate::plane::plane;
 
 const NETWORK: &str = "topology.zfs.csi.randomvariable.co.uk/network";

@@ -7,7 +7,7 @@ use zvolt_lab::chart::NAMESPACE;
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
 use super::fixture::Cluster;
-use crate::claims::objects::Objects;
+use crate::fixture::objects::Objects;
 use crate::plane::{Api, block_on};
 
 const ZVOL: &str = "tank/old/pvc-a";

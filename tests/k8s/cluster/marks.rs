@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use zvolt_lab::orchestrator::Wanted;
 
 use super::fixture::{Cluster, driver_objects};
-use crate::claims::objects::Objects;
+use crate::fixture::objects::Objects;
 
 const POLICY_BINDING: &str =
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings/zvolt-data";

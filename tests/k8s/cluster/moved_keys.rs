@@ -6,10 +6,10 @@ use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::wait::accept;
 
-use super::fixture::lab;
 use super::two_pools::start;
 use crate::copies::machines::import_second_pool;
 use crate::copies::{FIRST, SECOND, WAIT, small};
+use crate::fixture::machines::lab;
 
 #[test]
 fn rule_15_a_key_stays_for_a_retained_volume_on_another_host() {

@@ -6,9 +6,9 @@ use zvolt_lab::orchestrator::SHARED;
 
 use super::fixture::driver_objects;
 use super::two_pools::start;
-use crate::claims::objects::Objects;
 use crate::copies::volume::replicated_at;
 use crate::copies::{FIRST, SECOND, WAIT, small};
+use crate::fixture::objects::Objects;
 
 #[test]
 fn volume_move_there_and_back_costs_a_writer_nothing() {

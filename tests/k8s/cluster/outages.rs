@@ -7,7 +7,8 @@ use tonic::{Code, Status};
 use zvolt_lab::orchestrator::{Csi, Wanted};
 use zvolt_lab::wait::Wait;
 
-use super::fixture::{Cluster, Controller, lab};
+use super::fixture::{Cluster, Controller};
+use crate::fixture::machines::lab;
 use crate::plane::plane;
 
 /// Makes a call that may fail because its deadline passes or the server is away, but must end by its deadline.

@@ -11,7 +11,8 @@ use zvolt_lab::orchestrator::{SHARED, Wanted};
 use zvolt_lab::wait::Wait;
 
 use super::adopt::{ADMIN, install_admin_kubeconfig};
-use super::fixture::{Cluster, Volume, agent_on, install_kubeconfig, lab};
+use super::fixture::{Cluster, Volume, agent_on, install_kubeconfig};
+use crate::fixture::machines::lab;
 use crate::plane::{Api, GROUP, block_on, events_about, plane};
 
 pub(super) const POOL: &str = "shelf";

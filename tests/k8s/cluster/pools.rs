@@ -10,10 +10,11 @@ use zvolt_lab::fleet::{Member, REMOVE_EXPORTS};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::adopt::ADMIN;
-use super::fixture::{FS, Volume, lab};
+use super::fixture::{FS, Volume};
 use super::pair::{
     ADDRESS, MAPPED, POOL, Pair, fail_disk, has_address, has_event, pool_object, restore_disk,
 };
+use crate::fixture::machines::lab;
 use crate::plane::{Api, GROUP, block_on, plane};
 
 #[test]

@@ -3,8 +3,9 @@
 use zvolt_bench::job::RAW;
 use zvolt_lab::{Vm, container};
 
-use super::fixture::{FS, lab};
+use super::fixture::FS;
 use super::pair::{ADDRESS, POOL, Pair, has_address, has_event};
+use crate::fixture::machines::lab;
 use crate::plane::plane;
 
 const ROOT: &str = "/var/tmp/iscsi";

@@ -5,25 +5,18 @@ use std::process::Command;
 use zvolt::model::volume::Volume;
 use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::fleet::Member;
-use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::orchestrator::Csi;
 use zvolt_lab::{Output, Vm};
 
-use super::fixture::{Cluster, agent_on, driver_objects, install_kubeconfig, lab};
-use crate::claims::drivers::CHANNEL_DIR;
-use crate::claims::objects::Objects;
-use crate::claims::processes::{path_from_env, unprivileged};
+use super::fixture::{Cluster, agent_on, driver_objects, install_kubeconfig};
 use crate::copies::{Control, Hosts, PATIENCE, machines};
+use crate::fixture::machines::lab;
+use crate::fixture::processes::zvolt_command;
 use crate::plane::plane;
 
-struct InCluster {
-    cluster: Cluster,
-    objects: Objects,
-}
-
-impl Control for InCluster {
+impl Control for Cluster {
     fn controller(&self, _: &Member<'_>) -> Csi {
-        self.cluster.controller.csi.clone()
+        self.controller.csi.clone()
     }
 
     fn volume(&self, _: &Vm, id: &str) -> Option<Volume> {
@@ -56,35 +49,18 @@ impl Control for InCluster {
     }
 }
 
-/// A command of the cluster's administrator, on this machine.
-pub(crate) fn zvolt_command(namespace: &str, arguments: &str) -> Command {
-    let mut command = unprivileged(&path_from_env(DRIVER_HERE));
-    command
-        .args(arguments.split_whitespace())
-        .args(["--namespace", namespace, "--kubeconfig"])
-        .arg(plane().kubeconfig("tests"));
-    command
-}
-
 pub(super) fn start() -> Hosts {
     let second = lab()
         .find("storage1")
         .expect("these tests need two storage hosts: cargo lab up --storage 2");
     machines::reset(lab(), second.name()).unwrap();
-    let (cluster, objects) = (Cluster::fresh(), Objects::new());
+    let cluster = Cluster::fresh();
+    let objects = cluster.objects.clone();
     install_kubeconfig(second, &cluster.release);
     let names = ["storage0", "storage1"];
     let agents = names.map(|name| agent_on(name).with_options("--copy-port 4418"));
-    let node = Member::node(lab(), "node0").with_tickets_from(CHANNEL_DIR);
-    let hosts = Hosts::start(
-        lab(),
-        agents,
-        node,
-        InCluster {
-            cluster,
-            objects: objects.clone(),
-        },
-    );
+    let node = cluster.drivers["node0"].clone();
+    let hosts = Hosts::start(lab(), agents, node, cluster);
     for name in names {
         objects.wait_for(
             &driver_objects(&format!("storagenodes/{name}")),

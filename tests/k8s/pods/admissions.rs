@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use crate::claims::fixture::driver_objects;
-use crate::claims::objects::{Bound, Objects};
+use crate::fixture::kubernetes::driver_objects;
+use crate::fixture::objects::{Bound, Objects};
 
 /// The path of a claim's Volume.
 pub(super) fn volume_of(bound: &Bound) -> String {

@@ -7,7 +7,7 @@ use zvolt_lab::chart;
 
 use super::fixture::Cluster;
 use super::pod::{Pod, PodVolume};
-use crate::cluster::fixture::{MACHINES, lab};
+use crate::fixture::machines::{MACHINES, lab};
 
 const FILE: &str = "/data/file";
 

@@ -4,10 +4,10 @@ use serde_json::json;
 
 use super::fixture::{Cluster, TIMEOUT};
 use super::numbers::Numbers;
-use crate::claims::fixture::driver_objects;
-use crate::claims::objects::Objects;
 use crate::cluster::closed::Login;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::driver_objects;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::Objects;
 
 #[test]
 fn closed_by_one_value_while_a_pod_writes() {

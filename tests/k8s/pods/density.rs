@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 
 use super::fixture::{Cluster, driver_on};
 use super::pod::{PodVolume, create_pod};
-use crate::claims::objects::USERS;
-use crate::cluster::fixture::lab;
 use crate::density::{Starts, fill};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::USERS;
 
 const NODE: &str = "node0";
 const CLASS: &str = "zvolt-ext4";

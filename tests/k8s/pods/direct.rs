@@ -10,8 +10,8 @@ use super::admissions::{direct_admission, volume_of, wait_for_admissions};
 use super::fixture::{Cluster, Mode};
 use super::machine;
 use super::numbers::{Counter, Numbers};
-use crate::claims::fixture::in_release;
-use crate::claims::objects::{Objects, USERS, pod_at};
+use crate::fixture::kubernetes::in_release;
+use crate::fixture::objects::{Objects, USERS, pod_at};
 
 /// Longer than a node waits for kubelet before it removes a staging mount itself.
 const PATIENCE: Duration = Duration::from_secs(15);

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::fixture::Cluster;
 use super::pod::{Pod, PodVolume, create_pod};
-use crate::claims::fixture::{DRIVER, in_release};
+use crate::fixture::kubernetes::{DRIVER, in_release};
 
 const CLASS: &str = "zvolt-ext4";
 

@@ -1,8 +1,7 @@
 //! The cluster: the control plane on this machine, kubelets in the lab's machines, and the chart.
 
-use std::path::Path;
+use std::env;
 use std::time::Duration;
-use std::{env, thread};
 
 use serde_json::{Value, json};
 use zvolt_lab::fleet::{KUBELET, leftovers, warm};
@@ -10,20 +9,19 @@ use zvolt_lab::orchestrator::Csi;
 
 use super::heartbeat::Heartbeat;
 use super::{machine, neighbours};
-use crate::claims::fixture::{
-    Attach, DRIVER, Replica, controller_pods, create_node, driver_objects, forbidden_requests,
-    in_release, install, reset, start_controllers, upgrade,
+use crate::fixture::Suite;
+use crate::fixture::channel::Channel;
+use crate::fixture::kubernetes::{
+    Attach, DRIVER, controller_pods, create_node, driver_objects, in_release, install, reset,
+    upgrade,
 };
-use crate::claims::objects::{Objects, USERS, VOLUMES};
-use crate::claims::processes::Process;
-use crate::claims::{Channel, channel};
-use crate::cluster::fixture::{MACHINES, lab};
+use crate::fixture::machines::{CONSUMERS, MACHINES, lab};
+use crate::fixture::objects::{Objects, USERS, VOLUMES};
+use crate::fixture::processes::Process;
 use crate::plane::plane;
-use crate::release::define_snapshots;
 
 /// The label of the machines on which pods with volumes run.
 pub(super) const CONSUMER_LABEL: (&str, &str) = ("zvolt.lab/consumer", "yes");
-pub(super) const CONSUMERS: [&str; 2] = ["node0", "node1"];
 /// The node of the controller's pod, which is this machine.
 pub(super) const CONTROLLER_NODE: &str = "here";
 /// On emulated machines a container takes half a minute to start.
@@ -56,16 +54,12 @@ impl Mode {
     }
 }
 
-/// A cluster with real nodes. Dropping the value stops the nodes and removes what is left in the API.
-pub(super) struct Cluster {
-    pub(super) objects: Objects,
-    controller: Option<(Replica, Channel)>,
+/// A cluster with real nodes.
+pub(super) type Cluster = crate::fixture::Cluster<Pods>;
+
+pub(super) struct Pods {
     /// That of the controller's node.
     heartbeat: Option<Heartbeat>,
-    /// Requests that were forbidden before this test: at the end of a test, an agent runs on for a moment without its rights.
-    forbidden_before: Vec<String>,
-    controllers: Vec<Process>,
-    folder: tempfile::TempDir,
 }
 
 impl Cluster {
@@ -78,23 +72,13 @@ impl Cluster {
     /// The same with only these options for the controller manager.
     pub(super) fn bare_with(options: &[&str]) -> Self {
         machine::prepare_all();
-        let folder = tempfile::tempdir().unwrap();
-        let objects = Objects::with_timeout(TIMEOUT);
-        reset(&objects);
-        // The snapshot controller exits when its definitions are missing for half a minute.
-        objects.run(async |api| define_snapshots(api).await);
+        let mut cluster = Self::new(Pods { heartbeat: None });
+        cluster.objects = Objects::with_timeout(TIMEOUT);
+        cluster.reset_api();
         let root = format!("--root-ca-file={}", plane().certificate().display());
-        let options = [&[root.as_str()], options].concat();
-        let controllers = start_controllers(folder.path(), &options);
+        cluster.start_controllers(&[&[root.as_str()], options].concat());
         machine::start_all();
-        let cluster = Self {
-            objects,
-            controller: None,
-            heartbeat: None,
-            forbidden_before: forbidden_requests(),
-            controllers,
-            folder,
-        };
+        cluster.ignore_forbidden_so_far();
         for name in MACHINES {
             cluster.wait_for_node(name);
         }
@@ -115,7 +99,7 @@ impl Cluster {
 
     /// Installs the chart in a bare cluster, and waits until the driver is ready on every node.
     pub(super) fn with_release(mut self, mode: Mode, more: &[&str]) -> Self {
-        let objects = &self.objects;
+        let objects = &self.objects.clone();
         create_node(objects, CONTROLLER_NODE);
         self.heartbeat = Some(Heartbeat::start(CONTROLLER_NODE));
         let attach = match mode {
@@ -156,23 +140,13 @@ impl Cluster {
         neighbours::wait_until_running(objects);
         // The controller starts last, because external-provisioner asks for the capacity of network domains when it starts,
         // and then only once a minute.
-        let pods = controller_pods(objects, 1);
-        self.start_controller(&pods[0]);
+        self.start_replicas(&controller_pods(objects, 1));
         self.controllers.iter_mut().for_each(Process::assert_runs);
         self
     }
 
-    /// Runs a pod of the controller in the place of any other.
-    fn start_controller(&mut self, pod: &Value) {
-        let replica = Replica::start(&self.objects, pod, self.folder.path());
-        let channel = channel(&self.objects, &replica);
-        self.controller = Some((replica, channel));
-    }
-
     pub(super) fn assert_mode(&self, mode: Mode) {
-        let target = format!("/apis/storage.k8s.io/v1/csidrivers/{DRIVER}");
-        let spec = &self.objects.get(&target)["spec"];
-        assert_eq!(spec["attachRequired"], mode == Mode::Attacher);
+        assert_eq!(self.attach_required(), mode == Mode::Attacher);
     }
 
     /// Upgrades the release with other values, and waits until every pod whose template has changed is replaced.
@@ -200,7 +174,7 @@ impl Cluster {
 
     /// Kills all containers of the controller, and starts them again.
     pub(super) fn restart_controller(&mut self) {
-        self.controller.as_mut().unwrap().0.restart();
+        self.replicas[0].restart();
     }
 
     /// Starts the controller again if it has ended, or if its Deployment has a new pod.
@@ -208,26 +182,21 @@ impl Cluster {
         let pods = "pods?labelSelector=app.kubernetes.io/component=controller";
         if self.objects.items(&in_release("/api/v1", pods)).len() == 2 {
             self.replace_controller();
-        } else if self.controller.as_mut().unwrap().0.has_lost_a_container() {
+        } else if self.replicas[0].has_lost_a_container() {
             self.restart_controller();
         }
-    }
-
-    /// The folder with the logs of all controllers.
-    pub(super) fn folder(&self) -> &Path {
-        self.folder.path()
     }
 
     /// Does kubelet's part in a rolling update of the controller.
     fn replace_controller(&mut self) {
         let at = |name: &str| in_release("/api/v1", &format!("pods/{name}"));
-        let old = self.controller.as_ref().unwrap().0.pod.clone();
+        let old = self.replicas[0].pod.clone();
         let pods = controller_pods(&self.objects, 2);
         let new = pods
             .iter()
             .find(|pod| pod["metadata"]["name"] != old)
             .unwrap();
-        self.start_controller(new);
+        self.start_replicas(std::slice::from_ref(new));
         let objects = &self.objects;
         let ready = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
         let new = at(new["metadata"]["name"].as_str().unwrap());
@@ -255,8 +224,7 @@ impl Cluster {
     /// Waits until a machine has booted, and lets it reach the API server and the controller again.
     pub(super) fn reconnect(&self, name: &str) {
         machine::reconnect(name);
-        let (_, channel) = self.controller.as_ref().unwrap();
-        channel.forward(&self.objects, name);
+        self.channel.forward(&self.objects, name);
     }
 
     /// Waits until the pods of agent and nodes are ready and none of them is in `before`. Returns their UIDs.
@@ -299,20 +267,13 @@ impl Cluster {
 
     /// The socket of the controller.
     pub(super) fn controller(&self) -> &Csi {
-        &self.controller.as_ref().unwrap().0.csi
+        &self.replicas[0].csi
     }
 
     /// Fails when anything is left of a volume, on a machine or in the API, or when an account of the release lacked a right.
     pub(super) fn assert_clean(&self) {
-        assert_eq!(forbidden_requests(), self.forbidden_before);
-        for target in [
-            &driver_objects("volumes"),
-            &driver_objects("snapshots"),
-            VOLUMES,
-        ] {
-            let left = self.objects.items(target);
-            assert!(left.is_empty(), "{target}: {left:#?}");
-        }
+        self.assert_nothing_forbidden();
+        self.assert_no_objects(&[VOLUMES]);
         for name in MACHINES {
             let vm = lab().vm(name);
             // In this order, since a driver that has just started may connect between the two.
@@ -344,18 +305,19 @@ pub(super) fn driver_on(node: &str) -> Csi {
     Csi::connect(&lab().vm(node).forward(&socket).unwrap()).unwrap()
 }
 
-impl Drop for Cluster {
-    /// Other tests use the API server and the machines next.
-    fn drop(&mut self) {
-        if thread::panicking() {
-            eprintln!("{}", machine::logs());
-        }
-        self.controller = None;
-        neighbours::remove(&self.objects);
-        reset(&self.objects);
+impl Suite for Pods {
+    fn print_logs(_: &Cluster) {
+        eprintln!("{}", machine::logs());
+    }
+
+    fn stop(cluster: &mut Cluster) {
+        cluster.replicas.clear();
+        cluster.channel = Channel::default();
+        neighbours::remove(&cluster.objects);
+        reset(&cluster.objects);
         machine::stop_all();
         // Until then, the controllers have recreated the pods that were deleted.
-        self.controllers.clear();
-        reset(&self.objects);
+        cluster.controllers.clear();
+        reset(&cluster.objects);
     }
 }

@@ -14,9 +14,9 @@ use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use super::fixture::{Cluster, Mode};
 use super::pod::{Pod, PodVolume, create_pod, pod_spec};
 use super::proxy;
-use crate::claims::fixture::{DRIVER, NAMESPACE, create_namespace, driver_objects, in_release};
-use crate::claims::objects::{Objects, USERS, pod_at};
-use crate::claims::processes::{path_from_env, unprivileged};
+use crate::fixture::kubernetes::{DRIVER, NAMESPACE, create_namespace, driver_objects, in_release};
+use crate::fixture::objects::{Objects, USERS, pod_at};
+use crate::fixture::processes::{path_from_env, unprivileged};
 use crate::plane::plane;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";

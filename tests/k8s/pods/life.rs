@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::fixture::{Cluster, Mode, driver_on};
 use super::machine::KUBELET_ACCESS;
 use super::pod::{DATA, DEVICE, Pod, PodVolume, create_pod};
-use crate::claims::objects::{Bound, USERS, claim_at, pod_at, volume_at};
+use crate::fixture::objects::{Bound, USERS, claim_at, pod_at, volume_at};
 
 const CLASS: &str = "zvolt-ext4";
 const RAW: &str = "zvolt-raw";

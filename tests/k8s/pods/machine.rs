@@ -14,9 +14,9 @@ use zvolt_lab::fleet::scrub;
 use zvolt_lab::{Vm, quote};
 
 use super::fixture::CONSUMER_LABEL;
-use crate::claims::fixture::DRIVER;
-use crate::claims::processes::path_from_env;
-use crate::cluster::fixture::{CERTIFICATE, MACHINES, lab};
+use crate::fixture::kubernetes::DRIVER;
+use crate::fixture::machines::{CERTIFICATE, MACHINES, lab};
+use crate::fixture::processes::path_from_env;
 use crate::plane::plane;
 
 const PROGRAMS: &str = "/usr/local/bin";

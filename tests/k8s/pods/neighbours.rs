@@ -5,9 +5,10 @@
 
 use serde_json::json;
 
-use super::fixture::{CONSUMER_LABEL, CONSUMERS};
+use super::fixture::CONSUMER_LABEL;
 use super::pod::{PodVolume, pod_spec};
-use crate::claims::objects::Objects;
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::objects::Objects;
 
 const SETS: &str = "/apis/apps/v1/namespaces/kube-system/daemonsets";
 const PODS: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=app=neighbour";

@@ -6,7 +6,7 @@ use zvolt_lab::durability::Writer;
 use super::admissions::wait_for_admissions;
 use super::pod::{Pod, PodVolume};
 use super::writer::{create_writer, finish_writer};
-use crate::claims::objects::{Bound, Objects, pod_at};
+use crate::fixture::objects::{Bound, Objects, pod_at};
 
 /// A claim, and the pods that have written to it. Each pod continues behind the last record that it finds.
 pub(super) struct Numbers<'a> {

@@ -7,8 +7,8 @@ use super::fixture::Cluster;
 use super::machine;
 use super::pod::{Pod, PodVolume, container_of, pod_spec};
 use super::writer::{finish_writer, run_writer};
-use crate::claims::fixture::upgrade;
-use crate::claims::objects::{Bound, USERS, pod_at};
+use crate::fixture::kubernetes::upgrade;
+use crate::fixture::objects::{Bound, USERS, pod_at};
 
 const CLASS: &str = "zvolt-ext4";
 

@@ -7,8 +7,8 @@ use zvolt_lab::container::small_image;
 use zvolt_lab::{Vm, quote};
 
 use super::machine::CTR;
-use crate::claims::objects::{Objects, USERS, pod_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{Objects, USERS, pod_at};
 
 /// The path of the filesystem volume in a pod.
 pub(super) const DATA: &str = "/data";

@@ -7,11 +7,11 @@ use super::fixture::Cluster;
 use super::pod::{Pod, PodVolume};
 use super::second_host::SecondHost;
 use super::writer::{finish_writer, writer_of, writer_spec};
-use crate::claims::fixture::{DRIVER, NAMESPACE, driver_objects};
-use crate::claims::objects::{Objects, pod_at};
-use crate::cluster::two_pools::zvolt_command;
 use crate::copies::WAIT;
 use crate::copies::machines::clock;
+use crate::fixture::kubernetes::{DRIVER, NAMESPACE, driver_objects};
+use crate::fixture::objects::{Objects, pod_at};
+use crate::fixture::processes::zvolt_command;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";

@@ -5,10 +5,10 @@ use std::thread;
 use zvolt_lab::fleet::Member;
 
 use super::machine::KUBELET_ACCESS;
-use crate::claims::fixture::{NAMESPACE, driver_objects};
-use crate::claims::objects::Objects;
-use crate::cluster::fixture::lab;
 use crate::copies::machines::{create_second_pool, remove_second_pool};
+use crate::fixture::kubernetes::{NAMESPACE, driver_objects};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::Objects;
 
 /// Dropping the value makes the machine a plain node again.
 pub(super) struct SecondHost {

@@ -5,11 +5,12 @@ use std::thread;
 use serde_json::{Value, json};
 use zvolt_lab::container::{servers_image, write_servers_image};
 
-use super::fixture::{CONSUMERS, Cluster};
+use super::fixture::Cluster;
 use super::machine::{CTR, on_all};
 use super::pod::{DATA, Pod};
-use crate::claims::fixture::DRIVER;
-use crate::claims::objects::{Objects, USERS};
+use crate::fixture::kubernetes::DRIVER;
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::objects::{Objects, USERS};
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 const FS_GROUP: u32 = 1000;

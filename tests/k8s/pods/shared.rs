@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 use zvolt_lab::container::small_image;
 
-use super::fixture::{CONSUMERS, Cluster};
+use super::fixture::Cluster;
 use super::pod::{DATA, Pod};
-use crate::claims::fixture::driver_objects;
-use crate::claims::objects::USERS;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::driver_objects;
+use crate::fixture::machines::{CONSUMERS, lab};
+use crate::fixture::objects::USERS;
 
 const CLASS: &str = "zvolt-shared";
 const USER: u32 = 1000;

@@ -8,8 +8,8 @@ use super::admissions::wait_for_admissions;
 use super::fixture::{Cluster, Mode};
 use super::machine;
 use super::pod::{Pod, PodVolume, pod_spec};
-use crate::claims::objects::{USERS, pod_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{USERS, pod_at};
 
 /// kubelet learns of a shutdown from logind, which the machines do not run otherwise.
 const UNITS: &str = "dbus.socket dbus.service systemd-logind.service";

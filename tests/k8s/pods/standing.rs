@@ -11,8 +11,8 @@ use zvolt_lab::kubernetes::standing::kubeconfig;
 use super::fixture::Cluster;
 use super::second_host::SecondHost;
 use super::{machine, proxy};
-use crate::cluster::fixture::{MACHINES, lab};
 use crate::copies::machines::import_second_pool;
+use crate::fixture::machines::{MACHINES, lab};
 use crate::plane::plane;
 
 #[test]
@@ -23,7 +23,7 @@ fn run_until_the_lab_ends() {
     end_with_the_lab(logs.clone());
     let second = SecondHost::prepare();
     let mut cluster = Cluster::fresh();
-    symlink(cluster.folder(), logs).unwrap();
+    symlink(cluster.folder.path(), logs).unwrap();
     second.start();
     cluster.use_only_consumers();
     proxy::serve();

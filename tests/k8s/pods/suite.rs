@@ -14,11 +14,11 @@ use serde_json::Value;
 use zvolt_lab::container::suite_image;
 use zvolt_lab::control_plane::{SUITE, SUITE_IN};
 
-use super::fixture::{CONSUMERS, Cluster, Mode};
+use super::fixture::{Cluster, Mode};
 use super::machine::CTR;
 use super::proxy;
-use crate::claims::processes::{path_from_env, unprivileged};
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::{CONSUMERS, lab};
+use crate::fixture::processes::{path_from_env, unprivileged};
 use crate::for_each;
 use crate::plane::plane;
 

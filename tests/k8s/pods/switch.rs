@@ -3,11 +3,12 @@
 use serde_json::{Value, json};
 
 use super::admissions::{direct_admission, volume_of};
-use super::fixture::{CONSUMERS, Cluster, Mode, TIMEOUT};
+use super::fixture::{Cluster, Mode, TIMEOUT};
 use super::machine;
 use super::numbers::{Counter, Numbers};
-use crate::claims::fixture::DRIVER;
-use crate::claims::objects::{Bound, Objects};
+use crate::fixture::kubernetes::DRIVER;
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::objects::{Bound, Objects};
 
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use zvolt_lab::durability::{POD_FOLDER, Writer};
 
 use super::pod::{DATA, DEVICE, Pod, PodVolume, pod_spec};
-use crate::claims::objects::{Bound, Objects, USERS};
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{Bound, Objects, USERS};
 
 /// The spec of such a pod. It takes Perl from its node.
 pub(super) fn writer_spec(node: &str, volume: &PodVolume<'_>) -> Value {

@@ -1,6 +1,6 @@
 //! A release of the chart, and tokens of its accounts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -19,7 +19,6 @@ pub(super) const PROPAGATION: Wait = Wait::up_to(PROPAGATION_TIMEOUT).every_ms(1
 pub(crate) struct Release {
     pub(super) api: Api,
     pub(super) namespace: &'static str,
-    kubeconfig: String,
 }
 
 impl Release {
@@ -34,7 +33,6 @@ impl Release {
         let release = Self {
             api: crate::plane::namespace(namespace).await,
             namespace,
-            kubeconfig: plane().kubeconfig("tests").to_string_lossy().into_owned(),
         };
         // Other tests have created the custom resource definitions without Helm.
         let folder = chart_folder();
@@ -71,14 +69,7 @@ impl Release {
     }
 
     pub(super) fn try_helm(&self, verb: &str, more: &[&str]) -> Result<String, String> {
-        let options = [
-            "--namespace",
-            self.namespace,
-            "--kubeconfig",
-            &self.kubeconfig,
-        ];
-        let all = [&[verb, "zvolt"], more, &options].concat();
-        let outcome = Helm::from_env().unwrap().run(&all);
+        let outcome = helm_in(self.namespace, &[&[verb, "zvolt"], more].concat());
         outcome.map_err(|error| format!("{error:#}"))
     }
 
@@ -183,19 +174,18 @@ impl Release {
 
 impl Drop for Release {
     fn drop(&mut self) {
-        let options = [
-            "--namespace",
-            self.namespace,
-            "--kubeconfig",
-            &self.kubeconfig,
-        ];
-        let outcome = Helm::from_env()
-            .unwrap()
-            .run(&[&["uninstall", "zvolt", "--ignore-not-found"][..], &options].concat());
-        if let Err(error) = outcome {
-            eprintln!("{error:#}");
+        if let Err(error) = self.try_helm("uninstall", &["--ignore-not-found"]) {
+            eprintln!("{error}");
         }
     }
+}
+
+/// Runs Helm on the control plane.
+pub(crate) fn helm_in(namespace: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let kubeconfig = plane().kubeconfig("tests");
+    let kubeconfig = kubeconfig.to_string_lossy();
+    let release = ["--namespace", namespace, "--kubeconfig", &kubeconfig];
+    Helm::from_env()?.run(&[arguments, &release].concat())
 }
 
 pub(super) fn chart_folder() -> String {
@@ -215,11 +205,6 @@ pub(crate) fn kubeconfig_of(token: &str) -> PathBuf {
     let certificate = plane().certificate();
     let name = format!("{}.kubeconfig", uuid::Uuid::new_v4());
     let path = certificate.with_file_name(name);
-    std::fs::write(&path, kubeconfig_text(token, &certificate)).unwrap();
+    std::fs::write(&path, plane().kubeconfig_of(token, &certificate)).unwrap();
     path
-}
-
-/// The text of a kubeconfig file for a machine that has the certificate of the API server at `certificate`.
-pub(crate) fn kubeconfig_text(token: &str, certificate: &Path) -> String {
-    plane().kubeconfig_of(token, certificate)
 }

@@ -15,9 +15,9 @@ use zvolt_lab::control_plane::{SIDECARS_IN, SNAPSHOT_MANIFESTS, SNAPSHOT_MANIFES
 use zvolt_lab::kubernetes::{ProgramImage, images_in, write_images};
 use zvolt_lab::{Vm, quote};
 
-use crate::claims::fixture::{DRIVER, reset, start_own_controllers};
-use crate::claims::objects::{Objects, USERS};
-use crate::claims::processes::{Process, path_from_env};
+use crate::fixture::kubernetes::{DRIVER, reset, start_own_controllers};
+use crate::fixture::objects::{Objects, USERS};
+use crate::fixture::processes::{Process, path_from_env};
 use crate::plane::{DEFINITIONS, GROUP, plane, restore_definitions};
 use crate::pods::machine::{self, CTR};
 use crate::pods::proxy;

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use zvolt_lab::chart::Helm;
 use zvolt_lab::control_plane::{SNAPSHOT_MANIFESTS, SNAPSHOT_MANIFESTS_IN, SUITE, SUITE_IN};
 
-use crate::claims::processes::path_from_env;
+use crate::fixture::processes::path_from_env;
 use crate::plane::plane;
 use crate::pods::machine;
 

@@ -12,9 +12,11 @@ use zvolt::store::{Change, Objects as _, Store as _, Watch};
 use zvolt_proto::trace::Operation;
 
 use super::{is_short, record};
-use crate::claims::fixture::{Attach, CONSUMERS, Cluster, NAMESPACE, delete_pod};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::{ATTACHMENTS, Pod, pod_object};
-use crate::claims::objects::{Objects, USERS};
+use crate::fixture::kubernetes::{Attach, NAMESPACE, delete_pod};
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::objects::{Objects, USERS};
 use crate::for_each;
 use crate::plane::open;
 

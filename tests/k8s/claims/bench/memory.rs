@@ -11,9 +11,11 @@ use zvolt::model::names::host_nqn;
 
 use super::{crowd, is_short, record};
 use crate::claims::admissions::{mapping, volume_of};
-use crate::claims::fixture::{Attach, CONSUMERS, Cluster, NODES, delete_pod, driver_objects};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::claims::objects::{Objects, USERS, VOLUMES, claim_at, pod_at, volume_at};
+use crate::fixture::kubernetes::{Attach, NODES, delete_pod, driver_objects};
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::objects::{Objects, USERS, VOLUMES, claim_at, pod_at, volume_at};
 use crate::for_each;
 
 const PODS: usize = 10_000;

@@ -10,11 +10,12 @@ use super::{
     A_WHILE, assert_stays_with, new_claim, run, scenarios, wait_for_event, wait_until_ending,
 };
 use crate::claims::admissions::assert_exported_only_to;
-use crate::claims::drivers::prepare_node;
-use crate::claims::fixture::{Cluster, NODES, create_node};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::{Pod, pod_object};
-use crate::claims::objects::{USERS, pod_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::drivers::prepare_node;
+use crate::fixture::kubernetes::{NODES, create_node};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{USERS, pod_at};
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 

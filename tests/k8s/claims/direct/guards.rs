@@ -22,10 +22,11 @@ use super::{
     wait_until_ending,
 };
 use crate::claims::admissions::wait_until_fenced;
-use crate::claims::drivers::{channel_audience, channel_entries, pod_on, write_channel_files};
-use crate::claims::fixture::{Cluster, NODES, create_node, delete_pod, in_release, token_of};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::{Pod, pod_object};
-use crate::claims::objects::{Objects, USERS};
+use crate::fixture::drivers::{channel_audience, channel_entries, pod_on, write_channel_files};
+use crate::fixture::kubernetes::{NODES, create_node, delete_pod, in_release, token_of};
+use crate::fixture::objects::{Objects, USERS};
 
 /// The node for which the client speaks.
 const OWN: &str = "storage0";

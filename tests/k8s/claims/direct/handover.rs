@@ -13,7 +13,7 @@ use super::{
 use crate::claims::admissions::{assert_exported_only_to, wait_until_fenced};
 use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::claims::objects::pod_at;
+use crate::fixture::objects::pod_at;
 
 #[test]
 fn rule_04_the_next_node_waits_until_the_last_has_let_go() {

@@ -9,8 +9,8 @@ use super::{new_claim, run, scenarios, wait_for_event, wait_until_active};
 use crate::claims::admissions::volume_of;
 use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::claims::objects::pod_at;
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::pod_at;
 
 #[test]
 fn a_mount_that_has_failed_is_replaced_on_the_same_node() {

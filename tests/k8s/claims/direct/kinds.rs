@@ -9,12 +9,13 @@ use super::{
     A_WHILE, assert_stays_with, new_claim, new_claim_of, run_on, scenarios, wait_until_ending,
 };
 use crate::claims::admissions::{exports, mapping, volume_of, wait_until_fenced};
-use crate::claims::fixture::{
-    Attach, Cluster, DRIVER, NAMESPACE, delete_pod, driver_objects, in_release,
-};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::{Pod, pod_object};
-use crate::claims::objects::{Bound, USERS, claim_at, volume_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::{
+    Attach, DRIVER, NAMESPACE, delete_pod, driver_objects, in_release,
+};
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{Bound, USERS, claim_at, volume_at};
 
 /// The Secret by which nodes authenticate.
 const SECRET: &str = "zvolt-claims-nodes";

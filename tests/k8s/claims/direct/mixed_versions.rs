@@ -8,9 +8,10 @@ use super::{
     wait_until_ending,
 };
 use crate::claims::admissions::volume_of;
-use crate::claims::fixture::{Attach, Cluster};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::Attach;
+use crate::fixture::machines::lab;
 
 const BUILD: &str = "ab42570";
 

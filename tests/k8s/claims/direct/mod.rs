@@ -23,10 +23,11 @@ use zvolt::store::kube::KubeStore;
 use zvolt::store::{Change, Objects as _, Store as _, Watch};
 
 use super::admissions::{is_published, mapping, volume_of};
-use super::fixture::{Attach, Cluster, NAMESPACE};
+use super::fixture::Cluster;
 use super::kubelet::Pod;
-use super::objects::{Bound, Objects};
-use crate::cluster::fixture::MACHINES;
+use crate::fixture::kubernetes::{Attach, NAMESPACE};
+use crate::fixture::machines::MACHINES;
+use crate::fixture::objects::{Bound, Objects};
 use crate::plane::open;
 use crate::scenarios::{Scenario, run_each, scenarios};
 
@@ -157,7 +158,7 @@ fn wait_until_staging_is_removed(pod: &Pod) {
 fn wait_for_event(pod: &Pod, reason: &str, words: &[&str]) {
     let target = format!(
         "{}/events?fieldSelector=involvedObject.uid={},reason={reason}",
-        super::objects::USERS,
+        crate::fixture::objects::USERS,
         pod.uid
     );
     let state = format!("with the words {words:?}");

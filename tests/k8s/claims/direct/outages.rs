@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use super::writer::{finish_writer, last_number, start_writer, write_unsynced};
 use super::{A_WHILE, new_claim, run, scenarios, wait_until_active, wait_until_ending};
 use crate::claims::admissions::{assert_exported_only_to, wait_until_fenced};
-use crate::claims::fixture::{CONSUMERS, Cluster};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::claims::relay::Relay;
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::relay::Relay;
 
 #[test]
 fn rule_04_outage_of_a_node_driver_the_controller_or_the_channel_fences_nobody() {

@@ -13,9 +13,10 @@ use super::{
 };
 use crate::claims::admissions::wait_until_fenced;
 use crate::claims::failover::{Cut, restart_agent, set_ready};
-use crate::claims::fixture::{Attach, Cluster};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::{Pod, pod_object};
-use crate::claims::objects::USERS;
+use crate::fixture::kubernetes::Attach;
+use crate::fixture::objects::USERS;
 
 /// The least time that `--fence-ending-after` allows.
 const SILENCE: Duration = Duration::from_secs(30);

@@ -7,8 +7,10 @@ use super::{
     A_WHILE, assert_stays_with, new_claim, run_on, scenarios, wait_until_active, wait_until_ending,
 };
 use crate::claims::admissions::{assert_exported_only_to, is_published, volume_of};
-use crate::claims::fixture::{Attach, CONSUMERS, Cluster};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
+use crate::fixture::kubernetes::Attach;
+use crate::fixture::machines::CONSUMERS;
 
 #[test]
 fn rule_04_two_replicas_never_admit_two_writers() {

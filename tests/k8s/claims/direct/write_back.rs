@@ -15,9 +15,10 @@ use super::{
     PAST_THE_GRACE, assert_stays_with, kinds, new_claim_of, run_on, scenarios, wait_until_ending,
 };
 use crate::claims::admissions::wait_until_fenced;
-use crate::claims::fixture::{Cluster, driver_objects};
+use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::cluster::fixture::lab;
+use crate::fixture::kubernetes::driver_objects;
+use crate::fixture::machines::lab;
 use crate::hung_pool::{Hung, shorten_timeouts};
 
 /// Fills a file with so many MiB through a mapping. Closing the file would write those pages, so that comes first.

@@ -3,7 +3,7 @@
 use zvolt_lab::durability::{self, Writer, count_records};
 
 use crate::claims::kubelet::Pod;
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
 
 /// The pod's path. Without a volume there, the records would go to the machine's own disk.
 fn mounted(pod: &Pod) -> String {

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
 
 const DAY: f64 = 86_400.0;
 

@@ -16,11 +16,12 @@ use serde_json::{Value, json};
 use zvolt_bench_runner::pods::{FEW_PODS, PARTS, PODS, Part};
 use zvolt_lab::wait::Wait;
 
-use super::fixture::{CONSUMERS, Cluster, Mode};
+use super::fixture::{Cluster, Mode};
 use super::heartbeat::Heartbeat;
 use super::machine;
 use super::pod::{PodVolume, pod_spec};
-use crate::claims::objects::{Objects, USERS, pod_at};
+use crate::fixture::machines::CONSUMERS;
+use crate::fixture::objects::{Objects, USERS, pod_at};
 
 /// A RuntimeClass whose handler no node has. kubelet mounts the volumes of such a pod as usual, and then fails to start it. That
 /// saves the seconds of processor time that containers take on emulated machines.

@@ -9,8 +9,9 @@ use serde_json::json;
 use super::journal::{Journal, Start, Visit, now};
 use super::sample::{Sample, record, record_steps, record_waits};
 use super::{Bench, Turn, reads};
+use crate::fixture::machines::CONSUMERS;
 use crate::pods::admissions::wait_for_admissions;
-use crate::pods::fixture::{CONSUMERS, Mode, driver_on};
+use crate::pods::fixture::{Mode, driver_on};
 use crate::pods::pod::PodVolume;
 
 /// The default class, with the binding mode that the chart gives it.

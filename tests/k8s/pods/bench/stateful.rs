@@ -10,9 +10,9 @@ use super::journal::{Journal, Visit, now};
 use super::sample::{Sample, record_waits};
 use super::starts::starts_of;
 use super::{Bench, NO_RUNTIME, TIMEOUT};
-use crate::claims::objects::pod_at;
-use crate::cluster::fixture::lab;
-use crate::pods::fixture::{CONSUMERS, Cluster, Mode, is_ready};
+use crate::fixture::machines::{CONSUMERS, lab};
+use crate::fixture::objects::pod_at;
+use crate::pods::fixture::{Cluster, Mode, is_ready};
 use crate::pods::pod::{PodVolume, container_of, pod_spec};
 
 /// The seconds that the policy waits for a dead node. They are not part of the figure.

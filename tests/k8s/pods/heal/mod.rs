@@ -11,8 +11,8 @@ use zvolt_lab::{Vm, stall};
 
 use super::fixture::{Cluster, Mode};
 use super::machine;
-use crate::claims::fixture::{DRIVER, in_release};
-use crate::cluster::fixture::{MACHINES, lab};
+use crate::fixture::kubernetes::{DRIVER, in_release};
+use crate::fixture::machines::{MACHINES, lab};
 use crate::scenarios::{Scenario, run_each, scenarios};
 use workload::{Kind, Workload, finish, remove, start, start_both};
 

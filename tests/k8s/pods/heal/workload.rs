@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 use zvolt_lab::durability::Writer;
 
-use crate::claims::objects::{Bound, Objects, USERS, claim_at, pod_at};
-use crate::cluster::fixture::lab;
+use crate::fixture::machines::lab;
+use crate::fixture::objects::{Bound, Objects, USERS, claim_at, pod_at};
 use crate::pods::admissions::volume_of;
 use crate::pods::pod::{PodVolume, container_of};
 use crate::pods::writer::{finish_writer, writer_of, writer_spec};
