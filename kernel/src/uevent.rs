@@ -236,24 +236,4 @@ mod tests {
         while socket.recv(Some(deadline)).unwrap() != Received::TimedOut {}
         assert!(begun.elapsed() >= Duration::from_millis(20));
     }
-
-    #[test]
-    fn a_message_from_another_process_is_ignored() {
-        let socket = UeventSocket::open().unwrap();
-        let address: NetlinkAddr = nix::sys::socket::getsockname(socket.fd.as_raw_fd()).unwrap();
-        let sender = UeventSocket::open().unwrap();
-        nix::sys::socket::sendto(
-            sender.fd.as_raw_fd(),
-            ADD,
-            &address,
-            nix::sys::socket::MsgFlags::empty(),
-        )
-        .unwrap();
-        while let Received::Event(event) = socket.recv(Some(Instant::now())).unwrap() {
-            assert_ne!(
-                event.seqnum, 2089,
-                "a forged event was taken for the kernel's"
-            );
-        }
-    }
 }

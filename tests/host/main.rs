@@ -7,3 +7,4 @@ mod mkfs;
 mod mounts;
 mod preflight;
 mod replay;
+mod uevent;
