@@ -1,4 +1,4 @@
-//! A volume that node0 uses, and the calls and commands that copy it.
+//! A volume that a node uses, and the calls and commands that copy it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use zvolt::model::volume::Volume;
 use zvolt::model::volume::copies::{CopyState, parse_moment};
 use zvolt_bench::job::RAW;
 use zvolt_lab::durability::{Writer, Written};
-use zvolt_lab::fleet::{staging_path, target_path};
+use zvolt_lab::fleet::{Member, staging_path, target_path};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_proto::csi;
@@ -19,6 +19,8 @@ use super::{FIRST, Hosts, PATIENCE, POOLS, WAIT, small};
 
 pub(crate) struct Copied<'a> {
     hosts: &'a Hosts,
+    /// The node that uses it: node0, unless a test changes that.
+    pub(crate) node: Member<'static>,
     pub(crate) id: String,
     fs_type: String,
     /// The host that serves it.
@@ -73,6 +75,7 @@ impl Hosts {
         self.ids.borrow_mut().insert(wanted.name.clone());
         Copied {
             hosts: self,
+            node: self.node.clone(),
             id: wanted.name.clone(),
             fs_type: wanted.fs_type.clone(),
             home: Cell::new(host),
@@ -92,7 +95,7 @@ impl Copied<'_> {
     pub(crate) fn attach_and_mount(&self) -> Duration {
         let (controller, began) = (self.hosts.controller(self.home.get()), Instant::now());
         self.context.replace(retry(|| {
-            controller.controller_publish(&self.id, "node0", &self.fs_type)
+            controller.controller_publish(&self.id, self.node.vm().name(), &self.fs_type)
         }));
         began.elapsed() + self.mount()
     }
@@ -102,14 +105,14 @@ impl Copied<'_> {
             (staging_path(&self.id), self.target(), self.context.borrow());
         let (parent, _) = target.rsplit_once('/').unwrap();
         self.on_node(&format!("mkdir -p {staging} {parent}"));
-        let (node, began) = (self.hosts.node.csi().unwrap(), Instant::now());
+        let (node, began) = (self.node.csi().unwrap(), Instant::now());
         retry(|| node.stage(&self.id, &context, &staging, &self.fs_type));
         retry(|| node.publish(&self.id, &context, &staging, &target, &self.fs_type, false));
         began.elapsed()
     }
 
     pub(crate) fn unmount(&self) {
-        let node = self.hosts.node.csi().unwrap();
+        let node = self.node.csi().unwrap();
         retry(|| node.unpublish(&self.id, &self.target()));
         retry(|| node.unstage(&self.id, &staging_path(&self.id)));
     }
@@ -125,7 +128,7 @@ impl Copied<'_> {
         retry(|| {
             self.hosts
                 .controller(self.home.get())
-                .controller_unpublish(&self.id, "node0")
+                .controller_unpublish(&self.id, self.node.vm().name())
         });
     }
 
@@ -188,7 +191,7 @@ impl Copied<'_> {
 
     #[track_caller]
     pub(crate) fn on_node(&self, script: &str) -> String {
-        self.hosts.node.vm().ok(script).unwrap()
+        self.node.vm().ok(script).unwrap()
     }
 
     fn file(&self) -> String {
@@ -233,7 +236,7 @@ impl Copied<'_> {
             "dd if=/dev/zero of={} bs=4k count=1 oflag=direct conv=notrunc,fsync",
             self.file()
         );
-        let mut write = self.hosts.node.vm().spawn(&write).unwrap();
+        let mut write = self.node.vm().spawn(&write).unwrap();
         WAIT.until("the write ends", || write.is_done().unwrap());
         assert_ne!(
             write.wait().unwrap().status,
@@ -245,7 +248,7 @@ impl Copied<'_> {
 
     /// Starts the writer that can see lost writes.
     pub(crate) fn start_writer(&self) -> Writer<'static> {
-        self.assert_writes(Writer::start(self.hosts.node.vm(), &self.id, &self.target()).unwrap())
+        self.assert_writes(Writer::start(self.node.vm(), &self.id, &self.target()).unwrap())
     }
 
     #[track_caller]
@@ -274,7 +277,7 @@ impl Copied<'_> {
             confirmed,
             error: None,
         };
-        written.check(self.hosts.node.vm(), &self.target()).unwrap();
+        written.check(self.node.vm(), &self.target()).unwrap();
     }
 }
 

@@ -13,6 +13,7 @@ mod hosts;
 mod imports;
 mod life;
 mod marks;
+mod mixed_versions;
 mod moved_keys;
 mod moves;
 mod outages;

@@ -9,8 +9,8 @@ use zvolt_support::command::run;
 use zvolt_support::folders::{TemporaryFolder, workspace};
 use zvolt_support::{cache, cargo, progress};
 
-use crate::Lab;
 use crate::install::{DRIVER, install_everywhere};
+use crate::{Lab, Vm};
 
 /// The earlier driver's place on every machine.
 const EARLIER: &str = "/usr/local/bin/zvolt-earlier";
@@ -38,6 +38,13 @@ impl Drop for EarlierDriver<'_> {
             let _ = vm.run(&format!("umount --lazy {DRIVER}"));
         }
     }
+}
+
+/// Whether the driver that runs on a machine is the earlier one. Fails if none runs.
+pub fn runs_on(vm: &Vm) -> Result<bool> {
+    let pid = vm.ok("pgrep -xo zvolt")?;
+    let is_same = format!("[ /proc/{}/exe -ef {EARLIER} ]", pid.trim());
+    Ok(vm.run(&is_same)?.status == 0)
 }
 
 /// Builds the driver of this commit, which Git must have, and gives its file.

@@ -92,6 +92,7 @@ impl Needs {
                 "pools",
                 "durability",
                 "reservations",
+                "mixed_versions",
                 "moves",
                 "moved_keys",
                 "replicas",
