@@ -5,6 +5,7 @@
 //! is a conflict, and a deleted object remains until its last finalizer is removed.
 
 pub mod agents;
+mod cluster;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod connections;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::agents::Agents;
+pub use self::cluster::{Cluster, Mirrored, TokenNode, send_if_changed};
 use crate::model::event::Event;
 use crate::model::names;
 use crate::model::object::Object;

@@ -9,11 +9,14 @@ use tokio::sync::watch;
 use crate::agent::{AgentConfig, KeyServer};
 use crate::channel::ServerKey;
 use crate::cli::access::key_in;
+use crate::store::Cluster;
 use crate::store::dir::MemberFolder;
-use crate::store::kube::KubeStore;
 
 /// In a cluster, the members are its Nodes. The agent's key is new at each start, which also ends all earlier tickets.
-pub(super) fn of_cluster(config: &AgentConfig, store: Arc<KubeStore>) -> Result<Option<KeyServer>> {
+pub(super) fn of_cluster(
+    config: &AgentConfig,
+    store: Arc<impl Cluster>,
+) -> Result<Option<KeyServer>> {
     if config.access.mode.is_none() {
         return Ok(None);
     }

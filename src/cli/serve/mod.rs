@@ -48,6 +48,7 @@ use crate::node::link::admissions::NodeChannel;
 use crate::node::link::keys;
 use crate::node::{Controllers, FaultMetrics, KubeletDir, Node};
 use crate::ops::Journal;
+use crate::store::Cluster as _;
 use crate::store::dir::{DirStore, MemberFolder};
 use crate::store::kube::{KubeStore, Reporter, token_expiry};
 use crate::store::{Store, connections};

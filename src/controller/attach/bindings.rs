@@ -12,6 +12,7 @@ use crate::controller::facts::Facts;
 use crate::model::event::reason;
 use crate::model::volume::Volume;
 use crate::model::workload::{Pod, Update};
+use crate::ops::clock;
 use crate::ops::timeline::nanos;
 
 /// The maximum number of bindings in one notice, which keeps it far below the message size limit.
@@ -87,7 +88,7 @@ impl Waits {
     pub(super) fn encode(self) -> proto::Waits {
         let binding = |(pod_uid, bound): (String, Instant)| proto::Binding {
             pod_uid,
-            age_nanos: nanos(bound.elapsed()),
+            age_nanos: nanos(clock::since(bound)),
         };
         proto::Waits {
             bindings: self.bindings.into_iter().map(binding).collect(),

@@ -6,8 +6,6 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
-
 use super::plan::fault_of;
 use super::{DirectAttach, State};
 use crate::channel::notice::MountReport;
@@ -17,7 +15,8 @@ use crate::model::healing::{Cause, RESTARTS, Restarts};
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::{MAPPED_INITIATORS, Volume};
 use crate::model::workload::{Deletion, PodRef};
-use crate::store::{Error, Objects as _, Store as _, time};
+use crate::ops::clock;
+use crate::store::{Cluster, Error, Objects as _, time};
 
 /// How many pods that this replica has deleted may be terminating at a time.
 const PARALLEL_PODS: usize = 8;
@@ -48,7 +47,7 @@ pub(super) struct Exchange {
 impl State {
     fn allowance(&mut self) -> usize {
         let deleted = &mut self.healed.deleted;
-        deleted.retain(|(pod, at)| at.elapsed() < TERMINATION && self.view.has_pod(pod));
+        deleted.retain(|(pod, at)| clock::since(*at) < TERMINATION && self.view.has_pod(pod));
         PARALLEL_PODS.saturating_sub(deleted.len())
     }
 
@@ -57,7 +56,7 @@ impl State {
     }
 }
 
-impl DirectAttach {
+impl<S: Cluster> DirectAttach<S> {
     /// Acts on the new reports about a volume, and keeps `volume` up to date. An error must not hold up the volume's admissions: definitions
     /// of an older release refuse every mark.
     pub(super) async fn heal(&self, volume: &mut Volume) {
@@ -117,7 +116,7 @@ impl DirectAttach {
                 owners: self.healing.as_ref(),
                 pool: pool.as_ref(),
                 allowance: self.lock().allowance(),
-                now: Timestamp::now().as_second(),
+                now: clock::timestamp().as_second(),
             };
             match plan::next(&changed, &facts, &seen) {
                 Some(Step::Mark(fault)) => {
@@ -217,7 +216,7 @@ impl DirectAttach {
         let mut state = self.lock();
         let is_allowed = state.allowance() > 0;
         if is_allowed {
-            state.healed.deleted.push((pod.clone(), Instant::now()));
+            state.healed.deleted.push((pod.clone(), clock::now()));
         }
         is_allowed
     }
@@ -240,5 +239,5 @@ impl DirectAttach {
 }
 
 fn is_ahead(moment: Option<Instant>) -> bool {
-    moment.is_some_and(|moment| Instant::now() < moment)
+    moment.is_some_and(|moment| clock::now() < moment)
 }

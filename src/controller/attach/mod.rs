@@ -15,12 +15,11 @@ mod service;
 mod tests;
 mod view;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::Instant;
 use zvolt_proto::channel::admissions_server::{Admissions, AdmissionsServer};
 
 use self::bindings::Bindings;
@@ -35,7 +34,8 @@ use crate::model::volume::Volume;
 use crate::model::workload::ClusterUpdate;
 use crate::ops::Journal;
 use crate::ops::Locked as _;
-use crate::store::kube::KubeStore;
+use crate::ops::clock;
+use crate::store::Cluster;
 
 /// How many volumes are reconciled at a time. Each needs a connection to the API server.
 const PARALLEL_VOLUMES: usize = 24;
@@ -53,9 +53,9 @@ pub struct DirectOptions {
 }
 
 /// Returns the service for the nodes, and the future that admits and fences them for as long as it runs.
-pub(super) fn prepare(
-    store: Arc<KubeStore>,
-    reviews: Arc<Reviews>,
+pub(super) fn prepare<S: Cluster>(
+    store: Arc<S>,
+    reviews: Arc<Reviews<S>>,
     consumers: BTreeSet<String>,
     DirectOptions {
         failover,
@@ -95,8 +95,8 @@ pub(super) fn prepare(
     (server, work)
 }
 
-struct DirectAttach {
-    store: Arc<KubeStore>,
+struct DirectAttach<S> {
+    store: Arc<S>,
     /// The nodes that may use volumes; empty allows every node.
     consumers: BTreeSet<String>,
     healing: Option<Owners>,
@@ -115,15 +115,15 @@ struct State {
     view: View,
     bindings: Bindings,
     /// The nodes that are connected to this controller, by name.
-    connections: HashMap<String, Connection>,
+    connections: BTreeMap<String, Connection>,
     /// The number of connections so far. It also serves to number them.
     connections_made: u64,
     /// The channel that triggers each volume's reconcile task. A volume has a task only while something is in progress.
-    tasks: HashMap<String, mpsc::Sender<()>>,
+    tasks: BTreeMap<String, mpsc::Sender<()>>,
     /// The nodes that the failover policy has given up.
-    given_up: HashMap<String, GivenUp>,
+    given_up: BTreeMap<String, GivenUp>,
     /// The dead nodes whose ending admissions are to be fenced, by volume.
-    unheard: HashMap<String, BTreeSet<String>>,
+    unheard: BTreeMap<String, BTreeSet<String>>,
     healed: healing::Recent,
 }
 
@@ -143,7 +143,7 @@ impl State {
     }
 }
 
-impl DirectAttach {
+impl<S: Cluster> DirectAttach<S> {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.locked()
     }
@@ -152,7 +152,7 @@ impl DirectAttach {
     fn take_note(self: &Arc<Self>, update: ClusterUpdate) {
         let mut state = self.lock();
         if let ClusterUpdate::Pods(pods) = &update {
-            state.bindings.take_note(pods, Instant::now().into_std());
+            state.bindings.take_note(pods, clock::now());
         }
         if matches!(update, ClusterUpdate::Nodes(_) | ClusterUpdate::Volumes(_)) {
             self.view_changes.send_replace(());
@@ -215,7 +215,7 @@ impl DirectAttach {
 
     async fn disconnect_while_cut_off(&self) {
         loop {
-            wait_until_cut_off(&self.store).await;
+            wait_until_cut_off(&*self.store).await;
             self.lock().connections.clear();
         }
     }

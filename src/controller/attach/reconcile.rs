@@ -3,7 +3,7 @@
 //! A node is sent only state that was read from the API server after the node connected, and the reads are sequential. So the node never
 //! receives an older state after a newer one, even if it switches replicas. It therefore never stages an admission that it has released.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::model::volume::{MAPPED_INITIATORS, Volume};
 use crate::model::workload::Pod;
 use crate::model::{event, names};
 use crate::ops::Timeline;
-use crate::store::{Error, Objects as _, Store as _};
+use crate::store::{Cluster, Error, Objects as _};
 
 /// The minimum and maximum backoff after a request has failed, or its answer has contradicted the view.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
@@ -30,7 +30,7 @@ const DELETED_GRACE: Duration = Duration::from_secs(60);
 
 /// Reconciles the volume after each message on `wake_ups`. Returns when nothing is in progress any more.
 pub(super) async fn run(
-    direct: Arc<DirectAttach>,
+    direct: Arc<DirectAttach<impl Cluster>>,
     handle: String,
     mut wake_ups: mpsc::Receiver<()>,
 ) {
@@ -39,8 +39,8 @@ pub(super) async fn run(
         handle: &handle,
         admitting: HashMap::new(),
         fencing: HashMap::new(),
-        waits: HashMap::new(),
-        deleted: HashMap::new(),
+        waits: BTreeMap::new(),
+        deleted: BTreeMap::new(),
     };
     let mut backoff = Duration::ZERO;
     loop {
@@ -80,19 +80,19 @@ enum Outcome {
     Contradicted,
 }
 
-struct Task<'a> {
-    direct: &'a DirectAttach,
+struct Task<'a, S> {
+    direct: &'a DirectAttach<S>,
     handle: &'a str,
     /// The timelines of the admissions and fences that the agent has not completed yet, by node.
     admitting: HashMap<String, Timeline>,
     fencing: HashMap<String, Timeline>,
     /// The waiting pods by UID: when each began to wait, and the reason in its last Event.
-    waits: HashMap<String, (Instant, Option<Wait>)>,
+    waits: BTreeMap<String, (Instant, Option<Wait>)>,
     /// The deleted Nodes that have an ending admission, each with the end of its grace period; `None` once that has expired.
-    deleted: HashMap<String, Option<Instant>>,
+    deleted: BTreeMap<String, Option<Instant>>,
 }
 
-impl Task<'_> {
+impl<S: Cluster> Task<'_, S> {
     /// Writes one change at a time, and plans again after each. After a conflict, reads the volume again.
     async fn reconcile(&mut self) -> Result<Outcome, Error> {
         'read: loop {

@@ -1,6 +1,6 @@
 //! Direct attach's service on the channel. It sends notices to the nodes, and receives their releases and their reports about mounts.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,6 +23,8 @@ use crate::channel::notice::{MOUNT_REPORTS_KEY, MountReport, Notice};
 use crate::controller::channel::{CONNECTION_MAX, Reviews, WELCOME_TIMEOUT};
 use crate::model::volume::DirectAdmission;
 use crate::model::workload::Node;
+use crate::ops::clock;
+use crate::store::Cluster;
 
 /// How many notices may be queued for a node. If the queue overflows, the connection is closed.
 const BACKLOG_MAX: usize = 8192;
@@ -36,15 +38,15 @@ pub(super) struct Connection {
     pub(super) addresses: Vec<String>,
     notices: mpsc::Sender<proto::Notice>,
     /// The last notice about each volume, and whether the node has answered it with a release.
-    told: HashMap<String, (Notice, bool)>,
+    told: BTreeMap<String, (Notice, bool)>,
     /// For each volume, the time of the newest pod binding that was sent to the node.
-    told_bindings: HashMap<String, Instant>,
+    told_bindings: BTreeMap<String, Instant>,
     /// The mounts that the node has reported, by volume.
-    pub(super) mounts: HashMap<String, Exchange>,
+    pub(super) mounts: BTreeMap<String, Exchange>,
     /// The number of questions so far. It also serves to number them.
     questions: u64,
     /// Why the node cannot release a volume, by volume, until that is published as an Event.
-    pub(super) still_held: HashMap<String, String>,
+    pub(super) still_held: BTreeMap<String, String>,
     /// Whether the last notice has said that the Node is not Ready.
     told_not_ready: bool,
     _open: oneshot::Sender<()>,
@@ -111,7 +113,7 @@ impl Connection {
             return;
         };
         self.questions += 1;
-        exchange.asked = Some((self.questions, Instant::now()));
+        exchange.asked = Some((self.questions, clock::now()));
         let _ = self.notices.try_send(proto::Notice {
             question: self.questions,
             ..Notice::encode(handle, None)
@@ -148,16 +150,16 @@ impl Connection {
     }
 }
 
-pub(super) fn server(
-    direct: Arc<DirectAttach>,
-    reviews: Arc<Reviews>,
-) -> AdmissionsServer<Service> {
+pub(super) fn server<S: Cluster>(
+    direct: Arc<DirectAttach<S>>,
+    reviews: Arc<Reviews<S>>,
+) -> AdmissionsServer<Service<S>> {
     AdmissionsServer::new(Service { direct, reviews }).max_decoding_message_size(MESSAGE_MAX)
 }
 
-pub(super) struct Service {
-    direct: Arc<DirectAttach>,
-    reviews: Arc<Reviews>,
+pub(super) struct Service<S> {
+    direct: Arc<DirectAttach<S>>,
+    reviews: Arc<Reviews<S>>,
 }
 
 /// Parses the IP addresses that a node sends. Invalid ones are skipped, which at worst prevents a failover of that node.
@@ -172,7 +174,7 @@ fn addresses_in(metadata: &MetadataMap) -> Vec<String> {
 }
 
 #[tonic::async_trait]
-impl Admissions for Service {
+impl<S: Cluster> Admissions for Service<S> {
     async fn follow(
         &self,
         request: Request<Streaming<proto::Released>>,
@@ -213,7 +215,7 @@ impl Admissions for Service {
     }
 }
 
-impl DirectAttach {
+impl<S: Cluster> DirectAttach<S> {
     /// Registers a connection, replacing any earlier one from the same node. Returns the connection's number.
     fn connect(
         self: &Arc<Self>,
@@ -229,11 +231,11 @@ impl DirectAttach {
             number,
             addresses,
             notices,
-            told: HashMap::new(),
-            told_bindings: HashMap::new(),
-            mounts: HashMap::new(),
+            told: BTreeMap::new(),
+            told_bindings: BTreeMap::new(),
+            mounts: BTreeMap::new(),
             questions: 0,
-            still_held: HashMap::new(),
+            still_held: BTreeMap::new(),
             told_not_ready: false,
             _open: open,
         };

@@ -2,7 +2,7 @@
 //!
 //! The cache may be stale, so it only suggests changes. Before `reconcile` writes a change, it reads the relevant objects again.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::mem::{Discriminant, discriminant};
 
 use super::order;
@@ -17,11 +17,11 @@ const KINDS: usize = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct View {
-    pods: HashMap<String, Pod>,
-    claims: HashMap<String, Claim>,
-    persistent_volumes: HashMap<String, PersistentVolume>,
-    nodes: HashMap<String, Node>,
-    volumes: HashMap<String, VolumeSummary>,
+    pods: BTreeMap<String, Pod>,
+    claims: BTreeMap<String, Claim>,
+    persistent_volumes: BTreeMap<String, PersistentVolume>,
+    nodes: BTreeMap<String, Node>,
+    volumes: BTreeMap<String, VolumeSummary>,
     pods_by_claim: Index,
     persistent_volumes_by_handle: Index,
     /// The kinds that have been listed.
@@ -207,7 +207,7 @@ impl View {
 
 /// Applies an update, and returns the keys whose objects have changed, each with its earlier state.
 fn merge<T: PartialEq>(
-    objects: &mut HashMap<String, T>,
+    objects: &mut BTreeMap<String, T>,
     update: Update<T>,
 ) -> Vec<(String, Option<T>)> {
     let mut changed = Vec::new();

@@ -36,7 +36,7 @@ impl AgentRoute {
     /// The route in a cluster. It loads and publishes the controllers' key itself, because the channel to the nodes may be off.
     pub fn in_cluster(store: Arc<KubeStore>) -> Self {
         let (sender, key) = watch::channel(None);
-        tokio::spawn(async move { publish_key(&store, sender).await });
+        tokio::spawn(async move { publish_key(&*store, sender).await });
         Self::Cluster(key)
     }
 }

@@ -18,9 +18,8 @@ use self::tickets::Issuer;
 use super::attach::{self, DirectOptions};
 use crate::channel::{self, NODE_ID_KEY, ServerKey};
 use crate::model::quote;
-use crate::store::Store as _;
 use crate::store::agents::Agents;
-use crate::store::kube::{KubeStore, TokenNode};
+use crate::store::{Cluster, TokenNode};
 
 /// The maximum size of a message from a node, in bytes.
 pub(super) const MESSAGE_MAX: usize = 1 << 10;
@@ -38,8 +37,8 @@ const PUBLISH_AGAIN: Duration = Duration::from_secs(2);
 const CUT_OFF: Duration = Duration::from_secs(25);
 
 /// Serves tickets on `listener`. With `direct`, it also admits and fences nodes. Only returns if the server fails.
-pub async fn serve_channel(
-    store: Arc<KubeStore>,
+pub async fn serve_channel<S: Cluster>(
+    store: Arc<S>,
     listener: TcpListener,
     consumers: Vec<String>,
     direct: Option<DirectOptions>,
@@ -58,7 +57,7 @@ pub async fn serve_channel(
         .add_optional_service(admissions)
         .serve_with_incoming(channel::accept(listener, newest_key));
     let background = async {
-        tokio::join!(publish_key(&store, key), issuer.run(), async {
+        tokio::join!(publish_key(&*store, key), issuer.run(), async {
             if let Some(admitting) = admitting {
                 admitting.await;
             }
@@ -71,7 +70,7 @@ pub async fn serve_channel(
 }
 
 /// Periodically loads the controllers' shared key into `key`, and publishes its public key in the ConfigMap.
-pub(super) async fn publish_key(store: &KubeStore, key: watch::Sender<Option<ServerKey>>) {
+pub(super) async fn publish_key(store: &impl Cluster, key: watch::Sender<Option<ServerKey>>) {
     let mut has_warned = false;
     loop {
         let pause = match publish_key_once(store, &key).await {
@@ -93,7 +92,10 @@ pub(super) async fn publish_key(store: &KubeStore, key: watch::Sender<Option<Ser
     }
 }
 
-async fn publish_key_once(store: &KubeStore, key: &watch::Sender<Option<ServerKey>>) -> Result<()> {
+async fn publish_key_once(
+    store: &impl Cluster,
+    key: &watch::Sender<Option<ServerKey>>,
+) -> Result<()> {
     // Offer the current key if there is one, so that an emptied Secret gets back the key that the nodes already know.
     let known = key.borrow().clone();
     let offer = known.map_or_else(ServerKey::generate, Ok)?;
@@ -108,7 +110,7 @@ async fn publish_key_once(store: &KubeStore, key: &watch::Sender<Option<ServerKe
 
 /// Returns when this controller has not reached the API server for a while. It should then disconnect its nodes, since another replica
 /// may still reach the server. The nodes cannot reconnect to a replica that is cut off, because it cannot verify their tokens.
-pub(super) async fn wait_until_cut_off(store: &KubeStore) {
+pub(super) async fn wait_until_cut_off(store: &impl Cluster) {
     let mut agents = store.agents();
     while agents.wait_for(|a| *a == Agents::Unknown).await.is_ok() {
         let is_back = agents.wait_for(|a| *a != Agents::Unknown);
@@ -119,12 +121,12 @@ pub(super) async fn wait_until_cut_off(store: &KubeStore) {
 }
 
 /// Checks the tokens of nodes, a few at a time.
-pub(super) struct Reviews {
-    store: Arc<KubeStore>,
+pub(super) struct Reviews<S> {
+    store: Arc<S>,
     turns: Semaphore,
 }
 
-impl Reviews {
+impl<S: Cluster> Reviews<S> {
     /// Verifies the caller's token, and returns its node.
     pub(super) async fn authenticate(&self, metadata: &MetadataMap) -> Result<TokenNode, Status> {
         let header = metadata.get("authorization");

@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize as _;
-use serde_json::Value;
 use zvolt_proto::access::Relocation;
 
 use super::super::holders::{Consumer, publish_context};
@@ -17,17 +15,7 @@ use crate::model::volume::{NamespaceAdmission, Volume};
 /// The messages about one volume, by the host NQN of the node.
 pub(super) type ByNode = BTreeMap<String, Relocation>;
 
-/// The messages about a Volume from the API. Most volumes have never moved, and are not even parsed.
-pub(super) fn of_object(object: &Value) -> ByNode {
-    if object["spec"]["moveTo"].is_null() && object["spec"]["arrival"].is_null() {
-        return ByNode::new();
-    }
-    Volume::deserialize(object)
-        .map(|volume| of_volume(&volume))
-        .unwrap_or_default()
-}
-
-fn of_volume(volume: &Volume) -> ByNode {
+pub(super) fn of_volume(volume: &Volume) -> ByNode {
     let (spec, mut all) = (&volume.spec, ByNode::new());
     let former = spec
         .arrival
@@ -102,7 +90,7 @@ mod tests {
     }
 
     fn told(volume: &Volume) -> Option<Relocation> {
-        of_object(&serde_json::json!(volume)).remove("node")
+        of_volume(volume).remove("node")
     }
 
     #[test]

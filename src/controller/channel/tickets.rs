@@ -20,7 +20,7 @@ use crate::channel::{PublicKey, ServerKey};
 use crate::model::names;
 use crate::model::pool::{self, Pool};
 use crate::model::storage_node::StorageNode;
-use crate::store::kube::{KubeStore, Mirrored, TokenNode, send_if_changed};
+use crate::store::{Cluster, Mirrored, TokenNode, send_if_changed};
 
 /// How long we wait for our watch to show the Node that a token names. It also slows the retries of a node that is refused.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,8 +84,8 @@ impl Host {
     }
 }
 
-pub(super) struct Issuer {
-    store: Arc<KubeStore>,
+pub(super) struct Issuer<S> {
+    store: Arc<S>,
     /// The nodes that may use volumes; empty allows every node.
     consumers: BTreeSet<String>,
     key: watch::Receiver<Option<ServerKey>>,
@@ -97,9 +97,9 @@ pub(super) struct Issuer {
     first_call: Notify,
 }
 
-impl Issuer {
+impl<S: Cluster> Issuer<S> {
     pub(super) fn new(
-        store: Arc<KubeStore>,
+        store: Arc<S>,
         consumers: BTreeSet<String>,
         key: watch::Receiver<Option<ServerKey>>,
     ) -> Arc<Self> {
@@ -114,7 +114,7 @@ impl Issuer {
         })
     }
 
-    pub(super) fn server(self: Arc<Self>, reviews: Arc<Reviews>) -> TicketsServer<Service> {
+    pub(super) fn server(self: Arc<Self>, reviews: Arc<Reviews<S>>) -> TicketsServer<Service<S>> {
         TicketsServer::new(Service {
             issuer: self,
             reviews,
@@ -165,7 +165,8 @@ impl Issuer {
             }
         };
         tokio::join!(
-            self.store.mirror_volumes(relocations::of_object, &sender),
+            self.store
+                .mirror_moved_volumes(relocations::of_volume, &sender),
             sort
         );
     }
@@ -243,13 +244,13 @@ fn is_member(node: &TokenNode, uids: &Mirrored<String>) -> bool {
     uids.as_ref().and_then(|uids| uids.get(&node.name)) == Some(&node.uid)
 }
 
-pub(super) struct Service {
-    issuer: Arc<Issuer>,
-    reviews: Arc<Reviews>,
+pub(super) struct Service<S> {
+    issuer: Arc<Issuer<S>>,
+    reviews: Arc<Reviews<S>>,
 }
 
 #[tonic::async_trait]
-impl Tickets for Service {
+impl<S: Cluster> Tickets for Service<S> {
     async fn follow(
         &self,
         request: Request<proto::FollowHosts>,
@@ -266,7 +267,7 @@ impl Tickets for Service {
                 _ = timeout(CONNECTION_MAX, sending) => {}
                 // The node then calls again, and sooner or later has a token for its new Node.
                 _ = uids.wait_for(|uids| !is_member(&node, uids)) => {}
-                () = wait_until_cut_off(&issuer.store) => {}
+                () = wait_until_cut_off(&*issuer.store) => {}
                 () = lists.closed() => {}
             }
         });

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::KubeStore;
 use super::api::{JSON, MERGE_PATCH, metadata_of, read, send, write};
 use crate::model::DRIVER_NAME;
-use crate::store::Error;
+use crate::store::{Error, TokenNode};
 
 /// The name of the channel's Service, Secret and ConfigMap.
 pub(super) const NAME: &str = "zvolt-channel";
@@ -22,15 +22,6 @@ const NODE_ACCOUNT: &str = "zvolt-node";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 /// The field with the UID that this Node had when the token was made.
 const NODE_UID: &str = "authentication.kubernetes.io/node-uid";
-
-/// The node that a token names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenNode {
-    /// The name of the Node.
-    pub name: String,
-    /// The UID that the Node had when the token was made. It is empty if there was no such Node then.
-    pub uid: String,
-}
 
 impl KubeStore {
     /// The private key that all controllers share. If the Secret has no key yet, `offer` is stored in it. This is the only key that

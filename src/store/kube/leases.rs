@@ -5,13 +5,12 @@ use std::time::{Instant, SystemTime};
 
 use http::Method;
 use serde_json::{Value, json};
-use tokio::time::{sleep_until, timeout_at};
 
 use super::KubeStore;
 use super::api::{JSON, MERGE_PATCH, WRITE, name_of, read, send};
 use crate::model::names;
-use crate::store::agents::{LEASE_DURATION, RENEWAL_PERIOD, Renewals};
-use crate::store::connections::{self, Findings, Renewal, Reports};
+use crate::store::agents::LEASE_DURATION;
+use crate::store::connections::{self, Findings, Renewal};
 use crate::store::{Error, time};
 
 fn lease_name(node: &str) -> String {
@@ -19,39 +18,6 @@ fn lease_name(node: &str) -> String {
 }
 
 impl KubeStore {
-    /// Renews the Lease of this host's agent for as long as the future runs. Each renewal carries the newest findings from `reports`.
-    /// If the agent lacks the permission, as with the RBAC rules of an older chart, it keeps working without a Lease.
-    pub async fn hold_lease(&self, node: &str, mut reports: Option<Reports>) {
-        let mut has_warned = false;
-        loop {
-            let next = (Instant::now() + RENEWAL_PERIOD).into();
-            let findings = reports
-                .as_mut()
-                .map(|r| r.findings.borrow_and_update().clone());
-            match timeout_at(next, self.renew_with(node, findings.flatten(), WRITE)).await {
-                Ok(Ok(lease)) => {
-                    if let Some(inherited) = reports.as_mut().and_then(|r| r.inherited.take()) {
-                        // Ignore a send error: the agent may have stopped.
-                        drop(inherited.send(connections::seen_in(&lease)));
-                    }
-                    has_warned = false;
-                }
-                Ok(Err(error)) if !has_warned => {
-                    tracing::warn!(%error, "the Lease of this agent was not renewed, so controllers cannot tell that it runs: this is tried again");
-                    has_warned = true;
-                }
-                _ => {}
-            }
-            // Renew at once when the set of silent nodes changes, so that a node that is back does not stay in the report for another
-            // period.
-            let news = async { reports.as_mut()?.findings.changed().await.ok() };
-            tokio::select! {
-                Some(()) = news => {}
-                () = sleep_until(next) => {}
-            }
-        }
-    }
-
     /// Renews the Lease of an agent once, and creates it if there is none.
     pub async fn renew_lease(&self, node: &str) -> Result<(), Error> {
         self.renew_with(node, None, WRITE).await.map(drop)
@@ -64,7 +30,7 @@ impl KubeStore {
     }
 
     /// Renews or creates the Lease, and returns its new state. A renewal includes the report of `findings`.
-    async fn renew_with(
+    pub(super) async fn renew_with(
         &self,
         node: &str,
         findings: Option<Findings>,
@@ -96,30 +62,6 @@ impl KubeStore {
                 send(&self.client, Method::POST, &target, Some((JSON, &lease))).await
             }
             renewed => renewed,
-        }
-    }
-
-    /// Keeps [`Store::agents`](crate::store::Store::agents) up to date for as long as the future runs.
-    ///
-    /// It lists the Leases instead of watching them. With a watch, an unreachable API server would look as if all agents were down.
-    pub async fn follow_leases(&self) {
-        let mut renewals = Renewals::default();
-        loop {
-            let now = Instant::now();
-            let next = (now + RENEWAL_PERIOD).into();
-            let seen = match timeout_at(next, self.renewals()).await {
-                Ok(Ok(seen)) => Some(seen),
-                Ok(Err(error)) => {
-                    tracing::debug!(%error, "the Leases of the agents cannot be read");
-                    None
-                }
-                Err(_) => None,
-            };
-            let agents = renewals.observe(seen, now);
-            if *self.agents.borrow() != agents {
-                self.agents.send_replace(agents);
-            }
-            sleep_until(next).await;
         }
     }
 

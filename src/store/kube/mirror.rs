@@ -6,48 +6,21 @@ use std::collections::BTreeMap;
 use kube::Client;
 use serde::Deserialize as _;
 use serde_json::Value;
-use tokio::sync::watch::{self, Sender};
+use tokio::sync::watch::Sender;
 
 use super::api::{self, Detail, Events, metadata_of, name_of};
 use super::watch::{Follower, WatchTask};
 use super::{KubeStore, VERSION, channel};
 use crate::model::DRIVER_NAME;
-use crate::model::host_access::Members;
 use crate::model::pool::Pool;
 use crate::model::storage_node::StorageNode;
-use crate::store::Error;
+use crate::model::volume::Volume;
+use crate::store::{Error, Mirrored, send_if_changed};
 
 /// Number of objects in one page of a list. A whole page is in memory at once.
 const PAGE: usize = 200;
 
-/// A value for each object of a list, by name; `None` until the list was read completely.
-pub type Mirrored<T> = Option<BTreeMap<String, T>>;
-
 impl KubeStore {
-    /// Keeps `members` up to date, for as long as the future runs. It stays `None` until the Nodes and the issuer's key were read.
-    pub async fn follow_members(&self, members: Sender<Option<Members>>) {
-        let (node_sender, mut nodes) = watch::channel(None);
-        let (key_sender, mut keys) = watch::channel(None);
-        tokio::join!(
-            self.mirror_node_uids(&node_sender),
-            self.mirror_issuer(&key_sender),
-            async {
-                loop {
-                    tokio::select! {
-                        _ = nodes.changed() => {}
-                        _ = keys.changed() => {}
-                    }
-                    let both = nodes.borrow().clone().zip(keys.borrow().clone());
-                    let now = both.map(|(nodes, mut keys)| Members {
-                        issuer: keys.remove(channel::NAME).unwrap_or_default(),
-                        nodes,
-                    });
-                    send_if_changed(&members, now);
-                }
-            },
-        );
-    }
-
     /// Mirrors the controllers' public key, for as long as the future runs. The map has at most one entry.
     pub async fn mirror_issuer(&self, key: &Sender<Mirrored<String>>) {
         // The agents' Role allows a list only with this selector.
@@ -85,22 +58,23 @@ impl KubeStore {
         );
     }
 
-    /// Mirrors what `extract` takes from each Volume, for as long as the future runs.
-    pub async fn mirror_volumes<T: PartialEq + Send + Sync>(
+    /// Mirrors what `extract` takes from each Volume, for as long as the future runs. Most volumes have never moved, and are not even parsed.
+    pub async fn mirror_moved_volumes<T: Default + PartialEq + Send + Sync>(
         &self,
-        extract: fn(&Value) -> T,
+        extract: fn(&Volume) -> T,
         copy: &Sender<Mirrored<T>>,
     ) {
         let namespace = &self.namespace;
         let target = format!("/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/volumes?");
-        self.mirror(&target, Detail::Whole, extract, copy).await;
+        let of_item = |item: &Value| moved_volume(item).as_ref().map(extract).unwrap_or_default();
+        self.mirror(&target, Detail::Whole, of_item, copy).await;
     }
 
     async fn mirror<T: PartialEq + Send + Sync>(
         &self,
         target: &str,
         detail: Detail,
-        extract: fn(&Value) -> T,
+        extract: impl Fn(&Value) -> T + Send + Sync,
         copy: &Sender<Mirrored<T>>,
     ) {
         let mirror = Mirror {
@@ -114,21 +88,23 @@ impl KubeStore {
     }
 }
 
-/// Stores a value, and wakes the receivers only if it differs from the last one.
-pub fn send_if_changed<T: PartialEq>(sender: &Sender<T>, now: T) {
-    sender.send_if_modified(|value| std::mem::replace(value, now) != *value);
+fn moved_volume(item: &Value) -> Option<Volume> {
+    if item["spec"]["moveTo"].is_null() && item["spec"]["arrival"].is_null() {
+        return None;
+    }
+    Volume::deserialize(item).ok()
 }
 
-struct Mirror<T> {
+struct Mirror<T, F> {
     client: Client,
     /// The path of the list, with the beginning of its query.
     target: String,
     detail: Detail,
-    extract: fn(&Value) -> T,
+    extract: F,
     copy: Sender<Mirrored<T>>,
 }
 
-impl<T: PartialEq + Send + Sync> Follower for Mirror<T> {
+impl<T: PartialEq + Send + Sync, F: Fn(&Value) -> T + Send + Sync> Follower for Mirror<T, F> {
     type Item = Value;
     const KIND: &'static str = "list for access keys";
 
@@ -170,5 +146,28 @@ impl<T: PartialEq + Send + Sync> Follower for Mirror<T> {
             all.as_mut()
                 .is_some_and(|all| all.remove(name_of(&item)).is_some())
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::model::volume::copies::{ArrivalKind, Place};
+    use crate::store::conformance;
+
+    #[test]
+    fn a_volume_is_parsed_from_its_first_move_on() {
+        let mut volume = conformance::volume("v");
+        assert_eq!(moved_volume(&json!(volume)), None);
+        let place = Place {
+            node: "b".into(),
+            base: "tank".into(),
+        };
+        volume.spec.move_to = Some(place.clone());
+        assert!(moved_volume(&json!(volume)).is_some());
+        volume.relocate(&place, ArrivalKind::Move);
+        assert_eq!(moved_volume(&json!(volume)), Some(volume));
     }
 }

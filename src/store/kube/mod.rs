@@ -9,6 +9,7 @@ mod api;
 mod channel;
 mod claim;
 mod client;
+mod cluster;
 #[cfg(test)]
 pub(crate) mod definitions;
 mod events;
@@ -26,12 +27,10 @@ use std::path::Path;
 use kube::Client;
 use tokio::sync::watch::{Receiver, Sender};
 
-pub use self::channel::TokenNode;
 pub use self::claim::volume_of_claim;
 use self::client::new_client;
 use self::events::EventQueue;
 pub use self::events::Reporter;
-pub use self::mirror::{Mirrored, send_if_changed};
 use self::objects::KubeObjects;
 pub use self::token::token_expiry;
 use super::agents::Agents;
@@ -90,7 +89,7 @@ pub struct KubeStore {
     namespace: String,
     /// Publishes Events; `None` if they are disabled.
     events: Option<EventQueue>,
-    /// The state of the agents, which [`Self::follow_leases`] keeps up to date.
+    /// The state of the agents, which [`super::Cluster::follow_leases`] keeps up to date.
     agents: Sender<Agents>,
 }
 

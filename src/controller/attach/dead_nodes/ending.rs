@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::time::{sleep_until, timeout_at};
 
@@ -13,6 +13,8 @@ use super::super::DirectAttach;
 use super::super::view::View;
 use super::Failover;
 use super::policy::{LONGEST_GAP, LOOK_PERIOD, Nodes, NotReadyNode, Policy};
+use crate::ops::clock;
+use crate::store::Cluster;
 
 /// An admission over the network whose node is not Ready and has no pod for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub(super) fn abandoned(view: &View) -> (Vec<Abandoned>, Nodes) {
 }
 
 /// Has each abandoned admission fenced once its storage host has not heard the node for `silence`.
-pub(in super::super) async fn run(direct: Arc<DirectAttach>, silence: Duration) {
+pub(in super::super) async fn run(direct: Arc<DirectAttach<impl Cluster>>, silence: Duration) {
     drop(direct.is_complete.subscribe().wait_for(|is| *is).await);
     let mut changes = direct.view_changes.subscribe();
     // The agent measures the long time. Our own timer is short, because it starts again with each controller, and when the Ready
@@ -64,20 +66,20 @@ pub(in super::super) async fn run(direct: Arc<DirectAttach>, silence: Duration) 
             drop(changes.changed().await);
             continue;
         }
-        let begun = Instant::now();
+        let begun = clock::now();
         let reports = direct.store.connection_reports();
         match timeout_at((begun + LONGEST_GAP).into(), reports).await {
-            Ok(Ok(renewals)) => policy.record(&nodes, renewals, (begun, Instant::now())),
+            Ok(Ok(renewals)) => policy.record(&nodes, renewals, (begun, clock::now())),
             _ => policy.forget(),
         }
-        let now = Instant::now();
+        let now = clock::now();
         admissions.retain(|a| policy.is_lost_by(&a.node, &a.host, silence, now));
         set_unheard(&direct, admissions);
         sleep_until((begun + LOOK_PERIOD).into()).await;
     }
 }
 
-fn set_unheard(direct: &Arc<DirectAttach>, admissions: Vec<Abandoned>) {
+fn set_unheard(direct: &Arc<DirectAttach<impl Cluster>>, admissions: Vec<Abandoned>) {
     let mut state = direct.lock();
     let before = std::mem::take(&mut state.unheard);
     for Abandoned { volume, node, .. } in admissions {

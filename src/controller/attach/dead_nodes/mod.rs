@@ -28,7 +28,8 @@ use self::policy::{LONGEST_GAP, LOOK_PERIOD, Nodes, Policy, Verdict};
 use super::DirectAttach;
 use crate::model::event::failover as event;
 use crate::model::workload::{Deletion, PodRef};
-use crate::store::{Error, Store as _};
+use crate::ops::clock;
+use crate::store::{Cluster, Error};
 
 /// How many pods are deleted at a time. Deletions do not share this limit with admissions, because a webhook can make them slow.
 const PARALLEL_DELETIONS: usize = 16;
@@ -73,7 +74,7 @@ impl Failover {
     }
 
     /// Applies the policy for as long as the future runs.
-    pub(super) async fn run(self, direct: Arc<DirectAttach>) {
+    pub(super) async fn run(self, direct: Arc<DirectAttach<impl Cluster>>) {
         // Wait until the view is complete. In a partial view, some of a pod's volumes could be missing.
         drop(direct.is_complete.subscribe().wait_for(|is| *is).await);
         // A failover time that somebody has chosen restarts the pods of every owner, which healing does not.
@@ -96,8 +97,8 @@ impl Failover {
     }
 }
 
-struct Task {
-    direct: Arc<DirectAttach>,
+struct Task<S> {
+    direct: Arc<DirectAttach<S>>,
     failover: Failover,
     policy: Policy,
     /// The running pod deletions, each of which returns its pod's UID. They run in the background, so that they never delay a poll.
@@ -109,11 +110,11 @@ struct Task {
     turns: Arc<Semaphore>,
 }
 
-impl Task {
+impl<S: Cluster> Task<S> {
     async fn run(mut self) {
         let mut changes = self.direct.view_changes.subscribe();
         loop {
-            let (nodes, begun) = (self.nodes(), Instant::now());
+            let (nodes, begun) = (self.nodes(), clock::now());
             let verdicts = self.poll(&nodes, begun).await.unwrap_or_else(|| {
                 self.policy.forget();
                 let absent = nodes.absent.keys().cloned();
@@ -150,7 +151,7 @@ impl Task {
         let (store, policy) = (&self.direct.store, &mut self.policy);
         let poll = async {
             let renewals = store.connection_reports().await?;
-            let mut verdicts = policy.observe(nodes, renewals, (begun, Instant::now()));
+            let mut verdicts = policy.observe(nodes, renewals, (begun, clock::now()));
             for (name, verdict) in verdicts.iter_mut().filter(|(_, v)| **v == Verdict::GivenUp) {
                 // Read the Node again, because the watch may have missed that it is Ready again.
                 if !pods::is_still_absent(&nodes.absent[name], store.node(name).await?) {
@@ -220,7 +221,12 @@ impl Task {
 }
 
 /// Force-deletes a pod unless its node is Ready again, and returns the pod's UID. A failed deletion is retried after the next poll.
-async fn delete(direct: Arc<DirectAttach>, pod: PodRef, node: String, after: Duration) -> String {
+async fn delete(
+    direct: Arc<DirectAttach<impl Cluster>>,
+    pod: PodRef,
+    node: String,
+    after: Duration,
+) -> String {
     let is_back = direct.lock().view.node(&node).is_some_and(|n| n.is_ready);
     if is_back {
         return pod.uid;

@@ -3,7 +3,6 @@
 //! Unlike healing, this goes by the Volume's condition, so it also works for nodes that report no mounts.
 
 use std::collections::HashMap;
-use std::time::Instant;
 
 use tokio::time::sleep_until;
 
@@ -13,7 +12,8 @@ use super::policy::LOOK_PERIOD;
 use crate::model::event::failover as event;
 use crate::model::healing::Owners;
 use crate::model::workload::{Deletion, PodRef};
-use crate::store::Store as _;
+use crate::ops::clock;
+use crate::store::Cluster;
 
 /// The timestamp of the last cache loss that was handled, by volume handle. Pure.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl HandledCacheLosses {
     }
 }
 
-pub(super) async fn run(direct: &DirectAttach) {
+pub(super) async fn run(direct: &DirectAttach<impl Cluster>) {
     let mut changes = direct.view_changes.subscribe();
     let (mut losses, mut due) = (HandledCacheLosses::default(), HashMap::new());
     loop {
@@ -65,7 +65,7 @@ pub(super) async fn run(direct: &DirectAttach) {
         }
         match due.is_empty() {
             true => drop(changes.changed().await),
-            false => sleep_until((Instant::now() + LOOK_PERIOD).into()).await,
+            false => sleep_until((clock::now() + LOOK_PERIOD).into()).await,
         }
     }
 }
