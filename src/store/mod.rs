@@ -127,7 +127,7 @@ impl Error {
 }
 
 /// Checks the name of an object before it becomes part of a path.
-fn check_name(name: &str) -> Result<(), Error> {
+pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     names::is_handle(name)
         .then_some(())
         .ok_or_else(|| Error::BadName(name.to_owned()))

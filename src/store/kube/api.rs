@@ -16,7 +16,7 @@ use super::super::Error;
 use super::Resource;
 
 /// Maximum time for an answer. Without a limit, a request to a server that hangs could wait for ever.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const JSON: &str = "application/json";
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 pub(super) const JSON_PATCH: &str = "application/json-patch+json";

@@ -22,7 +22,7 @@ use crate::store::Error;
 
 /// How long the server's machine may acknowledge nothing before we close a connection. A retry may pick an idle connection that is dead
 /// but not closed yet, so it can take twice as long until we use a new one.
-const SILENCE_LIMIT: Duration = Duration::from_secs(12);
+pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 /// The time for a new connection. If the server's name has several addresses, each gets an equal part of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -33,6 +33,8 @@ use self::events::EventQueue;
 pub use self::events::Reporter;
 use self::objects::KubeObjects;
 pub use self::token::token_expiry;
+#[cfg(test)]
+pub(crate) use self::{api::ANSWER_TIMEOUT, client::SILENCE_LIMIT, workloads::parse::summary_of};
 use super::agents::Agents;
 use super::{Error, Objects, Store, check_name};
 use crate::model::event::{self, Event};

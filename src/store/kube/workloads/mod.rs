@@ -1,6 +1,6 @@
 //! Watches the pods, PVCs, PersistentVolumes and Nodes of the whole cluster, for direct attach.
 
-mod parse;
+pub(super) mod parse;
 
 use std::sync::Arc;
 

@@ -377,6 +377,35 @@ impl ApiObject for ApiVolume {
     }
 }
 
+/// Summarizes a Volume without the detour through JSON, which would slow the simulation.
+#[cfg(test)]
+pub(crate) fn summary_of(volume: &crate::model::volume::Volume) -> VolumeSummary {
+    let mappings = volume.status.mapped_initiators.iter().map(|m| Mapping {
+        node_name: m.node_name.clone(),
+        read_only: m.read_only,
+        direct: m.direct.as_ref().map(|d| Direct { ending: d.ending }),
+    });
+    let conditions = volume.status.conditions.iter().map(|c| Condition {
+        last_transition_time: Some(c.last_transition_time.clone()),
+        r#type: c.kind.clone(),
+        status: c.status.clone(),
+    });
+    let object = ApiVolume {
+        metadata: Metadata {
+            resource_version: volume.metadata.resource_version.clone(),
+            ..Metadata::default()
+        },
+        spec: VolumeSpec {
+            owner_node: volume.spec.owner_node.clone(),
+        },
+        status: VolumeStatus {
+            mapped_initiators: mappings.collect(),
+            conditions: conditions.collect(),
+        },
+    };
+    object.summarize().unwrap()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
