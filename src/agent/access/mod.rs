@@ -1,5 +1,5 @@
 //! The agent's background work for `--access`: it hands keys to nodes, keeps the records of its pools current, and ends the connections of
-//! revoked keys. `host::access` has the plan, and `host::real::access` carries it out.
+//! revoked keys. `host::access` has the plan, and carries it out.
 
 mod old_connections;
 mod service;
@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep_until};
 
 pub use self::service::KeyServer;
 use crate::agent::host::Host;
+use crate::agent::host::access::Access;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::real::access::Access;
 use crate::agent::reconcile::Reconciler;
 use crate::model::storage_node::PoolStatus;
 use crate::store::Store;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use zvolt_kernel::net::{self, Connection};
 
+use crate::agent::host::access::Access;
+use crate::agent::host::access::kernel::Accepted;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::real::access::Access;
 
 /// How long nodes may take to list their connections.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,34 +66,40 @@ async fn reset_unknown(access: &Access, patient_until: Instant) -> Result<bool, 
         }
     }
     let mut unknown = listed.clone();
-    unknown.retain(|connection| !known.contains(&connection.peer_end()));
+    unknown.retain(|connection| !known.contains(&connection.peer_end));
     if !unknown.is_empty() && Instant::now() < patient_until {
         if !silent.is_empty() {
             return Ok(false);
         }
         // Spare a peer that is still connecting. If it lost its first connection now, the target would refuse its next one for good.
         sleep_until(Instant::now() + CONNECT_TIME).await;
-        let before: HashSet<_> = listed.iter().map(Connection::peer_end).collect();
+        let before: HashSet<_> = listed.iter().map(|c| c.peer_end).collect();
         let mut new = list(access)
             .await?
             .into_iter()
-            .filter(|c| !before.contains(&c.peer_end()));
-        if new.any(|new| unknown.iter().any(|old| old.peer == new.peer)) {
+            .filter(|c| !before.contains(&c.peer_end));
+        if new.any(|new| {
+            unknown
+                .iter()
+                .any(|old| old.peer_end.ip() == new.peer_end.ip())
+        }) {
             return Ok(false);
         }
     }
+    let kernel = access.kernel.clone();
     let reset = move || {
         unknown.iter().try_for_each(|connection| {
-            tracing::info!(peer = %connection.peer_end(), "a connection that belongs to no node is reset");
-            connection.reset()
+            tracing::info!(peer = %connection.peer_end, "a connection that belongs to no node is reset");
+            kernel.reset(connection)
         })
     };
     spawn_blocking(reset).await.map_err(Failure::kernel)??;
     Ok(true)
 }
 
-async fn list(access: &Access) -> Result<Vec<Connection>, Failure> {
+async fn list(access: &Access) -> Result<Vec<Accepted>, Failure> {
     let portals = access.portals();
-    let listed = spawn_blocking(move || net::connections_at(&portals)).await;
-    Ok(listed.map_err(Failure::kernel)??)
+    let kernel = access.kernel.clone();
+    let listed = spawn_blocking(move || kernel.connections_at(&portals)).await;
+    listed.map_err(Failure::kernel)?
 }

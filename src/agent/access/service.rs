@@ -1,6 +1,6 @@
 //! The agent's end of the channel. It checks the tickets of nodes, and gives each node its own keys.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,18 +17,19 @@ use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_server::{Keys, KeysServer};
 use zvolt_proto::access::{host_message, node_message};
 
-use crate::agent::host::access::Hello;
+use crate::agent::host::access::Access;
+use crate::agent::host::access::moves::PathQuestion;
+use crate::agent::host::access::record::Hello;
+use crate::agent::host::access::sessions::Notice;
+use crate::agent::host::access::volume_io::Flushes;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::real::access::Access;
-use crate::agent::host::real::access::moves::PathQuestion;
-use crate::agent::host::real::access::sessions::Notice;
-use crate::agent::host::real::access::volume_io::Flushes;
 use crate::channel::messages::{addresses_in, encode_export, encode_login, texts_of};
 use crate::channel::ticket::{Claim, TICKET_KEY};
 use crate::channel::{self, NODE_ID_KEY, PublicKey, ServerKey};
 use crate::model::authentication::{Authentication, Guest};
 use crate::model::host_access::{AccessLevel, Members};
 use crate::model::{names, quote};
+use crate::ops::clock;
 
 /// The maximum size of a message from a node, in bytes. It is enough for a list of 65,536 connections.
 const MESSAGE_MAX: usize = 4 << 20;
@@ -222,13 +223,13 @@ type Asker = std::sync::mpsc::Sender<Result<bool, String>>;
 struct OpenQuestions {
     last: u64,
     /// For the number of each question, its deadline and who waits for the answer.
-    askers: HashMap<u64, (Instant, Asker)>,
+    askers: BTreeMap<u64, (Instant, Asker)>,
 }
 
 impl OpenQuestions {
     /// Returns the number of the new question.
     fn add(&mut self, deadline: Instant, asker: Asker) -> u64 {
-        self.askers.retain(|_, (until, _)| *until > Instant::now());
+        self.askers.retain(|_, (until, _)| *until > clock::now());
         self.last += 1;
         self.askers.insert(self.last, (deadline, asker));
         self.last
@@ -306,7 +307,7 @@ fn encode_question(request: u64, question: &PathQuestion) -> proto::ConfirmPath 
     // The node gives up a little earlier than we do, so that we learn why.
     let timeout = question
         .deadline
-        .saturating_duration_since(Instant::now())
+        .saturating_duration_since(clock::now())
         .mul_f32(0.9);
     proto::ConfirmPath {
         request,

@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep_until};
 use zvolt_kernel::zfs::SUSPENDED;
 
 use crate::agent::host::Host;
+use crate::agent::host::access::Access;
+use crate::agent::host::access::volume_io::{Check, Flushes};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::WRITE_CACHE;
-use crate::agent::host::real::access::Access;
-use crate::agent::host::real::access::volume_io::{Check, Flushes};
 use crate::agent::reconcile::Reconciler;
 use crate::model::names;
 use crate::store::Store;

@@ -22,11 +22,11 @@ use crate::agent::changed_blocks::{self, ChangedBlocks};
 use crate::agent::copies::{self, CopySettings};
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::Host;
+use crate::agent::host::access::Access;
 use crate::agent::host::config::AgentConfig;
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::KernelHost;
-use crate::agent::host::real::access::Access;
 use crate::agent::host::real::nfs::blocked::BlockedThreads;
 use crate::agent::host::site::Site;
 use crate::agent::reconcile::Reconciler;
@@ -298,7 +298,9 @@ impl<S: Store, H: Host> Agent<S, H> {
             .and_then(|(serve, settings)| serve(agent.reconciler.clone(), settings, stop.clone()));
         // Ignore the error: the caller may have dropped the receiver because it does not wait for readiness.
         let _ = ready.send(());
-        agent.sampler = self.reporter.map(Sampler::start);
+        agent.sampler = self
+            .reporter
+            .map(|reporter| Sampler::start(agent.reconciler.clone(), reporter));
         loop {
             agent.update_readiness();
             agent

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use zvolt_kernel::zfs::{Bookmark, Error, Properties, ResumePoint};
 
 use super::Host;
+use super::access::Access;
 use super::failure::Failure;
-use super::real::access::Access;
 
 /// A storage host that sends and holds copies.
 pub(crate) trait CopyHost: Host + CopyDatasets {

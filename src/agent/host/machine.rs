@@ -3,7 +3,10 @@
 use std::sync::OnceLock;
 
 use tokio::sync::mpsc::UnboundedSender;
+use zvolt_kernel::net::Connection;
 use zvolt_kernel::zfs::FlushDefect;
+
+use super::failure::Failure;
 
 /// An event of the storage host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,4 +63,6 @@ pub trait Machine: Send + Sync + 'static {
     fn boot_id(&self) -> String;
     /// Why this host's ZFS ignores the flushes of zvols; `None` if it does not.
     fn flush_defect(&self) -> Option<FlushDefect>;
+    /// The established TCP connections to these local ports.
+    fn connections(&self, ports: &[u16]) -> Result<Vec<Connection>, Failure>;
 }

@@ -10,15 +10,19 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use zvolt_kernel::{net, nfsd};
+use zvolt_kernel::nfsd;
 
 use self::silence::{AdmittedNode, TrafficTracker};
+use crate::agent::host::Host;
+use crate::agent::reconcile::Reconciler;
 use crate::model::names;
 use crate::model::volume::{Admission, Volume, VolumeType};
+use crate::ops::clock;
+use crate::store::Store;
 use crate::store::connections::{Findings, Reporter, SAMPLE_PERIOD};
 
 /// The nodes that are admitted to this host's volumes at one moment.
@@ -80,9 +84,12 @@ pub(crate) struct Sampler {
 
 impl Sampler {
     /// Starts the task that lists the connections. The task ends when the sampler is dropped.
-    pub(crate) fn start(reporter: Reporter) -> Self {
+    pub(crate) fn start<S: Store, H: Host>(
+        reconciler: Arc<Reconciler<S, H>>,
+        reporter: Reporter,
+    ) -> Self {
         let (admitted, samples) = mpsc::channel(1);
-        tokio::spawn(report(samples, reporter));
+        tokio::spawn(report(reconciler, samples, reporter));
         Self {
             next_sample: tokio::time::Instant::now(),
             admitted,
@@ -96,7 +103,11 @@ impl Sampler {
     }
 }
 
-async fn report(mut samples: mpsc::Receiver<Admitted>, reporter: Reporter) {
+async fn report<S: Store, H: Host>(
+    reconciler: Arc<Reconciler<S, H>>,
+    mut samples: mpsc::Receiver<Admitted>,
+    reporter: Reporter,
+) {
     let Ok(inherited) = reporter.inherited.await else {
         return;
     };
@@ -106,7 +117,9 @@ async fn report(mut samples: mpsc::Receiver<Admitted>, reporter: Reporter) {
     let mut strangers = BTreeSet::new();
     while let Some(Admitted { nodes, idle, ports }) = samples.recv().await {
         let ports: Vec<u16> = ports.into_iter().collect();
-        let listed = spawn_blocking(move || (net::connections(&ports), Instant::now())).await;
+        let reconciler = reconciler.clone();
+        let listed =
+            spawn_blocking(move || (reconciler.host.connections(&ports), clock::now())).await;
         match listed {
             Ok((Ok(connections), now)) => {
                 let findings = listener.observe(&nodes, &idle, &connections, now);

@@ -7,8 +7,8 @@ use zvolt_kernel::nvmet;
 use zvolt_kernel::zfs::{Bookmark, Error, Properties, ResumePoint, Zfs};
 
 use super::KernelHost;
-use super::access::Access;
 use super::zfs_errors::zfs_failure;
+use crate::agent::host::access::Access;
 use crate::agent::host::copies::{Children, CopyDatasets, CopyHost, ZfsCalls};
 use crate::agent::host::failure::Failure;
 

@@ -17,10 +17,9 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::mpsc::UnboundedSender;
 use zvolt_kernel::attr;
-use zvolt_kernel::net::OwnAddress;
+use zvolt_kernel::net::{self, Connection, OwnAddress};
 use zvolt_kernel::zfs::{Error as ZfsError, FlushDefect, PoolEvent, Zfs};
 
-use self::access::Access;
 use self::keys::KeyJobs;
 use self::nfs::RUN;
 use self::nfs::server::KernelServer;
@@ -29,6 +28,7 @@ use self::nvme::target::KernelTarget;
 use self::shutdown::AgentLock;
 use self::zfs::ended_admissions::EndedAdmissions;
 use self::zfs::zvols;
+use super::access::Access;
 use super::config::{AgentConfig, Roots};
 use super::failure::Failure;
 use super::machine::{HostEvent, HostEventSender, Machine};
@@ -104,7 +104,7 @@ impl KernelHost {
         let host_events = Arc::new(HostEventSender::default());
         let zvols = zvols::start(sys, dev, host_events.clone())?;
         let zfs = Arc::new(Zfs::load().map_err(Failure::kernel)?);
-        let access = Access::start(config, zfs.clone(), host_events.clone())?;
+        let access = access::start(config, zfs.clone(), host_events.clone())?;
         let nvme = KernelTarget::new(config, zvols.clone(), access.clone())?;
         forward_pool_events(&zfs, access.clone(), host_events.clone()).map_err(Failure::kernel)?;
         Ok(Self {
@@ -145,5 +145,9 @@ impl Machine for KernelHost {
 
     fn flush_defect(&self) -> Option<FlushDefect> {
         FlushDefect::find(&self.sys)
+    }
+
+    fn connections(&self, ports: &[u16]) -> Result<Vec<Connection>, Failure> {
+        Ok(net::connections(ports)?)
     }
 }

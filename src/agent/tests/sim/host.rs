@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use tokio::sync::mpsc::UnboundedSender;
+use zvolt_kernel::net::Connection;
 use zvolt_kernel::nvmet::{ObservedNamespace, ObservedSubsystem};
 use zvolt_kernel::zfs::{FlushDefect, PoolState};
 
@@ -319,6 +320,10 @@ impl Machine for SimHost {
 
     fn boot_id(&self) -> String {
         format!("boot-{}", self.reboots.lock().unwrap())
+    }
+
+    fn connections(&self, _: &[u16]) -> Result<Vec<Connection>, Failure> {
+        Ok(Vec::new())
     }
 
     fn flush_defect(&self) -> Option<FlushDefect> {

@@ -11,18 +11,14 @@ use rustix::fs::{Mode, OFlags, fsync, openat, renameat};
 use zeroize::Zeroizing;
 use zvolt_kernel::zfs::{self, FilesystemSpec, Zfs};
 
-use crate::agent::host::access::AccessRecord;
+use crate::agent::host::access::dataset_of;
+use crate::agent::host::access::record::AccessRecord;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::zfs::mount_dataset;
-use crate::model::names;
 use crate::model::volume::reason;
 
 const FILE: &str = "record.json";
 const NEW_FILE: &str = "record.new";
-
-pub(super) fn dataset_of(pool: &str) -> String {
-    format!("{}/access", names::container(pool))
-}
 
 /// Creates the dataset if it is missing. Its reservation lets keys change in a full pool.
 pub(crate) fn create_dataset(zfs: &Zfs, pool: &str) -> Result<(), zfs::Error> {

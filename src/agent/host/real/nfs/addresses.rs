@@ -14,9 +14,9 @@ use zvolt_kernel::nfsd::Upcall;
 use super::answers::NfsdHandle;
 use super::server::{KernelServer, Settings};
 use super::shares::{AddressCheck, Reply};
+use crate::agent::host::access::Access;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::{Clients, SharedVolume};
-use crate::agent::host::real::access::Access;
 use crate::model::names;
 use crate::model::share::Share;
 use crate::ops::Locked as _;
@@ -26,14 +26,14 @@ const WARNING_PERIOD: Duration = Duration::from_secs(10);
 
 /// The addresses that nodes have reported, and those of this host.
 #[derive(Debug)]
-pub(super) struct KnownAddresses {
+pub(crate) struct KnownAddresses {
     access: Arc<Access>,
     own_node: String,
     portals: BTreeSet<IpAddr>,
 }
 
 impl KnownAddresses {
-    pub(super) fn new(access: Arc<Access>, settings: &Settings) -> Self {
+    pub(crate) fn new(access: Arc<Access>, settings: &Settings) -> Self {
         Self {
             access,
             own_node: names::node_label(&settings.node),

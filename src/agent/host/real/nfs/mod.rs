@@ -9,14 +9,14 @@
 //! The server outlives the agent. Other programs on the host can stop it, flush its caches, answer its upcalls, and unmount its datasets.
 //! So the agent renews all answers when it starts, and then checks periodically for such changes.
 
-mod addresses;
+pub(crate) mod addresses;
 mod answers;
 pub(crate) mod blocked;
 mod fence;
 mod listeners;
 pub(crate) mod rival;
 pub(crate) mod server;
-mod shares;
+pub(crate) mod shares;
 mod upkeep;
 
 use std::path::{Path, PathBuf};
@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use self::addresses::KnownAddresses;
 use super::KernelHost;
+use crate::agent::host::access::Access;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::{Clients, NfsAct, NfsServer, ObservedShares};
 use crate::model::share::Share;
@@ -54,6 +55,23 @@ pub fn has_shares() -> bool {
     folders.is_ok_and(|mut folders| folders.next().is_some())
 }
 
+/// Fails for an export whose clients are not known yet.
+pub(crate) fn check_clients(access: &Access, act: &NfsAct) -> Result<(), Failure> {
+    if let NfsAct::Export(volume) = act
+        && access.clients(volume.pool_guid, &volume.node) == Clients::Unknown
+    {
+        return Err(Failure::transient(
+            reason::BUSY,
+            format!(
+                "{} cannot be shared, because the addresses of node {} have not been read from the pool yet: if this lasts, \
+                     see the agent's log",
+                volume.dataset, volume.node
+            ),
+        ));
+    }
+    Ok(())
+}
+
 impl NfsServer for KernelHost {
     fn load_shares(&self, volumes: &[&Volume]) -> Result<(), Failure> {
         let addresses = KnownAddresses::new(self.access.clone(), &self.nfs.settings);
@@ -66,18 +84,7 @@ impl NfsServer for KernelHost {
     }
 
     fn act_on_shares(&self, act: &NfsAct) -> Result<(), Failure> {
-        if let NfsAct::Export(volume) = act
-            && self.access.clients(volume.pool_guid, &volume.node) == Clients::Unknown
-        {
-            return Err(Failure::transient(
-                reason::BUSY,
-                format!(
-                    "{} cannot be shared, because the addresses of node {} have not been read from the pool yet: if this lasts, \
-                     see the agent's log",
-                    volume.dataset, volume.node
-                ),
-            ));
-        }
+        check_clients(&self.access, act)?;
         self.nfs.act(act)
     }
 }

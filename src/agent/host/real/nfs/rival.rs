@@ -14,7 +14,7 @@ use crate::model::volume::reason;
 
 /// Another user of the kernel's NFS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum OtherNfsUser {
+pub(crate) enum OtherNfsUser {
     /// This process also answers the server's upcalls, and refuses the agent's clients.
     Daemon(Daemon),
     /// The server is running, but was not started by an agent.

@@ -19,7 +19,7 @@ use crate::ops::bounded::bounded;
 
 /// How long one attempt waits for a device to finish its requests. A healthy device needs a few milliseconds. If a disk has to spin up, the
 /// next attempt continues to wait.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first interval between two reads of the I/O counters. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
@@ -89,7 +89,7 @@ fn has_finished(first: Requests, now: Requests) -> bool {
     now.in_flight == 0 || now.done.saturating_sub(first.done) > first.in_flight
 }
 
-fn still_busy(device: &Path, dataset: &str) -> Failure {
+pub(crate) fn still_busy(device: &Path, dataset: &str) -> Failure {
     let pool = pool_of(dataset);
     Failure::transient(
         reason::BUSY,

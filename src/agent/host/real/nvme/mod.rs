@@ -4,8 +4,6 @@ pub(crate) mod backlog;
 pub(crate) mod drain;
 pub(crate) mod loopback;
 pub(crate) mod namespace_ids;
-pub(crate) mod node_secrets;
-pub(crate) mod ports;
 pub(crate) mod target;
 
 use std::net::SocketAddr;

@@ -10,11 +10,11 @@ use zvolt_kernel::{block, keyring};
 use super::backlog::{Backlogs, Change};
 use super::drain;
 use super::loopback::Loopback;
-use super::ports::Ports;
+use crate::agent::host::access::Access;
+use crate::agent::host::access::ports::Ports;
 use crate::agent::host::config::{AgentConfig, Roots};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
-use crate::agent::host::real::access::Access;
 use crate::model::authentication::Guest;
 use crate::model::login::Login;
 use crate::model::names;
@@ -29,7 +29,7 @@ pub struct KernelTarget {
     pub(super) target: Target,
     zvols: Arc<Zvols>,
     /// The target's TCP ports, one for each portal.
-    pub ports: Arc<Ports>,
+    pub(crate) ports: Arc<Ports>,
     pub(super) loopback: Loopback,
     pub(crate) backlogs: Arc<Backlogs>,
     access: Arc<Access>,

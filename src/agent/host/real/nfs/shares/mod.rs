@@ -18,17 +18,17 @@ use crate::model::share::{self, Share};
 use crate::model::volume::{ShareAdmission, Volume};
 
 /// The prefix of our auth domains. Each client has its own domain: this prefix followed by its address.
-pub(super) const DOMAIN: &str = "zvolt/";
+pub(crate) const DOMAIN: &str = "zvolt/";
 
 /// Tells which addresses belong to the node of a share.
-pub(super) trait AddressCheck: Debug + Send + Sync {
+pub(crate) trait AddressCheck: Debug + Send + Sync {
     /// Whether the client counts as the share's node at this moment; `None` if that is not known.
     fn allows(&self, volume: &SharedVolume, client: IpAddr) -> Option<bool>;
 }
 
 /// An answer for the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(crate) enum Answer {
     /// The client with this address is in this domain.
     Client { address: String, domain: String },
     /// The domain may use the path with these export options, or not at all if `export` is `None`.
@@ -51,7 +51,7 @@ pub(super) enum Answer {
 
 /// What to do about an upcall.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     /// Give this answer, which lets a client use the share.
     Grant(Share, Answer),
     /// Give this answer, which grants access to no share.
@@ -67,7 +67,7 @@ pub(super) enum Reply {
 
 /// The shares of all volumes.
 #[derive(Debug, Default)]
-pub(super) struct Shares {
+pub(crate) struct Shares {
     /// The folder in which each share has a folder of its own.
     root: PathBuf,
     /// The shares of each volume, by the tag of the volume's handle (its CSI ID, not an NFS file handle).
@@ -104,14 +104,14 @@ fn recorded_shares(volume: &Volume) -> Vec<Share> {
 }
 
 impl Shares {
-    pub(super) fn new(root: &Path) -> Self {
+    pub(crate) fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
             ..Self::default()
         }
     }
 
-    pub(super) fn check_with(&mut self, addresses: Arc<dyn AddressCheck>) {
+    pub(crate) fn check_with(&mut self, addresses: Arc<dyn AddressCheck>) {
         self.addresses = Some(addresses);
     }
 
@@ -122,7 +122,7 @@ impl Shares {
     /// Loads the state at start-up. `left` are the shares whose folders an earlier agent created, and `node` is this host. Shares of
     /// movable pools are never `late`: such a pool may be on another host by now, and its address only answers once its shares are
     /// exported.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         volumes: &[&Volume],
         left: Vec<Share>,
@@ -184,7 +184,7 @@ impl Shares {
     }
 
     /// Observes a volume's shares. First creates a pending admission for each node that should have access and has no admission.
-    pub(super) fn observe(&mut self, volume: &Volume, is_served: bool) -> ObservedShares {
+    pub(crate) fn observe(&mut self, volume: &Volume, is_served: bool) -> ObservedShares {
         let handle = &volume.metadata.name;
         let mapped = volume.status.mapped_initiators.iter();
         let is_admissible = !volume.is_deleting() && volume.status.was_ready;
@@ -231,7 +231,7 @@ impl Shares {
     }
 
     /// Records that the share's dataset is mounted. Returns the share's previous export settings.
-    pub(super) fn export(&mut self, volume: &SharedVolume) -> Option<SharedVolume> {
+    pub(crate) fn export(&mut self, volume: &SharedVolume) -> Option<SharedVolume> {
         self.late.remove(&volume.share);
         match self.set(volume.share.clone(), State::Exported(volume.clone())) {
             Some(State::Exported(before) | State::Unmounted(before)) => Some(before),
@@ -256,7 +256,7 @@ impl Shares {
     }
 
     /// Records that nobody may use the share any more.
-    pub(super) fn withdraw(&mut self, share: &Share) {
+    pub(crate) fn withdraw(&mut self, share: &Share) {
         self.late.remove(share);
         self.set(share.clone(), State::Left);
     }
@@ -272,7 +272,7 @@ impl Shares {
     }
 
     /// Forgets a share that has been unmounted.
-    pub(super) fn remove(&mut self, share: &Share) {
+    pub(crate) fn remove(&mut self, share: &Share) {
         self.used.remove(share);
         let tag = names::tag(&share.handle);
         if let Some(shares) = self.volumes.get_mut(&tag) {
@@ -284,7 +284,7 @@ impl Shares {
     }
 
     /// Whether a share that a node was using when the agent started is still not exported.
-    pub(super) fn has_late(&self) -> bool {
+    pub(crate) fn has_late(&self) -> bool {
         !self.late.is_empty()
     }
 
@@ -294,7 +294,7 @@ impl Shares {
         used.any(|share| self.state_of(share) != Some(&State::Left))
     }
 
-    pub(super) fn has_exported(&self) -> bool {
+    pub(crate) fn has_exported(&self) -> bool {
         let mut states = self.volumes.values().flat_map(BTreeMap::values);
         states.any(|state| matches!(state, State::Exported(_)))
     }
@@ -329,7 +329,7 @@ impl Shares {
         handles.all(|handle| self.reply_about_handle(handle) != Reply::Later)
     }
 
-    pub(super) fn reply(&self, upcall: &Upcall) -> Reply {
+    pub(crate) fn reply(&self, upcall: &Upcall) -> Reply {
         match upcall {
             Upcall::Client(address) => Reply::Other(Answer::Client {
                 address: address.clone(),

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use zvolt_kernel::authentication;
-
 use super::Access;
 use crate::model::host_access::{AccessLevel, Gap, gap};
 use crate::model::names;
@@ -95,14 +93,14 @@ impl Access {
             (
                 gap::QUEUES_UNCHECKED,
                 when(
-                    lacks_tls && authentication::target_skips_io_queues(),
+                    lacks_tls && self.kernel.target_skips_io_queues(),
                     "this host's kernel does not check the keys of I/O queues, so a stranger can join a connection without TLS: use the mode tls, or another kernel",
                 ),
             ),
             (
                 gap::TLS_IDENTITY,
                 when(
-                    level == AccessLevel::Tls && authentication::target_skips_chap_with_tls(),
+                    level == AccessLevel::Tls && self.kernel.target_skips_chap_with_tls(),
                     "this host's kernel accepts the TLS key of any node for any other, so root on one node can use the volumes of all; Linux 6.7 to 6.14 does not",
                 ),
             ),

@@ -15,6 +15,7 @@ use crate::channel::messages::encode_export;
 use crate::model::io_limits::IoLimits;
 use crate::model::names;
 use crate::model::volume::Volume;
+use crate::ops::clock;
 
 /// How long after a change the nodes are told. By then, the publish that has caused it is usually over.
 const DELAY: Duration = Duration::from_secs(1);
@@ -131,7 +132,7 @@ impl Table {
             entry.pool == guid && entry.nodes.keys().any(|node| nodes.contains(node))
         };
         for handle in self.handles_where(is_meant) {
-            self.due.insert((Instant::now() + DELAY, handle));
+            self.due.insert((clock::now() + DELAY, handle));
         }
     }
 }
@@ -164,7 +165,7 @@ impl State {
             self.bar(handle);
         }
         if has_changed {
-            self.io.due.insert((Instant::now() + DELAY, handle.clone()));
+            self.io.due.insert((clock::now() + DELAY, handle.clone()));
         }
         has_changed
     }
@@ -197,7 +198,7 @@ impl State {
     pub(super) fn note_asked(&mut self, handle: &str) {
         self.bar(handle);
         if let Some(entry) = self.io.entries.get_mut(handle) {
-            entry.asked_at.get_or_insert_with(Instant::now);
+            entry.asked_at.get_or_insert_with(clock::now);
         }
     }
 
@@ -277,7 +278,7 @@ impl State {
                 entry.proof = Proof::Unknown;
                 self.io
                     .due
-                    .insert((Instant::now() + RETRY_PAUSE, check.handle.clone()));
+                    .insert((clock::now() + RETRY_PAUSE, check.handle.clone()));
             }
         }
     }
@@ -297,7 +298,7 @@ impl State {
             {
                 session.tell(Notice::KeepFlushes(Box::new(FlushQuestion {
                     volume: handle,
-                    deadline: Instant::now(),
+                    deadline: clock::now(),
                     answer: mpsc::channel().0,
                 })));
             }

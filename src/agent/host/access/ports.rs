@@ -5,16 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 
-use zvolt_kernel::SysError;
 use zvolt_kernel::error::Errno;
-use zvolt_kernel::net::{self, AddressEvent, AddressEvents};
-use zvolt_kernel::nvmet::{self, CONTROLLER_IDS, Outcome, PortSpec, SubsystemSpec, Target};
+use zvolt_kernel::net::AddressEvent;
+use zvolt_kernel::nvmet::{self, CONTROLLER_IDS, Outcome, PortSpec, SubsystemSpec};
 
+use super::kernel::PortKernel;
 use crate::agent::host::config::AgentConfig;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::machine::{HostEvent, HostEventSender};
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::model::host_access::AccessLevel;
 use crate::model::subsystem;
@@ -22,8 +21,8 @@ use crate::ops::Locked as _;
 
 /// The target's TCP ports, one for each portal.
 #[derive(Debug)]
-pub struct Ports {
-    target: Target,
+pub(crate) struct Ports {
+    kernel: Arc<dyn PortKernel>,
     /// The kind of each TCP port number. Numbers that are not listed are `Plain`.
     kinds: BTreeMap<u16, PortKind>,
     /// The TCP port number of the twins of each kind.
@@ -40,18 +39,15 @@ pub struct Ports {
     available: Mutex<BTreeSet<u16>>,
     /// The pools whose ports are blackholed until [`Ports::end_silence`], each with the kinds of ports that will be opened then.
     silent: Mutex<BTreeMap<String, BTreeSet<PortKind>>>,
-    host_events: Arc<HostEventSender>,
 }
 
 impl Ports {
-    /// Assigns ports of `target` to the portals, and starts to watch for their addresses. `twin_port` is the first TCP port for twins.
-    pub fn start(
-        target: Target,
+    /// Assigns ports of the target to the portals. `twin_port` is the first TCP port for twins.
+    pub(crate) fn new(
+        kernel: Arc<dyn PortKernel>,
         config: &AgentConfig,
         twin_port: Option<u16>,
-        host_events: Arc<HostEventSender>,
-    ) -> Result<Arc<Self>, SysError> {
-        let events = AddressEvents::open()?;
+    ) -> Arc<Self> {
         let (portals, base) = (config.all_portals(), config.port_id_base);
         let twins = twin_port
             .iter()
@@ -71,7 +67,7 @@ impl Ports {
         let portals: Vec<SocketAddr> = portals.into_values().flatten().collect();
         let ports = Arc::new(Self {
             specs: Mutex::new(assign_ports(&portals, &[], base)),
-            target,
+            kernel,
             kinds,
             twins,
             twins_listen: config.access.mode == Some(AccessLevel::Tls),
@@ -79,26 +75,20 @@ impl Ports {
             base,
             available: Mutex::default(),
             silent: Mutex::default(),
-            host_events,
         });
         for port in ports.newly_available() {
             ports.available.locked().insert(port.id);
         }
-        let weak = Arc::downgrade(&ports);
-        std::thread::Builder::new()
-            .name("addresses".into())
-            .spawn(move || watch_addresses(events, &weak))
-            .map_err(|e| SysError::io("clone", "addresses".as_ref(), &e))?;
-        Ok(ports)
+        ports
     }
 
     /// Creates the ports in the target, whether or not an interface has their addresses. `recorded` are the portals in the volumes'
     /// statuses. Nodes connect to those, so a portal that is no longer configured keeps its port too. The kernel refuses to change the
     /// address of a port in use, so a new portal gets a different port.
-    pub fn converge(&self, recorded: &[SocketAddr]) -> Result<(), Failure> {
+    pub(crate) fn converge(&self, recorded: &[SocketAddr]) -> Result<(), Failure> {
         let mut in_use = Vec::new();
-        for (id, address) in self.target.tcp_ports()? {
-            if self.target.is_listening(id)? {
+        for (id, address) in self.kernel.tcp_ports()? {
+            if self.kernel.is_listening(id)? {
                 in_use.push((id, address));
             }
         }
@@ -121,7 +111,7 @@ impl Ports {
             self.available.locked().insert(port.id);
         }
         for port in &self.specs() {
-            self.target.converge_port(port)?;
+            self.kernel.converge_port(port)?;
         }
         for port in self.specs() {
             let is_available = self.available.locked().contains(&port.id);
@@ -156,21 +146,21 @@ impl Ports {
     }
 
     /// The ID of a port's twin.
-    pub fn twin(&self, id: u16) -> Option<u16> {
+    pub(crate) fn twin(&self, id: u16) -> Option<u16> {
         let specs = self.specs.locked();
         let twin = self.twin_address(specs.iter().find(|port| port.id == id)?.address?)?;
         Some(specs.iter().find(|port| port.address == Some(twin))?.id)
     }
 
     /// For a twin, the ports whose twin it is. For any other port, that port itself.
-    pub fn served_by(&self, id: u16) -> Vec<u16> {
+    pub(crate) fn served_by(&self, id: u16) -> Vec<u16> {
         let all = self.specs().into_iter().map(|port| port.id);
         let plain: Vec<u16> = all.filter(|plain| self.twin(*plain) == Some(id)).collect();
         if plain.is_empty() { vec![id] } else { plain }
     }
 
     /// For each TCP port number, that of its twin.
-    pub fn twin_numbers(&self) -> BTreeMap<u16, u16> {
+    pub(crate) fn twin_numbers(&self) -> BTreeMap<u16, u16> {
         let addresses = self.addresses().into_iter();
         addresses
             .filter_map(|a| Some((a.port(), self.twin_address(a)?.port())))
@@ -178,7 +168,7 @@ impl Ports {
     }
 
     /// The addresses of all ports.
-    pub fn addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.specs()
             .iter()
             .filter_map(|port| port.address)
@@ -186,7 +176,7 @@ impl Ports {
     }
 
     /// The addresses of these ports.
-    pub fn addresses_of(&self, ids: &[u16]) -> Vec<SocketAddr> {
+    pub(crate) fn addresses_of(&self, ids: &[u16]) -> Vec<SocketAddr> {
         let ports = self
             .specs()
             .into_iter()
@@ -221,7 +211,7 @@ impl Ports {
     /// A port starts to listen when its first subsystem is linked. If a node then asks for a subsystem that is linked a moment later, the
     /// target rejects it permanently (`NVME_SC_CONNECT_INVALID_PARAM` with DNR, `nvmet_alloc_ctrl`), and the node loses its mounts. A node
     /// that gets no answer keeps trying.
-    pub fn hold(&self, group: &PortGroup) -> Result<bool, Failure> {
+    pub(crate) fn hold(&self, group: &PortGroup) -> Result<bool, Failure> {
         let mut silent = self.silent.locked();
         if let Some(opened) = group.pool.as_ref().and_then(|pool| silent.get_mut(pool)) {
             opened.remove(&group.kind);
@@ -235,13 +225,13 @@ impl Ports {
         Ok(is_any_held)
     }
 
-    fn hold_port(&self, port: &PortSpec) -> Result<bool, nvmet::Error> {
+    fn hold_port(&self, port: &PortSpec) -> Result<bool, Failure> {
         let Some(address) = port.address else {
             return Ok(false);
         };
-        let held = match net::is_blackholed(address) {
-            Ok(false) if self.target.is_listening(port.id)? => return Ok(false),
-            Ok(false) => net::blackhole(address).map(|_| true),
+        let held = match self.kernel.is_blackholed(address) {
+            Ok(false) if self.kernel.is_listening(port.id)? => return Ok(false),
+            Ok(false) => self.kernel.blackhole(address).map(|_| true),
             outcome => outcome,
         };
         Ok(held.unwrap_or_else(|error| {
@@ -255,14 +245,14 @@ impl Ports {
 
     /// Lets every port of this group answer, whichever agent held it. Also links an empty subsystem, so that ports without volumes listen
     /// too. Otherwise a fenced node would get no answer and keep its pending writes, and its mounts would hang until some volume is linked.
-    pub fn open(&self, group: &PortGroup) -> Result<(), Failure> {
+    pub(crate) fn open(&self, group: &PortGroup) -> Result<(), Failure> {
         let empty = SubsystemSpec {
             nqn: subsystem::EMPTY.to_owned(),
             serial: "empty".into(),
             model: "zvolt".into(),
             controller_ids: CONTROLLER_IDS,
         };
-        self.target.converge_subsystem(&empty)?;
+        self.kernel.converge_subsystem(&empty)?;
         for port in self.usable(group) {
             self.link(&empty.nqn, port)?;
             if let Some(twin) = self.twin(port).filter(|_| self.twins_listen) {
@@ -279,17 +269,17 @@ impl Ports {
 
     /// Drops the replies of all ports on a pool's address, until [`Ports::end_silence`]. Unlike [`Ports::hold`], this includes ports that
     /// are listening. A port keeps listening after its address is removed, with any subsystems that a failed move has left.
-    pub fn begin_silence(&self, pool: &str) -> Result<(), Failure> {
+    pub(crate) fn begin_silence(&self, pool: &str) -> Result<(), Failure> {
         let mut silent = self.silent.locked();
         silent.insert(pool.to_owned(), BTreeSet::new());
         for address in self.specs_of_pool(pool).iter().filter_map(|p| p.address) {
-            net::blackhole(address)?;
+            self.kernel.blackhole(address)?;
         }
         Ok(())
     }
 
     /// Lets a pool's ports answer if they were opened since [`Ports::begin_silence`]. The others stay held until they are opened.
-    pub fn end_silence(&self, pool: &str) -> Result<(), Failure> {
+    pub(crate) fn end_silence(&self, pool: &str) -> Result<(), Failure> {
         let mut silent = self.silent.locked();
         for kind in silent.remove(pool).unwrap_or_default() {
             let pool = Some(pool.to_owned());
@@ -300,10 +290,11 @@ impl Ports {
 
     fn let_answer(&self, group: &PortGroup) -> Result<(), Failure> {
         for address in self.specs_of(group).iter().filter_map(|port| port.address) {
-            match net::unblackhole(address) {
+            match self.kernel.unblackhole(address) {
                 Ok(_) => {}
                 // Without CAP_NET_ADMIN, we cannot have held the port. So EPERM matters only if another process has held it.
-                Err(error) if error.errno == Errno::EPERM && !net::is_blackholed(address)? => {}
+                Err(error)
+                    if error.errno == Errno::EPERM && !self.kernel.is_blackholed(address)? => {}
                 Err(error) => {
                     return Err(Failure::kernel(format!(
                         "{error}: portal {address} answers nobody while its routing rule exists: delete it (ip rule, priority 1)"
@@ -315,7 +306,7 @@ impl Ports {
     }
 
     /// Numbers of the ports of this group that subsystems can be linked to.
-    pub fn usable(&self, group: &PortGroup) -> Vec<u16> {
+    pub(crate) fn usable(&self, group: &PortGroup) -> Vec<u16> {
         let ids: BTreeSet<u16> = self
             .specs_of(group)
             .iter()
@@ -330,8 +321,8 @@ impl Ports {
     }
 
     /// Links a subsystem. A port whose address is gone is skipped until the address is back.
-    pub fn link(&self, nqn: &str, port: u16) -> Result<(), Failure> {
-        match self.target.link_port(nqn, port) {
+    pub(crate) fn link(&self, nqn: &str, port: u16) -> Result<(), Failure> {
+        match self.kernel.link_port(nqn, port) {
             Ok(Outcome::Changed | Outcome::Unchanged) => Ok(()),
             Err(nvmet::Error::Sys(error)) if error.errno == Errno::EADDRNOTAVAIL => {
                 tracing::warn!(nqn, %error, "no interface has the port's address any more: the port is linked when the address is back");
@@ -344,7 +335,7 @@ impl Ports {
 
     /// The ports whose address has appeared since they were last recorded as available.
     fn newly_available(&self) -> Vec<PortSpec> {
-        let can_listen = |address| match net::can_listen(address) {
+        let can_listen = |address| match self.kernel.can_listen(address) {
             Ok(can_listen) => can_listen,
             Err(error) => {
                 tracing::warn!(%error, "cannot find out whether an interface has a portal's address: it is taken to have it");
@@ -358,17 +349,17 @@ impl Ports {
     }
 
     /// Makes the ports on a pool's address available for links, now that this machine has the address.
-    pub fn add_pool(&self, pool: &str) {
+    pub(crate) fn add_pool(&self, pool: &str) {
         let ports = self.specs_of_pool(pool).into_iter().map(|port| port.id);
         self.available.locked().extend(ports);
     }
 
     /// Unlinks all subsystems from the ports on a pool's address, so that those ports stop listening.
-    pub fn remove_pool(&self, pool: &str) -> Result<(), Failure> {
+    pub(crate) fn remove_pool(&self, pool: &str) -> Result<(), Failure> {
         for port in self.specs_of_pool(pool) {
             self.available.locked().remove(&port.id);
-            for nqn in self.target.linked_subsystems(port.id)? {
-                self.target.unlink_port(&nqn, port.id)?;
+            for nqn in self.kernel.linked_subsystems(port.id)? {
+                self.kernel.unlink_port(&nqn, port.id)?;
             }
         }
         Ok(())
@@ -376,7 +367,7 @@ impl Ports {
 
     /// Holds the ports whose address has appeared since start-up, and only then makes them available for links. Returns whether there are
     /// any. Skips the addresses of pools, because the agent adds those itself.
-    fn add_late_ports(&self) -> bool {
+    pub(crate) fn add_late_ports(&self) -> bool {
         let mut ports = self.newly_available();
         ports.retain(|port| self.group_of(port).pool.is_none());
         for port in &ports {
@@ -393,7 +384,7 @@ impl Ports {
     }
 
     /// Whether this event may make a port available.
-    fn concerns(&self, event: AddressEvent) -> bool {
+    pub(crate) fn concerns(&self, event: AddressEvent) -> bool {
         match event {
             AddressEvent::Appeared(ip) => self
                 .specs()
@@ -426,23 +417,6 @@ fn assign_ports(
         }));
     }
     specs
-}
-
-fn watch_addresses(mut events: AddressEvents, ports: &Weak<Ports>) {
-    loop {
-        let event = events.recv();
-        let Some(ports) = ports.upgrade() else { return };
-        match event {
-            Ok(event) if ports.concerns(event) && ports.add_late_ports() => {
-                ports.host_events.send(HostEvent::AddressAppeared)
-            }
-            Ok(_) => {}
-            Err(error) => {
-                tracing::error!(%error, "address changes cannot be received any more: restart the agent when a portal's address appears");
-                return;
-            }
-        }
-    }
 }
 
 #[cfg(test)]

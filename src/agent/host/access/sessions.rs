@@ -9,7 +9,7 @@ use zvolt_proto::access::VolumeIo;
 use super::moves::PathQuestion;
 use super::volume_io::{FlushQuestion, Flushes};
 use super::{Access, State};
-use crate::agent::host::access::{AccessRecord, Facts, Hello};
+use crate::agent::host::access::record::{AccessRecord, Facts, Hello};
 use crate::model::login::Login;
 use crate::model::names;
 use crate::ops::Locked as _;

@@ -5,7 +5,7 @@ use tokio::sync::mpsc::Receiver;
 use super::super::State;
 use super::super::sessions::Session;
 use super::*;
-use crate::agent::host::access::{AccessRecord, Hello};
+use crate::agent::host::access::record::{AccessRecord, Hello};
 use crate::model::host_access::AccessLevel;
 use crate::store::conformance;
 

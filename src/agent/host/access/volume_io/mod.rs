@@ -19,12 +19,14 @@ pub(crate) use self::table::Check;
 pub(super) use self::table::Table;
 use super::Access;
 use super::sessions::Notice;
-use crate::agent::host::access::AccessRecord;
+use crate::agent::host::access::record::AccessRecord;
 use crate::agent::host::failure::Failure;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
 use crate::model::volume::{NamespaceAdmission, Volume, reason};
 use crate::ops::Locked as _;
+use crate::ops::clock;
+use crate::ops::threads;
 
 /// How long nodes may take to answer. It is short, because the reconcile that asks holds up others.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
@@ -88,7 +90,7 @@ impl Access {
     /// dataset is being read.
     pub(crate) fn tell_due(&self, busy: &mut HashSet<u64>) -> (Vec<Check>, Option<Instant>) {
         let mut state = self.state.locked();
-        let next = state.tell_due(Instant::now());
+        let next = state.tell_due(clock::now());
         (state.begin_checks(busy), next)
     }
 
@@ -130,13 +132,13 @@ impl Access {
 
     /// Whether the nodes of a volume were first asked to flush so recently that a missing confirmation is no failure yet.
     pub(crate) fn has_just_asked(&self, handle: &str) -> bool {
-        self.state.locked().has_just_asked(handle, Instant::now())
+        self.state.locked().has_just_asked(handle, clock::now())
     }
 
     /// Asks these nodes to flush again, and fails unless their earlier writes have ended. The nodes go on waiting for those, so a later call
     /// can succeed. Blocks briefly.
     pub(crate) fn restore_flushes(&self, handle: &str, nodes: &[String]) -> Result<(), Failure> {
-        let (deadline, mut asked) = (Instant::now() + ANSWER_LIMIT, Vec::new());
+        let (deadline, mut asked) = (clock::now() + ANSWER_LIMIT, Vec::new());
         for node in nodes {
             let (answer, answered) = mpsc::channel();
             let question = FlushQuestion {
@@ -148,13 +150,12 @@ impl Access {
             asked.push((node, answered));
         }
         for (node, answered) in asked {
-            let why =
-                match answered.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                    Ok(Ok(_)) => continue,
-                    Ok(Err(problem)) => problem,
-                    Err(mpsc::RecvTimeoutError::Timeout) => "no answer in time".to_owned(),
-                    Err(mpsc::RecvTimeoutError::Disconnected) => "not connected".to_owned(),
-                };
+            let why = match threads::receive(&answered, deadline) {
+                Ok(Ok(_)) => continue,
+                Ok(Err(problem)) => problem,
+                Err(mpsc::RecvTimeoutError::Timeout) => "no answer in time".to_owned(),
+                Err(mpsc::RecvTimeoutError::Disconnected) => "not connected".to_owned(),
+            };
             let message = format!(
                 "node {node} has not turned its flushes on ({why}): start or upgrade its driver, or stop the pod"
             );

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use zvolt_kernel::keyring;
 use zvolt_kernel::nvmet::ObservedSubsystem;
 
+use super::kernel::AccessKernel;
 use super::sessions::Offer;
 use super::{Access, pool_of};
-use crate::agent::host::access::{AccessRecord, Facts};
+use crate::agent::host::access::record::{AccessRecord, Facts};
 use crate::agent::host::failure::Failure;
 use crate::model::authentication::{Authentication, Guest, KeyMaterial};
 use crate::model::host_access::AccessLevel;
@@ -33,13 +33,18 @@ fn tls_logins(record: &AccessRecord) -> BTreeMap<String, KeyMaterial> {
         .collect()
 }
 
-fn remove_tls_keys(guid: u64, is_unwanted: impl Fn(&str) -> bool) -> Result<(), Failure> {
+fn remove_tls_keys(
+    kernel: &dyn AccessKernel,
+    guid: u64,
+    is_unwanted: impl Fn(&str) -> bool,
+) -> Result<(), Failure> {
     let subsystem = tls_subsystem(guid);
-    for host in keyring::hosts_of(&subsystem)?
+    for host in kernel
+        .hosts_with_tls_keys(&subsystem)?
         .iter()
         .filter(|host| is_unwanted(host))
     {
-        keyring::remove(host, &subsystem)?;
+        kernel.remove_tls_key(host, &subsystem)?;
     }
     Ok(())
 }
@@ -48,7 +53,9 @@ impl Access {
     /// Drops what this host knows of a pool that leaves it. If the host is also a node, it keeps its own TLS key.
     pub(crate) fn release(&self, guid: u64) -> Result<(), Failure> {
         self.drop_record(guid);
-        remove_tls_keys(guid, |host| Login::node_in(host) != Some(&self.node))
+        remove_tls_keys(&*self.kernel, guid, |host| {
+            Login::node_in(host) != Some(&self.node)
+        })
     }
 
     /// A subsystem as the plans of volumes see it: with nodes in place of their logins, and plain ports in place of their twins.
@@ -92,7 +99,7 @@ impl Access {
     pub(crate) fn allow(self: &Arc<Self>, nqn: &str, host: &str) -> Result<(), Failure> {
         let Some((guid, node)) = pool_of(nqn).zip(Login::node_in(host)) else {
             let _target = self.target_lock.locked();
-            return Ok(self.target.allow_host(nqn, host).map(drop)?);
+            return self.kernel.allow_host(nqn, host);
         };
         // A node normally gets its login when its driver connects, so that no admission waits for the disks.
         if self.record(guid)?.logins_of(node).is_empty() {
@@ -112,7 +119,7 @@ impl Access {
         let _target = self.target_lock.locked();
         let mut hosts = BTreeSet::from([host.to_owned()]);
         if let Some(node) = Login::node_in(host) {
-            let allowed = self.target.allowed_hosts(nqn)?.into_iter();
+            let allowed = self.kernel.allowed_hosts(nqn)?.into_iter();
             hosts.extend(allowed.filter(|host| Login::node_in(host) == Some(node)));
             // A crash may have left the entry of a login that is no longer allowed.
             let record = pool_of(nqn).and_then(|guid| self.record(guid).ok());
@@ -129,14 +136,14 @@ impl Access {
     }
 
     fn remove_host(&self, nqn: &str, host: &str) -> Result<(), Failure> {
-        self.target.disallow_host(nqn, host)?;
-        Ok(self.target.remove_host(host).map(drop)?)
+        self.kernel.disallow_host(nqn, host)?;
+        self.kernel.remove_host(host)
     }
 
     /// Links a subsystem to a port, to its twin, or to both.
     pub(crate) fn link(&self, nqn: &str, port: u16) -> Result<(), Failure> {
         let _target = self.target_lock.locked();
-        for id in self.links_for(port, &self.target.allowed_hosts(nqn)?) {
+        for id in self.links_for(port, &self.kernel.allowed_hosts(nqn)?) {
             self.ports.link(nqn, id)?;
         }
         self.announce(nqn)
@@ -150,7 +157,7 @@ impl Access {
 
     fn unlink_with_twin(&self, nqn: &str, port: u16) -> Result<(), Failure> {
         for id in self.ports.twin(port).into_iter().chain([port]) {
-            self.target.unlink_port(nqn, id)?;
+            self.kernel.unlink_port(nqn, id)?;
         }
         Ok(())
     }
@@ -163,7 +170,7 @@ impl Access {
             allowed_hosts: hosts,
             ports: linked,
             ..
-        }) = self.target.observe_links(nqn)?
+        }) = self.kernel.observe_links(nqn)?
         else {
             return Ok(());
         };
@@ -192,7 +199,7 @@ impl Access {
             self.change(|_| {});
             return Ok(());
         }
-        let offer = self.target.observe_links(nqn)?.map(|found| Offer {
+        let offer = self.kernel.observe_links(nqn)?.map(|found| Offer {
             nodes: nodes_of(&found).into_iter().map(str::to_owned).collect(),
             portals: self.ports.addresses_of(&self.planned_ports(&found)),
         });
@@ -217,7 +224,7 @@ impl Access {
             Some(guest) => guest.host_nqn(&node, nqn, Some(authentication)),
             None => authentication.host_nqn(&node, nqn),
         };
-        match Subsystem::parse(nqn).is_some() && self.target.allowed_hosts(nqn)?.contains(&host) {
+        match Subsystem::parse(nqn).is_some() && self.kernel.allowed_hosts(nqn)?.contains(&host) {
             true => self.admission_keys(authentication, &host, nqn).map(Some),
             false => Ok(None),
         }
@@ -229,10 +236,10 @@ impl Access {
             return Ok(());
         }
         let (mut has_old_subsystems, mut guests) = (false, BTreeSet::new());
-        for nqn in self.target.subsystems()? {
+        for nqn in self.kernel.subsystems()? {
             match Subsystem::parse(&nqn).map(|subsystem| subsystem.pool()) {
                 Some(Some(pool)) if pool == guid => {
-                    for host in self.target.allowed_hosts(&nqn)? {
+                    for host in self.kernel.allowed_hosts(&nqn)? {
                         let node = Login::node_in(&host).map(str::to_owned);
                         facts.exported.extend(node.clone());
                         facts
@@ -242,7 +249,7 @@ impl Access {
                 }
                 Some(None) => has_old_subsystems = true,
                 Some(Some(other)) => {
-                    let hosts = self.target.allowed_hosts(&nqn)?.into_iter();
+                    let hosts = self.kernel.allowed_hosts(&nqn)?.into_iter();
                     guests.extend(hosts.filter(|host| Guest::in_host_nqn(host).is_some()));
                     has_old_subsystems |= self.state.locked().new_guids.contains_key(&other)
                 }
@@ -262,11 +269,12 @@ impl Access {
         if self.highest == AccessLevel::Tls {
             let wanted = tls_logins(record);
             for (host, keys) in &wanted {
-                keyring::add_once(host, &tls_subsystem(guid), &keys.tls())?;
+                self.kernel
+                    .add_tls_key(host, &tls_subsystem(guid), &keys.tls())?;
             }
-            remove_tls_keys(guid, |host| !wanted.contains_key(host))?;
+            remove_tls_keys(&*self.kernel, guid, |host| !wanted.contains_key(host))?;
         }
-        let all = self.target.subsystems()?;
+        let all = self.kernel.subsystems()?;
         let mut outcome = Ok(());
         for nqn in all.iter().filter(|nqn| pool_of(nqn) == Some(guid)) {
             outcome = outcome.and(self.converge(nqn, guid, None));
@@ -279,7 +287,7 @@ impl Access {
     fn converge(&self, nqn: &str, guid: u64, newcomer: Option<&str>) -> Result<(), Failure> {
         let _target = self.target_lock.locked();
         let record = self.record(guid)?;
-        let Some(found) = self.target.observe_links(nqn)? else {
+        let Some(found) = self.kernel.observe_links(nqn)? else {
             return Ok(());
         };
         let mut wanted = BTreeMap::new();
@@ -319,12 +327,13 @@ impl Access {
             // Set the keys first. Without keys, the target would let the host connect unauthenticated.
             // If the pool has come from a host with a newer kernel, we allow its logins without their keys.
             if let Some(keys) = keys.as_ref().filter(|_| self.has_chap()) {
-                self.target.set_host_keys(host, &keys.mutual())?;
+                self.kernel.set_host_keys(host, &keys.mutual())?;
                 if names::has_tls(host) && self.highest == AccessLevel::Tls {
-                    keyring::add_once(host, &tls_subsystem(guid), &keys.tls())?;
+                    self.kernel
+                        .add_tls_key(host, &tls_subsystem(guid), &keys.tls())?;
                 }
             }
-            self.target.allow_host(nqn, host)?;
+            self.kernel.allow_host(nqn, host)?;
         }
         for host in &found.allowed_hosts {
             if Login::node_in(host).is_some() && !wanted.contains_key(host) {
@@ -332,7 +341,7 @@ impl Access {
             }
         }
         for port in found.ports.iter().filter(|port| !links.contains(port)) {
-            self.target.unlink_port(nqn, *port)?;
+            self.kernel.unlink_port(nqn, *port)?;
         }
         // If none of the former hosts is left, the node was removed, and every connection belongs to a revoked login.
         let is_revoked = newcomer.is_none()
@@ -341,7 +350,7 @@ impl Access {
                 .iter()
                 .all(|host| Login::node_in(host).is_some() && !wanted.contains_key(host));
         for port in links.iter().filter(|_| is_revoked) {
-            self.target.unlink_port(nqn, *port)?;
+            self.kernel.unlink_port(nqn, *port)?;
             self.ports.link(nqn, *port)?;
         }
         match links.is_empty() {

@@ -12,6 +12,7 @@ use crate::model::names;
 use crate::model::subsystem::Subsystem;
 use crate::model::volume::{NamespaceAdmission, Volume, reason};
 use crate::ops::Locked as _;
+use crate::ops::threads;
 
 /// Asks a node for a path to this host.
 #[derive(Debug)]
@@ -108,7 +109,7 @@ impl Access {
         let node = names::node_of(&admission.initiator_id);
         // To the node, a fenced namespace looks like a paused one.
         let found = self
-            .target
+            .kernel
             .observe_one(&admission.target_nqn, admission.nsid)?;
         if !found.is_some_and(|s| s.namespaces.iter().any(|n| n.enabled && !n.is_inaccessible)) {
             return Err(self.no_path(node, "the volume is not exported to it there"));
@@ -124,7 +125,7 @@ impl Access {
         let moving = volume.status.moving.as_ref();
         let is_destination =
             moving.is_some_and(|moving| names::node_label(&moving.to.node) == self.node);
-        let why = match answered.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        let why = match threads::receive(&answered, deadline) {
             // It could stage the volume at any moment, and would then have only the old path.
             Ok(Ok(false)) if is_destination => "it has not staged the volume".to_owned(),
             Ok(Ok(_)) => return Ok(()),

@@ -14,7 +14,7 @@ use crate::model::volume::reason;
 
 /// The folder with the secrets.
 #[derive(Debug)]
-pub struct NodeSecrets {
+pub(crate) struct NodeSecrets {
     folder: Option<PathBuf>,
 }
 
@@ -24,7 +24,7 @@ impl NodeSecrets {
     }
 
     /// The authentication settings for a new admission. They use the secret whose name sorts last.
-    pub fn newest(&self, method: Method) -> Result<Authentication, Failure> {
+    pub(crate) fn newest(&self, method: Method) -> Result<Authentication, Failure> {
         let folder = self.folder()?;
         let entries = std::fs::read_dir(folder);
         let entries = entries.map_err(|e| failed(SysError::io("readdir", folder, &e)))?;

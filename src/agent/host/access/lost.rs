@@ -1,8 +1,8 @@
 //! Writes a pool's record again from memory when somebody has destroyed or rolled back its dataset. Otherwise the target would refuse the
 //! pool's nodes after the next start of the agent (rule 17).
 
-use super::{Access, file};
-use crate::agent::host::access::AccessRecord;
+use super::{Access, dataset_of};
+use crate::agent::host::access::record::AccessRecord;
 use crate::agent::host::failure::Failure;
 use crate::ops::Locked as _;
 
@@ -11,7 +11,7 @@ impl Access {
     pub(crate) fn note_content_lost(&self, dataset: &str) {
         let state = &mut *self.state.locked();
         for pool in state.pools.values_mut() {
-            if pool.record.is_some() && file::dataset_of(&pool.name) == dataset {
+            if pool.record.is_some() && dataset_of(&pool.name) == dataset {
                 pool.is_lost = true;
                 // The next report of the pools starts the update. If we started it now, `zfs destroy -r` could never remove the parent.
                 state.version += 1;
@@ -31,7 +31,8 @@ impl Access {
             pool = name,
             "the keys of nodes were destroyed or rolled back: they are written again"
         );
-        file::write(&self.zfs, name, &record)
+        self.kernel
+            .write_record(name, &record)
             .inspect_err(|_| self.with_pool(guid, |pool| pool.is_lost = true))
     }
 }
