@@ -147,10 +147,9 @@ pub async fn serve<S: Store>(
     let mut admissions = None;
     let node = services.node.map(|side| {
         admissions = side.channel.map(|NodeChannel { folder, admissions }| {
-            let node = (side.node.clone(), side.node_id.clone());
             tokio::spawn(admissions::follow(
                 admissions.clone(),
-                node,
+                (side.node.clone(), side.node_id.clone()),
                 folder,
                 (stop.clone(), running.clone()),
             ));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Condvar, Mutex, PoisonError, mpsc as blocking};
+use std::sync::{Condvar, Mutex, mpsc as blocking};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
@@ -11,7 +11,7 @@ use super::Error;
 use crate::model::authentication::{Authentication, Guest, KeyMaterial};
 use crate::model::login::Login;
 use crate::model::subsystem::pool_with_keys;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, clock, threads};
 
 /// How long a call waits for a key. Then it fails, so that the pod's Events say why.
 const KEY_WAIT: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ pub struct Logins {
 struct State {
     /// Why the hosts are not listed yet.
     unlisted: Option<String>,
-    hosts: HashMap<String, HostState>,
+    hosts: BTreeMap<String, HostState>,
     /// By the pool's GUID.
     pools: HashMap<u64, PoolLogin>,
 }
@@ -196,13 +196,11 @@ impl Logins {
         deadline: Instant,
         find: impl Fn(&State) -> Result<T, String>,
     ) -> Result<T, Error> {
-        let left = deadline
-            .saturating_duration_since(Instant::now())
-            .min(KEY_WAIT);
-        let waited = self
-            .changed
-            .wait_timeout_while(self.state.locked(), left, |state| find(state).is_err());
-        find(&waited.unwrap_or_else(PoisonError::into_inner).0).map_err(no_key)
+        let end = deadline.min(clock::now() + KEY_WAIT);
+        let state = threads::wait_while(&self.state, &self.changed, end, |state| {
+            find(state).is_err()
+        });
+        find(&state).map_err(no_key)
     }
 
     /// Waits for the login of a subsystem that a publish context names at this address.
@@ -226,7 +224,7 @@ impl Logins {
     }
 
     /// The names of the hosts that have this address.
-    pub(super) fn names_at(&self, address: IpAddr) -> Vec<String> {
+    pub(crate) fn names_at(&self, address: IpAddr) -> Vec<String> {
         let state = self.state.locked();
         state
             .hosts_at(address)
@@ -244,7 +242,7 @@ impl Logins {
             .then_some(found)
     }
 
-    pub(super) fn login_of(&self, pool: u64) -> Option<PoolLogin> {
+    pub(crate) fn login_of(&self, pool: u64) -> Option<PoolLogin> {
         self.state.locked().pools.get(&pool).cloned()
     }
 
@@ -273,15 +271,15 @@ impl Logins {
             guest,
             answer,
         }));
-        let keys = answered.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        let keys = threads::receive(&answered, deadline);
         let keys = keys.unwrap_or_else(|_| Err("the storage host has not answered".into()));
         keys.map(Some).map_err(no_key)
     }
 
     /// Waits a short time until the storage host with this address knows the addresses of this node.
-    pub(super) fn wait_until_known_at(&self, address: IpAddr, deadline: Instant) {
+    pub(crate) fn wait_until_known_at(&self, address: IpAddr, deadline: Instant) {
         drop(
-            self.wait(deadline.min(Instant::now() + ADDRESS_WAIT), |state| {
+            self.wait(deadline.min(clock::now() + ADDRESS_WAIT), |state| {
                 let answered: Vec<bool> = state
                     .hosts_at(address)
                     .map(|(_, host)| host.has_answered)
@@ -321,7 +319,7 @@ impl Logins {
     }
 
     /// The portals at which a host offers a subsystem.
-    pub(super) fn portals_of(&self, host: &str, nqn: &str) -> Vec<SocketAddr> {
+    pub(crate) fn portals_of(&self, host: &str, nqn: &str) -> Vec<SocketAddr> {
         let state = self.state.locked();
         let portals = state.hosts.get(host).and_then(|host| host.offers.get(nqn));
         portals.cloned().unwrap_or_default()

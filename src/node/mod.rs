@@ -171,11 +171,6 @@ impl Node {
         (self.config.host_traddr, self.config.host_iface.as_deref())
     }
 
-    /// The keys that storage hosts have given to this node.
-    pub fn logins(&self) -> &Logins {
-        &self.logins
-    }
-
     /// The limits and the flushes of this node's volumes.
     pub(crate) fn disk_settings(&self) -> &Arc<io::DiskSettings> {
         &self.disk_settings

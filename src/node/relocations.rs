@@ -3,29 +3,23 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use uuid::Uuid;
 use zvolt_kernel::block::DevId;
-use zvolt_kernel::mount::{self, Access};
-use zvolt_kernel::nfs;
+use zvolt_kernel::{mount, nfs};
 
 use super::observe::server_and_share;
-use super::{Error, Node, StageRequest};
+use super::{Error, Node};
 use crate::model::authentication::{Authentication, Guest};
-use crate::model::publish::{Published, arrival_in};
+use crate::model::publish::arrival_in;
 use crate::model::share::Share;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, clock, threads};
 
 /// For how long after the driver's start calls wait for the first list. Later they use the context that they were given.
 const FIRST_LIST_WAIT: Duration = Duration::from_secs(15);
-/// How often the controllers of moved volumes are examined. The kernel sends no event when one loses its connection.
-const PERIOD: Duration = Duration::from_secs(5);
 
 /// What identifies a namespace on every host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +59,7 @@ pub(crate) struct Relocations {
     state: Mutex<State>,
     changed: Condvar,
     /// Notified when the connections have to be examined.
-    pub(super) has_work: Notify,
+    pub(crate) has_work: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +72,7 @@ struct State {
 impl Relocations {
     /// Makes calls wait a short time for the first list.
     pub(crate) fn expect_list(&self) {
-        self.state.locked().expected_by = Some(Instant::now() + FIRST_LIST_WAIT);
+        self.state.locked().expected_by = Some(clock::now() + FIRST_LIST_WAIT);
     }
 
     pub(crate) fn set(&self, volumes: ByVolume) {
@@ -93,19 +87,19 @@ impl Relocations {
         }
     }
 
-    pub(super) fn list(&self) -> Option<Arc<ByVolume>> {
+    pub(crate) fn list(&self) -> Option<Arc<ByVolume>> {
         self.state.locked().volumes.clone()
     }
 
     /// Waits for a list that meets the condition, and returns whether there is one.
     pub(super) fn wait_for(&self, deadline: Instant, is_met: impl Fn(&ByVolume) -> bool) -> bool {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let waited = self
-            .changed
-            .wait_timeout_while(self.state.locked(), left, |state| {
-                !state.volumes.as_deref().is_some_and(&is_met)
-            });
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        let must_wait = |state: &State| !state.volumes.as_deref().is_some_and(&is_met);
+        !must_wait(&threads::wait_while(
+            &self.state,
+            &self.changed,
+            deadline,
+            must_wait,
+        ))
     }
 
     /// The context to use in place of `given`, if that is from before a move or a failover. A VolumeAttachment never gets a new one.
@@ -135,50 +129,8 @@ impl Node {
         &self.relocations
     }
 
-    /// Adapts this node's connections to the moves and failovers of its volumes, for ever. While there are none, it does not wake up.
-    pub(crate) async fn follow_relocations(self: Arc<Self>) {
-        let (mut last, mut must_look_again) = (Arc::<ByVolume>::default(), false);
-        loop {
-            let woken = self.relocations.has_work.notified();
-            if must_look_again {
-                let _ = timeout(PERIOD, woken).await;
-            } else {
-                woken.await;
-            }
-            let Some(list) = self.relocations.list() else {
-                continue;
-            };
-            for (volume, known) in list.iter() {
-                if known.kept.is_some()
-                    && last.get(volume) != Some(known)
-                    && let Ok(target) = Published::from_context(&known.context)
-                {
-                    self.clone().add_paths(&StageRequest {
-                        volume: volume.clone(),
-                        target,
-                        staging_path: PathBuf::new(),
-                        access: Access::ReadWrite,
-                        mount_flags: Vec::new(),
-                        secret: None,
-                    });
-                }
-            }
-            last = Arc::clone(&list);
-            let node = self.clone();
-            let tidied = spawn_blocking(move || {
-                node.shut_down_lost_shares(&list)
-                    .and(node.tidy_controllers(&list))
-            })
-            .await;
-            if let Ok(Err(error)) = &tidied {
-                tracing::warn!(%error, "a connection to a volume's former host may be left; this is tried again");
-            }
-            must_look_again = !matches!(tidied, Ok(Ok(false)));
-        }
-    }
-
     /// Ends the requests that wait for a dead NFS server. A server that is alive refuses them itself.
-    fn shut_down_lost_shares(&self, list: &ByVolume) -> Result<(), Error> {
+    pub(super) fn shut_down_lost_shares(&self, list: &ByVolume) -> Result<(), Error> {
         for (volume, _) in list.iter().filter(|(_, known)| !known.hosts_off.is_empty()) {
             for device in self.lost_shares(volume)? {
                 nfs::shut_down(&self.config.roots.sys, device)?;

@@ -96,7 +96,7 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
             .map(|peer| peer.name.clone())
             .collect();
         let (route, changed_blocks) = options.changed_blocks.of_standalone().unzip();
-        let own_node = keys::follow_own_agent(&node.node);
+        let own_node = keys::follow_own_agent(node.node.clone());
         let mut agent = AgentTask::start(config, store.clone(), journal.clone(), move |agent| {
             agent
                 .with_key_server(key_server)

@@ -2,4 +2,7 @@
 
 pub mod admissions;
 pub mod keys;
+mod linked_node;
 mod to_controller;
+
+pub(crate) use self::linked_node::LinkedNode;

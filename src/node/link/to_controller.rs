@@ -44,8 +44,16 @@ pub(super) async fn connect<T>(
 
 /// Waits until the next attempt to connect is due, after one that began at this time.
 pub(super) async fn pause_after(began: Instant) {
-    let jitter = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
+    let jitter = f64::from(random_byte()) / 255.0;
     sleep_until(began + ATTEMPT_PERIOD.mul_f64(1.0 + jitter)).await;
+}
+
+fn random_byte() -> u8 {
+    #[cfg(test)]
+    if tokio::sim::is_running() {
+        return tokio::sim::random(0..256) as u8;
+    }
+    Uuid::new_v4().as_bytes()[0]
 }
 
 async fn read(folder: &Path, name: &str) -> Result<String> {

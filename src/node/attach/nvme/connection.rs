@@ -10,14 +10,15 @@ use zvolt_kernel::nvme::{
 };
 use zvolt_kernel::{keyring, net};
 
-use crate::model::authentication::{Authentication, Guest, NodeSecret};
+use crate::model::authentication::{Authentication, Guest, KeyMaterial, NodeSecret};
 use crate::model::host_access::AccessLevel;
 use crate::model::login::tls_subsystem;
 use crate::model::names;
 use crate::model::subsystem::Subsystem;
 use crate::node::devices::Waiter;
 use crate::node::devices::request_size::{limit_new_paths, limit_waiting_requests};
-use crate::node::{Error, Node, PoolLogin, Roots, StageRequest};
+use crate::node::relocations::PathRequest;
+use crate::node::{Error, Logins, Node, PoolLogin, Roots, StageRequest};
 
 /// The advice for a node that may lack a ticket.
 pub(super) const NEEDS_TICKET: &str =
@@ -26,10 +27,10 @@ pub(super) const NEEDS_TICKET: &str =
 /// A subsystem, and how this node gets into it.
 #[derive(Clone, Copy)]
 pub(crate) struct Entrance<'a> {
-    pub(super) nqn: &'a str,
-    pub(super) authentication: Option<&'a Authentication>,
-    pub(super) guest: Option<Guest>,
-    pub(super) secret: Option<&'a NodeSecret>,
+    pub(crate) nqn: &'a str,
+    authentication: Option<&'a Authentication>,
+    guest: Option<Guest>,
+    secret: Option<&'a NodeSecret>,
 }
 
 impl<'a> Entrance<'a> {
@@ -52,51 +53,74 @@ impl<'a> Entrance<'a> {
         }
     }
 
-    fn guest_nqn(self, node: &Node) -> Option<String> {
+    pub(crate) fn of_path(asked: &'a PathRequest) -> Self {
+        Self {
+            nqn: &asked.namespace.nqn,
+            authentication: asked.authentication.as_ref(),
+            guest: asked.guest,
+            secret: None,
+        }
+    }
+
+    fn guest_nqn(self, node_nqn: &str) -> Option<String> {
         Some(
             self.guest?
-                .host_nqn(&node.host.nqn, self.nqn, self.authentication),
+                .host_nqn(node_nqn, self.nqn, self.authentication),
         )
     }
 
     /// The controllers that use this entrance. After a move, the subsystem's others lead to another host, with other namespaces.
     pub(crate) fn controllers(self, node: &Node) -> Result<Vec<Controller>, Error> {
-        let mut found = node.devices.controllers(self.nqn)?;
-        match self.guest_nqn(node) {
+        Ok(self.select(&node.host.nqn, node.devices.controllers(self.nqn)?))
+    }
+
+    /// Like [`Self::controllers`], given all controllers of the subsystem.
+    pub(crate) fn select(self, node_nqn: &str, mut found: Vec<Controller>) -> Vec<Controller> {
+        match self.guest_nqn(node_nqn) {
             Some(own) => found.retain(|c| c.host_nqn == own),
             None => found.retain(|c| Guest::in_host_nqn(&c.host_nqn).is_none()),
         }
-        Ok(found)
+        found
     }
 }
 
-/// The identity with which this node connects to a volume at `portal`, and the address to connect to.
-pub(super) fn identity_for(
-    node: &Node,
+/// As whom this node connects, and where.
+pub(crate) struct Initiator {
+    /// The host NQN.
+    pub(crate) nqn: String,
+    pub(crate) portal: SocketAddr,
+    pub(crate) keys: Option<KeyMaterial>,
+}
+
+/// How the node with the host NQN `node_nqn` connects to a volume at `portal`. Waits for the keys.
+pub(crate) fn initiator_for(
+    node_nqn: &str,
+    logins: &Logins,
     entrance: Entrance<'_>,
     mut portal: SocketAddr,
     deadline: Instant,
-) -> Result<(HostIdentity, SocketAddr), Error> {
+) -> Result<Initiator, Error> {
     let subsystem = entrance.nqn;
-    let (nqn, authentication) = match (entrance.guest_nqn(node), entrance.authentication) {
+    let (nqn, authentication) = match (entrance.guest_nqn(node_nqn), entrance.authentication) {
         (None, None) => {
-            let login = node
-                .logins
-                .wait_for_login(subsystem, portal.ip(), deadline)?;
-            return identity_of(node, &login, (subsystem, portal));
+            let login = logins.wait_for_login(subsystem, portal.ip(), deadline)?;
+            return initiator_of(node_nqn, &login, portal);
         }
-        (Some(nqn), None) => return Ok((identity(nqn, None), portal)),
+        (Some(nqn), None) => {
+            return Ok(Initiator {
+                nqn,
+                portal,
+                keys: None,
+            });
+        }
         (Some(nqn), Some(authentication)) => (nqn, authentication),
-        (None, Some(authentication)) => (
-            authentication.host_nqn(&node.host.nqn, subsystem),
-            authentication,
-        ),
+        (None, Some(authentication)) => {
+            (authentication.host_nqn(node_nqn, subsystem), authentication)
+        }
     };
     if let Some(guest) = entrance.guest.filter(|_| authentication.has_tls()) {
         // The portal of a class with TLS has no twin.
-        let login = node
-            .logins
-            .wait_for_pool(Some(guest.pool), portal.ip(), deadline)?;
+        let login = logins.wait_for_pool(Some(guest.pool), portal.ip(), deadline)?;
         if let Some(twin) = login.tls_ports.get(&portal.port()) {
             portal.set_port(*twin);
         }
@@ -107,7 +131,7 @@ pub(super) fn identity_for(
                 .derive(secret, &nqn, subsystem)
                 .map_err(Error::failed_precondition)?,
         ),
-        None => node.logins.fetch_keys(
+        None => logins.fetch_keys(
             (subsystem, portal.ip()),
             authentication,
             entrance.guest,
@@ -124,36 +148,77 @@ pub(super) fn identity_for(
             ),
         })
     })?;
-    let keys = authentication.keys(&material);
-    let credentials = match keys.tls {
-        None => keys.dhchap.map(Credentials::Dhchap),
-        Some(key) => {
-            keyring::add(&nqn, subsystem, &key)?;
-            Some(keys.dhchap.map_or(Credentials::Tls, |keys| {
-                Credentials::DhchapInTls(keys, None)
-            }))
-        }
-    };
-    Ok((identity(nqn, credentials), portal))
+    Ok(Initiator {
+        nqn,
+        portal,
+        keys: Some(material),
+    })
 }
 
-/// The identity with which a login connects to a subsystem at `portal`, and the address to connect to. TLS has a port of its own.
-pub(super) fn identity_of(
-    node: &Node,
+/// How a login connects at `portal`. TLS has a port of its own.
+pub(crate) fn initiator_of(
+    node_nqn: &str,
     PoolLogin {
         login, tls_ports, ..
     }: &PoolLogin,
-    (subsystem, mut portal): (&str, SocketAddr),
+    mut portal: SocketAddr,
+) -> Result<Initiator, Error> {
+    if login.level() == AccessLevel::Tls {
+        let no_port = || {
+            Error::unavailable(format!(
+                "the storage host has no port with TLS for {portal}"
+            ))
+        };
+        portal.set_port(*tls_ports.get(&portal.port()).ok_or_else(no_port)?);
+    }
+    Ok(Initiator {
+        nqn: login.host_nqn(names::node_of(node_nqn)),
+        portal,
+        keys: login.keys(),
+    })
+}
+
+/// The identity with which this node connects to a volume at `portal`, and the address to connect to.
+pub(super) fn identity_for(
+    node: &Node,
+    entrance: Entrance<'_>,
+    portal: SocketAddr,
+    deadline: Instant,
 ) -> Result<(HostIdentity, SocketAddr), Error> {
-    let nqn = login.host_nqn(names::node_of(&node.host.nqn));
-    let credentials = match (login.keys(), login.level()) {
-        (Some(keys), AccessLevel::Tls) => {
-            let no_port = || {
-                Error::unavailable(format!(
-                    "the storage host has no port with TLS for {portal}"
-                ))
-            };
-            portal.set_port(*tls_ports.get(&portal.port()).ok_or_else(no_port)?);
+    let initiator = initiator_for(&node.host.nqn, &node.logins, entrance, portal, deadline)?;
+    install_keys(initiator, entrance)
+}
+
+/// The identity with which a login connects to a subsystem at `portal`, and the address to connect to.
+pub(super) fn identity_of(
+    node: &Node,
+    login: &PoolLogin,
+    (subsystem, portal): (&str, SocketAddr),
+) -> Result<(HostIdentity, SocketAddr), Error> {
+    let initiator = initiator_of(&node.host.nqn, login, portal)?;
+    install_keys(initiator, Entrance::by_login(subsystem))
+}
+
+/// Puts the keys where the kernel looks for them: that for TLS into its keyring, and the others into the identity.
+fn install_keys(
+    Initiator { nqn, portal, keys }: Initiator,
+    entrance: Entrance<'_>,
+) -> Result<(HostIdentity, SocketAddr), Error> {
+    let subsystem = entrance.nqn;
+    let credentials = match (keys, entrance.authentication) {
+        (Some(material), Some(authentication)) => {
+            let keys = authentication.keys(&material);
+            match keys.tls {
+                None => keys.dhchap.map(Credentials::Dhchap),
+                Some(key) => {
+                    keyring::add(&nqn, subsystem, &key)?;
+                    Some(keys.dhchap.map_or(Credentials::Tls, |keys| {
+                        Credentials::DhchapInTls(keys, None)
+                    }))
+                }
+            }
+        }
+        (Some(keys), None) if names::has_tls(&nqn) => {
             let pool = Subsystem::parse(subsystem).and_then(|s| s.pool());
             let serial =
                 keyring::add_once(&nqn, &tls_subsystem(pool.unwrap_or_default()), &keys.tls())?;

@@ -3,11 +3,11 @@
 //! Without that, a stage could connect with the old login after the node has given it up, or limit the request size of only the old path.
 
 use std::collections::HashMap;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex};
 use std::time::Instant;
 
 use crate::node::Error;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, threads};
 
 /// Who is at work on each subsystem, by its NQN.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(crate) struct Gates {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// Any number of stages and connects can run together. They do not wait for a switch that has not begun.
     Connect,
     /// A switch or a disconnect runs alone.
@@ -25,25 +25,22 @@ pub(super) enum Purpose {
 }
 
 /// Lets others in when it is dropped.
-pub(super) struct Entered<'a>(&'a Gates, &'a str);
+pub(crate) struct Entered<'a>(&'a Gates, &'a str);
 
 impl Gates {
-    pub(super) fn enter<'a>(
+    pub(crate) fn enter<'a>(
         &'a self,
         nqn: &'a str,
         purpose: Purpose,
         deadline: Instant,
     ) -> Result<Entered<'a>, Error> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let waited = self
-            .released
-            .wait_timeout_while(self.taken.locked(), left, |taken| {
-                taken
-                    .get(nqn)
-                    .is_some_and(|(other, _)| [purpose, *other].contains(&Purpose::Replace))
-            });
-        let (mut taken, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
+        let is_shut = |taken: &HashMap<String, (Purpose, usize)>| {
+            taken
+                .get(nqn)
+                .is_some_and(|(other, _)| [purpose, *other].contains(&Purpose::Replace))
+        };
+        let mut taken = threads::wait_while(&self.taken, &self.released, deadline, is_shut);
+        if is_shut(&taken) {
             return Err(Error::unavailable(format!(
                 "the connection to {nqn} is being changed: try again"
             )));
@@ -53,7 +50,7 @@ impl Gates {
     }
 
     /// The subsystems on which somebody is at work.
-    pub(super) fn busy(&self) -> Vec<String> {
+    pub(crate) fn busy(&self) -> Vec<String> {
         self.taken.locked().keys().cloned().collect()
     }
 }

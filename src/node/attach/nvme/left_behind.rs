@@ -20,11 +20,11 @@ use crate::node::relocations::{ByVolume, NamespaceName};
 use crate::node::{Error, Node};
 
 /// A controller, and where it leads.
-struct Connection {
-    controller: Controller,
-    paths: Vec<NamespacePath>,
+pub(crate) struct Connection {
+    pub(crate) controller: Controller,
+    pub(crate) paths: Vec<NamespacePath>,
     /// The storage hosts that have its address. There are none if its host is not listed.
-    hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
 }
 
 impl Connection {
@@ -53,7 +53,11 @@ impl Connection {
     }
 
     /// Whether it keeps requests waiting for a volume that has failed over. A pooled one takes other volumes with it, so its host must be off.
-    fn is_lost(&self, list: &ByVolume, is_slow: impl Fn(&NamespacePath) -> bool) -> bool {
+    pub(crate) fn is_lost(
+        &self,
+        list: &ByVolume,
+        is_slow: impl Fn(&NamespacePath) -> bool,
+    ) -> bool {
         list.values().any(|known| {
             (!self.is_pooled() || self.may_lead_to(&known.hosts_off))
                 && known
@@ -64,7 +68,12 @@ impl Connection {
     }
 
     /// Whether its host has nothing to serve through it any more, and no disk depends on it. `all` are the connections of its subsystem.
-    fn is_useless(&self, all: &[Self], list: &ByVolume, is_unused: impl Fn(Uuid) -> bool) -> bool {
+    pub(crate) fn is_useless(
+        &self,
+        all: &[Self],
+        list: &ByVolume,
+        is_unused: impl Fn(Uuid) -> bool,
+    ) -> bool {
         let kept = || {
             list.values()
                 .filter_map(|known| Some((known.kept.as_ref()?, &known.hosts)))
@@ -86,7 +95,7 @@ impl Connection {
     }
 }
 
-fn is_guest(controller: &Controller) -> bool {
+pub(crate) fn is_guest(controller: &Controller) -> bool {
     Guest::in_host_nqn(&controller.host_nqn).is_some()
 }
 

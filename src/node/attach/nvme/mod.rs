@@ -1,14 +1,14 @@
 //! Stages and publishes block volumes of another machine, which this node reaches as NVMe/TCP namespaces.
 
-pub(super) mod connection;
+pub(crate) mod connection;
 pub(crate) mod disconnect;
 mod discovery;
 pub(crate) mod gates;
 mod in_flight;
-mod left_behind;
+pub(crate) mod left_behind;
 mod limits;
 pub(crate) mod metrics;
-mod new_path;
+pub(crate) mod new_path;
 pub(crate) mod pins;
 pub(crate) mod plan;
 mod portals;
@@ -16,7 +16,7 @@ pub(crate) mod refused;
 mod replaced;
 mod stalls;
 mod steps;
-mod switch;
+pub(crate) mod switch;
 
 use super::block::{self, stage_plan};
 use super::{Attach, Publish, Stage};

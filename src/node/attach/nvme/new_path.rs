@@ -9,8 +9,8 @@ use super::gates::Purpose;
 use crate::model::subsystem::pool_with_keys;
 use crate::node::devices::request_size::{limit_disk, limit_paths};
 use crate::node::observe::any_live;
-use crate::node::relocations::PathRequest;
-use crate::node::{Error, Node};
+use crate::node::relocations::{PathRequest, Relocations};
+use crate::node::{Error, Logins, Node};
 
 /// How often we look for the path. The kernel sends no uevent for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,22 +66,12 @@ impl Node {
         deadline: Instant,
     ) -> Result<(), Error> {
         let (roots, nqn) = (&self.config.roots, asked.namespace.nqn.as_str());
-        let entrance = Entrance {
-            nqn,
-            authentication: asked.authentication.as_ref(),
-            guest: asked.guest,
-            secret: None,
-        };
+        let entrance = Entrance::of_path(asked);
         let (events, mut has_rescanned) = (self.devices.watch_controllers(nqn), false);
         while Instant::now() < deadline {
             let mut controllers = entrance.controllers(self)?;
-            // A controller that has lost its connection may hold the last path of a disk. So we wait until it is back, or is refused.
-            if !any_live(&controllers)
-                && !controllers
-                    .iter()
-                    .any(|c| connection::leads_to(c, asked.portal))
-            {
-                self.check_may_serve(host, asked, deadline)?;
+            if must_connect(&controllers, asked) {
+                check_may_serve(&self.logins, &self.relocations, host, asked, deadline)?;
                 let identity = connection::identity_for(self, entrance, asked.portal, deadline)?;
                 connection::connect_with_any_queues(self, nqn, identity, deadline)?;
             }
@@ -110,31 +100,38 @@ impl Node {
             zvolt_kernel::kmsg::quote(&["nvme"])
         )))
     }
+}
 
-    /// A host may serve the subsystems of its own pools, and those that the controller names. Its request can arrive before that word.
-    fn check_may_serve(
-        &self,
-        host: &str,
-        asked: &PathRequest,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let pool = pool_with_keys(&asked.namespace.nqn, asked.guest);
-        let login = self
-            .logins
-            .wait_for_pool(pool, asked.portal.ip(), deadline)?;
-        let is_named = || {
-            self.relocations.wait_for(deadline, |list| {
-                list.get(&asked.volume).is_some_and(|known| {
-                    known.kept.as_ref() == Some(&asked.namespace)
-                        && known.hosts.iter().any(|named| named == host)
-                })
+/// A controller that has lost its connection may hold the last path of a disk. So we wait until it is back, or is refused.
+pub(crate) fn must_connect(controllers: &[nvme::Controller], asked: &PathRequest) -> bool {
+    !any_live(controllers)
+        && !controllers
+            .iter()
+            .any(|c| connection::leads_to(c, asked.portal))
+}
+
+/// A host may serve the subsystems of its own pools, and those that the controller names. Its request can arrive before that word.
+pub(crate) fn check_may_serve(
+    logins: &Logins,
+    relocations: &Relocations,
+    host: &str,
+    asked: &PathRequest,
+    deadline: Instant,
+) -> Result<(), Error> {
+    let pool = pool_with_keys(&asked.namespace.nqn, asked.guest);
+    let login = logins.wait_for_pool(pool, asked.portal.ip(), deadline)?;
+    let is_named = || {
+        relocations.wait_for(deadline, |list| {
+            list.get(&asked.volume).is_some_and(|known| {
+                known.kept.as_ref() == Some(&asked.namespace)
+                    && known.hosts.iter().any(|named| named == host)
             })
-        };
-        match login.host == host && (asked.guest.is_none() || is_named()) {
-            true => Ok(()),
-            false => Err(Error::failed_precondition(
-                "the controller has not told the node that this host may serve the volume",
-            )),
-        }
+        })
+    };
+    match login.host == host && (asked.guest.is_none() || is_named()) {
+        true => Ok(()),
+        false => Err(Error::failed_precondition(
+            "the controller has not told the node that this host may serve the volume",
+        )),
     }
 }

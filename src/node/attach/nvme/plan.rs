@@ -37,7 +37,7 @@ impl ops::Step for NvmeStep {
 }
 
 /// Plans the steps. `controllers` are this node's existing controllers for the volume's subsystem.
-pub(super) fn device_steps(
+pub(crate) fn device_steps(
     target: &Target,
     controllers: &[Controller],
 ) -> impl Iterator<Item = NvmeStep> {

@@ -20,7 +20,7 @@ use crate::node::{Error, Node, PoolLogin};
 use crate::ops::Timeline;
 
 /// The time limit for the waits of one subsystem.
-const LIMIT: Duration = Duration::from_secs(20);
+pub(crate) const LIMIT: Duration = Duration::from_secs(20);
 
 impl Node {
     /// Makes the kernel split large requests before it chooses their path. Many kernels fail the rest of a request that a path has split if
@@ -61,9 +61,27 @@ struct Switch<'a> {
 }
 
 /// The controllers of a subsystem, by their login.
-struct Controllers {
-    old: Vec<Controller>,
-    new: Vec<Controller>,
+pub(crate) struct Controllers {
+    pub(crate) old: Vec<Controller>,
+    pub(crate) new: Vec<Controller>,
+}
+
+impl Controllers {
+    /// `host_nqn` is that of the newest login. Controllers that use no login are left out.
+    pub(crate) fn sort(all: Vec<Controller>, host_nqn: &str) -> Self {
+        let with_logins = all
+            .into_iter()
+            .filter(|c| Login::node_in(&c.host_nqn).is_some());
+        let (new, old) = with_logins.partition(|c| c.host_nqn == host_nqn);
+        Self { old, new }
+    }
+}
+
+/// Without a working path, the successor would get requests before their size is limited. So we wait for the kernel to reconnect,
+/// unless that may never happen: the old login is revoked, or TLS is the very thing that does not work.
+pub(crate) fn awaits_reconnect(old: &[Controller], login: &PoolLogin, host_nqn: &str) -> bool {
+    let leaves_tls = !names::has_tls(host_nqn) && old.iter().all(|c| names::has_tls(&c.host_nqn));
+    !leaves_tls && !login.is_only
 }
 
 impl<'a> Switch<'a> {
@@ -95,10 +113,10 @@ impl<'a> Switch<'a> {
     }
 
     fn controllers(&self, nqn: &str) -> Result<Controllers, Error> {
-        let all = self.node.devices.controllers(nqn)?.into_iter();
-        let with_logins = all.filter(|c| Login::node_in(&c.host_nqn).is_some());
-        let (new, old) = with_logins.partition(|c| c.host_nqn == self.host_nqn);
-        Ok(Controllers { old, new })
+        Ok(Controllers::sort(
+            self.node.devices.controllers(nqn)?,
+            &self.host_nqn,
+        ))
     }
 
     /// The deletion of an old controller would keep a slow pool's requests waiting until their timeout, even if the pool recovers.
@@ -141,11 +159,7 @@ impl<'a> Switch<'a> {
             // The node was probably fenced, and kernels before 6.12 would keep these controllers for ever.
             refused::delete_controllers(node, &old)?;
         }
-        // Without a working path, the successor would get requests before their size is limited. So we wait for the kernel to reconnect,
-        // unless that may never happen: the old login is revoked, or TLS is the very thing that does not work.
-        let leaves_tls =
-            !names::has_tls(&self.host_nqn) && old.iter().all(|c| names::has_tls(&c.host_nqn));
-        if offered.is_empty() || (is_down && !leaves_tls && !self.login.is_only) {
+        if offered.is_empty() || (is_down && awaits_reconnect(&old, &self.login, &self.host_nqn)) {
             return Err(Error::unavailable(format!(
                 "{nqn} cannot be reached at the moment"
             )));
@@ -231,7 +245,7 @@ impl<'a> Switch<'a> {
 }
 
 /// The offered portal that a controller leads to. It keeps the scope of a link-local address, which differs from machine to machine.
-fn plain_portal(controller: &Controller, offered: &[SocketAddr]) -> Option<SocketAddr> {
+pub(crate) fn plain_portal(controller: &Controller, offered: &[SocketAddr]) -> Option<SocketAddr> {
     let mut portal = controller.portal()?;
     let has_tls = names::has_tls(&controller.host_nqn);
     let is_same = |plain: &&SocketAddr| {

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use tokio::sync::{mpsc, watch};
@@ -21,10 +20,10 @@ use crate::channel::notice::{MOUNT_REPORTS_KEY, Notice};
 use crate::model::io_limits::IoLimits;
 use crate::model::names::is_handle;
 use crate::model::volume::DirectAdmission;
-use crate::node::Node;
 use crate::node::io::{Instruction, Sender};
+use crate::node::link::LinkedNode;
 use crate::node::link::to_controller::{self, WELCOME_TIMEOUT, pause_after};
-use crate::ops::Running;
+use crate::ops::{Running, clock};
 
 /// The maximum size of a message from the controller, in bytes.
 const MESSAGE_MAX: usize = 64 << 10;
@@ -33,19 +32,19 @@ const MESSAGE_MAX: usize = 64 << 10;
 /// `address`, `key` and `token`.
 pub async fn follow(
     admissions: Arc<Admissions>,
-    (node, node_id): (Arc<Node>, String),
+    (node, node_id): (Arc<dyn LinkedNode>, String),
     folder: PathBuf,
     (mut stop, _running): (watch::Receiver<bool>, Running),
 ) {
     let attempts = async {
         loop {
-            let began = Instant::now();
+            let began = clock::now();
             let why = match follow_once(&admissions, (&node, &node_id), &folder).await {
                 Ok(()) => "the controller has ended the connection".to_owned(),
                 Err(error) => format!("{error:#}"),
             };
             admissions.disconnected(why);
-            node.disk_settings().withdraw_all(&Sender::Controller);
+            node.withdraw_all(&Sender::Controller);
             pause_after(began.into()).await;
         }
     };
@@ -66,7 +65,7 @@ impl Admissions {
             let since = match link {
                 Link::Down(_, known) if *known == why => return false,
                 Link::Down(since, _) => *since,
-                _ => Instant::now(),
+                _ => clock::now(),
             };
             tracing::warn!(why, "no connection to the controller: pods with volumes cannot start here until there is one");
             *link = Link::Down(since, why);
@@ -76,8 +75,8 @@ impl Admissions {
 }
 
 /// This machine's IP addresses, separated by commas. Errors are ignored, because only failover needs the addresses.
-async fn own_addresses() -> String {
-    let found = tokio::task::spawn_blocking(zvolt_kernel::net::source_addresses).await;
+async fn own_addresses(node: Arc<dyn LinkedNode>) -> String {
+    let found = tokio::task::spawn_blocking(move || node.own_addresses()).await;
     let found = found.into_iter().flatten().flatten();
     let each = found
         .take(DirectAdmission::MOST_ADDRESSES)
@@ -87,7 +86,7 @@ async fn own_addresses() -> String {
 
 async fn follow_once(
     admissions: &Arc<Admissions>,
-    (node, node_id): (&Arc<Node>, &str),
+    (node, node_id): (&Arc<dyn LinkedNode>, &str),
     folder: &Path,
 ) -> Result<()> {
     let (answers, outgoing) = mpsc::unbounded_channel();
@@ -96,7 +95,7 @@ async fn follow_once(
     let mut client = AdmissionsClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
     request
         .metadata_mut()
-        .insert(ADDRESSES_KEY, own_addresses().await.try_into()?);
+        .insert(ADDRESSES_KEY, own_addresses(node.clone()).await.try_into()?);
     let failed = |status: Status| anyhow!("{address}: {}", status.message());
     let welcome = timeout(WELCOME_TIMEOUT, client.follow(request)).await;
     let welcome = welcome.with_context(|| format!("{address} does not answer"))?;
@@ -140,8 +139,7 @@ async fn follow_once(
             }),
             _ => None,
         };
-        node.disk_settings()
-            .instruct(&Sender::Controller, &volume, instruction);
+        node.instruct(&Sender::Controller, &volume, instruction);
         admissions.update(&volume, notice.clone());
         while releases.try_join_next().is_some() {}
         if let Some(Notice::Ending(id)) = notice {
@@ -160,7 +158,7 @@ async fn follow_once(
 /// Releases a volume, and tells the controller when that is done, or why it is not.
 async fn answer_ending(
     admissions: Arc<Admissions>,
-    node: Arc<Node>,
+    node: Arc<dyn LinkedNode>,
     volume: String,
     id: String,
     answers: mpsc::UnboundedSender<Released>,
@@ -175,7 +173,7 @@ async fn answer_ending(
         let volume = volume.clone();
         let answers = answers.clone();
         tokio::task::spawn_blocking(move || {
-            drop(answers.send(release::still_held(&node, volume, why)))
+            drop(answers.send(release::still_held(&*node, volume, why)))
         });
     };
     if let Some(released) = release::run(&admissions, volume.clone(), id, try_release, report).await

@@ -28,7 +28,7 @@ use crate::channel::notice::Notice;
 use crate::model::error::Error;
 use crate::model::publish::arrival_in;
 use crate::ops::Locked as _;
-use crate::ops::{Journal, Timeline};
+use crate::ops::{Journal, Timeline, clock};
 
 /// How long a call waits while the node has no connection to the controller. Then it fails, so that the pod's Events say why.
 const UNCONNECTED_WAIT: Duration = Duration::from_secs(30);
@@ -118,7 +118,7 @@ impl Permit {
 
 impl Admissions {
     pub fn new(journal: Journal) -> Self {
-        let link = Link::Down(Instant::now(), "the driver has just started".into());
+        let link = Link::Down(clock::now(), "the driver has just started".into());
         Self {
             link: watch::Sender::new(link),
             is_node_not_ready: AtomicBool::new(false),
@@ -147,7 +147,7 @@ impl Admissions {
         given: &HashMap<String, String>,
         deadline: Instant,
     ) -> Result<Permit, Error> {
-        let (mut link, began) = (self.link.subscribe(), Instant::now());
+        let (mut link, began) = (self.link.subscribe(), clock::now());
         let mut waiting: Option<Timeline> = None;
         let outcome = loop {
             let mut turn = self.turn(volume, deadline).await?;
@@ -166,7 +166,7 @@ impl Admissions {
                     Err(WaitReason::FailedMount(why)) => break Err(Error::unavailable(why)),
                     Err(WaitReason::Ending(why)) => {
                         is_ending = true;
-                        (deadline.min(Instant::now() + ENDING_WAIT), why)
+                        (deadline.min(clock::now() + ENDING_WAIT), why)
                     }
                     Err(WaitReason::Unconnected(since, why)) => {
                         (deadline.min(since.max(began) + UNCONNECTED_WAIT), why)
@@ -178,7 +178,7 @@ impl Admissions {
             });
             let has_timed_out = timeout_at(end.into(), link.changed()).await.is_err();
             let is_in_the_way = is_ending
-                && began.elapsed() >= ENDING_WAIT
+                && clock::since(began) >= ENDING_WAIT
                 && self.progress.awaits_unpublish(volume);
             if is_in_the_way || (has_timed_out && (!is_ending || end == deadline)) {
                 break Err(Error::unavailable(refusal));
@@ -216,7 +216,7 @@ impl Admissions {
     /// Records that a call may have removed a mount, so that a waiting release checks the kernel again.
     pub fn look_again(&self, volume: &str) {
         let slot = self.slot(volume);
-        *slot.unmounted_at.locked() = Some(Instant::now());
+        *slot.unmounted_at.locked() = Some(clock::now());
         slot.unmounted.notify_one();
     }
 
@@ -250,7 +250,7 @@ impl Admissions {
 
     /// When `stop` should next check for outstanding releases; `None` if no release is expected.
     fn linger_until(&self) -> Option<Instant> {
-        let (link, now) = (self.link.borrow(), Instant::now());
+        let (link, now) = (self.link.borrow(), clock::now());
         let slots = self.slots.locked();
         let held = slots.iter().filter(|(volume, _)| match &*link {
             Link::Up(notices) => notices.contains_key(*volume),

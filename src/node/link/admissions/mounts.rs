@@ -1,7 +1,7 @@
 //! Tells the controller about mounts that have failed. A report is repeated for as long as its fault lasts, so the controller needs
 //! neither a memory of it nor a timer.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::{Admissions, Link};
 use crate::channel::notice::{MountReport, Notice};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::healing::{Cause, HAS_ERRORS, MountState};
-use crate::node::Node;
+use crate::node::link::LinkedNode;
 use crate::ops::Locked as _;
 
 /// How often the mounts are checked. The kernel sends no event when XFS shuts down, or an NFS root goes stale.
@@ -24,7 +24,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// The volumes to look at before their time.
 #[derive(Debug, Default)]
 pub(super) struct Looks {
-    due: Mutex<HashMap<String, Look>>,
+    due: Mutex<BTreeMap<String, Look>>,
     added: Notify,
 }
 
@@ -66,9 +66,9 @@ impl Admissions {
     }
 
     /// The ID of the node's admission to each volume, and whether the admission may be marked.
-    fn held(&self) -> HashMap<String, (String, bool)> {
+    fn held(&self) -> BTreeMap<String, (String, bool)> {
         let Link::Up(notices) = &*self.link.borrow() else {
-            return HashMap::new();
+            return BTreeMap::new();
         };
         let each = notices.iter().filter_map(|(volume, notice)| match notice {
             Notice::Admitted { id, only_for, .. } => {
@@ -84,7 +84,7 @@ impl Admissions {
 /// Sends reports for as long as the future runs. It rests while the node has no volume.
 pub(super) async fn report(
     admissions: Arc<Admissions>,
-    node: Arc<Node>,
+    node: Arc<dyn LinkedNode>,
     answers: mpsc::UnboundedSender<Released>,
 ) -> Infallible {
     let mut link = admissions.link.subscribe();
@@ -105,7 +105,7 @@ pub(super) async fn report(
             }
             let node = node.clone();
             let looked = spawn_blocking(move || {
-                (node.mount_states(|volume| held.contains_key(volume)), held)
+                (node.mount_states(&|volume| held.contains_key(volume)), held)
             });
             let Ok((Ok(mut states), held)) = looked.await else {
                 tracing::warn!(

@@ -11,8 +11,8 @@ use zvolt_proto::trace::admission::State;
 
 use crate::channel::notice::Notice;
 use crate::node::AWAITS_UNPUBLISH;
-use crate::ops::Locked as _;
 use crate::ops::timeline::nanos;
+use crate::ops::{Locked as _, clock};
 
 /// The progress of each volume, by handle. It is cleared when the node reconnects.
 #[derive(Debug, Default)]
@@ -37,14 +37,14 @@ impl Progress {
         let mut volumes = self.0.locked();
         let before = volumes.remove(volume);
         let Some(notice) = notice else { return };
-        let (now, kind) = (SystemTime::now(), discriminant(notice));
+        let (now, kind) = (clock::wall(), discriminant(notice));
         let bindings = waits.bindings.into_iter().filter_map(|binding| {
             let bound = now.checked_sub(Duration::from_nanos(binding.age_nanos))?;
             Some((binding.pod_uid, bound))
         });
         let same_kind = before.as_ref().map(|b| b.kind).filter(|(k, _)| *k == kind);
         let progress = VolumeProgress {
-            kind: same_kind.unwrap_or((kind, Instant::now())),
+            kind: same_kind.unwrap_or((kind, clock::now())),
             is_held: waits.is_held,
             held_until: before.and_then(|b| b.is_held.then_some(now).or(b.held_until)),
             bindings: bindings.collect(),
@@ -102,7 +102,7 @@ impl Progress {
             volume: volume.to_owned(),
             state: state.into(),
             why: why.to_owned(),
-            age_nanos: progress.map_or(0, |p| nanos(p.kind.1.elapsed())),
+            age_nanos: progress.map_or(0, |p| nanos(clock::since(p.kind.1))),
             pod_uids: progress
                 .iter()
                 .flat_map(|p| p.bindings.keys())

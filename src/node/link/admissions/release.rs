@@ -8,7 +8,9 @@ use zvolt_proto::channel::{Released, StillHeld};
 
 use super::Admissions;
 use crate::model::error::Error;
-use crate::node::{AWAITS_UNPUBLISH, Node, StagingMount};
+use crate::node::link::LinkedNode;
+use crate::node::{AWAITS_UNPUBLISH, StagingMount};
+use crate::ops::clock;
 
 /// How long we leave the unstage to kubelet before we remove the staging mount ourselves. After a restart, kubelet may never unstage.
 const KUBELET_GRACE: Duration = Duration::from_secs(10);
@@ -22,11 +24,11 @@ const REPORT_PERIOD: Duration = Duration::from_secs(60);
 const REASON_MAX: usize = 600;
 
 /// The report about a release that has failed with the error `why`. This blocks.
-pub(super) fn still_held(node: &Node, volume: String, why: String) -> Released {
+pub(super) fn still_held(node: &dyn LinkedNode, volume: String, why: String) -> Released {
     // While a pod has its mount, a search would blame the copies in other namespaces, which go with it.
     let users = match why.ends_with(AWAITS_UNPUBLISH) {
         true => None,
-        false => node.name_users(&volume, Instant::now() + ATTEMPT_TIMEOUT),
+        false => node.name_users(&volume, clock::now() + ATTEMPT_TIMEOUT),
     };
     let mut reason = users.map_or(why, |users| format!("it is held by {users}"));
     while reason.len() > REASON_MAX {
@@ -47,7 +49,7 @@ pub(super) async fn run(
     try_release: impl Fn(StagingMount, Instant) -> Result<(), Error> + Clone + Send + 'static,
     report: impl Fn(String),
 ) -> Option<Released> {
-    let (slot, began) = (admissions.slot(&volume), Instant::now());
+    let (slot, began) = (admissions.slot(&volume), clock::now());
     let mut last_logged = String::new();
     let mut next_report = began + KUBELET_GRACE;
     loop {
@@ -55,7 +57,7 @@ pub(super) async fn run(
         if !admissions.is_ending(&volume, &id) {
             return None;
         }
-        let staging = match began.elapsed() < KUBELET_GRACE && !admissions.is_stopping() {
+        let staging = match clock::since(began) < KUBELET_GRACE && !admissions.is_stopping() {
             true => StagingMount::Keep,
             false => StagingMount::Remove,
         };
@@ -63,16 +65,15 @@ pub(super) async fn run(
         let attempt = spawn_blocking(move || {
             // The attempt may detach the volume, so forget that it was staged. The lock is held until the attempt ends.
             *staged = None;
-            try_release(staging, Instant::now() + ATTEMPT_TIMEOUT)
-                .map_err(|error| error.to_string())
+            try_release(staging, clock::now() + ATTEMPT_TIMEOUT).map_err(|error| error.to_string())
         });
         let outcome = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
         admissions.progress.take_note_of_release(&volume, &outcome);
         if let Err(why) = &outcome
             && staging == StagingMount::Remove
-            && Instant::now() >= next_report
+            && clock::now() >= next_report
         {
-            next_report = Instant::now() + REPORT_PERIOD;
+            next_report = clock::now() + REPORT_PERIOD;
             report(why.clone());
         }
         match outcome {

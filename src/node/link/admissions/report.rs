@@ -10,8 +10,8 @@ use prometheus_client::metrics::MetricType;
 use zvolt_proto::trace::Channel;
 
 use super::{Admissions, Link};
-use crate::ops::Journal;
 use crate::ops::timeline::nanos;
+use crate::ops::{Journal, clock};
 
 /// A node's end of the channel. Clones share it.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ impl Admissions {
                 channel.is_connected = true;
             }
             Link::Down(since, why) => {
-                channel.down_nanos = nanos(since.elapsed());
+                channel.down_nanos = nanos(clock::since(*since));
                 channel.why_down.clone_from(why);
             }
             Link::Closed => channel.why_down = "the driver stops".into(),

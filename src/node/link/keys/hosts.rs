@@ -18,7 +18,7 @@ use super::moves::decode_relocation;
 use crate::channel::PublicKey;
 use crate::channel::messages::addresses_in;
 use crate::model::quote;
-use crate::node::Node;
+use crate::node::link::LinkedNode;
 use crate::node::link::to_controller::{self, WELCOME_TIMEOUT, pause_after};
 use crate::ops::folder_changes::FolderChanges;
 
@@ -96,7 +96,7 @@ pub enum TicketSource {
 
 impl TicketSource {
     /// Sends each new list of hosts, for ever. During an outage the last list stays in force.
-    pub(super) async fn follow(self, node: Arc<Node>, lists: watch::Sender<Vec<Host>>) {
+    pub(super) async fn follow(self, node: Arc<dyn LinkedNode>, lists: watch::Sender<Vec<Host>>) {
         let (unseen, mut last_problem) = (lists.subscribe(), String::new());
         loop {
             let began = Instant::now();
@@ -128,7 +128,7 @@ impl TicketSource {
 
 async fn follow_controller(
     folder: &Path,
-    (node, domain): (&Arc<Node>, Option<String>),
+    (node, domain): (&Arc<dyn LinkedNode>, Option<String>),
     lists: &watch::Sender<Vec<Host>>,
 ) -> Result<()> {
     let asked = proto::FollowHosts {

@@ -2,10 +2,11 @@
 
 mod hosts;
 pub mod moves;
+mod relocations;
 mod session;
 pub mod volume_io;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -13,7 +14,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 pub use self::hosts::{Host, TicketFile, TicketSource};
 pub use self::volume_io::follow_own_agent;
-use crate::node::Node;
+use crate::node::link::LinkedNode;
 
 /// Who fetches the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,11 @@ pub enum Role {
 }
 
 /// Keeps the node's logins up to date. Connects wait for them from this call on, not just once the result is polled.
-pub fn follow(node: Arc<Node>, source: TicketSource, role: Role) -> impl Future<Output = ()> {
+pub fn follow(
+    node: Arc<dyn LinkedNode>,
+    source: TicketSource,
+    role: Role,
+) -> impl Future<Output = ()> {
     node.logins()
         .set_unlisted("it has not listed the storage hosts yet".into());
     let follows_moves = role == Role::Driver && matches!(source, TicketSource::Controller(..));
@@ -37,10 +42,10 @@ pub fn follow(node: Arc<Node>, source: TicketSource, role: Role) -> impl Future<
         let mut tasks = JoinSet::new();
         tasks.spawn(source.follow(node.clone(), sender));
         if follows_moves {
-            tasks.spawn(node.clone().follow_relocations());
+            tasks.spawn(relocations::follow(node.clone()));
         }
-        let address_changes = session::watch_addresses();
-        let mut followed: HashMap<String, (watch::Sender<Host>, AbortHandle)> = HashMap::new();
+        let address_changes = node.watch_addresses();
+        let mut followed: BTreeMap<String, (watch::Sender<Host>, AbortHandle)> = BTreeMap::new();
         while lists.changed().await.is_ok() {
             let hosts: Vec<Host> = lists.borrow_and_update().clone();
             let addresses = |host: &Host| {

@@ -1,14 +1,15 @@
 //! Parses what a node is told about volumes that move. Nothing in a message is trusted.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use zvolt_proto::access as proto;
 
 use crate::model::authentication::{Authentication, Guest};
 use crate::model::share::Share;
 use crate::model::subsystem::Subsystem;
-use crate::node::Node;
+use crate::node::link::LinkedNode;
 use crate::node::relocations::{NamespaceName, PathRequest, Relocation};
+use crate::ops::clock;
 
 /// The longest time for which a node tries to get a path.
 const PATH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,12 +55,16 @@ pub fn decode_request(message: proto::ConfirmPath) -> Option<PathRequest> {
 }
 
 /// Does what the agent of `host` has asked for. Blocks.
-pub(super) fn answer(node: &Node, host: &str, message: proto::ConfirmPath) -> proto::PathAnswer {
+pub(super) fn answer(
+    node: &dyn LinkedNode,
+    host: &str,
+    message: proto::ConfirmPath,
+) -> proto::PathAnswer {
     let timeout = PATH_TIMEOUT.min(Duration::from_millis(message.timeout_millis.into()));
     let request = message.request;
     let outcome = match decode_request(message) {
         Some(asked) => node
-            .confirm_path(host, &asked, Instant::now() + timeout)
+            .confirm_path(host, &asked, clock::now() + timeout)
             .map_err(|error| error.message),
         None => Err("its driver does not understand the request: upgrade it".to_owned()),
     };

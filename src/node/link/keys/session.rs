@@ -1,20 +1,18 @@
 //! A node's connection to the agent of one storage host.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use tokio::sync::{OnceCell, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-use zvolt_kernel::authentication::{self, Support};
-use zvolt_kernel::net;
+use zvolt_kernel::authentication::Support;
 use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_client::KeysClient;
 use zvolt_proto::access::{host_message, node_message};
@@ -25,8 +23,9 @@ use crate::channel::messages::{addresses_in, decode_login, texts_of};
 use crate::channel::ticket::TICKET_KEY;
 use crate::channel::{self, NODE_ID_KEY};
 use crate::model::authentication::KeyMaterial;
+use crate::node::link::LinkedNode;
 use crate::node::link::to_controller::{WELCOME_TIMEOUT, pause_after};
-use crate::node::{KeyRequest, Node, PoolLogin};
+use crate::node::{KeyRequest, PoolLogin};
 
 /// The maximum size of a message from an agent, in bytes.
 const MESSAGE_MAX: usize = 16 << 10;
@@ -34,30 +33,14 @@ const MESSAGE_MAX: usize = 16 << 10;
 const POOLS_MAX: usize = 256;
 /// How many tasks a host may keep busy. Each can take a thread.
 const TASKS_MAX: usize = POOLS_MAX + 64;
-/// How long a switch lets the requests from before [`Node::prepare_switch`] run. No event says when they have ended.
+/// How long a switch lets the requests from before [`LinkedNode::prepare_switch`] run. No event says when they have ended.
 const LARGE_REQUESTS_END: Duration = Duration::from_secs(3);
 /// The shortest and the longest pause before a failed switch is tried again. The pause doubles each time.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
-/// Notifies whenever this machine gets or loses an address.
-pub(super) fn watch_addresses() -> watch::Receiver<()> {
-    let (sender, receiver) = watch::channel(());
-    match net::address_events() {
-        Ok(mut events) => {
-            tokio::spawn(async move {
-                while events.next().await.is_some() && sender.send(()).is_ok() {}
-            });
-        }
-        Err(error) => {
-            tracing::warn!(%error, "storage hosts do not learn of new addresses of this node until its driver restarts");
-        }
-    }
-    receiver
-}
-
 /// Stays connected to a host, for ever.
 pub(super) async fn follow(
-    node: Arc<Node>,
+    node: Arc<dyn LinkedNode>,
     mut listed: watch::Receiver<Host>,
     role: Role,
     mut address_changes: watch::Receiver<()>,
@@ -92,14 +75,14 @@ pub(super) async fn follow(
 
 /// Returns `Ok` when the node has got another ticket for the host.
 async fn follow_once(
-    node: &Arc<Node>,
+    node: &Arc<dyn LinkedNode>,
     listed: &mut watch::Receiver<Host>,
     role: Role,
     (address_changes, last_problem): (&mut watch::Receiver<()>, &mut String),
 ) -> Result<()> {
     let host = listed.borrow_and_update().clone();
     let (outgoing, sent) = mpsc::channel(16);
-    let (connection, hello) = tokio::join!(connect(node, &host), hello_of(node, role));
+    let (connection, hello) = tokio::join!(connect(&**node, &host), hello_of(node, role));
     let (connection, mut hello) = (connection?, hello?);
     let mut session = Session {
         node: node.clone(),
@@ -108,7 +91,7 @@ async fn follow_once(
         host,
         role,
         outgoing,
-        logins: HashMap::new(),
+        logins: BTreeMap::new(),
         tasks: JoinSet::new(),
     };
     session.send(hello.clone()).await?;
@@ -153,7 +136,7 @@ async fn follow_once(
 }
 
 /// Connects to the first address at which the host answers.
-async fn connect(node: &Node, host: &Host) -> Result<Channel> {
+async fn connect(node: &dyn LinkedNode, host: &Host) -> Result<Channel> {
     let mut problems = Vec::new();
     for address in &host.addresses {
         match channel::connect_from(node.source(), *address, &host.key).await {
@@ -165,36 +148,32 @@ async fn connect(node: &Node, host: &Host) -> Result<Channel> {
 }
 
 /// What this node says about itself. A command says nothing.
-async fn hello_of(node: &Node, role: Role) -> Result<Option<node_message::Body>> {
-    static SUPPORT: OnceCell<Support> = OnceCell::const_new();
+async fn hello_of(node: &Arc<dyn LinkedNode>, role: Role) -> Result<Option<node_message::Body>> {
     if role == Role::Command {
         return Ok(None);
     }
-    let roots = node.roots().clone();
-    let examine = async || {
-        let support = spawn_blocking(move || authentication::of_host(&roots.sys, &roots.dev));
-        anyhow::Ok(support.await??)
-    };
-    let Support { has_chap, has_tls } = *SUPPORT.get_or_try_init(examine).await?;
-    let addresses = texts_of(&spawn_blocking(net::source_addresses).await??);
+    let examined = node.clone();
+    let examine = move || anyhow::Ok((examined.support()?, examined.own_addresses()?));
+    let (Support { has_chap, has_tls }, addresses) = spawn_blocking(examine).await??;
+    let addresses = texts_of(&addresses);
     Ok(Some(node_message::Body::Hello(proto::Hello {
         has_chap,
         has_tls,
         addresses,
         confirms_paths: true,
-        skips_flushes: node.disk_settings().may_skip_flushes(),
+        skips_flushes: node.may_skip_flushes(),
         confirms_flushes: true,
     })))
 }
 
 struct Session {
-    node: Arc<Node>,
+    node: Arc<dyn LinkedNode>,
     host: Host,
     role: Role,
     client: KeysClient<Channel>,
     outgoing: mpsc::Sender<proto::NodeMessage>,
     /// The newest login for each pool. While the node uses it, also the task that switches to it.
-    logins: HashMap<u64, (PoolLogin, Option<AbortHandle>)>,
+    logins: BTreeMap<u64, (PoolLogin, Option<AbortHandle>)>,
     instructions: Instructions,
     /// These end with the session.
     tasks: JoinSet<()>,
@@ -278,10 +257,13 @@ impl Session {
     }
 
     /// Runs `work` on a blocking thread, and sends its answer.
-    fn answer_later(&mut self, work: impl FnOnce(&Node) -> proto::PathAnswer + Send + 'static) {
+    fn answer_later(
+        &mut self,
+        work: impl FnOnce(&dyn LinkedNode) -> proto::PathAnswer + Send + 'static,
+    ) {
         let (node, outgoing) = (self.node.clone(), self.outgoing.clone());
         self.tasks.spawn(async move {
-            if let Ok(answer) = spawn_blocking(move || work(&node)).await {
+            if let Ok(answer) = spawn_blocking(move || work(&*node)).await {
                 let body = Some(node_message::Body::PathAnswer(answer));
                 // If this fails, the agent asks again in the next session.
                 drop(outgoing.send(proto::NodeMessage { body }).await);
@@ -339,7 +321,7 @@ impl Session {
 
 /// Switches a pool's connections to its newest login, however long that takes, and then tells the agent.
 async fn switch_and_confirm(
-    node: Arc<Node>,
+    node: Arc<dyn LinkedNode>,
     pool: u64,
     outgoing: mpsc::Sender<proto::NodeMessage>,
 ) {

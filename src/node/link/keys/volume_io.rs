@@ -1,8 +1,8 @@
 //! Passes on what an agent says about the limits and the flushes of volumes. Nothing in a message is trusted.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use zvolt_proto::access as proto;
@@ -12,8 +12,9 @@ use crate::model::io_limits::IoLimits;
 use crate::model::names::is_handle;
 use crate::model::quote;
 use crate::model::subsystem::pool_with_keys;
-use crate::node::Node;
 use crate::node::io::{Instruction, Sender};
+use crate::node::link::LinkedNode;
+use crate::ops::clock;
 
 /// For how many volumes a host may send instructions.
 const VOLUMES_MAX: usize = 65_536;
@@ -44,24 +45,24 @@ pub fn decode(message: proto::VolumeIo) -> Option<Instruction> {
 
 /// What one agent has said on one connection. Dropping it withdraws all of that, so flushes are on whenever the agent is away.
 pub(super) struct Instructions {
-    node: Arc<Node>,
+    node: Arc<dyn LinkedNode>,
     sender: Sender,
     /// Whether the agent runs on this machine. No other may speak of a local zvol.
     is_local: bool,
     /// The pools that belong to the host; `None` means all.
     pools: Option<Vec<u64>>,
     /// The pool and the instruction of each volume. They can arrive before the controller says that the pool belongs to the host.
-    volumes: HashMap<String, (u64, Instruction)>,
+    volumes: BTreeMap<String, (u64, Instruction)>,
 }
 
 impl Instructions {
-    pub(super) fn new(node: &Arc<Node>, host: &str, pools: Option<Vec<u64>>) -> Self {
+    pub(super) fn new(node: &Arc<dyn LinkedNode>, host: &str, pools: Option<Vec<u64>>) -> Self {
         Self {
             node: node.clone(),
             sender: Sender::Host(host.to_owned()),
             is_local: host == node.id(),
             pools,
-            volumes: HashMap::new(),
+            volumes: BTreeMap::new(),
         }
     }
 
@@ -99,7 +100,7 @@ impl Instructions {
     fn pass_on(&self, volume: &str) {
         let is_own = |pool: &u64| self.pools.as_ref().is_none_or(|own| own.contains(pool));
         let believed = self.volumes.get(volume).filter(|(pool, _)| is_own(pool));
-        self.node.disk_settings().instruct(
+        self.node.instruct(
             &self.sender,
             volume,
             believed.map(|(_, given)| given.clone()),
@@ -109,14 +110,14 @@ impl Instructions {
 
 impl Drop for Instructions {
     fn drop(&mut self) {
-        self.node.disk_settings().withdraw_all(&self.sender);
+        self.node.withdraw_all(&self.sender);
     }
 }
 
 /// Follows the agent in this process, to which the node has no connection. Returns where that agent sends its messages.
-pub fn follow_own_agent(node: &Arc<Node>) -> mpsc::UnboundedSender<proto::VolumeIo> {
+pub fn follow_own_agent(node: Arc<dyn LinkedNode>) -> mpsc::UnboundedSender<proto::VolumeIo> {
     let (sender, mut messages) = mpsc::unbounded_channel();
-    let mut instructions = Instructions::new(node, node.id(), None);
+    let mut instructions = Instructions::new(&node, node.id(), None);
     tokio::spawn(async move {
         while let Some(message) = messages.recv().await {
             instructions.receive(message);
@@ -126,10 +127,8 @@ pub fn follow_own_agent(node: &Arc<Node>) -> mpsc::UnboundedSender<proto::Volume
 }
 
 /// Does what an agent has asked for. Blocks.
-pub(super) fn answer(node: &Node, asked: &proto::KeepFlushes) -> proto::PathAnswer {
-    let outcome = node
-        .disk_settings()
-        .keep_flushes_and_drain(&asked.volume, Instant::now() + ANSWER_TIMEOUT);
+pub(super) fn answer(node: &dyn LinkedNode, asked: &proto::KeepFlushes) -> proto::PathAnswer {
+    let outcome = node.keep_flushes_and_drain(&asked.volume, clock::now() + ANSWER_TIMEOUT);
     proto::PathAnswer {
         request: asked.request,
         has_path: false,
