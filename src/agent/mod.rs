@@ -28,7 +28,7 @@ mod event_loop;
 mod export;
 #[cfg(debug_assertions)]
 pub mod fuzz;
-mod host;
+pub(crate) mod host;
 mod imports;
 pub mod inventory;
 mod keys;

@@ -28,7 +28,13 @@ pub(crate) fn zfs_failure(error: zfs::Error) -> Failure {
             Failure::permanent(reason::BAD_PROPERTY, error.to_string())
         }
         zfs::Error::Busy { name, .. } => {
-            let users = users::of_dataset(name).map(|users| format!("; it is held by {users}"));
+            // The datasets of unit tests are not on this machine, so its processes are not searched.
+            let users = if cfg!(test) {
+                None
+            } else {
+                users::of_dataset(name)
+            };
+            let users = users.map(|users| format!("; it is held by {users}"));
             let users = users.unwrap_or_default();
             Failure::transient(
                 reason::BUSY,

@@ -118,7 +118,7 @@ impl KeyHost for KernelHost {
 }
 
 /// The datasets whose local key record may differ from the record of their encryption root.
-fn outdated(found: &[KeyUser]) -> impl Iterator<Item = &KeyUser> {
+pub(crate) fn outdated(found: &[KeyUser]) -> impl Iterator<Item = &KeyUser> {
     let is_root = |found: &KeyUser| found.location != "none";
     // Several roots can share a reference: a replica in the same pool is a root too, and its record may equal the outdated record of its
     // source's clones. So a match proves a record current only if its reference has a single root.

@@ -145,7 +145,7 @@ fn create_dataset(
 /// Fails unless the dataset is left over from a creation that a power cut interrupted before its properties were written. The key of such a
 /// dataset is lost, and nobody can have written to it. A dataset made by `zfs create` or `zfs receive` fails this check, because it always
 /// has a `keylocation` or received properties (rule 15).
-fn check_blank(
+pub(crate) fn check_blank(
     name: &str,
     reference: &str,
     found: &Properties,
@@ -204,7 +204,7 @@ fn load_root(zfs: &Zfs, sources: &mut Sources, root: &str) -> Result<(), Problem
 
 /// The candidate key records of an encryption root, the likeliest last. They differ if a key rotation was interrupted. A replica has only
 /// the user property.
-fn find_records(found: &Properties, received: &Properties) -> Vec<KeyRecord> {
+pub(crate) fn find_records(found: &Properties, received: &Properties) -> Vec<KeyRecord> {
     let property = property_name(KEY);
     let texts = [
         received.get(&property),

@@ -114,7 +114,7 @@ impl ProblemKind {
 }
 
 impl Problem {
-    pub(super) fn new(kind: ProblemKind, message: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ProblemKind, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { kind, message }
     }

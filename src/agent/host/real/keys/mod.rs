@@ -4,7 +4,7 @@
 //! property `keylocation` records how to ask for it (`host::key_record`). The agent never sees a data key: a short-lived [helper
 //! process](helper) passes it from the source to ZFS, and the key leaves memory when that process exits (rule 11).
 
-mod datasets;
+pub(crate) mod datasets;
 pub(crate) mod helper;
 pub(crate) mod job;
 mod key_file;

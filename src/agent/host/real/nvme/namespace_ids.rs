@@ -8,13 +8,13 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use zvolt_kernel::zfs::{Counter, Zfs};
+use zvolt_kernel::zfs::{Counter, Error, PoolState, Zfs};
 
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::property_name;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::volume::reason;
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, threads};
 
 /// How many IDs are reserved at a time. Each start of the agent uses up a block, so the IDs last for a million starts.
 const BLOCK: u32 = 4096;
@@ -23,10 +23,26 @@ const LOW: usize = 1024;
 /// The first ID. Lower IDs were assigned before pools had a counter, so nodes may still remember any of them.
 const FIRST: u32 = 1025;
 
+/// The storage of the counters: ZFS, whose methods these are, or a model in tests.
+pub(crate) trait Counters: std::fmt::Debug + Send + Sync {
+    fn reserve_numbers(&self, counter: &Counter, count: u32) -> Result<Range<u32>, Error>;
+    fn pool_state(&self, name: &str) -> Result<Option<PoolState>, Error>;
+}
+
+impl Counters for Zfs {
+    fn reserve_numbers(&self, counter: &Counter, count: u32) -> Result<Range<u32>, Error> {
+        Self::reserve_numbers(self, counter, count)
+    }
+
+    fn pool_state(&self, name: &str) -> Result<Option<PoolState>, Error> {
+        Self::pool_state(self, name)
+    }
+}
+
 /// Allocates namespace IDs of all pools.
 #[derive(Debug)]
 pub(crate) struct NamespaceIds {
-    zfs: Arc<Zfs>,
+    zfs: Arc<dyn Counters>,
     /// By the pool's GUID.
     pools: Mutex<HashMap<u64, Reserved>>,
 }
@@ -54,7 +70,7 @@ impl Reserved {
 }
 
 impl NamespaceIds {
-    pub(crate) fn new(zfs: Arc<Zfs>) -> Arc<Self> {
+    pub(crate) fn new(zfs: Arc<dyn Counters>) -> Arc<Self> {
         Arc::new(Self {
             zfs,
             pools: Mutex::default(),
@@ -95,8 +111,7 @@ impl NamespaceIds {
                 Err(error) => tracing::debug!(%error, "no namespace IDs were reserved ahead"),
             }
         };
-        let thread = std::thread::Builder::new().name("namespace-ids".into());
-        if let Err(error) = thread.spawn(reserve) {
+        if let Err(error) = threads::spawn("namespace-ids", reserve) {
             tracing::warn!(%error, "no namespace IDs were reserved ahead");
             self.pools.locked().entry(guid).or_default().is_reserving = false;
         }

@@ -22,7 +22,7 @@ fn digest(id: &str) -> String {
     format!("{number:016x}")
 }
 
-fn name_of(dataset: &str, id: &str, guid: u64) -> String {
+pub(crate) fn name_of(dataset: &str, id: &str, guid: u64) -> String {
     format!("{dataset}#delta.{}.{guid}", digest(id))
 }
 
@@ -42,7 +42,12 @@ pub(crate) fn is_left_by(bookmark: &Bookmark, id: &str) -> bool {
 }
 
 /// The bookmarks that make room for that of the snapshot with this ID and GUID. `all` has the oldest first.
-fn surplus(all: &[Bookmark], id: &str, guid: u64, was_listed: impl Fn(u64) -> bool) -> Vec<String> {
+pub(crate) fn surplus(
+    all: &[Bookmark],
+    id: &str,
+    guid: u64,
+    was_listed: impl Fn(u64) -> bool,
+) -> Vec<String> {
     let mut counts = [0, 0];
     let mut takes_place = |guid: u64| {
         let count = &mut counts[usize::from(was_listed(guid))];

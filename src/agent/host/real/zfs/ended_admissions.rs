@@ -4,16 +4,16 @@
 //! and observations include the entries that are not written yet.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::fmt;
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
-use std::{fmt, thread};
 
 use zvolt_kernel::zfs::{self, Properties, Zfs};
 
 use crate::agent::host::continuity::FenceRecord;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::properties::{ENDED, ENDED_MAX_BYTES, property_name};
-use crate::ops::Locked as _;
+use crate::ops::{Locked as _, clock, threads};
 
 /// How many entries are kept in memory, whether they are written or not.
 const RECENT: usize = 2048;
@@ -27,7 +27,7 @@ pub(crate) const WRITE_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 type Entry = (String, String);
 
 /// The text to prepend to the record of each dataset.
-type Batch = BTreeMap<String, String>;
+pub(crate) type Batch = BTreeMap<String, String>;
 
 /// The storage of the records: ZFS, or a mock in tests.
 pub(crate) trait Records: fmt::Debug + Send + Sync + 'static {
@@ -85,8 +85,7 @@ impl EndedAdmissions {
         let pool = pool_of(dataset);
         if !state.writers.contains_key(pool) {
             let (this, pool) = (self.clone(), pool.to_owned());
-            let writer = thread::Builder::new().name("ended-admissions".into());
-            if let Err(error) = writer.spawn(move || this.write_all(&pool)) {
+            if let Err(error) = threads::spawn("ended-admissions", move || this.write_all(&pool)) {
                 tracing::warn!(%error, dataset, "the end of an admission is not recorded");
                 return;
             }
@@ -115,12 +114,17 @@ impl EndedAdmissions {
             writer.is_pausing = false;
         }
         self.changed.notify_all();
-        let is_writing = |state: &mut State| {
+        drop(state);
+        let is_writing = |state: &State| {
             let mut writers = state.writers.iter();
             writers.any(|(pool, writer)| is_meant(pool) && !writer.is_pausing)
         };
-        let left = deadline.saturating_duration_since(Instant::now());
-        drop(self.changed.wait_timeout_while(state, left, is_writing));
+        drop(threads::wait_while(
+            &self.state,
+            &self.changed,
+            deadline,
+            is_writing,
+        ));
     }
 
     /// Waits until the entries of one dataset are written, or one more attempt has failed.
@@ -139,11 +143,14 @@ impl EndedAdmissions {
             writer.is_pausing = false;
             self.changed.notify_all();
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let waited = self
-            .changed
-            .wait_timeout_while(state, left, |state| outcome(state) == FenceRecord::Pending);
-        outcome(&waited.unwrap_or_else(PoisonError::into_inner).0)
+        drop(state);
+        let is_pending = |state: &State| outcome(state) == FenceRecord::Pending;
+        outcome(&threads::wait_while(
+            &self.state,
+            &self.changed,
+            deadline,
+            is_pending,
+        ))
     }
 
     /// Drops the unwritten entries of a pool that this host must not write to any more.
@@ -174,9 +181,15 @@ impl EndedAdmissions {
                 Err(_) => writer.is_pausing = true,
             }
             self.changed.notify_all();
-            let is_pausing = |s: &mut State| s.writers.get(pool).is_some_and(|w| w.is_pausing);
-            let changed = &self.changed;
-            drop(changed.wait_timeout_while(state, RETRY_AFTER, is_pausing));
+            drop(state);
+            let is_pausing = |s: &State| s.writers.get(pool).is_some_and(|w| w.is_pausing);
+            let retry = clock::now() + RETRY_AFTER;
+            drop(threads::wait_while(
+                &self.state,
+                &self.changed,
+                retry,
+                is_pausing,
+            ));
         }
     }
 
@@ -199,7 +212,7 @@ pub(crate) fn add_to(properties: &mut Properties, word: &str) {
     prepend(properties.entry(property_name(ENDED)).or_default(), word);
 }
 
-fn prepend(record: &mut String, word: &str) {
+pub(crate) fn prepend(record: &mut String, word: &str) {
     if !record.contains(word) {
         let longer = format!("{word} {record}");
         *record = longer.trim_end().chars().take(ENDED_MAX_BYTES).collect();

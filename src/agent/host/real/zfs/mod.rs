@@ -49,7 +49,7 @@ pub(crate) fn check_guid(name: &str, found: &Dataset, guid: u64) -> Result<(), F
 }
 
 /// Whether the dataset's `property` now has the `value` that we set.
-fn is_set(dataset: &Dataset, property: &str, value: &str) -> bool {
+pub(crate) fn is_set(dataset: &Dataset, property: &str, value: &str) -> bool {
     match (property, value) {
         ("refquota", _) => dataset.space.refquota == value.parse().ok(),
         ("volsize", _) => dataset.volsize.map(|size| size.to_string()).as_deref() == Some(value),

@@ -15,7 +15,7 @@ use crate::ops::Locked as _;
 use crate::zvols::{Opened, Zvols};
 
 /// How long to wait for a zvol's device. A busy pool may take longer to make it; the next try waits again.
-pub(super) const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const DEVICE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl ZvolDevices for KernelHost {
     fn is_linked(&self, dataset: &str) -> bool {
