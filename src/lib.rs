@@ -22,6 +22,7 @@ pub mod fuzz;
 pub mod model;
 mod node;
 mod ops;
+mod serve;
 #[doc(hidden)]
 pub mod store;
 mod telemetry;

@@ -11,11 +11,11 @@ use serde_json::json;
 use super::options::{parse_directory, parse_node_id};
 use super::output::{Output, print, print_json};
 use super::{Exit, current_thread_runtime};
-use crate::channel::ServerKey;
 use crate::channel::messages::addresses_in;
 use crate::channel::ticket::Claim;
 use crate::model::host_access::AccessStatus;
 use crate::node::link::keys::TicketFile;
+use crate::serve::key_server::key_in;
 use crate::store::dir::{DirStore, MemberFolder};
 use crate::store::{Objects as _, Store as _};
 
@@ -98,14 +98,6 @@ pub(super) fn run(Options { store, verb }: &Options) -> Result<Exit> {
         }
     }
     Ok(Exit::Success)
-}
-
-/// The lasting key of a standalone host. Nodes recognize the host by it, and it signs their tickets.
-pub(super) fn key_in(members: &MemberFolder) -> Result<ServerKey> {
-    let stored = members.key(ServerKey::generate()?.private())?;
-    ServerKey::parse(&stored).context(
-        "the file access/key in the store is damaged: delete it, and grant all nodes again",
-    )
 }
 
 /// The host's node ID, and what its agent last reported.

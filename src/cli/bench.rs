@@ -20,9 +20,9 @@ use super::machine::{Kubelet, Machine, NodeIdentity, inspect};
 use super::options::parse_handle;
 use super::output::{self, Output, print, print_json};
 use super::subject::Subject;
-use crate::csi::socket::Endpoint;
 use crate::model::publish::{Content, Published};
 use crate::model::subsystem::Subsystem;
+use crate::serve::socket::Endpoint;
 
 /// Options of `zvolt bench`.
 #[derive(Debug, Args)]

@@ -12,7 +12,6 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 use zvolt_kernel::mount::Access;
 
-use super::access_options::TicketOptions;
 use super::driver::DriverSocket;
 use super::options::{host_name, parse_directory};
 use crate::agent::adopt;
@@ -20,9 +19,9 @@ use crate::model::access::ReadOnly;
 use crate::model::authentication::NodeSecret;
 use crate::model::publish::{Content, Published, Target};
 use crate::model::volume::{Volume, VolumeType};
-use crate::node::KUBELET_DIR;
-use crate::node::Node;
 use crate::node::link::keys;
+use crate::node::{KUBELET_DIR, Node};
+use crate::serve::options::access::TicketOptions;
 
 /// Where to read the publish context.
 #[derive(Debug, Args)]

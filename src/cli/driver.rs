@@ -10,11 +10,11 @@ use zvolt_proto::trace::trace_client::TraceClient;
 use zvolt_proto::trace::{Channel, GetChannelRequest, ListOperationsRequest};
 
 use super::current_thread_runtime;
-use crate::csi::socket::Endpoint;
-use crate::csi::trace::from_proto;
 use crate::model::DRIVER_NAME;
 use crate::node::pod_wait;
 use crate::ops::Operation;
+use crate::serve::socket::Endpoint;
+use crate::serve::trace::from_proto;
 
 /// The socket of a driver that systemd has started.
 const USUAL_SOCKET: &str = "/run/zvolt/csi.sock";

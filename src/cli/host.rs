@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 
-use super::access::key_in;
 use super::options::{parse_directory, parse_node_id};
 use super::output::print;
 use super::store_options::{OpenStore, StoreOptions, with_store};
 use super::volume::drain;
 use super::{Exit, current_thread_runtime};
 use crate::model::names;
+use crate::serve::key_server::key_in;
 use crate::store::dir::{DirStore, MemberFolder};
 use crate::store::{self, Objects, Store};
 

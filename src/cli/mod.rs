@@ -1,7 +1,6 @@
 //! The command line. Each command has a module, and related commands share one.
 
 mod access;
-mod access_options;
 mod adopt;
 mod bench;
 mod by_hand;
@@ -13,11 +12,9 @@ mod explain;
 mod holders;
 mod host;
 mod import;
-mod key_options;
 mod kubectl;
 mod machine;
 mod manuals;
-mod notify;
 mod openbao_policy;
 mod options;
 mod orphans;
@@ -25,7 +22,7 @@ mod output;
 mod pool;
 #[cfg(test)]
 mod reference;
-mod serve;
+mod served;
 mod store_options;
 mod subject;
 mod trace;
@@ -42,6 +39,7 @@ use tokio::runtime::Runtime;
 
 use crate::agent::{FLUSH_HELPER, KEY_HELPER, run_flush_helper, run_key_helper};
 use crate::model::parameters;
+use crate::serve;
 use crate::telemetry;
 #[cfg(debug_assertions)]
 pub(crate) use doctor::fuzz_settings;
@@ -121,10 +119,10 @@ namespace.";
 enum Command {
     /// Run controller, agent and node in one process with an embedded store, without Kubernetes
     #[command(after_help = STANDALONE, after_long_help = format!("{STANDALONE}\n\n{}", parameters::help()))]
-    Standalone(Box<options::Standalone>),
+    Standalone(Box<serve::options::Standalone>),
     /// Run the controller of a cluster: it answers the CSI sidecars and writes the desired state to the Kubernetes API
     #[command(after_help = CONTROLLER, after_long_help = format!("{CONTROLLER}\n\n{}", parameters::help()))]
-    Controller(options::Controller),
+    Controller(serve::options::Controller),
     /// Run the agent of a storage host in a cluster: it creates, exports and deletes the volumes of the host's pools
     #[command(after_help = "\
 Example, on every storage host:
@@ -135,14 +133,14 @@ Example, on every storage host:
 Needs root, ZFS, and the kernel modules nvmet and nvmet-tcp. The cluster must have zvolt's custom
 resource definitions, and grant the rights that the chart gives to the service account zvolt-agent.
 Run one agent per host.")]
-    Agent(Box<options::Agent>),
+    Agent(Box<serve::options::Agent>),
     /// Run the node service on a machine that uses volumes: it attaches, mounts and publishes them
     #[command(after_help = "\
 Example, on every machine that uses volumes:
     zvolt node --node-id node0 --endpoint unix:///run/zvolt/csi.sock
 
 Needs root and the kernel module nvme-tcp.")]
-    Node(options::NodeCommand),
+    Node(serve::options::NodeCommand),
     /// Rebuild or update the Volume and Snapshot objects from this host's pools. Use it after losing a cluster, moving a pool or
     /// running zpool reguid, or to switch to a replica
     #[command(after_help = "\
@@ -325,10 +323,10 @@ pub fn run() -> ExitCode {
         telemetry::start_logging(cli.log_format);
     }
     let outcome = match cli.command {
-        Command::Standalone(options) => serve::standalone(*options),
-        Command::Controller(options) => serve::controller(options),
-        Command::Agent(options) => serve::agent(*options),
-        Command::Node(options) => serve::node(options),
+        Command::Standalone(options) => serve::standalone(*options).map(served::report),
+        Command::Controller(options) => serve::controller(options).map(served::report),
+        Command::Agent(options) => serve::agent(*options).map(served::report),
+        Command::Node(options) => serve::node(options).map(served::report),
         Command::Adopt(options) => adopt::run(&options),
         Command::Import(options) => import::run(&options),
         Command::Pool(options) => pool::run(&options),

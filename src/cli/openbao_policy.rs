@@ -3,11 +3,11 @@
 use anyhow::{Context, Result};
 use clap::Args;
 
-use super::key_options::parse_mount;
 use super::options::parse_pool;
 use super::output::print;
 use crate::agent::PoolPolicy;
 use crate::model::encryption::Encryption;
+use crate::serve::options::keys::parse_mount;
 
 pub(super) const HELP: &str = "\
 Example, on the storage host:

@@ -15,9 +15,9 @@ use super::machine::Kubelet;
 use super::options::parse_handle;
 use super::output::{Output, print, print_json, try_print};
 use super::{current_thread_runtime, waterfall};
-use crate::csi::socket::Endpoint;
-use crate::csi::trace::from_proto;
 use crate::ops::{Journal, Operation, Timeline};
+use crate::serve::socket::Endpoint;
+use crate::serve::trace::from_proto;
 
 /// How long the process may take to answer. With --follow it answers after this time even when no operation has ended,
 /// and is asked again.

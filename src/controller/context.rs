@@ -6,26 +6,26 @@ use std::time::Instant;
 
 use super::attach_limit::AttachLimit;
 use super::holders;
-use super::placement::place;
-use super::volumes::stranded;
-use super::wait::within;
+use super::pending::{Reservations, UnansweredVolumes};
+use super::wait::{within, write};
 use crate::model::error::Error;
 use crate::model::placement::{ANYWHERE, Reach};
 use crate::model::storage_node::StorageNode;
-use crate::model::volume::Volume;
+use crate::model::volume::{Volume, VolumeSpec};
 use crate::ops::{Journal, Timeline};
+use crate::store::agents::Agents;
 use crate::store::{Objects, Store};
 
 #[derive(Debug)]
 pub struct Controller<S> {
     pub store: Arc<S>,
     pub config: ControllerConfig,
-    pub reservations: place::Reservations,
+    pub(super) reservations: Reservations,
     /// Held while a volume joins a replica group.
-    pub grouping: tokio::sync::Mutex<()>,
-    pub unanswered: stranded::UnansweredVolumes,
+    pub(super) grouping: tokio::sync::Mutex<()>,
+    pub unanswered: UnansweredVolumes,
     /// The volume limit of the node that this process serves.
-    pub attach_limit: Option<Arc<AttachLimit>>,
+    pub(super) attach_limit: Option<Arc<AttachLimit>>,
     pub journal: Journal,
 }
 
@@ -44,14 +44,14 @@ pub struct ControllerConfig {
 }
 
 impl ControllerConfig {
-    pub fn has_consumer(&self, node: &str) -> bool {
+    pub(super) fn has_consumer(&self, node: &str) -> bool {
         self.consumers.is_empty()
             || self.consumers.contains(node)
             || self.owner.as_deref() == Some(node)
     }
 
     /// The reachability constraint for placement; `None` if the request names a network domain although the network is flat.
-    pub fn reach<'a>(&self, requested: &'a Reach) -> Option<&'a Reach> {
+    pub(super) fn reach<'a>(&self, requested: &'a Reach) -> Option<&'a Reach> {
         match self.topology {
             Topology::Domains => Some(requested),
             Topology::Flat if requested.names_domains() => None,
@@ -70,21 +70,49 @@ impl<S: Store> Controller<S> {
         Self {
             store,
             config,
-            reservations: place::Reservations::default(),
+            reservations: Reservations::default(),
             grouping: tokio::sync::Mutex::default(),
-            unanswered: stranded::UnansweredVolumes::default(),
+            unanswered: UnansweredVolumes::default(),
             attach_limit,
             journal,
         }
     }
 
-    pub fn timeline(&self, call: &'static str, subject: &str) -> Timeline {
+    pub(super) fn timeline(&self, call: &'static str, subject: &str) -> Timeline {
         Timeline::start(call, subject, Some(&self.journal))
     }
 
-    pub async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Error> {
+    pub(super) async fn storage_nodes(&self, deadline: Instant) -> Result<Vec<StorageNode>, Error> {
         let nodes = within(deadline, self.store.storage_nodes().list()).await?;
         Ok(nodes.objects)
+    }
+
+    /// Which agents are running.
+    pub(super) fn agents(&self) -> Agents {
+        self.store.agents().borrow().clone()
+    }
+
+    /// Writes the spec; `None` on a conflict with another write.
+    pub(super) async fn write_spec(
+        &self,
+        volume: Volume,
+        spec: VolumeSpec,
+        deadline: Instant,
+    ) -> Result<Option<Volume>, Error> {
+        let volume = Volume { spec, ..volume };
+        write(deadline, self.store.volumes().update_spec(volume)).await
+    }
+
+    pub async fn volumes(&self, deadline: Instant) -> Result<Vec<Volume>, Error> {
+        Ok(within(deadline, self.store.volumes().list()).await?.objects)
+    }
+
+    /// The network domain from which the volume can be reached; `None` if every node reaches it.
+    pub fn network_domain_of<'a>(&self, volume: &'a Volume) -> Option<&'a str> {
+        match self.config.topology {
+            Topology::Domains => volume.spec.network_domain.as_deref(),
+            Topology::Flat => None,
+        }
     }
 
     /// The volume, or NotFound.
@@ -96,7 +124,7 @@ impl<S: Store> Controller<S> {
 }
 
 /// Records the call's outcome in the timeline, and returns the outcome.
-pub fn finish<T>(timeline: Timeline, outcome: Result<T, Error>) -> Result<T, Error> {
+pub(super) fn finish<T>(timeline: Timeline, outcome: Result<T, Error>) -> Result<T, Error> {
     timeline.finish(outcome.as_ref().map(drop).map_err(ToString::to_string));
     outcome
 }

@@ -346,3 +346,14 @@ pub fn size_of(volume: &Volume) -> u64 {
         .actual_capacity
         .unwrap_or(volume.spec.capacity)
 }
+
+/// Refuses the deletion while a node is admitted to the volume or is not yet fenced.
+pub fn check_unpublished(volume: &Volume) -> Result<(), Error> {
+    match holders(volume).first() {
+        None => Ok(()),
+        Some(node) => Err(Error::failed_precondition(format!(
+            "volume {} is published to node {node}: call ControllerUnpublishVolume first",
+            volume.metadata.name
+        ))),
+    }
+}

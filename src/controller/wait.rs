@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use tokio::time::timeout_at;
 
-use crate::csi::status::kind_of_reason;
-use crate::model::error::Error;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::marks::YES;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::Snapshot;
+use crate::model::volume;
 use crate::model::volume::Volume;
 use crate::store::{self, Change, Objects, Watch};
 
@@ -261,6 +261,24 @@ fn timed_out<T: Reconciled>(object: Option<&T>, what: &str) -> Error {
     ))
 }
 
+/// Maps the reason of a false condition to an error kind. The agent keeps retrying the failures that map to `Internal`.
+pub fn kind_of_reason(reason: &str) -> ErrorKind {
+    match reason {
+        volume::reason::POOL_NOT_FOUND
+        | volume::reason::BASE_MISSING
+        | volume::reason::BAD_PROPERTY => ErrorKind::InvalidArgument,
+        volume::reason::NO_SPACE => ErrorKind::ResourceExhausted,
+        volume::reason::SOURCE_MISSING => ErrorKind::NotFound,
+        volume::reason::POOL_REPLACED
+        | volume::reason::DATASET_MISSING
+        | volume::reason::DATASET_FOREIGN
+        | volume::reason::FOREIGN_DATA
+        | volume::reason::KEY_REFUSED
+        | volume::reason::NODE_SECRET => ErrorKind::FailedPrecondition,
+        _ => ErrorKind::Internal,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -304,5 +322,24 @@ mod tests {
             wait_until(&mut Watch(from), None, Instant::now(), "is", gone).await,
             Ok(())
         );
+    }
+
+    #[test]
+    fn every_condition_reason_has_its_kind() {
+        use volume::reason;
+        for (reason, expected) in [
+            (reason::POOL_NOT_FOUND, ErrorKind::InvalidArgument),
+            (reason::BAD_PROPERTY, ErrorKind::InvalidArgument),
+            (reason::NO_SPACE, ErrorKind::ResourceExhausted),
+            (reason::SOURCE_MISSING, ErrorKind::NotFound),
+            (reason::BUSY, ErrorKind::Internal),
+            (reason::POOL_REPLACED, ErrorKind::FailedPrecondition),
+            (reason::DATASET_MISSING, ErrorKind::FailedPrecondition),
+            (reason::DATASET_FOREIGN, ErrorKind::FailedPrecondition),
+            (reason::KERNEL, ErrorKind::Internal),
+            ("SomethingElse", ErrorKind::Internal),
+        ] {
+            assert_eq!(kind_of_reason(reason), expected, "{reason}");
+        }
     }
 }

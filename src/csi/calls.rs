@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinError;
 use tokio::time::timeout_at;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 use tracing::{Instrument, Span};
 
 use super::requests::RpcRequest;
-use crate::model::error::Error;
+use crate::model::error::{Error, task_failed};
 use crate::model::names::CSI_STRING_MAX;
 use crate::ops::Running;
 use crate::ops::locks::Locks;
@@ -216,11 +215,6 @@ impl Calls {
             })),
         }
     }
-}
-
-/// The answer for a task that has panicked.
-pub fn task_failed(error: &JoinError) -> Error {
-    Error::internal(format!("the call failed: {error}; see the log"))
 }
 
 /// Decides the log level of a success.

@@ -11,12 +11,11 @@ use zvolt_proto::csi::volume_capability::{
 };
 use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 
-use super::check::{self, PublishCall, StageCall};
+use super::check;
 use super::topology;
 use crate::channel::messages::{decode_login, encode_login};
 use crate::channel::notice::{MountReport, Notice};
 use crate::channel::{PublicKey, ServerKey};
-use crate::controller::volumes::wanted::WantedVolume;
 use crate::model::authentication::KeyMaterial;
 use crate::model::login::Login;
 use crate::model::mount_options::{MOUNT_FLAG_MAX, for_nfs};
@@ -117,7 +116,7 @@ pub fn create_volume(data: &[u8]) {
         }),
         ..csi::CreateVolumeRequest::default()
     };
-    let Ok(wanted) = WantedVolume::parse(&request) else {
+    let Ok(wanted) = check::volume(&request) else {
         return;
     };
     assert!(is_handle(&wanted.handle), "{}", wanted.handle);
@@ -155,7 +154,7 @@ pub fn node_volume(data: &[u8]) {
         secrets: fields.map('s'),
         ..csi::NodeStageVolumeRequest::default()
     };
-    if let Ok(call) = StageCall::new(&stage, &kubelet_dir)
+    if let Ok(call) = check::stage_call(&stage, &kubelet_dir)
         && let Ok(request) = call.with_context(&stage.publish_context, &stage.secrets)
     {
         check_path(&request.staging_path);
@@ -186,7 +185,7 @@ pub fn node_volume(data: &[u8]) {
         secrets: stage.secrets,
         ..csi::NodePublishVolumeRequest::default()
     };
-    if let Ok(call) = PublishCall::new(&publish, &kubelet_dir)
+    if let Ok(call) = check::publish_call(&publish, &kubelet_dir)
         && let Ok(request) = call.with_context(&publish.publish_context, &publish.secrets)
     {
         check_path(&request.target_path);

@@ -11,12 +11,12 @@ use crate::controller::context::Topology;
 use crate::model::DRIVER_NAME;
 
 #[derive(Debug)]
-pub(super) struct IdentityService {
+pub struct IdentityService {
     /// Whether this process serves the Controller service.
-    pub(super) has_controller: bool,
-    pub(super) has_snapshot_metadata: bool,
-    pub(super) topology: Topology,
-    pub(super) calls: Calls,
+    pub has_controller: bool,
+    pub has_snapshot_metadata: bool,
+    pub topology: Topology,
+    pub calls: Calls,
 }
 
 #[tonic::async_trait]

@@ -1,13 +1,11 @@
-//! The Node service. The kernel interfaces block, so each call runs on a blocking thread.
+//! The Node service. It checks each request, takes its locks and forwards it to [`NodeCalls`].
 
-use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status};
-use tracing::Span;
 use zvolt_kernel::mount::Amount;
 use zvolt_proto::csi;
 use zvolt_proto::csi::node_get_storage_health_response::StorageBackendHealth;
@@ -16,15 +14,14 @@ use zvolt_proto::csi::node_service_capability::{self, Type};
 use zvolt_proto::csi::volume_health::VolumeHealthEntry;
 use zvolt_proto::csi::volume_usage::Unit;
 
-use super::calls::{self, Calls, Work};
+use super::calls::{Calls, Work};
 use super::check;
-use super::pod_waits::{PodCall, PodWaits};
 use super::topology;
-use crate::model::error::{Error, ErrorKind};
-use crate::model::publish::Published;
+use crate::model::error::Error;
+use crate::node::calls::{Caller, NodeCalls};
 use crate::node::health::{HealthProblem, Severity};
-use crate::node::link::admissions::{Admissions, Permit};
-use crate::node::{KubeletDir, Node, PublishRequest, StageRequest, Stats, kubelet};
+use crate::node::pod_wait::record::{PodCall, PodWaits};
+use crate::node::{KubeletDir, Node, Stats};
 
 const CAPABILITIES: [Rpc; 6] = [
     Rpc::StageUnstageVolume,
@@ -36,89 +33,48 @@ const CAPABILITIES: [Rpc; 6] = [
 ];
 
 #[derive(Debug)]
-pub(super) struct NodeService {
-    pub(super) node: Arc<Node>,
-    pub(super) node_id: String,
-    pub(super) network_domain: Option<String>,
-    pub(super) calls: Calls,
-    pub(super) pod_waits: Arc<PodWaits>,
-    /// This node's admissions, as reported by the controller; `None` without direct attach.
-    pub(super) admissions: Option<Arc<Admissions>>,
+pub struct NodeService {
+    pub backend: NodeCalls,
+    pub node_id: String,
+    pub network_domain: Option<String>,
+    pub calls: Calls,
+    pub pod_waits: Arc<PodWaits>,
 }
 
 impl NodeService {
-    /// Runs `act` on a blocking thread, with the volume locked.
-    fn on_volume<T: Send + 'static>(
+    /// The work of a stage or a publish at `path`.
+    fn on_volume_at<T, F>(
         &self,
         volume: String,
-        act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
-    ) -> Work<T> {
-        let node = self.node.clone();
-        let Some(admissions) = self.admissions.clone() else {
-            return Work::on_volume(volume, |deadline| run_blocking(node, deadline, act));
-        };
-        Work::on_volume(volume.clone(), move |deadline| {
-            run_in_turn(node, admissions, volume, deadline, act)
-        })
+        path: &Path,
+        start: impl FnOnce(NodeCalls, Instant) -> F + Send + 'static,
+    ) -> Work<T>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let backend = self.backend.clone();
+        let work = Work::on_volume(volume, |deadline| start(backend, deadline));
+        match self.backend.has_direct_attach() {
+            // Lock the path too, because an unpublish that its caller has abandoned may still be about to unmount it.
+            true => work.and_on_path(path),
+            false => work,
+        }
     }
 
-    /// Like `on_volume`, but for direct attach: first waits until the node is admitted. The wait ends when the sender of `caller` is
-    /// dropped, so that an abandoned call does not keep the volume locked after kubelet has restarted.
-    ///
-    /// After a restart, kubelet repeats the calls for running pods, and restarts none of their containers until those calls succeed. So if
-    /// the volume is already staged or published at `path`, the call succeeds even without a connection to the controller.
-    fn when_admitted<T: Default + Send + 'static>(
-        &self,
-        admissions: &Arc<Admissions>,
-        (volume, path, context): (String, PathBuf, HashMap<String, String>),
-        caller: oneshot::Receiver<()>,
-        act: impl FnOnce(&Arc<Node>, Permit, Instant) -> Result<T, Error> + Send + 'static,
-    ) -> Work<T> {
-        let (node, admissions) = (self.node.clone(), admissions.clone());
-        let locked_path = path.clone();
-        let work = Work::on_volume(volume.clone(), move |deadline| async move {
-            if !admissions.is_connected() {
-                let volume = volume.clone();
-                let path = path.clone();
-                let is_done = move |node: &Arc<Node>, _| node.has_volume_at(&volume, &path);
-                if run_blocking(node.clone(), deadline, is_done).await? {
-                    return Ok(T::default());
-                }
-            }
-            let permit = tokio::select! {
-                biased;
-                permit = admissions.permit(&volume, kubelet::pod_of_path(&path), &context, deadline) => permit?,
-                _ = caller => return Err(Error::aborted("the caller has gone")),
-            };
-            let id = permit.admission();
-            let outcome =
-                run_blocking(node, deadline, |node, deadline| act(node, permit, deadline)).await;
-            outcome.inspect_err(|error| admissions.note_failure(&volume, id, error))
-        });
-        // Lock the path too, because an unpublish that its caller has abandoned may still be about to unmount it.
-        work.and_on_path(&locked_path)
-    }
-
-    /// Unpublishes the volume from `path`. With direct attach, it first flushes the pod's data. That can be slow, so it locks only the path
-    /// during the flush, not the volume: kubelet unpublishes all pods of a volume at once, and backs off longer after each refused call.
-    fn unpublish(&self, volume: String, path: PathBuf) -> Work<csi::NodeUnpublishVolumeResponse> {
-        let (id, target) = (volume.clone(), path.clone());
-        let unmount = move |node: &Arc<Node>, deadline| {
-            node.unpublish(&id, &target, deadline)?;
-            node.note_path(&target, None);
+    /// With direct attach, an unpublish first flushes the pod's data. That can be slow, so it locks only the path, not the volume: kubelet
+    /// unpublishes all pods of a volume at once, and backs off longer after each refused call.
+    fn unpublish(&self, volume: String, path: &Path) -> Work<csi::NodeUnpublishVolumeResponse> {
+        let backend = self.backend.clone();
+        let id = volume.clone();
+        let target = path.to_owned();
+        let start = move |deadline| async move {
+            backend.unpublish(id, target, deadline).await?;
             Ok(csi::NodeUnpublishVolumeResponse {})
         };
-        let Some(admissions) = self.admissions.clone() else {
-            return self.on_volume(volume, unmount);
-        };
-        let node = self.node.clone();
-        Work::on_path(&path.clone(), move |deadline| async move {
-            let _unpublishing = admissions.begin_unpublish(&volume);
-            let id = volume.clone();
-            let write = move |node: &Arc<Node>, deadline| node.write_back(&id, &path, deadline);
-            run_blocking(node.clone(), deadline, write).await?;
-            run_in_turn(node, admissions, volume, deadline, unmount).await
-        })
+        match self.backend.has_direct_attach() {
+            true => Work::on_path(path, start),
+            false => Work::on_volume(volume, start),
+        }
     }
 
     /// Runs `act` on a blocking thread, without a lock.
@@ -126,93 +82,13 @@ impl NodeService {
         &self,
         act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
     ) -> Work<T> {
-        let node = self.node.clone();
-        Work::read_only(|deadline| run_blocking(node, deadline, act))
+        let backend = self.backend.clone();
+        Work::read_only(|deadline| backend.read_only(deadline, act))
     }
 
     fn kubelet_dir(&self) -> &KubeletDir {
-        self.node.kubelet_dir()
+        self.backend.node.kubelet_dir()
     }
-}
-
-/// Runs `act` on a blocking thread, once no release and no other call is working on the volume.
-async fn run_in_turn<T: Send + 'static>(
-    node: Arc<Node>,
-    admissions: Arc<Admissions>,
-    volume: String,
-    deadline: Instant,
-    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    let turn = admissions.turn(&volume, deadline).await?;
-    let outcome = run_blocking(node, deadline, move |node, deadline| {
-        let _turn = turn;
-        act(node, deadline)
-    });
-    let outcome = outcome.await;
-    admissions.look_again(&volume);
-    outcome
-}
-
-async fn run_blocking<T: Send + 'static>(
-    node: Arc<Node>,
-    deadline: Instant,
-    act: impl FnOnce(&Arc<Node>, Instant) -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    let span = Span::current();
-    let done = tokio::task::spawn_blocking(move || span.in_scope(|| act(&node, deadline)));
-    done.await.map_err(|error| calls::task_failed(&error))?
-}
-
-fn stage(
-    node: &Arc<Node>,
-    request: &StageRequest<Published>,
-    deadline: Instant,
-) -> Result<(), Error> {
-    node.stage(request, deadline)?;
-    node.note_path(&request.staging_path, Some(&request.volume));
-    node.clone().add_paths(request);
-    Ok(())
-}
-
-fn publish(
-    node: &Node,
-    request: &PublishRequest<Published>,
-    deadline: Instant,
-) -> Result<(), Error> {
-    node.publish(request, deadline)?;
-    node.note_path(&request.target_path, Some(&request.stage.volume));
-    Ok(())
-}
-
-/// Stages a volume before a publish, because kubelet may wrongly believe that it is staged.
-fn stage_again(
-    node: &Arc<Node>,
-    request: &StageRequest<Published>,
-    deadline: Instant,
-) -> Result<(), Error> {
-    match stage(node, request, deadline) {
-        // The volume is already staged with the other access (read-only or read-write). The publish handles that.
-        Err(error) if error.kind == ErrorKind::AlreadyExists => Ok(()),
-        outcome => outcome,
-    }
-}
-
-/// Replaces a context from before a move or a failover. Returns whether it has.
-fn update_context(
-    node: &Node,
-    volume: &str,
-    permit: &mut Permit,
-    deadline: Instant,
-) -> Result<bool, Error> {
-    if !permit.is_direct()
-        && let Some(newer) = node
-            .relocations()
-            .newer_context(volume, &permit.context, deadline)?
-    {
-        permit.context = newer;
-        return Ok(true);
-    }
-    Ok(false)
 }
 
 fn to_i64(number: u64) -> i64 {
@@ -274,34 +150,22 @@ impl csi::node_server::Node for NodeService {
         request: Request<csi::NodeStageVolumeRequest>,
     ) -> Result<Response<csi::NodeStageVolumeResponse>, Status> {
         // `_waiting` is dropped if the client cancels the call, which ends the wait for the admission.
-        let (_waiting, caller) = oneshot::channel();
+        let (_waiting, gone) = oneshot::channel();
         self.calls
             .serve(request, |message| {
-                let call = check::StageCall::new(&message, self.kubelet_dir())?;
+                let call = check::stage_call(&message, self.kubelet_dir())?;
                 let volume = call.volume.clone();
-                let Some(admissions) = &self.admissions else {
-                    return Ok(self.on_volume(volume, move |node, deadline| {
-                        let newer = node.relocations().newer_context(
-                            &call.volume,
-                            &message.publish_context,
-                            deadline,
-                        )?;
-                        let request = call.with_context(
-                            newer.as_ref().unwrap_or(&message.publish_context),
-                            &message.secrets,
-                        )?;
-                        stage(node, &request, deadline).map(|()| csi::NodeStageVolumeResponse {})
-                    }));
+                let path = call.staging_path.clone();
+                let caller = Caller {
+                    context: message.publish_context,
+                    secrets: message.secrets,
+                    gone,
                 };
-                let asked = (volume, call.staging_path.clone(), message.publish_context);
-                let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
-                    update_context(node, &call.volume, &mut permit, deadline)?;
-                    let request = call.with_context(&permit.context, &message.secrets)?;
-                    stage(node, &request, deadline)?;
-                    permit.set_staged();
+                let start = move |backend: NodeCalls, deadline| async move {
+                    backend.stage(call, caller, deadline).await?;
                     Ok(csi::NodeStageVolumeResponse {})
                 };
-                Ok(self.when_admitted(admissions, asked, caller, act))
+                Ok(self.on_volume_at(volume, &path, start))
             })
             .await
     }
@@ -318,11 +182,14 @@ impl csi::node_server::Node for NodeService {
                     &message.staging_target_path,
                     self.kubelet_dir(),
                 )?;
-                Ok(self.on_volume(volume.clone(), move |node, deadline| {
-                    node.unstage(&volume, &path, deadline)?;
-                    node.note_path(&path, None);
-                    Ok(csi::NodeUnstageVolumeResponse {})
-                }))
+                let backend = self.backend.clone();
+                Ok(Work::on_volume(
+                    volume.clone(),
+                    move |deadline| async move {
+                        backend.unstage(volume, path, deadline).await?;
+                        Ok(csi::NodeUnstageVolumeResponse {})
+                    },
+                ))
             })
             .await
     }
@@ -332,45 +199,29 @@ impl csi::node_server::Node for NodeService {
         request: Request<csi::NodePublishVolumeRequest>,
     ) -> Result<Response<csi::NodePublishVolumeResponse>, Status> {
         // `_waiting` is dropped if the client cancels the call, which ends the wait for the admission.
-        let (_waiting, caller) = oneshot::channel();
-        let pod_call = PodCall::of(request.get_ref());
+        let (_waiting, gone) = oneshot::channel();
+        let asked = request.get_ref();
+        let pod_call = PodCall::of(
+            &asked.volume_id,
+            &asked.volume_context,
+            &asked.publish_context,
+        );
         let answer = self
             .calls
             .serve(request, |message| {
-                let call = check::PublishCall::new(&message, self.kubelet_dir())?;
+                let call = check::publish_call(&message, self.kubelet_dir())?;
                 let volume = call.stage.volume.clone();
-                let Some(admissions) = &self.admissions else {
-                    return Ok(self.on_volume(volume, move |node, deadline| {
-                        let newer = node.relocations().newer_context(
-                            &call.stage.volume,
-                            &message.publish_context,
-                            deadline,
-                        )?;
-                        let request = call.with_context(
-                            newer.as_ref().unwrap_or(&message.publish_context),
-                            &message.secrets,
-                        )?;
-                        if newer.is_some() {
-                            stage_again(node, &request.stage, deadline)?;
-                        }
-                        publish(node, &request, deadline)?;
-                        Ok(csi::NodePublishVolumeResponse {})
-                    }));
+                let path = call.target_path.clone();
+                let caller = Caller {
+                    context: message.publish_context,
+                    secrets: message.secrets,
+                    gone,
                 };
-                let asked = (volume, call.target_path.clone(), message.publish_context);
-                let act = move |node: &Arc<Node>, mut permit: Permit, deadline| {
-                    let was_stale =
-                        update_context(node, &call.stage.volume, &mut permit, deadline)?;
-                    let request = call.with_context(&permit.context, &message.secrets)?;
-                    if was_stale || !permit.is_staged() {
-                        stage_again(node, &request.stage, deadline)?;
-                        permit.set_staged();
-                    }
-                    // A publish that fails may have removed a dead staging mount, and kubelet would not stage the volume again.
-                    publish(node, &request, deadline).inspect_err(|_| permit.forget_staged())?;
+                let start = move |backend: NodeCalls, deadline| async move {
+                    backend.publish(call, caller, deadline).await?;
                     Ok(csi::NodePublishVolumeResponse {})
                 };
-                Ok(self.when_admitted(admissions, asked, caller, act))
+                Ok(self.on_volume_at(volume, &path, start))
             })
             .await?;
         if let Some(call) = pod_call {
@@ -388,7 +239,7 @@ impl csi::node_server::Node for NodeService {
                 let volume = check::handle(&message.volume_id)?;
                 let path =
                     check::kubelet_path("target_path", &message.target_path, self.kubelet_dir())?;
-                Ok(self.unpublish(volume, path))
+                Ok(self.unpublish(volume, &path))
             })
             .await
     }
@@ -400,12 +251,14 @@ impl csi::node_server::Node for NodeService {
         self.calls
             .serve(request, |message| {
                 let expand = check::expand(&message)?;
-                Ok(
-                    self.on_volume(expand.volume.clone(), move |node, deadline| {
+                let volume = expand.volume.clone();
+                let backend = self.backend.clone();
+                Ok(Work::on_volume(volume.clone(), |deadline| {
+                    backend.on_volume(volume, deadline, move |node, deadline| {
                         let capacity_bytes = to_i64(node.expand(&expand, deadline)?);
                         Ok(csi::NodeExpandVolumeResponse { capacity_bytes })
-                    }),
-                )
+                    })
+                }))
             })
             .await
     }
@@ -496,7 +349,7 @@ impl csi::node_server::Node for NodeService {
     ) -> Result<Response<csi::NodeGetInfoResponse>, Status> {
         let answer = csi::NodeGetInfoResponse {
             node_id: self.node_id.clone(),
-            max_volumes_per_node: self.node.max_volumes().into(),
+            max_volumes_per_node: self.backend.node.max_volumes().into(),
             accessible_topology: self.network_domain.as_deref().map(topology::segment),
         };
         self.calls.serve(request, |_| Ok(Work::Done(answer))).await

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use super::access::AccessMode;
+use super::error::Error;
 use super::mount_options::{self, Filesystem};
 use super::volume::{FsType, VolumeMode, VolumeType};
 
@@ -234,6 +235,21 @@ fn parse_mode(name: &str) -> Result<AccessMode, String> {
             "access_mode MULTI_NODE_SINGLE_WRITER is not supported: a target takes writes for all nodes or for none".into(),
         ),
         Some(mode) => Ok(mode),
+    }
+}
+
+/// The filesystem that the capability or the parameter asks for. Fails if they name different ones.
+pub fn agree_on_fs_type(
+    capability: Option<FsType>,
+    parameter: Option<FsType>,
+) -> Result<Option<FsType>, Error> {
+    match (capability, parameter) {
+        (Some(one), Some(other)) if one != other => Err(Error::invalid(format!(
+            "volume_capability asks for {}, parameter fsType for {}: they must agree",
+            one.as_str(),
+            other.as_str()
+        ))),
+        (one, other) => Ok(one.or(other)),
     }
 }
 

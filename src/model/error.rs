@@ -1,5 +1,10 @@
 //! The error type of CSI calls, in the controller and on a node.
 
+use super::capability::Unsupported;
+use super::capacity;
+use super::parameters::{BadParameter, BadParameters};
+use super::publish::BadContext;
+
 /// The kind of an error. `src/csi/status.rs` maps it to a gRPC code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
@@ -85,4 +90,43 @@ impl Error {
             ),
         }
     }
+}
+
+impl From<capacity::Error> for Error {
+    fn from(error: capacity::Error) -> Self {
+        let kind = match error {
+            capacity::Error::Invalid(_) => ErrorKind::InvalidArgument,
+            capacity::Error::OutOfRange(_) => ErrorKind::OutOfRange,
+        };
+        Self::new(kind, error.to_string())
+    }
+}
+
+impl From<BadParameter> for Error {
+    fn from(error: BadParameter) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl From<BadParameters> for Error {
+    fn from(error: BadParameters) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl From<Unsupported> for Error {
+    fn from(error: Unsupported) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl From<BadContext> for Error {
+    fn from(error: BadContext) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+/// The answer for a task that has panicked.
+pub fn task_failed(error: &impl std::fmt::Display) -> Error {
+    Error::internal(format!("the call failed: {error}; see the log"))
 }

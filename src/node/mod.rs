@@ -5,6 +5,7 @@
 //!
 //! The calls:
 //!
+//! - `calls/`: what surrounds each call of an orchestrator, such as the wait for the node's admission.
 //! - `attach/`: stage and publish, with one directory each for NVMe, local zvols and NFS.
 //! - `detach/`: unpublish and unstage. These have no publish context, and undo whatever they find.
 //! - `expand/`: grows a filesystem to the size of its device.
@@ -25,6 +26,7 @@
 //! `pod_wait/` breaks down how long a pod waited for a volume. `tests/` contains the tests of all plans.
 
 mod attach;
+pub mod calls;
 mod config;
 mod detach;
 mod devices;

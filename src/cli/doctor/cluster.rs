@@ -46,7 +46,7 @@ impl Settings {
 /// The fuzz target for the agent's settings: whatever the lines before it are, the last assignment counts.
 #[cfg(debug_assertions)]
 pub(crate) fn fuzz_settings(text: &str) {
-    crate::cli::serve::copy_options::fuzz(text);
+    crate::serve::options::copies::fuzz(text);
     crate::cli::bench::io::fuzz(text);
     drop(Settings::find(text));
     let text = format!("{text}\n\nZVOLT_NAMESPACE=last\nZVOLT_KUBECONFIG=/file\n");

@@ -15,13 +15,11 @@ mod storage;
 mod write_caches;
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 use anyhow::Result;
-use clap::{Args, ValueEnum};
-use serde::Serialize;
+use clap::Args;
 use zvolt_kernel::clock;
-use zvolt_kernel::preflight::{self, Finding, Roots, Severity};
+use zvolt_kernel::preflight::{Finding, Severity};
 
 use super::Exit;
 use super::driver::DriverSocket;
@@ -30,6 +28,7 @@ use super::options::parse_portal;
 pub(super) use report::describe_elsewhere;
 
 use super::output::{Output, print, print_json};
+use crate::serve::roles::{Role, preflight_findings};
 #[cfg(debug_assertions)]
 pub(crate) use cluster::fuzz_settings;
 use machine::Machine;
@@ -52,16 +51,6 @@ pub(super) struct Options {
     /// Output format
     #[arg(long, short, value_enum, default_value = "table")]
     output: Output,
-}
-
-/// The role of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Role {
-    /// A machine that uses volumes
-    Node,
-    /// A storage host, which has pools with volumes
-    Agent,
 }
 
 pub(super) fn run(options: &Options) -> Result<Exit> {
@@ -105,28 +94,6 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         Some(Severity::Warning) => Exit::WARNINGS,
         Some(Severity::Fault) => Exit::FAULTS,
     })
-}
-
-/// What prevents the driver from serving in these roles.
-pub(super) fn preflight_findings(
-    roots: &Roots,
-    kubelet_dir: &Path,
-    roles: &[Role],
-) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for role in roles {
-        let of_role = match role {
-            Role::Node => preflight::node(roots, kubelet_dir),
-            Role::Agent => preflight::agent(roots),
-        };
-        for finding in of_role {
-            // Some requirements are the same for both roles.
-            if !findings.contains(&finding) {
-                findings.push(finding);
-            }
-        }
-    }
-    findings
 }
 
 fn unsynchronised_clock() -> Option<Finding> {

@@ -11,10 +11,10 @@ use zvolt_kernel::{block, cgroup};
 
 use super::machine::{Machine, read_settings};
 use super::nfs;
-use crate::csi::registration;
 use crate::model::DRIVER_NAME;
 use crate::model::names::{self, NQN_PREFIX};
 use crate::node::layer;
+use crate::serve::registration;
 
 const AUTOCONNECT_RULES: &str = "70-nvmf-autoconnect.rules";
 /// The directories of udev rules. Of several files with the same name, udevd uses the first (udev(7)).

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-use super::super::serve::metrics::metrics;
 use super::{code, format_table};
 use crate::agent::Pools;
 use crate::controller::{AgentMetrics, Failover};
@@ -13,6 +12,7 @@ use crate::node::io::VolumeMetrics;
 use crate::node::link::admissions::NodeChannel;
 use crate::node::{Controllers, FaultMetrics};
 use crate::ops::{Journal, Timeline};
+use crate::serve::metrics::metrics;
 
 pub(super) fn table() -> String {
     let text = report();

@@ -11,7 +11,7 @@
 use super::super::holders::{Consumer, blocker, check_publish, publish_context};
 use crate::channel::notice::Notice;
 use crate::controller::facts::{Facts, User, mapping_of};
-use crate::controller::volumes::conversion;
+use crate::controller::volumes::plan::conversion;
 use crate::model::access::{AccessMode, ReadOnly};
 use crate::model::capability::{self, Capability, Form};
 use crate::model::event::reason;

@@ -9,7 +9,6 @@ use tokio::time::sleep_until;
 
 use super::super::wait::within;
 use super::route::{AgentRoute, Connection, STORE_TIMEOUT};
-use crate::csi::controller::metadata::Wanted;
 use crate::model::changed_blocks::{Base, Page, QUERIES_PER_POOL, Query, Refusal, SnapshotRef};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::object::Object as _;
@@ -25,6 +24,12 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 const BUSY_LIMIT: Duration = Duration::from_secs(300);
 /// How long the agent or the store may be out of reach, as they are during a restart.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(15);
+
+/// The IDs of the snapshot whose blocks are listed, and of the one that it is compared with.
+pub struct Snapshots {
+    pub base: Option<String>,
+    pub target: String,
+}
 
 /// The calls that want a page, by the GUID of their pool. A semaphore serves them in the order of their arrival.
 #[derive(Default)]
@@ -66,7 +71,7 @@ impl<S: Store> Pages<S> {
     }
 
     /// Returns the size of the volume, and the page that begins at `offset`.
-    pub async fn at(&mut self, wanted: &Wanted, offset: u64) -> Result<(u64, Page), Error> {
+    pub async fn at(&mut self, wanted: &Snapshots, offset: u64) -> Result<(u64, Page), Error> {
         // The turn ends with the page, so a slow client holds up no other.
         let mut turn = None;
         let (mut begin, mut outage, mut pause) = (Instant::now(), None::<Instant>, FIRST_PAUSE);
@@ -93,7 +98,7 @@ impl<S: Store> Pages<S> {
 
     async fn attempt(
         &mut self,
-        wanted: &Wanted,
+        wanted: &Snapshots,
         offset: u64,
         turn: &mut Option<OwnedSemaphorePermit>,
     ) -> Result<(u64, Result<Page, Refusal>), Error> {
@@ -128,7 +133,7 @@ impl<S: Store> Pages<S> {
     }
 
     /// Returns the storage host that has the snapshots now, and what to ask it.
-    async fn query(&mut self, wanted: &Wanted, offset: u64) -> Result<(String, Query), Error> {
+    async fn query(&mut self, wanted: &Snapshots, offset: u64) -> Result<(String, Query), Error> {
         let found = self.find(&wanted.target).await?;
         let found = found.filter(|found| !found.object.is_deleting());
         let Found { object, zfs, size } = found.ok_or_else(|| not_found(&wanted.target))?;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::model::pool::Importer;
+use crate::model::storage_node::PoolStatus;
 use crate::store::conformance;
 use crate::store::dir::DirStore;
 

@@ -1,12 +1,10 @@
 //! GetCapacity: the space that is left in the pools for new volumes.
 
+use std::collections::HashMap;
 use std::time::Instant;
 
-use zvolt_proto::csi;
-
 use crate::controller::context::Controller;
-use crate::controller::volumes::wanted::agree_on_fs_type;
-use crate::csi::{check, topology};
+use crate::model::capability::{Capabilities, agree_on_fs_type};
 use crate::model::capacity;
 use crate::model::error::Error;
 use crate::model::parameters::{DEFAULT_BLOCK, Parameters};
@@ -25,14 +23,27 @@ pub struct CapacityQuery {
     fs_type: Option<FsType>,
 }
 
+/// The space that is left, and the sizes that a new volume can have, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Capacity {
+    pub available: u64,
+    pub largest: u64,
+    pub smallest: u64,
+}
+
 impl CapacityQuery {
     /// Checks the request; `None` if the driver cannot create such volumes at all.
-    pub fn parse(request: &csi::GetCapacityRequest) -> Result<Option<Self>, Error> {
-        let parameters = match request.parameters.is_empty() {
+    /// `reach` is `None` if no node can have the requested topology.
+    pub fn new(
+        parameters: &HashMap<String, String>,
+        reach: Option<Reach>,
+        capabilities: Option<&Capabilities>,
+    ) -> Result<Option<Self>, Error> {
+        let parameters = match parameters.is_empty() {
             true => None,
-            false => Some(Parameters::parse(&request.parameters)?),
+            false => Some(Parameters::parse(parameters)?),
         };
-        let Some(reach) = topology::parse_accessible(request.accessible_topology.as_ref()) else {
+        let Some(reach) = reach else {
             return Ok(None);
         };
         let volume_type = parameters
@@ -40,17 +51,13 @@ impl CapacityQuery {
             .map(|p| p.volume_type)
             .unwrap_or_default();
         let parameter = parameters.as_ref().and_then(|p| p.fs_type);
-        let fs_type = match request.volume_capabilities.as_slice() {
-            [] => None,
-            given => match check::capabilities(given) {
-                Ok(asked) if asked.check(volume_type, None).is_err() => return Ok(None),
-                Ok(_) if volume_type == VolumeType::Filesystem => None,
-                Ok(asked) if asked.volume_mode() == VolumeMode::Filesystem => {
-                    Some(agree_on_fs_type(asked.fs_type(), parameter)?.unwrap_or_default())
-                }
-                Ok(_) => None,
-                Err(_) => return Ok(None),
-            },
+        let fs_type = match capabilities {
+            Some(asked) if asked.check(volume_type, None).is_err() => return Ok(None),
+            Some(_) if volume_type == VolumeType::Filesystem => None,
+            Some(asked) if asked.volume_mode() == VolumeMode::Filesystem => {
+                Some(agree_on_fs_type(asked.fs_type(), parameter)?.unwrap_or_default())
+            }
+            _ => None,
         };
         let block = parameters.as_ref().and_then(|p| p.block);
         Ok(Some(Self {
@@ -68,13 +75,14 @@ impl CapacityQuery {
 
 impl<S: Store> Controller<S> {
     /// Reports the space that is left for volumes that match the query. A thin volume may exceed that space, but not the size of its pool.
+    /// Returns `None` if the query names a network domain although the network is flat.
     pub async fn get_capacity(
         &self,
         query: CapacityQuery,
         deadline: Instant,
-    ) -> Result<csi::GetCapacityResponse, Error> {
+    ) -> Result<Option<Capacity>, Error> {
         let Some(reach) = self.config.reach(&query.reach) else {
-            return Ok(csi::GetCapacityResponse::default());
+            return Ok(None);
         };
         let (mut nodes, claims) = self.pools_and_claims(deadline).await?;
         let agents = self.agents();
@@ -90,11 +98,10 @@ impl<S: Store> Controller<S> {
         let supply = supply(&nodes, &claims, &demand);
         let largest = supply.largest.min(capacity::max_size(query.fs_type));
         let smallest = capacity::min_size(query.block, query.fs_type);
-        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        Ok(csi::GetCapacityResponse {
-            available_capacity: signed(supply.available),
-            maximum_volume_size: Some(signed(largest)),
-            minimum_volume_size: Some(signed(smallest)),
-        })
+        Ok(Some(Capacity {
+            available: supply.available,
+            largest,
+            smallest,
+        }))
     }
 }

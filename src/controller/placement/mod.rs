@@ -2,4 +2,5 @@
 
 pub mod capacity;
 pub mod place;
+pub(super) mod plan;
 pub mod replica;

@@ -3,187 +3,20 @@
 
 use std::time::Instant;
 
-use zvolt_proto::csi;
-
-use super::super::holders::{check_not_imported, check_ready, volume_not_found};
-use super::super::wait::{
+use super::plan::{WantedSnapshot, is_ready};
+use crate::controller::context::{Controller, finish};
+use crate::controller::holders::{check_not_imported, check_ready, volume_not_found};
+use crate::controller::wait::{
     being_deleted, create_or_get, creation_failed, delete_failed, wait_until, within,
 };
-use super::{group_to_csi, is_ready, members_to_csi};
-use crate::controller::context::{Controller, finish};
-use crate::csi::check;
 use crate::model::error::Error;
-use crate::model::names::{self, is_handle};
-use crate::model::object::{Metadata, Object};
+use crate::model::names::is_handle;
+use crate::model::object::Object;
 use crate::model::quote;
-use crate::model::snapshot::{
-    FINALIZER, MemberSpec, Snapshot, SnapshotKind, SnapshotSpec, SnapshotState, SnapshotStatus,
-    check_parameters,
-};
+use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::Volume;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
-
-/// A checked CreateSnapshot or CreateVolumeGroupSnapshot request.
-#[derive(Debug, Clone)]
-pub struct WantedSnapshot {
-    name: String,
-    /// The name of the object in the store.
-    pub object: String,
-    kind: SnapshotKind,
-    /// Volume IDs, sorted and without duplicates.
-    volumes: Vec<String>,
-}
-
-impl WantedSnapshot {
-    pub fn single(request: &csi::CreateSnapshotRequest) -> Result<Self, Error> {
-        check::string("name", &request.name)?;
-        // A foreign ID is looked up like any other, and not found.
-        check::id("source_volume_id", &request.source_volume_id)?;
-        check_parameters(&request.parameters)?;
-        let asked = request.accessibility_requirements.as_ref();
-        if asked.is_some_and(|asked| !asked.requisite.is_empty() || !asked.preferred.is_empty()) {
-            return Err(Error::invalid(
-                "accessibility_requirements are not supported: a snapshot stays with its volume, leave them out",
-            ));
-        }
-        Ok(Self {
-            object: names::handle_of(&request.name),
-            name: request.name.clone(),
-            kind: SnapshotKind::Single,
-            volumes: vec![request.source_volume_id.clone()],
-        })
-    }
-
-    pub fn group(request: &csi::CreateVolumeGroupSnapshotRequest) -> Result<Self, Error> {
-        check::string("name", &request.name)?;
-        if request.source_volume_ids.is_empty() {
-            return Err(Error::invalid(
-                "source_volume_ids is missing: name the volumes of the group",
-            ));
-        }
-        let mut volumes = request.source_volume_ids.clone();
-        for id in &volumes {
-            check::id("source_volume_ids", id)?;
-        }
-        volumes.sort();
-        if let Some(twice) = volumes.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(Error::invalid(format!(
-                "source_volume_ids has {} twice: name each volume once",
-                quote(&twice[0])
-            )));
-        }
-        check_parameters(&request.parameters)?;
-        Ok(Self {
-            // The prefix avoids a collision with the object of a single snapshot that has the same name.
-            object: names::handle_of(&format!("group/{}", request.name)),
-            name: request.name.clone(),
-            kind: SnapshotKind::Group,
-            volumes,
-        })
-    }
-
-    /// Checks that the existing snapshot with this name has the requested kind and source volumes.
-    fn check_matches(&self, existing: &Snapshot) -> Result<(), Error> {
-        let spec = &existing.spec;
-        let members: Vec<_> = spec.members.iter().map(|m| m.volume_id.as_str()).collect();
-        let difference = if spec.kind != self.kind || spec.snap_name != self.name {
-            format!(
-                "its kind is {:?} and its name {}",
-                spec.kind,
-                quote(&spec.snap_name)
-            )
-        } else if members != self.volumes {
-            format!(
-                "it is of volume {}, not of {}",
-                members.join(", "),
-                quote(&self.volumes.join(", "))
-            )
-        } else {
-            return Ok(());
-        };
-        Err(Error::already_exists(format!(
-            "snapshot {} exists and differs from the request: {difference}; use another name",
-            existing.metadata.name
-        )))
-    }
-
-    /// The new snapshot, as it is written into the store. All volumes must be ready, on one host and in one pool.
-    fn to_object(&self, volumes: &[Volume]) -> Result<Snapshot, Error> {
-        let members = volumes
-            .iter()
-            .map(member_source)
-            .collect::<Result<_, _>>()?;
-        let first = volumes.first().ok_or_else(|| incomplete(&self.object))?;
-        let pool_guid = first.status.pool_guid.clone();
-        let pool_guid = pool_guid.ok_or_else(|| incomplete(&self.object))?;
-        if let Some(other) = volumes.iter().find(|v| location(v) != location(first)) {
-            return Err(Error::failed_precondition(format!(
-                "the volumes of a group must be in one pool of one host: {}, and {}",
-                describe_location(first),
-                describe_location(other)
-            )));
-        }
-        Ok(Snapshot {
-            metadata: Metadata {
-                name: self.object.clone(),
-                finalizers: vec![FINALIZER.to_owned()],
-                ..Metadata::default()
-            },
-            spec: SnapshotSpec {
-                has_moved: false,
-                snap_name: self.name.clone(),
-                kind: self.kind,
-                owner_node: first.spec.owner_node.clone(),
-                pool: first.spec.pool.clone(),
-                pool_guid,
-                members,
-            },
-            status: SnapshotStatus::default(),
-        })
-    }
-}
-
-fn location(volume: &Volume) -> (&str, &str, Option<&str>) {
-    let spec = &volume.spec;
-    let guid = volume.status.pool_guid.as_deref();
-    (&spec.owner_node, &spec.pool, guid)
-}
-
-fn describe_location(volume: &Volume) -> String {
-    let (node, pool, _) = location(volume);
-    format!(
-        "volume {} is in pool {pool} on {node}",
-        volume.metadata.name
-    )
-}
-
-/// Copies the properties of the volume that a restore needs, since the volume may be deleted by then.
-fn member_source(volume: &Volume) -> Result<MemberSpec, Error> {
-    let (spec, status) = (&volume.spec, &volume.status);
-    let has_its_filesystem =
-        volume.filesystem_on_zvol().is_none() || status.filesystem_uuid.is_some();
-    match &status.dataset_path {
-        Some(path) if has_its_filesystem && status.pool_guid.is_some() => Ok(MemberSpec {
-            volume_id: volume.metadata.name.clone(),
-            volume_uid: volume.metadata.uid.clone(),
-            dataset_path: path.clone(),
-            volume_mode: spec.volume_mode,
-            fs_type: spec.fs_type,
-            filesystem_uuid: status.filesystem_uuid,
-            vol_block_size: spec.vol_block_size.clone(),
-            encryption_key_ref: spec.encryption_key_ref.clone(),
-            nfs_root_user: spec.nfs_root_user,
-        }),
-        _ => Err(incomplete(&volume.metadata.name)),
-    }
-}
-
-fn incomplete(name: &str) -> Error {
-    Error::internal(format!(
-        "the status of {name} lacks datasetPath, poolGUID or filesystemUUID: look at its agent's log"
-    ))
-}
 
 impl<S: Store> Controller<S> {
     /// Takes a snapshot, or returns the existing one.
@@ -191,14 +24,10 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
-    ) -> Result<csi::CreateSnapshotResponse, Error> {
+    ) -> Result<Snapshot, Error> {
         let volume = wanted.volumes.first().cloned().unwrap_or_default();
-        let snapshot = self
-            .take_snapshot("CreateSnapshot", &volume, &wanted, deadline)
-            .await?;
-        Ok(csi::CreateSnapshotResponse {
-            snapshot: members_to_csi(&snapshot)?.into_iter().next(),
-        })
+        self.take_snapshot("CreateSnapshot", &volume, &wanted, deadline)
+            .await
     }
 
     /// Takes an atomic snapshot of several volumes, or returns the existing one.
@@ -206,18 +35,14 @@ impl<S: Store> Controller<S> {
         &self,
         wanted: WantedSnapshot,
         deadline: Instant,
-    ) -> Result<csi::CreateVolumeGroupSnapshotResponse, Error> {
-        let snapshot = self
-            .take_snapshot(
-                "CreateVolumeGroupSnapshot",
-                &wanted.object,
-                &wanted,
-                deadline,
-            )
-            .await?;
-        Ok(csi::CreateVolumeGroupSnapshotResponse {
-            group_snapshot: Some(group_to_csi(&snapshot)?),
-        })
+    ) -> Result<Snapshot, Error> {
+        self.take_snapshot(
+            "CreateVolumeGroupSnapshot",
+            &wanted.object,
+            &wanted,
+            deadline,
+        )
+        .await
     }
 
     async fn take_snapshot(

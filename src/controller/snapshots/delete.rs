@@ -1,14 +1,11 @@
 //! DeleteSnapshot, DeleteVolumeGroupSnapshot and GetVolumeGroupSnapshot. A snapshot with clones can be deleted: the agent keeps its data
 //! until the clones are gone.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
-use zvolt_proto::csi;
-
-use super::super::wait::{delete_and_wait, within};
-use super::group_to_csi;
+use super::plan::check_members;
 use crate::controller::context::{Controller, finish};
+use crate::controller::wait::{delete_and_wait, within};
 use crate::model::error::Error;
 use crate::model::names::is_handle;
 use crate::model::quote;
@@ -65,7 +62,7 @@ impl<S: Store> Controller<S> {
         id: &str,
         snapshot_ids: &[String],
         deadline: Instant,
-    ) -> Result<csi::GetVolumeGroupSnapshotResponse, Error> {
+    ) -> Result<Snapshot, Error> {
         let found = match is_handle(id) {
             true => within(deadline, self.store.snapshots().get(id)).await?,
             false => None,
@@ -76,9 +73,7 @@ impl<S: Store> Controller<S> {
                 Error::not_found(format!("group snapshot {} does not exist", quote(id)))
             })?;
         check_members(&group, snapshot_ids)?;
-        Ok(csi::GetVolumeGroupSnapshotResponse {
-            group_snapshot: Some(group_to_csi(&group)?),
-        })
+        Ok(group)
     }
 
     /// Deletes the object if `is_wanted` says that it is the snapshot, or the group, that the caller means.
@@ -100,25 +95,4 @@ impl<S: Store> Controller<S> {
         let delete = delete_and_wait(snapshots, &mut watch, snapshot, |_| Ok(()), deadline);
         timeline.wait("snapshot.delete", delete).await
     }
-}
-
-/// Checks the caller's list of a group's snapshots, which must be complete.
-fn check_members(group: &Snapshot, given: &[String]) -> Result<(), Error> {
-    let has: BTreeSet<String> = group
-        .spec
-        .members
-        .iter()
-        .map(|member| group.member_id(&member.volume_id))
-        .collect();
-    let given: BTreeSet<String> = given.iter().cloned().collect();
-    if given == has {
-        return Ok(());
-    }
-    let listed = |ids: &BTreeSet<String>| ids.iter().cloned().collect::<Vec<_>>().join(", ");
-    Err(Error::invalid(format!(
-        "snapshot_ids is [{}], but group snapshot {} has [{}]",
-        quote(&listed(&given)),
-        group.metadata.name,
-        listed(&has)
-    )))
 }

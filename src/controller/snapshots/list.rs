@@ -2,12 +2,9 @@
 
 use std::time::Instant;
 
-use zvolt_proto::csi;
-
-use super::super::wait::within;
-use super::{member_to_csi, members_to_csi, snapshot_not_found};
+use super::plan::{Member, members, snapshot_not_found};
 use crate::controller::context::Controller;
-use crate::csi::controller::page::Page;
+use crate::controller::wait::within;
 use crate::model::error::Error;
 use crate::model::snapshot::parse_id;
 use crate::store::{Objects, Store};
@@ -24,9 +21,8 @@ impl<S: Store> Controller<S> {
     pub async fn list_snapshots(
         &self,
         filter: Filter,
-        page: Page,
         deadline: Instant,
-    ) -> Result<csi::ListSnapshotsResponse, Error> {
+    ) -> Result<Vec<Member>, Error> {
         let snapshots = match &filter.snapshot {
             None => {
                 within(deadline, self.store.snapshots().list())
@@ -42,40 +38,23 @@ impl<S: Store> Controller<S> {
             },
         };
         let taken = snapshots.iter().filter(|s| !s.status.members.is_empty());
-        let mut members = Vec::new();
-        for snapshot in taken {
-            members.extend(members_to_csi(snapshot)?);
-        }
+        let mut members: Vec<_> = taken.flat_map(members).collect();
         let matches =
             |filter: &Option<String>, id: &String| filter.as_ref().is_none_or(|f| f == id);
         members.retain(|member| {
-            matches(&filter.snapshot, &member.snapshot_id)
-                && matches(&filter.volume, &member.source_volume_id)
+            matches(&filter.snapshot, &member.id) && matches(&filter.volume, &member.volume)
         });
-        let (members, next_token) = page.select(members, |member| member.snapshot_id.clone());
-        let entry = |snapshot| csi::list_snapshots_response::Entry {
-            snapshot: Some(snapshot),
-        };
-        Ok(csi::ListSnapshotsResponse {
-            entries: members.into_iter().map(entry).collect(),
-            next_token,
-        })
+        Ok(members)
     }
 
     /// Returns one snapshot, even if it is still pending.
-    pub async fn get_snapshot(
-        &self,
-        id: &str,
-        deadline: Instant,
-    ) -> Result<csi::GetSnapshotResponse, Error> {
+    pub async fn get_snapshot(&self, id: &str, deadline: Instant) -> Result<Member, Error> {
         let (volume, object) = parse_id(id).ok_or_else(|| snapshot_not_found(id))?;
         let found = within(deadline, self.store.snapshots().get(object)).await?;
         let snapshot = found.ok_or_else(|| snapshot_not_found(id))?;
         let (source, taken) = snapshot
             .member(volume)
             .ok_or_else(|| snapshot_not_found(id))?;
-        Ok(csi::GetSnapshotResponse {
-            snapshot: Some(member_to_csi(&snapshot, source, taken)?),
-        })
+        Ok(Member::new(&snapshot, source, taken))
     }
 }

@@ -6,198 +6,28 @@
 
 use std::time::Instant;
 
-use zvolt_proto::csi;
-
-use crate::controller::context::{Controller, finish};
-use crate::controller::holders::size_of;
-use crate::controller::holders::{
-    check_capability, check_not_imported, check_ready, not_ready, volume_not_found,
+use super::plan::change::{
+    Answer, VolumeChange, answer_to, check_fits_pool, rejection, spec_without_rejected, target_size,
 };
-use crate::controller::placement::place::pool_in;
-use crate::controller::wait::{wait_until, write};
-use crate::csi::controller::list::to_i64;
-use crate::csi::status::kind_of_reason;
+use crate::controller::context::{Controller, finish};
+use crate::controller::holders::{
+    check_capability, check_not_imported, check_ready, size_of, volume_not_found,
+};
+use crate::controller::placement::plan::pool_in;
+use crate::controller::wait::wait_until;
 use crate::model::capability::Capability;
-use crate::model::capacity::{self, Range};
-use crate::model::error::{Error, ErrorKind};
-use crate::model::parameters::{Changes, ReplicaChanges, block_bytes};
-use crate::model::volume::{Condition, State, Volume, VolumeSpec, VolumeType, reason};
+use crate::model::capacity::Range;
+use crate::model::error::Error;
+use crate::model::parameters::{Changes, ReplicaChanges};
+use crate::model::volume::Volume;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
 
-/// A change of a volume's spec.
-#[derive(Debug, Clone)]
-pub enum VolumeChange {
-    /// Expand to a size in this range.
-    Capacity(Range),
-    /// Change these properties.
-    Tuning(Box<Changes>),
-}
-
-/// The names of a change's steps in the timeline, and the wording of its timeout message.
-struct StepNames {
-    write: &'static str,
-    wait: &'static str,
-    timeout: &'static str,
-}
-
-impl VolumeChange {
-    fn steps(&self) -> StepNames {
-        match self {
-            Self::Capacity(_) => StepNames {
-                write: "volume.expand",
-                wait: "volume.await-expanded",
-                timeout: "has not been expanded",
-            },
-            Self::Tuning(_) => StepNames {
-                write: "volume.modify",
-                wait: "volume.await-modified",
-                timeout: "has not been modified",
-            },
-        }
-    }
-
-    /// The volume's spec with this change in it.
-    fn apply_to(&self, volume: &Volume) -> Result<VolumeSpec, Error> {
-        let mut spec = volume.spec.clone();
-        // Keep the previous properties until the agent has answered, because the pending change may still need to be reverted.
-        let is_unanswered = volume.status.observed_generation < volume.metadata.generation;
-        let before = spec.tuning_before.take().filter(|_| is_unanswered);
-        match self {
-            Self::Capacity(range) => {
-                let target = target_size(*range, volume)?;
-                if range.limit != 0 && spec.capacity > range.limit {
-                    return Err(Error::out_of_range(format!(
-                        "capacity_range: volume {} is being expanded to {} bytes, more than limit_bytes {}",
-                        volume.metadata.name, spec.capacity, range.limit
-                    )));
-                }
-                spec.capacity = spec.capacity.max(target);
-                spec.tuning_before = before;
-            }
-            Self::Tuning(changes) => {
-                let tuning = changes.clone().apply(&spec.tuning);
-                if tuning == spec.tuning {
-                    return Ok(volume.spec.clone());
-                }
-                spec.tuning_before = Some(before.unwrap_or(spec.tuning));
-                spec.tuning = tuning;
-            }
-        }
-        // An unchanged spec is not written again.
-        let is_unchanged =
-            spec.capacity == volume.spec.capacity && spec.tuning == volume.spec.tuning;
-        Ok(match is_unchanged {
-            true => volume.spec.clone(),
-            false => spec,
-        })
-    }
-
-    /// Whether ZFS has applied this change.
-    fn is_applied(&self, volume: &Volume) -> bool {
-        match self {
-            Self::Capacity(range) => size_of(volume) >= range.required,
-            Self::Tuning(changes) => changes.is_satisfied_by(&volume.spec.tuning),
-        }
-    }
-
-    /// The error kind for a rejection by ZFS.
-    fn rejection_kind(&self, reason: &str) -> ErrorKind {
-        match (self, kind_of_reason(reason)) {
-            // CSI requires OUT_OF_RANGE for a size that is not possible: the caller may request less.
-            (Self::Capacity(_), ErrorKind::ResourceExhausted) => ErrorKind::OutOfRange,
-            (_, kind) => kind,
-        }
-    }
-}
-
-/// The size to expand the volume to, in bytes.
-fn target_size(range: Range, volume: &Volume) -> Result<u64, Error> {
-    let recorded = match volume.spec.volume_type {
-        VolumeType::Filesystem => Some(1),
-        VolumeType::Block => block_bytes(&volume.spec.vol_block_size),
-    };
-    let block = recorded.ok_or_else(|| {
-        Error::failed_precondition(format!(
-            "no volBlockSize is recorded for volume {}: sizes cannot be rounded to it",
-            volume.metadata.name
-        ))
-    })?;
-    let current = size_of(volume);
-    Ok(capacity::expanded_size(
-        range,
-        block,
-        volume.filesystem_on_zvol(),
-        current,
-    )?)
-}
-
-/// The condition that reports a permanent rejection of a change by ZFS. The agent retries after any other failure.
-fn rejection(volume: &Volume) -> Option<&Condition> {
-    volume
-        .refusal()
-        .filter(|condition| kind_of_reason(&condition.reason) != ErrorKind::Internal)
-}
-
-/// The spec with the rejected change reverted; `None` if there is nothing to revert.
-fn spec_without_rejected(volume: &Volume) -> Option<VolumeSpec> {
-    rejection(volume)?;
-    let mut spec = volume.spec.clone();
-    if let Some(before) = spec.tuning_before.take() {
-        spec.tuning = before;
-    }
-    if let Some(actual) = volume.status.actual_capacity {
-        spec.capacity = spec.capacity.min(actual);
-    }
-    (spec != volume.spec).then_some(spec)
-}
-
-/// The agent's answer to one generation.
-enum Answer {
-    Applied(Volume),
-    Rejected(Volume, Error),
-}
-
-/// Reads the agent's answer to `generation` from the volume's status; `None` if the caller has to keep waiting.
-fn answer_to(
-    volume: &Volume,
-    generation: i64,
-    change: &VolumeChange,
-) -> Option<Result<Answer, Error>> {
-    if volume.is_deleting() || volume.status.state == State::Error {
-        return Some(Err(not_ready(volume)));
-    }
-    let is_answered =
-        volume.metadata.generation >= generation && volume.status.observed_generation >= generation;
-    if !is_answered {
-        return None;
-    }
-    if let Some(condition) = rejection(volume) {
-        let refusal = Error::new(
-            change.rejection_kind(&condition.reason),
-            format!(
-                "volume {} on {}: {}",
-                volume.metadata.name, volume.spec.owner_node, condition.message
-            ),
-        );
-        return Some(Ok(Answer::Rejected(volume.clone(), refusal)));
-    }
-    // An expansion that ZFS has made does not wait for another change that the agent has put off, such as one of `sync`.
-    if let VolumeChange::Capacity(_) = change
-        && volume.refusal().is_some_and(|c| c.reason == reason::BUSY)
-        && volume.status.actual_capacity >= Some(volume.spec.capacity)
-        && change.is_applied(volume)
-    {
-        return Some(Ok(Answer::Applied(volume.clone())));
-    }
-    // Success needs both: no condition reports a failure, and one condition reports that this generation is applied.
-    let is_confirmed = volume.refusal().is_none()
-        && ["Applied", "Ready"].iter().any(|kind| {
-            volume
-                .condition(kind)
-                .is_some_and(|c| c.status == "True" && c.observed_generation >= generation)
-        });
-    (is_confirmed && change.is_applied(volume)).then(|| Ok(Answer::Applied(volume.clone())))
+/// A volume after its expansion.
+#[derive(Debug, Clone, Copy)]
+pub struct Expanded {
+    pub bytes: u64,
+    pub needs_node_expansion: bool,
 }
 
 impl<S: Store> Controller<S> {
@@ -209,7 +39,7 @@ impl<S: Store> Controller<S> {
         range: Range,
         capability: Option<Capability>,
         deadline: Instant,
-    ) -> Result<csi::ControllerExpandVolumeResponse, Error> {
+    ) -> Result<Expanded, Error> {
         let mut timeline = self.timeline("ControllerExpandVolume", handle);
         let outcome = async {
             let volume = self.find_volume(handle, deadline).await?;
@@ -233,10 +63,10 @@ impl<S: Store> Controller<S> {
                 range.limit
             )));
         }
-        Ok(csi::ControllerExpandVolumeResponse {
-            capacity_bytes: to_i64(handle, bytes)?,
+        Ok(Expanded {
+            bytes,
             // NFS clients see the new quota without a NodeExpandVolume.
-            node_expansion_required: volume.is_zvol(),
+            needs_node_expansion: volume.is_zvol(),
         })
     }
 
@@ -289,30 +119,12 @@ impl<S: Store> Controller<S> {
         range: Range,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let (name, target) = (&volume.metadata.name, target_size(range, volume)?);
+        let target = target_size(range, volume)?;
         let nodes = self.storage_nodes(deadline).await?;
         let Some(pool) = pool_in(&nodes, volume) else {
             return Ok(());
         };
-        let block = block_bytes(&volume.spec.vol_block_size).unwrap_or(1);
-        let base = volume.spec.base_dataset.as_deref().unwrap_or(&pool.name);
-        let (available, used) = pool.space_below(base);
-        let mut max = pool.largest_zvol(available.saturating_add(used), block);
-        // `used` leaves out a pool's filesystem volumes and imported volumes, and all volumes below a dataset that is not reported.
-        let is_counted = match base == pool.name {
-            true => volume.is_zvol() && !volume.is_imported(),
-            false => pool.dataset(base).is_some(),
-        };
-        if !is_counted {
-            max = max.saturating_add(size_of(volume));
-        }
-        if target <= max.max(size_of(volume)) {
-            return Ok(());
-        }
-        Err(Error::out_of_range(format!(
-            "capacity_range: {target} bytes are more than pool {base} of volume {name} could hold, were it empty: \
-             {max} at most"
-        )))
+        check_fits_pool(volume, pool, target)
     }
 
     async fn run_change(
@@ -401,16 +213,5 @@ impl<S: Store> Controller<S> {
                 None => volume = self.find_volume(&handle, deadline).await?,
             }
         }
-    }
-
-    /// Writes the spec; `None` on a conflict with another write.
-    pub async fn write_spec(
-        &self,
-        volume: Volume,
-        spec: VolumeSpec,
-        deadline: Instant,
-    ) -> Result<Option<Volume>, Error> {
-        let volume = Volume { spec, ..volume };
-        write(deadline, self.store.volumes().update_spec(volume)).await
     }
 }

@@ -2,9 +2,7 @@
 
 use std::time::Instant;
 
-use zvolt_proto::csi;
-
-use super::wanted::{Layout, WantedVolume};
+use super::plan::wanted::{Layout, WantedVolume};
 use crate::controller::context::{Controller, finish};
 use crate::controller::placement::place::Reservation;
 use crate::controller::placement::replica::ReplicaChoice;
@@ -21,11 +19,7 @@ use crate::store::{Objects, Store};
 
 impl<S: Store> Controller<S> {
     /// Creates the volume, or returns the existing one if it matches the request.
-    pub async fn create(
-        &self,
-        wanted: WantedVolume,
-        deadline: Instant,
-    ) -> Result<csi::CreateVolumeResponse, Error> {
+    pub async fn create(&self, wanted: WantedVolume, deadline: Instant) -> Result<Volume, Error> {
         if self.config.reach(&wanted.reach).is_none() {
             return Err(Error::invalid(
                 "accessibility_requirements are not supported where every node reaches every volume: leave them out, or tell \
@@ -34,9 +28,7 @@ impl<S: Store> Controller<S> {
         }
         let mut timeline = self.timeline("CreateVolume", &wanted.handle);
         let outcome = self.run_create(&mut timeline, &wanted, deadline).await;
-        Ok(csi::CreateVolumeResponse {
-            volume: Some(self.to_csi(&finish(timeline, outcome)?)?),
-        })
+        finish(timeline, outcome)
     }
 
     async fn run_create(

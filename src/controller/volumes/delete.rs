@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::controller::context::{Controller, finish};
-use crate::controller::holders::holders;
+use crate::controller::holders::{check_unpublished, holders};
 use crate::controller::wait::{delete_and_wait, wait_until, within};
 use crate::model::error::Error;
 use crate::model::volume::Volume;
@@ -52,16 +52,5 @@ impl<S: Store> Controller<S> {
         self.config.has_direct_attach
             && !holders(volume).is_empty()
             && mapped.all(|mapping| mapping.direct.as_ref().is_some_and(|direct| direct.ending))
-    }
-}
-
-/// Refuses the deletion while a node is admitted to the volume or is not yet fenced.
-pub fn check_unpublished(volume: &Volume) -> Result<(), Error> {
-    match holders(volume).first() {
-        None => Ok(()),
-        Some(node) => Err(Error::failed_precondition(format!(
-            "volume {} is published to node {node}: call ControllerUnpublishVolume first",
-            volume.metadata.name
-        ))),
     }
 }

@@ -4,39 +4,15 @@
 //! the object may have been adopted or restored from a backup. So a controller withdraws only objects that it created itself, and the
 //! deletion fails if the agent has updated the object in the meantime. An object that is being deleted never becomes Ready.
 
-use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Instant;
 
-use super::wanted::WantedVolume;
+use super::plan::wanted::WantedVolume;
 use crate::controller::context::Controller;
-use crate::controller::placement::place::reported_pool;
+use crate::controller::placement::plan::reported_pool;
 use crate::controller::wait::{within, write};
 use crate::model::error::Error;
 use crate::model::volume::{FINALIZER, State, Volume};
-use crate::ops::Locked as _;
 use crate::store::{self, Objects, Store};
-
-/// The UIDs of the volumes that this controller has created and no agent has answered yet, by handle.
-#[derive(Debug, Default)]
-pub struct UnansweredVolumes(Mutex<HashMap<String, String>>);
-
-impl UnansweredVolumes {
-    pub fn add(&self, volume: &Volume) {
-        let metadata = &volume.metadata;
-        self.0
-            .locked()
-            .insert(metadata.name.clone(), metadata.uid.clone());
-    }
-
-    pub fn remove(&self, handle: &str) {
-        self.0.locked().remove(handle);
-    }
-
-    fn has(&self, volume: &Volume) -> bool {
-        self.0.locked().get(&volume.metadata.name) == Some(&volume.metadata.uid)
-    }
-}
 
 /// Whether the volume was never Ready, and can be placed in another pool. A copy has to stay with its source.
 fn is_empty_and_movable(volume: &Volume) -> bool {

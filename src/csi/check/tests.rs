@@ -16,14 +16,14 @@ fn stage(
     message: &csi::NodeStageVolumeRequest,
     kubelet_dir: &KubeletDir,
 ) -> Result<StageRequest<Published>, Error> {
-    StageCall::new(message, kubelet_dir)?.with_context(&message.publish_context, &message.secrets)
+    stage_call(message, kubelet_dir)?.with_context(&message.publish_context, &message.secrets)
 }
 
 fn publish(
     message: &csi::NodePublishVolumeRequest,
     kubelet_dir: &KubeletDir,
 ) -> Result<PublishRequest<Published>, Error> {
-    PublishCall::new(message, kubelet_dir)?.with_context(&message.publish_context, &message.secrets)
+    publish_call(message, kubelet_dir)?.with_context(&message.publish_context, &message.secrets)
 }
 
 fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, Error>, word: &str) {

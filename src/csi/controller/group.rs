@@ -7,7 +7,7 @@ use zvolt_proto::csi::group_controller_service_capability::rpc::Type as Rpc;
 use zvolt_proto::csi::group_controller_service_capability::{self, Type};
 
 use super::ControllerService;
-use crate::controller::snapshots::WantedSnapshot;
+use super::answers;
 use crate::csi::calls::Work;
 use crate::csi::check::{self, VolumeId};
 use crate::store::Store;
@@ -33,10 +33,10 @@ impl<S: Store> csi::group_controller_server::GroupController for ControllerServi
         request: Request<csi::CreateVolumeGroupSnapshotRequest>,
     ) -> Result<Response<csi::CreateVolumeGroupSnapshotResponse>, Status> {
         self.serve(request, |controller, message| {
-            let wanted = WantedSnapshot::group(&message)?;
+            let wanted = check::group_snapshot(&message)?;
             let object = wanted.object.clone();
             Ok(Work::on_snapshot(&object, move |deadline| async move {
-                controller.create_group(wanted, deadline).await
+                answers::create_group(&controller, wanted, deadline).await
             }))
         })
         .await
@@ -72,7 +72,7 @@ impl<S: Store> csi::group_controller_server::GroupController for ControllerServi
             check::id("group_snapshot_id", &message.group_snapshot_id)?;
             Ok(Work::read_only(move |deadline| async move {
                 let (id, members) = (&message.group_snapshot_id, &message.snapshot_ids);
-                controller.get_group(id, members, deadline).await
+                answers::get_group(&controller, id, members, deadline).await
             }))
         })
         .await

@@ -7,13 +7,11 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::controller_service_capability::rpc::Type as Rpc;
 use zvolt_proto::csi::controller_service_capability::{self, Type};
 
+use super::answers;
 use super::page::{Entries, Page};
 use crate::controller::context::Controller;
 use crate::controller::holders::{Consumer, volume_not_found};
-use crate::controller::placement::capacity::CapacityQuery;
-use crate::controller::snapshots::{Filter, WantedSnapshot};
-use crate::controller::volumes::validate;
-use crate::controller::volumes::wanted::WantedVolume;
+use crate::controller::snapshots::Filter;
 use crate::csi::calls::{Calls, Work};
 use crate::csi::check::{self, VolumeId};
 use crate::csi::requests::RpcRequest;
@@ -76,10 +74,10 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         request: Request<csi::CreateVolumeRequest>,
     ) -> Result<Response<csi::CreateVolumeResponse>, Status> {
         self.serve(request, |controller, message| {
-            let wanted = WantedVolume::parse(&message)?;
+            let wanted = check::volume(&message)?;
             Ok(Work::on_volume(
                 wanted.handle.clone(),
-                move |deadline| async move { controller.create(wanted, deadline).await },
+                move |deadline| async move { answers::create(&controller, wanted, deadline).await },
             ))
         })
         .await
@@ -164,7 +162,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
             let handle = handle_or_not_found(volume)?;
             Ok(Work::read_only(move |deadline| async move {
                 let volume = controller.find_volume(&handle, deadline).await?;
-                Ok(validate::validate(&message, &volume))
+                Ok(answers::validate(&message, &volume))
             }))
         })
         .await
@@ -193,9 +191,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
             Ok(Work::on_volume(
                 handle.clone(),
                 move |deadline| async move {
-                    controller
-                        .expand(&handle, range, capability, deadline)
-                        .await
+                    answers::expand(&controller, &handle, range, capability, deadline).await
                 },
             ))
         })
@@ -231,11 +227,11 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         request: Request<csi::GetCapacityRequest>,
     ) -> Result<Response<csi::GetCapacityResponse>, Status> {
         self.serve(request, |controller, message| {
-            let Some(query) = CapacityQuery::parse(&message)? else {
+            let Some(query) = check::capacity(&message)? else {
                 return Ok(Work::Done(csi::GetCapacityResponse::default()));
             };
             Ok(Work::read_only(move |deadline| async move {
-                controller.get_capacity(query, deadline).await
+                answers::get_capacity(&controller, query, deadline).await
             }))
         })
         .await
@@ -252,7 +248,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
                 Entries::Volumes,
             )?;
             Ok(Work::read_only(move |deadline| async move {
-                controller.list(page, deadline).await
+                answers::list(&controller, page, deadline).await
             }))
         })
         .await
@@ -265,7 +261,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         self.serve(request, |controller, message| {
             let handle = handle_or_not_found(check::volume_id(&message.volume_id)?)?;
             Ok(Work::read_only(move |deadline| async move {
-                controller.get(&handle, deadline).await
+                answers::get(&controller, &handle, deadline).await
             }))
         })
         .await
@@ -282,7 +278,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
                 Entries::Volumes,
             )?;
             Ok(Work::read_only(move |deadline| async move {
-                controller.list_health(page, deadline).await
+                answers::list_health(&controller, page, deadline).await
             }))
         })
         .await
@@ -295,7 +291,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         self.serve(request, |controller, message| {
             let handle = handle_or_not_found(check::volume_id(&message.volume_id)?)?;
             Ok(Work::read_only(move |deadline| async move {
-                controller.health(&handle, deadline).await
+                answers::health(&controller, &handle, deadline).await
             }))
         })
         .await
@@ -306,10 +302,10 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         request: Request<csi::CreateSnapshotRequest>,
     ) -> Result<Response<csi::CreateSnapshotResponse>, Status> {
         self.serve(request, |controller, message| {
-            let wanted = WantedSnapshot::single(&message)?;
+            let wanted = check::snapshot(&message)?;
             let object = wanted.object.clone();
             Ok(Work::on_snapshot(&object, move |deadline| async move {
-                controller.create_snapshot(wanted, deadline).await
+                answers::create_snapshot(&controller, wanted, deadline).await
             }))
         })
         .await
@@ -353,7 +349,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
                 Entries::Snapshots,
             )?;
             Ok(Work::read_only(move |deadline| async move {
-                controller.list_snapshots(filter, page, deadline).await
+                answers::list_snapshots(&controller, filter, page, deadline).await
             }))
         })
         .await
@@ -366,9 +362,7 @@ impl<S: Store> csi::controller_server::Controller for ControllerService<S> {
         self.serve(request, |controller, message| {
             check::string("snapshot_id", &message.snapshot_id)?;
             Ok(Work::read_only(move |deadline| async move {
-                controller
-                    .get_snapshot(&message.snapshot_id, deadline)
-                    .await
+                answers::get_snapshot(&controller, &message.snapshot_id, deadline).await
             }))
         })
         .await

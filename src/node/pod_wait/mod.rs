@@ -1,9 +1,10 @@
 //! Breaks down the time that a pod waited for a volume into consecutive steps, and records them as one operation. The
-//! prefix of each step's name says which component was responsible. Nothing here does I/O: the steps are reconstructed
+//! prefix of each step's name says which component was responsible. Only `record` does I/O: the steps are reconstructed
 //! afterwards, from the node's journal and a few timestamps.
 //!
 //! Times are nanoseconds since the Unix epoch, by this node's clock.
 
+pub mod record;
 #[cfg(test)]
 mod tests;
 

@@ -14,8 +14,8 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 use zvolt_proto::csi;
 
-use super::list::to_i64;
-use crate::controller::changed_blocks::pages::{Pages, Queues};
+use super::answers::to_i64;
+use crate::controller::changed_blocks::pages::{Pages, Queues, Snapshots};
 use crate::controller::changed_blocks::route::AgentRoute;
 use crate::csi::check;
 use crate::model::error::Error;
@@ -28,17 +28,17 @@ const RANGES_MAX: usize = 4096;
 /// What the task of a call passes to its stream. `None` says that the list is complete.
 type Item = Option<Result<csi::GetMetadataDeltaResponse, Error>>;
 
-pub(in crate::csi) struct MetadataService<S> {
-    pub(in crate::csi) store: Arc<S>,
-    pub(in crate::csi) route: AgentRoute,
-    pub(in crate::csi) queues: Arc<Queues>,
-    pub(in crate::csi) stop: watch::Receiver<bool>,
+pub struct MetadataService<S> {
+    pub store: Arc<S>,
+    pub route: AgentRoute,
+    pub queues: Arc<Queues>,
+    pub stop: watch::Receiver<bool>,
 }
 
 /// A request of either kind, which is not checked yet.
-pub struct Wanted {
-    pub base: Option<String>,
-    pub target: String,
+struct Wanted {
+    base: Option<String>,
+    target: String,
     offset: i64,
     max_results: i32,
 }
@@ -148,9 +148,13 @@ async fn send_all<S: Store>(
     sender: &mpsc::Sender<Item>,
 ) -> Result<(), Error> {
     let (mut offset, limit) = wanted.check()?;
+    let snapshots = Snapshots {
+        base: wanted.base.clone(),
+        target: wanted.target.clone(),
+    };
     let mut has_sent = false;
     loop {
-        let (size, page) = pages.at(wanted, offset).await?;
+        let (size, page) = pages.at(&snapshots, offset).await?;
         let capacity = to_i64(&wanted.target, size)?;
         for extents in page.extents.chunks(limit) {
             send(sender, capacity, extents).await?;

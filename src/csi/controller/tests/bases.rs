@@ -1,7 +1,6 @@
 //! Volumes below a dataset of the user's, and the reasons why a pool cannot take a volume.
 
 use super::*;
-use crate::controller::placement::capacity::CapacityQuery;
 use crate::model::storage_node::{DatasetSpace, FOREIGN, LOST};
 use crate::model::volume::{Provenance, reason};
 
@@ -32,8 +31,8 @@ async fn available_gib(cluster: &Cluster, pools: &str) -> u64 {
         parameters: [("pool".to_owned(), pools.to_owned())].into(),
         ..Default::default()
     };
-    let query = CapacityQuery::parse(&request).unwrap().unwrap();
-    let answer = cluster.controller.get_capacity(query, deadline()).await;
+    let query = check::capacity(&request).unwrap().unwrap();
+    let answer = answers::get_capacity(&cluster.controller, query, deadline()).await;
     answer.unwrap().available_capacity.unsigned_abs() / GIB
 }
 

@@ -1,7 +1,7 @@
 //! The capabilities of CreateVolume and ValidateVolumeCapabilities, with their mount options and filesystem types.
 
+use super::answers::validate;
 use super::*;
-use crate::controller::volumes::validate::validate;
 
 fn capability(mode: Mode, fs_type: &str, options: &[&str]) -> csi::VolumeCapability {
     csi::VolumeCapability {
@@ -26,7 +26,7 @@ fn parse(
     request.volume_capabilities = capabilities;
     let parameters = parameters.iter().map(|(k, v)| ((*k).into(), (*v).into()));
     request.parameters.extend(parameters);
-    WantedVolume::parse(&request)
+    check::volume(&request)
 }
 
 const SHARED: [(&str, &str); 2] = [("type", "filesystem"), ("nfsExportCIDRs", "10.0.0.0/24")];

@@ -85,18 +85,17 @@ async fn rule_07_limits_hold_and_nothing_shrinks() {
         (GIB + BLOCK, 1)
     );
     assert_refused(
-        cluster
-            .controller
-            .expand(
-                "pvc-2",
-                Range {
-                    required: 1,
-                    limit: 0,
-                },
-                None,
-                deadline(),
-            )
-            .await,
+        answers::expand(
+            &cluster.controller,
+            "pvc-2",
+            Range {
+                required: 1,
+                limit: 0,
+            },
+            None,
+            deadline(),
+        )
+        .await,
         ErrorKind::NotFound,
         "pvc-2",
     );
@@ -106,10 +105,7 @@ async fn rule_07_limits_hold_and_nothing_shrinks() {
         limit: 0,
     };
     assert_refused(
-        cluster
-            .controller
-            .expand("pvc-1", range, Some(raw), deadline())
-            .await,
+        answers::expand(&cluster.controller, "pvc-1", range, Some(raw), deadline()).await,
         ErrorKind::InvalidArgument,
         "raw device",
     );
@@ -161,7 +157,13 @@ async fn a_filesystem_volume_that_takes_most_of_its_pool_can_grow_into_the_rest(
     assert_refused(too_large, ErrorKind::OutOfRange, "were it empty");
     let (required, limit) = (10 * GIB, 0);
     let controller = &cluster.controller;
-    let grown = controller.expand("pvc-1", Range { required, limit }, None, deadline());
+    let grown = answers::expand(
+        controller,
+        "pvc-1",
+        Range { required, limit },
+        None,
+        deadline(),
+    );
     assert_eq!(grown.await.unwrap().capacity_bytes.unsigned_abs(), 10 * GIB);
 }
 

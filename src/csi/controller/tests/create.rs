@@ -141,11 +141,8 @@ async fn rule_02_a_volume_that_was_ready_is_not_deleted_after_an_error() {
 #[tokio::test]
 async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
     let cluster = Cluster::new(Agent::Silent);
-    let wanted = WantedVolume::parse(&request()).unwrap();
-    let timed_out = cluster
-        .controller
-        .create(wanted.clone(), short_deadline())
-        .await;
+    let wanted = check::volume(&request()).unwrap();
+    let timed_out = answers::create(&cluster.controller, wanted.clone(), short_deadline()).await;
     assert_refused(timed_out, ErrorKind::DeadlineExceeded, "storage0");
     cluster
         .edit_status(|v| {
@@ -153,7 +150,7 @@ async fn rule_10_every_wait_times_out_and_says_what_it_waited_for() {
         })
         .await;
     assert_refused(
-        cluster.controller.create(wanted, short_deadline()).await,
+        answers::create(&cluster.controller, wanted, short_deadline()).await,
         ErrorKind::DeadlineExceeded,
         "the disk is slow",
     );
@@ -258,7 +255,7 @@ async fn mutable_parameters_override_parameters() {
 fn invalid_create_requests_are_refused() {
     let refuse = |change: fn(&mut csi::CreateVolumeRequest), word: &str| {
         assert_refused(
-            WantedVolume::parse(&request_with(change)),
+            check::volume(&request_with(change)),
             ErrorKind::InvalidArgument,
             word,
         );

@@ -9,10 +9,14 @@ use crate::model::volume::reason;
 impl Cluster {
     /// Returns the statuses and reasons from ControllerGetVolumeHealth, and asserts that ControllerListVolumeHealth reports the same.
     async fn health(&self) -> Vec<(Health, String)> {
-        let one = self.controller.health("pvc-1", deadline()).await.unwrap();
+        let one = answers::health(&self.controller, "pvc-1", deadline())
+            .await
+            .unwrap();
         let one = one.volume_health.unwrap();
         let page = Page::new(0, "", Entries::Volumes).unwrap();
-        let all = self.controller.list_health(page, deadline()).await.unwrap();
+        let all = answers::list_health(&self.controller, page, deadline())
+            .await
+            .unwrap();
         match one.health_statuses.is_empty() {
             true => assert_eq!(all.entries, []),
             false => assert_eq!(all.entries, std::slice::from_ref(&one)),
@@ -41,7 +45,7 @@ async fn a_healthy_volume_reports_no_problem() {
         .await;
     assert_eq!(cluster.health().await, []);
     assert_refused(
-        cluster.controller.health("pvc-2", deadline()).await,
+        answers::health(&cluster.controller, "pvc-2", deadline()).await,
         ErrorKind::NotFound,
         "pvc-2",
     );

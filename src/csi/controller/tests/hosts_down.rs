@@ -1,7 +1,6 @@
 //! Tests the placement of new volumes while a storage host is down, which means that its agent does not renew its Lease.
 
 use super::*;
-use crate::controller::placement::capacity::CapacityQuery;
 use crate::store::agents::Agents;
 use crate::store::conformance;
 
@@ -45,10 +44,8 @@ impl Cluster {
 async fn a_host_that_is_down_gets_only_volumes_that_no_other_can_take() {
     let cluster = Cluster::of_two_hosts().await;
     cluster.lose_storage0();
-    let query = CapacityQuery::parse(&csi::GetCapacityRequest::default());
-    let capacity = cluster
-        .controller
-        .get_capacity(query.unwrap().unwrap(), deadline());
+    let query = check::capacity(&csi::GetCapacityRequest::default());
+    let capacity = answers::get_capacity(&cluster.controller, query.unwrap().unwrap(), deadline());
     let available = capacity.await.unwrap().available_capacity;
     assert_eq!(available.unsigned_abs(), 4 * GIB);
     cluster.create_default().await;
@@ -113,7 +110,7 @@ async fn rule_02_a_volume_that_may_have_data_is_not_made_again_on_another_host()
     cluster.edit_status(make_ready).await;
     let ready = cluster.volume().await;
     cluster.lose_storage0();
-    let wanted = WantedVolume::parse(&request()).unwrap();
+    let wanted = check::volume(&request()).unwrap();
     let left = cluster
         .controller
         .withdraw(seen.clone(), &wanted, deadline());

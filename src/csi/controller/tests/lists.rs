@@ -1,9 +1,9 @@
 //! Lists, single volumes and snapshots, and ValidateVolumeCapabilities.
 
 use super::super::page::{Entries, Page};
+use super::answers::validate as validate_request;
 use super::*;
 use crate::controller::snapshots::Filter;
-use crate::controller::volumes::validate::validate as validate_request;
 
 fn page(max_entries: i32, token: &str, entries: Entries) -> Page {
     Page::new(max_entries, token, entries).unwrap()
@@ -16,10 +16,7 @@ impl Cluster {
             snapshot: snapshot.map(str::to_owned),
         };
         let page = page(0, "", Entries::Snapshots);
-        let answer = self
-            .controller
-            .list_snapshots(filter, page, deadline())
-            .await;
+        let answer = answers::list_snapshots(&self.controller, filter, page, deadline()).await;
         let entries = answer.unwrap().entries.into_iter();
         entries.map(|e| e.snapshot.unwrap().snapshot_id).collect()
     }
@@ -38,7 +35,9 @@ async fn volumes_are_listed_in_pages_with_their_published_nodes() {
     cluster.publish("node0").await.unwrap();
     let list = async |max_entries, token: &str| {
         let page = page(max_entries, token, Entries::Volumes);
-        cluster.controller.list(page, deadline()).await.unwrap()
+        answers::list(&cluster.controller, page, deadline())
+            .await
+            .unwrap()
     };
     let first = list(2, "").await;
     let ids = |answer: &csi::ListVolumesResponse| -> Vec<String> {
@@ -58,11 +57,13 @@ async fn volumes_are_listed_in_pages_with_their_published_nodes() {
         (vec!["pvc-3".to_owned()], ""),
         "the last entry of the first page is gone, and no other is skipped"
     );
-    let one = cluster.controller.get("pvc-1", deadline()).await.unwrap();
+    let one = answers::get(&cluster.controller, "pvc-1", deadline())
+        .await
+        .unwrap();
     assert_eq!(one.volume, first.entries[0].volume);
     assert_eq!(one.status.unwrap().published_node_ids, ["node0"]);
     assert_refused(
-        cluster.controller.get("pvc-2", deadline()).await,
+        answers::get(&cluster.controller, "pvc-2", deadline()).await,
         ErrorKind::NotFound,
         "pvc-2",
     );
@@ -99,24 +100,23 @@ async fn snapshots_are_listed_by_volume_and_by_id() {
         assert_eq!(cluster.snapshots(volume, snapshot).await, none);
     }
     let controller = &cluster.controller;
-    let first = controller
-        .list_snapshots(
-            Filter::default(),
-            page(2, "", Entries::Snapshots),
-            deadline(),
-        )
-        .await
-        .unwrap();
+    let first = answers::list_snapshots(
+        controller,
+        Filter::default(),
+        page(2, "", Entries::Snapshots),
+        deadline(),
+    )
+    .await
+    .unwrap();
     let next = page(2, &first.next_token, Entries::Snapshots);
-    let rest = controller
-        .list_snapshots(Filter::default(), next, deadline())
+    let rest = answers::list_snapshots(controller, Filter::default(), next, deadline())
         .await
         .unwrap();
     assert_eq!((first.entries.len(), rest.entries.len()), (2, 1));
     assert_eq!(rest.next_token, "");
     for id in ["none-exist-id", "pvc-2@b", "pvc-1@none"] {
         assert_refused(
-            controller.get_snapshot(id, deadline()).await,
+            answers::get_snapshot(controller, id, deadline()).await,
             ErrorKind::NotFound,
             id,
         );
@@ -131,7 +131,7 @@ async fn a_pending_snapshot_is_found_by_id_but_not_listed() {
     let timed_out = cluster.snapshot_by("s", "pvc-1", short_deadline()).await;
     assert_refused(timed_out, ErrorKind::DeadlineExceeded, "snapshot s");
     assert_eq!(cluster.snapshots(None, None).await, [""; 0]);
-    let pending = cluster.controller.get_snapshot("pvc-1@s", deadline()).await;
+    let pending = answers::get_snapshot(&cluster.controller, "pvc-1@s", deadline()).await;
     let pending = pending.unwrap().snapshot.unwrap();
     assert!(!pending.ready_to_use && pending.creation_time.is_some());
     assert_eq!(pending.size_bytes, 0);

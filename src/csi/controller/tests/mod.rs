@@ -24,11 +24,10 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::access_mode::Mode;
 use zvolt_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
-use crate::controller::context::Topology;
-use crate::controller::context::{Controller, ControllerConfig};
+use super::answers;
+use crate::controller::context::{Controller, ControllerConfig, Topology};
 use crate::controller::holders::Consumer;
-use crate::controller::snapshots::WantedSnapshot;
-use crate::controller::volumes::wanted::WantedVolume;
+use crate::controller::volumes::plan::wanted::WantedVolume;
 use crate::csi::check;
 use crate::model::capacity::Range;
 use crate::model::error::{Error, ErrorKind};
@@ -171,9 +170,9 @@ impl Cluster {
     }
 
     pub async fn create(&self, request: &csi::CreateVolumeRequest) -> Result<csi::Volume, Error> {
-        let wanted = WantedVolume::parse(request)?;
+        let wanted = check::volume(request)?;
         // Box the future, as the server does. A test with a dozen unboxed ones would overflow its stack.
-        let answer = Box::pin(self.controller.create(wanted, deadline())).await?;
+        let answer = Box::pin(answers::create(&self.controller, wanted, deadline())).await?;
         Ok(answer.volume.unwrap())
     }
 
@@ -221,10 +220,7 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<u64, Error> {
         let range = Range { required, limit };
-        let answer = self
-            .controller
-            .expand("pvc-1", range, None, deadline)
-            .await?;
+        let answer = answers::expand(&self.controller, "pvc-1", range, None, deadline).await?;
         assert!(answer.node_expansion_required);
         Ok(answer.capacity_bytes.unsigned_abs())
     }
@@ -245,16 +241,16 @@ impl Cluster {
             name: name.into(),
             ..Default::default()
         };
-        let wanted = WantedSnapshot::single(&request)?;
-        let answer = self.controller.create_snapshot(wanted, deadline).await?;
+        let wanted = check::snapshot(&request)?;
+        let answer = answers::create_snapshot(&self.controller, wanted, deadline).await?;
         Ok(answer.snapshot.unwrap())
     }
 
     /// Creates the object of `pvc-1` without an answer from the agent, like a CreateVolume that was interrupted. The agent stays `Silent`.
     pub async fn write_unanswered(&self) {
         self.set_agent(Agent::Silent);
-        let wanted = WantedVolume::parse(&request()).unwrap();
-        let timed_out = self.controller.create(wanted, short_deadline()).await;
+        let wanted = check::volume(&request()).unwrap();
+        let timed_out = answers::create(&self.controller, wanted, short_deadline()).await;
         assert_refused(timed_out, ErrorKind::DeadlineExceeded, "pvc-1");
     }
 

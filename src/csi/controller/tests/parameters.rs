@@ -57,7 +57,7 @@ fn one_message_has_the_faults_of_the_capability_and_of_both_classes() {
     let mut request = request_of_class("btrfs", &[("pool", "tank"), ("dedup", "on")]);
     request.mutable_parameters.insert("synk".into(), "x".into());
     for word in ["btrfs", "dedup", "did you mean sync?"] {
-        let outcome = WantedVolume::parse(&request);
+        let outcome = check::volume(&request);
         assert_refused(outcome, ErrorKind::InvalidArgument, word);
     }
 }
@@ -75,11 +75,7 @@ async fn io_limit_of_a_filesystem_volume_is_refused_by_name() {
         .mutable_parameters
         .insert("writeIOPS".into(), "50".into());
     for refused in [&in_class, &in_attributes] {
-        assert_refused(
-            WantedVolume::parse(refused),
-            ErrorKind::InvalidArgument,
-            refusal,
-        );
+        assert_refused(check::volume(refused), ErrorKind::InvalidArgument, refusal);
     }
     let cluster = Cluster::new(Agent::Succeeds);
     cluster.create(&request).await.unwrap();
@@ -92,5 +88,5 @@ async fn io_limit_of_a_filesystem_volume_is_refused_by_name() {
     in_attributes
         .mutable_parameters
         .insert("writeIOPS".into(), "none".into());
-    WantedVolume::parse(&in_attributes).unwrap();
+    check::volume(&in_attributes).unwrap();
 }

@@ -7,7 +7,7 @@ use crate::model::volume::reason;
 fn capacity(change: impl Fn(&mut csi::GetCapacityRequest)) -> Result<Option<CapacityQuery>, Error> {
     let mut request = csi::GetCapacityRequest::default();
     change(&mut request);
-    CapacityQuery::parse(&request)
+    check::capacity(&request)
 }
 
 fn parameters(given: &[(&str, &str)]) -> std::collections::HashMap<String, String> {
@@ -19,9 +19,7 @@ impl Cluster {
     /// Available capacity, largest and smallest volume, in bytes.
     async fn get_capacity(&self, change: impl Fn(&mut csi::GetCapacityRequest)) -> (u64, u64, u64) {
         let query = capacity(change).unwrap().unwrap();
-        let answer = self
-            .controller
-            .get_capacity(query, deadline())
+        let answer = answers::get_capacity(&self.controller, query, deadline())
             .await
             .unwrap();
         let unsigned = |value: Option<i64>| value.unwrap().unsigned_abs();
@@ -204,9 +202,9 @@ async fn concurrent_thick_volumes_never_share_space() {
         let controller = cluster.controller.clone();
         let request = thick(&format!("pvc-{number}"), "tank", GIB);
         tasks.spawn(async move {
-            let wanted = WantedVolume::parse(&request)?;
+            let wanted = check::volume(&request)?;
             let deadline = Instant::now() + Duration::from_secs(60);
-            controller.create(wanted, deadline).await
+            answers::create(&controller, wanted, deadline).await
         });
     }
     let (mut made, mut full) = (0, 0);

@@ -2,7 +2,7 @@
 //! declared first acts last.
 
 use super::*;
-use crate::controller::volumes::delete::check_unpublished;
+use crate::controller::holders::check_unpublished;
 use crate::controller::wait::{delete_and_wait, delete_failed};
 use crate::model::volume::reason;
 
@@ -218,7 +218,7 @@ async fn rule_07_space_that_two_controllers_promise_is_given_once() {
     // Neither volume is in the store when the other one is placed.
     let mut kept = Vec::new();
     for (cluster, name) in [(&one, "a"), (&other, "b")] {
-        let wanted = WantedVolume::parse(&thick(name)).unwrap();
+        let wanted = check::volume(&thick(name)).unwrap();
         let placed = cluster.controller.place(&wanted, deadline()).await.unwrap();
         assert_eq!(placed.1.place.base, "tank");
         kept.push(placed);

@@ -10,8 +10,8 @@ impl Cluster {
             source_volume_ids: volumes.iter().map(|id| (*id).to_owned()).collect(),
             ..Default::default()
         };
-        let wanted = WantedSnapshot::group(&request)?;
-        let answer = self.controller.create_group(wanted, deadline()).await?;
+        let wanted = check::group_snapshot(&request)?;
+        let answer = answers::create_group(&self.controller, wanted, deadline()).await?;
         Ok(answer.group_snapshot.unwrap())
     }
 
@@ -247,12 +247,12 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
             "snapshot_ids",
         );
         assert_refused(
-            cluster.controller.get_group(id, wrong, deadline()).await,
+            answers::get_group(&cluster.controller, id, wrong, deadline()).await,
             ErrorKind::InvalidArgument,
             "snapshot_ids",
         );
     }
-    let found = cluster.controller.get_group(id, &members, deadline()).await;
+    let found = answers::get_group(&cluster.controller, id, &members, deadline()).await;
     assert_eq!(found.unwrap().group_snapshot, Some(group.clone()));
     cluster
         .controller
@@ -265,7 +265,7 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
         .await
         .unwrap();
     assert_refused(
-        cluster.controller.get_group(id, &members, deadline()).await,
+        answers::get_group(&cluster.controller, id, &members, deadline()).await,
         ErrorKind::NotFound,
         id,
     );
@@ -277,7 +277,7 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
         .await
         .unwrap();
     assert_refused(
-        cluster.controller.get_group("s", &[], deadline()).await,
+        answers::get_group(&cluster.controller, "s", &[], deadline()).await,
         ErrorKind::NotFound,
         "s",
     );

@@ -2,7 +2,6 @@
 
 use super::super::page::{Entries, Page};
 use super::*;
-use crate::controller::placement::capacity::CapacityQuery;
 use crate::csi::topology::segment;
 
 /// Storage hosts in the domains `a` and `b`, and one without a domain, which every domain reaches.
@@ -152,9 +151,13 @@ async fn list_and_get_report_the_topology_that_create_returned() {
     let cluster = racks().await;
     let made = cluster.create(&wanted("v", &["a"], &[])).await.unwrap();
     let page = Page::new(0, "", Entries::Volumes).unwrap();
-    let listed = cluster.controller.list(page, deadline()).await.unwrap();
+    let listed = answers::list(&cluster.controller, page, deadline())
+        .await
+        .unwrap();
     assert_eq!(listed.entries[0].volume.as_ref(), Some(&made));
-    let one = cluster.controller.get("v", deadline()).await.unwrap();
+    let one = answers::get(&cluster.controller, "v", deadline())
+        .await
+        .unwrap();
     assert_eq!(one.volume, Some(made));
 }
 
@@ -163,11 +166,9 @@ async fn available(cluster: &Cluster, from: Option<csi::Topology>) -> i64 {
         accessible_topology: from,
         ..Default::default()
     };
-    match CapacityQuery::parse(&request).unwrap() {
+    match check::capacity(&request).unwrap() {
         Some(query) => {
-            let answer = cluster
-                .controller
-                .get_capacity(query, deadline())
+            let answer = answers::get_capacity(&cluster.controller, query, deadline())
                 .await
                 .unwrap();
             answer.available_capacity

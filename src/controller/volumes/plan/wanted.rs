@@ -1,13 +1,12 @@
-//! Parses a CreateVolume request into the wanted volume, and checks whether an existing volume matches it. Pure.
+//! Turns a request into the wanted volume, and checks whether an existing volume matches it. Pure.
 
-use zvolt_proto::csi;
+use std::collections::HashMap;
 
 use super::source::{Source, SourceInfo};
 use crate::controller::holders::size_of;
 use crate::controller::placement::place::Reservation;
 use crate::controller::placement::replica::may_be_elsewhere;
-use crate::csi::{check, topology};
-use crate::model::capability::Capabilities;
+use crate::model::capability::{Capabilities, agree_on_fs_type};
 use crate::model::capacity::{self, Range};
 use crate::model::encryption::Encryption;
 use crate::model::error::Error;
@@ -21,6 +20,18 @@ use crate::model::volume::{
     Tuning, Volume, VolumeMode, VolumeSpec, VolumeStatus, VolumeType,
 };
 use crate::model::{authentication, names, quote};
+
+/// What a caller asks of a new volume. A malformed part comes as its error, because the faults of the classes are reported first.
+#[derive(Debug)]
+pub struct VolumeRequest<'a> {
+    pub name: &'a str,
+    pub capabilities: Capabilities,
+    pub parameters: &'a HashMap<String, String>,
+    pub mutable_parameters: &'a HashMap<String, String>,
+    pub reach: Result<Reach, Error>,
+    pub source: Option<Result<Source, Error>>,
+    pub range: Result<Range, capacity::Error>,
+}
 
 /// A checked CreateVolume request.
 #[derive(Debug, Clone)]
@@ -64,11 +75,11 @@ pub struct Layout {
 }
 
 impl WantedVolume {
-    pub fn parse(request: &csi::CreateVolumeRequest) -> Result<Self, Error> {
-        check::string("name", &request.name)?;
-        let (capabilities, parameters, changes) = parse_classes(request)?;
+    pub fn new(request: VolumeRequest<'_>) -> Result<Self, Error> {
+        let (parameters, changes) = parse_classes(&request)?;
+        let capabilities = request.capabilities;
         changes.replica.check(&parameters.tuning)?;
-        let reach = topology::parse_requirement(request.accessibility_requirements.as_ref())?;
+        let reach = request.reach?;
         let volume_mode = capabilities.volume_mode();
         // One StorageClass may serve all kinds of volumes, so ignore its fsType and mkfs options unless we format a zvol.
         let (fs_type, mut mkfs_options) = match (parameters.volume_type, volume_mode) {
@@ -78,7 +89,7 @@ impl WantedVolume {
             ),
             _ => (None, Vec::new()),
         };
-        let source = Source::parse(request.volume_content_source.as_ref())?;
+        let source = request.source.transpose()?;
         if source.is_some() {
             mkfs_options.clear();
         }
@@ -89,10 +100,9 @@ impl WantedVolume {
             (_, 0, 0) => NfsRootUser::Nobody,
             _ => NfsRootUser::Owner,
         };
-        let asked = request.capacity_range.unwrap_or_default();
         Ok(Self {
-            handle: names::handle_of(&request.name),
-            name: request.name.clone(),
+            handle: names::handle_of(request.name),
+            name: request.name.to_owned(),
             volume_type: parameters.volume_type,
             nfs_root_user,
             sharing: parameters.sharing,
@@ -110,7 +120,7 @@ impl WantedVolume {
             encryption: parameters.encryption,
             claim: parameters.claim,
             source,
-            range: Range::new(asked.required_bytes, asked.limit_bytes)?,
+            range: request.range?,
         })
     }
 
@@ -404,13 +414,11 @@ impl WantedVolume {
 
 /// Parses the parts of a request that come from a StorageClass and a VolumeAttributesClass. The error has the faults of all parts,
 /// because a class cannot be edited: each further attempt means deleting it and creating it again.
-fn parse_classes(
-    request: &csi::CreateVolumeRequest,
-) -> Result<(Capabilities, Parameters, Changes), Error> {
-    let capabilities = check::capabilities(&request.volume_capabilities)?;
+fn parse_classes(request: &VolumeRequest<'_>) -> Result<(Parameters, Changes), Error> {
+    let capabilities = &request.capabilities;
     let (parameters, mut faults) =
-        Parameters::read(&request.parameters, capabilities.implied_type());
-    let changes = Changes::parse(&request.mutable_parameters).unwrap_or_else(|more| {
+        Parameters::read(request.parameters, capabilities.implied_type());
+    let changes = Changes::parse(request.mutable_parameters).unwrap_or_else(|more| {
         faults.0.extend(more.0);
         Changes::default()
     });
@@ -418,30 +426,15 @@ fn parse_classes(
         faults.0.extend(more.0);
     }
     let asked = capabilities.fs_type();
-    let filesystem = match (parameters.volume_type, &request.volume_content_source) {
+    let filesystem = match (parameters.volume_type, &request.source) {
         // A copy has the filesystem of its source, which is not known yet.
         (VolumeType::Block, Some(_)) => parameters.fs_type.or(asked).map(Filesystem::inherited),
         _ => Some(Filesystem::of_class(&parameters, asked)),
     };
     let checked = capabilities.check(parameters.volume_type, filesystem.as_ref());
     match (checked, faults.or_ok(parameters)) {
-        (Ok(()), parameters) => Ok((capabilities, parameters?, changes)),
+        (Ok(()), parameters) => Ok((parameters?, changes)),
         (Err(unsupported), Ok(_)) => Err(unsupported.into()),
         (Err(unsupported), Err(faults)) => Err(Error::invalid(format!("{unsupported}; {faults}"))),
-    }
-}
-
-/// The filesystem that the capability or the parameter asks for. Fails if they name different ones.
-pub fn agree_on_fs_type(
-    capability: Option<FsType>,
-    parameter: Option<FsType>,
-) -> Result<Option<FsType>, Error> {
-    match (capability, parameter) {
-        (Some(one), Some(other)) if one != other => Err(Error::invalid(format!(
-            "volume_capability asks for {}, parameter fsType for {}: they must agree",
-            one.as_str(),
-            other.as_str()
-        ))),
-        (one, other) => Ok(one.or(other)),
     }
 }

@@ -7,8 +7,8 @@ use tokio::time::timeout_at;
 use tonic::{Request, Response, Status};
 use zvolt_proto::trace as proto;
 
-use super::calls::{Calls, Work};
-use super::check;
+use crate::csi::calls::{Calls, Work};
+use crate::csi::check;
 use crate::node::link::admissions::Admissions;
 use crate::ops::timeline::StepRecord;
 use crate::ops::{Journal, Operation};

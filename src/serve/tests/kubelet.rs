@@ -12,10 +12,10 @@ use zvolt_proto::registration::registration_client::RegistrationClient;
 use zvolt_proto::registration::{InfoRequest, PluginInfo, RegistrationStatus};
 
 use super::*;
-use crate::csi::registration::DriverInfo;
-use crate::csi::{healthz, registration};
 use crate::model::readiness::Readiness;
 use crate::node::KubeletDir;
+use crate::serve::registration::DriverInfo;
+use crate::serve::{healthz, registration};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use tokio::sync::watch;
 
 use crate::agent::{AgentConfig, KeyServer};
 use crate::channel::ServerKey;
-use crate::cli::access::key_in;
 use crate::store::Cluster;
 use crate::store::dir::MemberFolder;
 
@@ -47,4 +46,12 @@ pub(super) fn of_standalone(config: &AgentConfig, store: &Path) -> Result<Option
         addresses: config.access_addresses(),
         members,
     }))
+}
+
+/// The lasting key of a standalone host. Nodes recognize the host by it, and it signs their tickets.
+pub fn key_in(members: &MemberFolder) -> Result<ServerKey> {
+    let stored = members.key(ServerKey::generate()?.private())?;
+    ServerKey::parse(&stored).context(
+        "the file access/key in the store is damaged: delete it, and grant all nodes again",
+    )
 }

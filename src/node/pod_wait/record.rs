@@ -1,20 +1,19 @@
 //! Records in the journal how long each pod waited for its volume. This is done after the pod's NodePublishVolume has been answered.
 
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use zvolt_proto::csi::NodePublishVolumeRequest;
-
+use super::{Attach, Moments, assemble};
 use crate::model::names::is_object_name;
 use crate::node::KubeletDir;
 use crate::node::link::admissions::Admissions;
-use crate::node::pod_wait::{self, Attach, Moments};
 use crate::ops::Journal;
 use crate::ops::timeline::unix_nanos;
 
 #[derive(Debug)]
-pub(super) struct PodWaits {
+pub struct PodWaits {
     journal: Journal,
     kubelet_dir: Arc<KubeletDir>,
     admissions: Option<Arc<Admissions>>,
@@ -24,7 +23,7 @@ pub(super) struct PodWaits {
 
 /// A NodePublishVolume for a pod.
 #[derive(Debug)]
-pub(super) struct PodCall {
+pub struct PodCall {
     volume: String,
     /// `namespace/name`.
     pod: String,
@@ -35,22 +34,21 @@ pub(super) struct PodCall {
 
 impl PodCall {
     /// `None` if the request names no pod, as with orchestrators other than Kubernetes.
-    pub(super) fn of(request: &NodePublishVolumeRequest) -> Option<Self> {
-        let field = |key: &str| {
-            request
-                .volume_context
-                .get(key)
-                .filter(|text| is_object_name(text))
-        };
+    pub fn of(
+        volume: &str,
+        volume_context: &HashMap<String, String>,
+        publish_context: &HashMap<String, String>,
+    ) -> Option<Self> {
+        let field = |key: &str| volume_context.get(key).filter(|text| is_object_name(text));
         let uid = field("csi.storage.k8s.io/pod.uid")?;
         let namespace = field("csi.storage.k8s.io/pod.namespace")?;
         let name = field("csi.storage.k8s.io/pod.name")?;
         Some(Self {
-            volume: request.volume_id.clone(),
+            volume: volume.to_owned(),
             pod: format!("{namespace}/{name}"),
             uid: uid.clone(),
             arrived: unix_nanos(SystemTime::now()),
-            attach: match request.publish_context.is_empty() {
+            attach: match publish_context.is_empty() {
                 true => Attach::Direct,
                 false => Attach::Kubernetes,
             },
@@ -59,7 +57,7 @@ impl PodCall {
 }
 
 impl PodWaits {
-    pub(super) fn new(
+    pub fn new(
         journal: Journal,
         kubelet_dir: Arc<KubeletDir>,
         admissions: Option<Arc<Admissions>>,
@@ -73,7 +71,7 @@ impl PodWaits {
     }
 
     /// Records, in the background, the wait that ended with this call.
-    pub(super) fn record_later(self: &Arc<Self>, call: PodCall) {
+    pub fn record_later(self: &Arc<Self>, call: PodCall) {
         let waits = self.clone();
         tokio::spawn(async move {
             // Yield, so that the connection's task can send the answer first.
@@ -98,7 +96,7 @@ impl PodWaits {
             attach: call.attach,
         };
         let operations = self.journal.operations(Some(&call.volume));
-        if let Some(wait) = pod_wait::assemble(&call.pod, &moments, &operations) {
+        if let Some(wait) = assemble(&call.pod, &moments, &operations) {
             self.journal.push(wait);
         }
     }
@@ -114,22 +112,18 @@ mod tests {
     use super::*;
     use crate::ops::Timeline;
 
-    fn request(uid: &str) -> NodePublishVolumeRequest {
+    fn call(uid: &str) -> Option<PodCall> {
         let fields = [("uid", uid), ("namespace", "shop"), ("name", "db-0")];
         let fields =
             fields.map(|(key, value)| (format!("csi.storage.k8s.io/pod.{key}"), value.to_owned()));
-        NodePublishVolumeRequest {
-            volume_id: "pvc-1".into(),
-            volume_context: fields.into(),
-            ..Default::default()
-        }
+        PodCall::of("pvc-1", &fields.into(), &HashMap::new())
     }
 
     #[test]
     fn rule_12_a_pod_uid_that_is_not_a_valid_name_is_ignored() {
-        assert!(PodCall::of(&request("0b5c-51c7")).is_some());
+        assert!(call("0b5c-51c7").is_some());
         for uid in ["", "..", "a/b", "/etc"] {
-            assert!(PodCall::of(&request(uid)).is_none(), "{uid}");
+            assert!(call(uid).is_none(), "{uid}");
         }
     }
 
@@ -144,7 +138,7 @@ mod tests {
                 started,
                 ..PodWaits::new(journal.clone(), Arc::new(dir), None)
             };
-            let call = PodCall::of(&request("u")).unwrap();
+            let call = call("u").unwrap();
             let mut publish = Timeline::start("NodePublishVolume", "pvc-1", Some(&journal));
             publish.record_wait("mount.bind");
             publish.finish(Ok(()));

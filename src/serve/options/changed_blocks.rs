@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use tokio::sync::watch;
 
-use super::copy_options::{parse_switch, portals_at, ports_of};
+use super::copies::{parse_switch, portals_at, ports_of};
 use crate::agent::{AgentConfig, ChangedBlocks, CopySettings};
 use crate::channel::ServerKey;
 use crate::channel::peers::LinkSettings;
@@ -16,7 +16,7 @@ use crate::store::kube::KubeStore;
 
 /// Whether changed blocks are listed.
 #[derive(Debug, Args)]
-pub(in crate::cli) struct ChangedBlocksSwitch {
+pub struct ChangedBlocksSwitch {
     /// Tell backup tools which blocks of a snapshot are allocated or have changed, by CSI's SnapshotMetadata service. In a cluster, the
     /// controller and the agents all need this, and the Service, Secret and ConfigMap named zvolt-channel must exist
     #[arg(long, env = "ZVOLT_CHANGED_BLOCKS", value_parser = parse_switch)]
@@ -25,7 +25,7 @@ pub(in crate::cli) struct ChangedBlocksSwitch {
 
 impl ChangedBlocksSwitch {
     /// The controller's end and the agent's end in a process that has both.
-    pub(super) fn of_standalone(&self) -> Option<(AgentRoute, ChangedBlocks)> {
+    pub fn of_standalone(&self) -> Option<(AgentRoute, ChangedBlocks)> {
         self.changed_blocks.then(|| {
             let agent = Arc::new(OnceLock::new());
             (
@@ -36,14 +36,14 @@ impl ChangedBlocksSwitch {
     }
 
     /// The controller's end in a cluster.
-    pub(super) fn of_controller(&self, store: Arc<KubeStore>) -> Option<AgentRoute> {
+    pub fn of_controller(&self, store: Arc<KubeStore>) -> Option<AgentRoute> {
         self.changed_blocks.then(|| AgentRoute::in_cluster(store))
     }
 }
 
 /// Where an agent answers the controller's requests for changed blocks.
 #[derive(Debug, Args)]
-pub(in crate::cli) struct ChangedBlocksOptions {
+pub struct ChangedBlocksOptions {
     #[command(flatten)]
     switch: ChangedBlocksSwitch,
     /// Address of this host at which the controller asks for changed blocks. Default: the addresses of --portal
@@ -56,7 +56,7 @@ pub(in crate::cli) struct ChangedBlocksOptions {
 
 impl ChangedBlocksOptions {
     /// The agent's end in a cluster. It begins to follow the controllers' public key.
-    pub(super) fn of_agent(
+    pub fn of_agent(
         &self,
         config: &AgentConfig,
         copies: Option<&CopySettings>,
@@ -91,7 +91,7 @@ impl ChangedBlocksOptions {
     }
 }
 
-pub(super) fn parse_address(text: &str) -> Result<IpAddr, &'static str> {
+pub fn parse_address(text: &str) -> Result<IpAddr, &'static str> {
     let address = text.trim().trim_matches(['[', ']']).parse::<IpAddr>().ok();
     let expected = "expected an IP address that the controller can connect to, without a port: 10.0.0.1 or fd00::1";
     address

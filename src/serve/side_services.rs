@@ -7,11 +7,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::super::options::Telemetry;
-use crate::csi::healthz::{self, Address};
-use crate::csi::recreated_socket::RecreatedSocket;
-use crate::csi::registration::{self, DriverInfo};
-use crate::csi::socket::{Endpoint, ListeningSocket};
+use super::healthz::{self, Address};
+use super::options::Telemetry;
+use super::recreated_socket::RecreatedSocket;
+use super::registration::{self, DriverInfo};
+use super::socket::{Endpoint, ListeningSocket};
 use crate::model::readiness::Readiness;
 use crate::node::KubeletDir;
 use crate::ops::Journal;

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::options::parse_directory;
+use super::values::parse_directory;
 use crate::agent::AccessSettings;
 use crate::model::host_access::AccessLevel;
 use crate::node::link::keys::TicketSource;
 
 /// Options of a storage host.
 #[derive(Debug, Args)]
-pub(super) struct AccessOptions {
+pub struct AccessOptions {
     /// Who may connect. closed: each node needs its own key, which it fetches from this host, and NFS answers only the node's addresses.
     /// tls: block volumes also use TLS, which needs tlshd. open: a node's name is enough. The value can change while volumes are in
     /// use. Nodes need --tickets or --tickets-from. Default: open, and no keys are served
@@ -34,7 +34,7 @@ pub(super) struct AccessOptions {
 }
 
 impl AccessOptions {
-    pub(super) fn settings(self) -> AccessSettings {
+    pub fn settings(self) -> AccessSettings {
         AccessSettings {
             mode: self.access,
             port: self.access_port,
@@ -53,7 +53,7 @@ fn parse_level(text: &str) -> Result<AccessLevel, &'static str> {
 
 /// Options of a node.
 #[derive(Debug, Args)]
-pub(super) struct TicketOptions {
+pub struct TicketOptions {
     /// Folder with this node's tickets for closed standalone hosts, one file each, as `zvolt access grant` prints them. Changes apply
     /// without a restart
     #[arg(long, value_name = "DIR", env = "ZVOLT_TICKETS", value_parser = parse_directory)]
@@ -65,7 +65,7 @@ pub(super) struct TicketOptions {
 }
 
 impl TicketOptions {
-    pub(super) fn source(&self, network_domain: Option<String>) -> Option<TicketSource> {
+    pub fn source(&self, network_domain: Option<String>) -> Option<TicketSource> {
         let controller = self
             .tickets_from
             .clone()

@@ -13,20 +13,20 @@ use zvolt_proto::csi::node_server::NodeServer;
 use zvolt_proto::csi::snapshot_metadata_server::SnapshotMetadataServer;
 use zvolt_proto::trace::trace_server::TraceServer;
 
-use super::calls::Calls;
-use super::controller::{ControllerService, MetadataService};
-use super::identity::IdentityService;
-use super::node::NodeService;
-use super::pod_waits::PodWaits;
 use super::recreated_socket::RecreatedSocket;
 use super::socket;
 use super::trace::TraceService;
 use crate::controller::attach_limit::AttachLimit;
 use crate::controller::changed_blocks::route::AgentRoute;
-use crate::controller::context::Topology;
-use crate::controller::context::{Controller, ControllerConfig};
+use crate::controller::context::{Controller, ControllerConfig, Topology};
+use crate::csi::calls::Calls;
+use crate::csi::controller::{ControllerService, MetadataService};
+use crate::csi::identity::IdentityService;
+use crate::csi::node::NodeService;
 use crate::node::Node;
+use crate::node::calls::NodeCalls;
 use crate::node::link::admissions::{self, NodeChannel};
+use crate::node::pod_wait::record::PodWaits;
 use crate::ops::Journal;
 use crate::store::Store;
 
@@ -158,8 +158,10 @@ pub async fn serve<S: Store>(
         let (journal, kubelet_dir) = (services.journal.clone(), side.node.kubelet_dir().clone());
         NodeServer::new(NodeService {
             pod_waits: Arc::new(PodWaits::new(journal, kubelet_dir, admissions.clone())),
-            admissions: admissions.clone(),
-            node: side.node,
+            backend: NodeCalls {
+                node: side.node,
+                admissions: admissions.clone(),
+            },
             node_id: side.node_id,
             network_domain: side.network_domain,
             calls: calls(),

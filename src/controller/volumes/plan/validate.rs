@@ -1,56 +1,32 @@
 //! ValidateVolumeCapabilities: confirms the request, or explains how the volume differs from it.
 
-use zvolt_proto::csi;
-use zvolt_proto::csi::validate_volume_capabilities_response::Confirmed;
+use std::collections::HashMap;
 
-use super::wanted::agree_on_fs_type;
 use crate::controller::holders::check_capability;
 use crate::controller::placement::replica::may_be_elsewhere;
-use crate::csi::check;
-use crate::model::capability::Capabilities;
+use crate::model::capability::{Capabilities, agree_on_fs_type};
 use crate::model::error::Error;
 use crate::model::mount_options::Filesystem;
 use crate::model::parameters::{Changes, Parameters, vol_block_size};
 use crate::model::volume::Volume;
 
-pub fn validate(
-    request: &csi::ValidateVolumeCapabilitiesRequest,
+pub fn check_request(
     volume: &Volume,
-) -> csi::ValidateVolumeCapabilitiesResponse {
-    match check_request(request, volume) {
-        Ok(()) => csi::ValidateVolumeCapabilitiesResponse {
-            confirmed: Some(Confirmed {
-                volume_context: request.volume_context.clone(),
-                volume_capabilities: request.volume_capabilities.clone(),
-                parameters: request.parameters.clone(),
-                mutable_parameters: request.mutable_parameters.clone(),
-            }),
-            message: String::new(),
-        },
-        Err(refusal) => csi::ValidateVolumeCapabilitiesResponse {
-            confirmed: None,
-            message: refusal.message,
-        },
-    }
-}
-
-fn check_request(
-    request: &csi::ValidateVolumeCapabilitiesRequest,
-    volume: &Volume,
+    capabilities: &Capabilities,
+    parameters: &HashMap<String, String>,
+    mutable_parameters: &HashMap<String, String>,
 ) -> Result<(), Error> {
-    let capabilities = check::capabilities(&request.volume_capabilities)?;
     let filesystem = Filesystem::of_volume(volume);
     capabilities.check(volume.spec.volume_type, filesystem.as_ref())?;
     for capability in capabilities.all() {
         check_capability(capability, volume)?;
     }
-    let changes = Changes::parse(&request.mutable_parameters)?;
+    let changes = Changes::parse(mutable_parameters)?;
     let mut tuning = volume.spec.tuning.clone();
-    if !request.parameters.is_empty() {
-        let (parameters, faults) =
-            Parameters::read(&request.parameters, capabilities.implied_type());
+    if !parameters.is_empty() {
+        let (parameters, faults) = Parameters::read(parameters, capabilities.implied_type());
         let parameters = faults.or_ok(parameters)?;
-        check_parameters(&parameters, &capabilities, volume)?;
+        check_parameters(&parameters, capabilities, volume)?;
         tuning = parameters.explicit.apply(&tuning);
     }
     if changes.apply(&tuning) != volume.spec.tuning {

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use http::Uri;
 
-use super::options::{parse_directory, parse_file};
+use super::values::{parse_directory, parse_file};
 use crate::agent::{KeySettings, Login, OpenBao};
 
 /// Options for keys.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("openbao-login").args(["openbao_role", "openbao_approle", "openbao_token_file"]))]
-pub(super) struct KeyOptions {
+pub struct KeyOptions {
     /// Folder with key files, for volumes with `encryption: file/NAME`. Each file must have at least 32 random bytes, for example
     /// from `openssl rand -hex 32`. A volume cannot be read without its key file
     #[arg(long, value_name = "DIR", env = "ZVOLT_KEY_FILES", value_parser = parse_directory)]
@@ -19,7 +19,7 @@ pub(super) struct KeyOptions {
     /// Folder with the secrets for volumes with `authentication`, on a host that is not closed. Nodes need the same secrets. Each must have at least 32 random
     /// bytes. When a node is given access, the secret whose name sorts last is used
     #[arg(long, value_name = "DIR", env = "ZVOLT_NODE_SECRETS", value_parser = parse_directory)]
-    pub(super) node_secrets: Option<PathBuf>,
+    pub node_secrets: Option<PathBuf>,
     /// OpenBao or HashiCorp Vault server, for volumes with `encryption: transit` or `kv`. Also set one of --openbao-role,
     /// --openbao-approle and --openbao-token-file. Plain HTTP is accepted only for a server on this host
     #[arg(long, value_name = "https://HOST:PORT", env = "ZVOLT_OPENBAO", value_parser = parse_server, requires = "openbao-login")]
@@ -59,16 +59,16 @@ pub(super) struct KeyOptions {
     /// TCP port for encrypted volumes, on each portal's address. After a boot, it does not answer until their keys are loaded. Used
     /// only if a key source is configured
     #[arg(long, value_name = "PORT", default_value_t = 4421, env = "ZVOLT_ENCRYPTED_PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub(super) encrypted_port: u16,
+    pub encrypted_port: u16,
     /// TCP port for volumes with `authentication: tls`, on each portal's address. Volumes that are also encrypted at rest use the
     /// next port. The kernel needs tlshd for the handshakes
     #[arg(long, value_name = "PORT", env = "ZVOLT_TLS_PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
-    pub(super) tls_port: Option<u16>,
+    pub tls_port: Option<u16>,
 }
 
 impl KeyOptions {
     /// The settings of the agent.
-    pub(super) fn settings(self) -> KeySettings {
+    pub fn settings(self) -> KeySettings {
         let mount = |default: &str| {
             let given = self.openbao_login.clone();
             given.unwrap_or_else(|| default.to_owned())
@@ -123,7 +123,7 @@ fn parse_server(text: &str) -> Result<String, &'static str> {
 }
 
 /// Parses the path of an engine, a login method or a namespace.
-pub(super) fn parse_mount(text: &str) -> Result<String, &'static str> {
+pub fn parse_mount(text: &str) -> Result<String, &'static str> {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let mut parts = text.trim_end_matches('/').split('/');
     match parts.all(|part| part.bytes().all(is_plain) && part.bytes().any(|b| b != b'.')) {

@@ -24,7 +24,7 @@ pub(super) const NODE_CALLS: [&str; 4] = [
 /// Builds the metrics of a process: its operations and, if given, a node's connections, a storage host's pools and a cluster's agents.
 /// Every mode calls this function, and so does the generator of docs/observability.md, which therefore lists them all. Only the metrics of
 /// a node's channel and of failover are added by the callers.
-pub(in crate::cli) fn metrics(
+pub fn metrics(
     journal: &Journal,
     controllers: Option<Controllers>,
     pools: Option<Pools>,

@@ -2,16 +2,23 @@
 //! signal arrives, and stops its parts in order.
 
 mod agent;
-pub(super) mod changed_blocks;
-pub(super) mod copy_options;
-pub(super) mod io_options;
-mod key_server;
-pub(super) mod metrics;
+mod healthz;
+pub mod key_server;
+pub mod metrics;
+mod notify;
+pub mod options;
+mod recreated_socket;
+pub mod registration;
+pub mod roles;
+mod server;
 mod shutdown_order;
 mod side_services;
 mod signals;
+pub mod socket;
+#[cfg(test)]
+mod tests;
+pub mod trace;
 
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,23 +31,22 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use zvolt_kernel::preflight::{self, Finding, Roots};
 
 use self::agent::AgentTask;
+use self::key_server::key_in;
 use self::metrics::{CONTROLLER_CALLS, NODE_CALLS, metrics};
+use self::notify::{READY, STOPPING, WAITING, notify};
+use self::options::values::host_name;
+use self::recreated_socket::RecreatedSocket;
+use self::roles::{Role, preflight_findings};
+use self::server::{ControllerBackend, NodeBackend, Services};
 use self::side_services::{SideServices, listen};
 use self::signals::Signals;
-use super::Exit;
-use super::access::key_in;
-use super::doctor::{Role, preflight_findings};
-use super::notify::{READY, STOPPING, WAITING, notify};
-use super::options::{self, host_name};
+use self::socket::{Endpoint, ListeningSocket};
 use crate::channel::ServerKey;
 use crate::controller::context::Topology;
 use crate::controller::{
     AgentMetrics, DirectOptions, Failover, follow_moves, follow_moves_with_peers, follow_owners,
     mark_data, serve_channel,
 };
-use crate::csi::recreated_socket::RecreatedSocket;
-use crate::csi::server::{self, ControllerBackend, NodeBackend, Services};
-use crate::csi::socket::{Endpoint, ListeningSocket};
 use crate::model::healing::Owners;
 use crate::model::portals;
 use crate::node::io::{FlushGuard, VolumeMetrics};
@@ -65,15 +71,24 @@ const MAX_BLOCKING_THREADS: usize = 4096;
 /// call.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(3600);
 
+/// How a server command has ended, unless it has failed.
+#[derive(Debug)]
+pub enum Ended {
+    /// A signal has stopped it.
+    Stopped,
+    /// It has not started, because of these faults of the machine.
+    Unfit(Vec<Finding>),
+}
+
 /// Serves controller, agent and node on one host.
-pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
+pub fn standalone(options: options::Standalone) -> Result<Ended> {
     let endpoint = options.node.endpoint.resolve()?;
     let roles = [Role::Node, Role::Agent];
     preflight::load_node_modules(&Roots::default());
     preflight::load_agent_modules(&Roots::default());
     let findings = preflight_findings(&Roots::default(), &options.node.kubelet_dir, &roles);
-    if !passes_preflight(&findings) {
-        return Ok(Exit::Preflight);
+    if !findings.is_empty() {
+        return Ok(Ended::Unfit(findings));
     }
     prepare_kubelet_dir(&options.node.kubelet_dir)?;
     set_priority(&options.node.priority);
@@ -144,12 +159,13 @@ pub(super) fn standalone(options: options::Standalone) -> Result<Exit> {
 }
 
 /// Serves the node service of a machine that uses volumes.
-pub(super) fn node(options: options::NodeCommand) -> Result<Exit> {
+pub fn node(options: options::NodeCommand) -> Result<Ended> {
     let (channel, options) = (options.channel, options.node);
     let endpoint = options.endpoint.resolve()?;
     preflight::load_node_modules(&Roots::default());
-    if !passes_preflight(&preflight::node(&Roots::default(), &options.kubelet_dir)) {
-        return Ok(Exit::Preflight);
+    let findings = preflight::node(&Roots::default(), &options.kubelet_dir);
+    if !findings.is_empty() {
+        return Ok(Ended::Unfit(findings));
     }
     prepare_kubelet_dir(&options.kubelet_dir)?;
     set_priority(&options.priority);
@@ -185,7 +201,7 @@ fn prepare_kubelet_dir(dir: &Path) -> Result<()> {
 }
 
 /// Serves the controller of a cluster.
-pub(super) fn controller(options: options::Controller) -> Result<Exit> {
+pub fn controller(options: options::Controller) -> Result<Ended> {
     let endpoint = options.endpoint.resolve()?;
     run_until_signal(async move |signals| {
         let store = open_store(&options.cluster, Reporter::controller(host_name())).await?;
@@ -256,10 +272,11 @@ pub(super) fn controller(options: options::Controller) -> Result<Exit> {
 }
 
 /// Serves the agent of a storage host in a cluster.
-pub(super) fn agent(options: options::Agent) -> Result<Exit> {
+pub fn agent(options: options::Agent) -> Result<Ended> {
     preflight::load_agent_modules(&Roots::default());
-    if !passes_preflight(&preflight::agent(&Roots::default())) {
-        return Ok(Exit::Preflight);
+    let findings = preflight::agent(&Roots::default());
+    if !findings.is_empty() {
+        return Ok(Ended::Unfit(findings));
     }
     set_priority(&options.priority);
     run_until_signal(async move |signals| {
@@ -408,27 +425,6 @@ fn services<S>(
     }
 }
 
-/// Whether the machine can serve. If not, prints what it lacks and how to fix that.
-fn passes_preflight(findings: &[Finding]) -> bool {
-    if findings.is_empty() {
-        return true;
-    }
-    let mut out = std::io::stderr().lock();
-    let _ = writeln!(out, "zvolt: this machine cannot serve:");
-    for Finding {
-        check,
-        problem,
-        harm,
-        remedy,
-        ..
-    } in findings
-    {
-        let remedy = remedy.replace('\n', "\n    ");
-        let _ = writeln!(out, "  {check}: {problem}: {harm}\n    {remedy}");
-    }
-    false
-}
-
 /// Sets the priority of the process. It must run before other threads are started, because they inherit it.
 fn set_priority(options::Priority { nice }: &options::Priority) {
     if let Err(errno) = setpriority_process(None, *nice) {
@@ -441,7 +437,7 @@ fn set_priority(options::Priority { nice }: &options::Priority) {
 ///
 /// The runtime has one thread, because everything that waits for the kernel runs on blocking threads. More threads would not make any call
 /// faster, and would use 1 MiB more memory.
-fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Result<Exit> {
+fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Result<Ended> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(MAX_BLOCKING_THREADS)
@@ -455,7 +451,7 @@ fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Resu
     });
     // Does not wait for blocking threads: one may hang in the kernel, and must not delay the exit.
     runtime.shutdown_background();
-    outcome.map(|()| Exit::Success)
+    outcome.map(|()| Ended::Stopped)
 }
 
 /// The running gRPC server, and how to stop it.

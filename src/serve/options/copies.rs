@@ -16,7 +16,7 @@ const DEFAULT_PORT: u16 = 4418;
 
 /// How a storage host copies volumes.
 #[derive(Debug, Args)]
-pub(in crate::cli) struct CopyOptions {
+pub struct CopyOptions {
     /// Port on which other storage hosts reach this one for replicas and moves, at the addresses of --portal; usually 4418. Both hosts of
     /// a copy need one. 0 turns it off. Default: off
     #[arg(long, value_name = "PORT", env = "ZVOLT_COPY_PORT")]
@@ -33,7 +33,7 @@ pub(in crate::cli) struct CopyOptions {
 
 impl CopyOptions {
     /// The settings of the agent, or `None` if it has no port for copies. `key` is called only if it has one.
-    pub(super) fn settings(
+    pub fn settings(
         &self,
         config: &AgentConfig,
         peers: &[Peer],
@@ -71,7 +71,7 @@ impl CopyOptions {
 }
 
 /// The addresses of the portals, with another port.
-pub(super) fn portals_at(config: &AgentConfig, port: u16) -> Vec<SocketAddr> {
+pub fn portals_at(config: &AgentConfig, port: u16) -> Vec<SocketAddr> {
     let mut addresses = Vec::new();
     for mut address in config.portals.iter().copied() {
         address.set_port(port);
@@ -83,7 +83,7 @@ pub(super) fn portals_at(config: &AgentConfig, port: u16) -> Vec<SocketAddr> {
 }
 
 /// The TCP ports on which the host may serve nodes.
-pub(super) fn ports_of(config: &AgentConfig) -> Vec<u16> {
+pub fn ports_of(config: &AgentConfig) -> Vec<u16> {
     const NFS_PORT: u16 = 2049;
     let (access, mut ports) = (&config.access, vec![NFS_PORT]);
     ports.extend(
@@ -129,7 +129,7 @@ fn merge(peers: &[Peer], own_name: &str) -> Result<Vec<Peer>> {
 }
 
 /// Parses `NAME=KEY@ADDRESS`, optionally followed by `:PORT`.
-pub(in crate::cli) fn parse_peer(text: &str) -> Result<Peer, &'static str> {
+pub fn parse_peer(text: &str) -> Result<Peer, &'static str> {
     let form = "expected NAME=KEY@ADDRESS: the other host's --node-id, what zvolt host identity prints there, and the address of its portal";
     let (name, rest) = text.trim().split_once('=').ok_or(form)?;
     let (key, address) = rest.split_once('@').ok_or(form)?;
@@ -167,13 +167,13 @@ fn parse_rate(text: &str) -> Result<u64, &'static str> {
     parse_bytes_per_second(text).ok_or(expected)
 }
 
-pub(super) fn parse_switch(text: &str) -> Result<bool, &'static str> {
+pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
     parse_truth(text).ok_or("expected true or false")
 }
 
 /// Treats arbitrary text as the values of these options and those of changed blocks, for the fuzz target `settings`.
 #[cfg(debug_assertions)]
-pub(in crate::cli) fn fuzz(text: &str) {
+pub fn fuzz(text: &str) {
     use super::changed_blocks::parse_address;
 
     if let Ok(address) = parse_address(text) {
@@ -190,10 +190,10 @@ pub(in crate::cli) fn fuzz(text: &str) {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
+    use clap::FromArgMatches as _;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::serve::options::Standalone;
 
     /// `THEIRS` and `OURS` in the options stand for keys.
     fn settings(options: &str) -> Result<Option<CopySettings>> {
@@ -201,10 +201,8 @@ mod tests {
         let line = format!("zvolt standalone --node-id a --portal 10.0.0.1:4420 {options}")
             .replace("=OURS@", &format!("={}@", ours.public()))
             .replace("THEIRS@", &format!("{}@", theirs.public()));
-        let Command::Standalone(options) = Cli::try_parse_from(line.split_whitespace())?.command
-        else {
-            unreachable!();
-        };
+        let matches = crate::cli::command().try_get_matches_from(line.split_whitespace())?;
+        let options = Standalone::from_arg_matches(matches.subcommand().unwrap().1)?;
         let config = options.storage.config("a", &options.node.network);
         options
             .copies

@@ -5,7 +5,7 @@ use clap::Args;
 use crate::node::io::FlushPolicy;
 
 #[derive(Debug, Clone, Args)]
-pub(in crate::cli) struct IoOptions {
+pub struct IoOptions {
     /// Skip the flushes of a volume while its storage host vouches that each write is durable when it is answered. That saves a round
     /// trip in each commit, but a power cut can lose confirmed writes if somebody has changed the zvol's property sync by hand
     #[arg(long, env = "ZVOLT_SKIP_FLUSHES")]
@@ -16,7 +16,7 @@ pub(in crate::cli) struct IoOptions {
 }
 
 impl IoOptions {
-    pub(super) fn flush_policy(&self) -> FlushPolicy {
+    pub fn flush_policy(&self) -> FlushPolicy {
         match self.keep_flushes || !self.skip_flushes {
             true => FlushPolicy::Keep,
             false => FlushPolicy::SkipIfAllowed,
