@@ -11,21 +11,22 @@ use crate::channel::ServerKey;
 use crate::store::Cluster;
 use crate::store::dir::MemberFolder;
 
-/// In a cluster, the members are its Nodes. The agent's key is new at each start, which also ends all earlier tickets.
+/// In a cluster, the members are its Nodes.
 pub(super) fn of_cluster(
     config: &AgentConfig,
+    key: &ServerKey,
     store: Arc<impl Cluster>,
-) -> Result<Option<KeyServer>> {
+) -> Option<KeyServer> {
     if config.access.mode.is_none() {
-        return Ok(None);
+        return None;
     }
     let (sender, members) = watch::channel(None);
     tokio::spawn(async move { store.follow_members(sender).await });
-    Ok(Some(KeyServer {
-        key: ServerKey::generate()?,
+    Some(KeyServer {
+        key: key.clone(),
         addresses: config.access_addresses(),
         members,
-    }))
+    })
 }
 
 /// A standalone host has its key and its members in its store.

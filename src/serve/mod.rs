@@ -299,14 +299,15 @@ pub fn agent(options: options::Agent) -> Result<Ended> {
             .unzip();
         tokio::spawn(async move { leases.hold_lease(&node, reports).await });
         let config = options.storage.config(&options.node_id, &options.network);
-        let key_server = key_server::of_cluster(&config, store.clone())?;
-        let copies = options
-            .copies
-            .settings(&config, &[], || Ok(ServerKey::generate()?))?;
+        // One key serves all ports. A proof for one is useless at another: tickets and the proofs of peers sign different texts, and the
+        // ports for copies and for changed blocks trust different signers. The key is new at each start, which ends all earlier tickets.
+        let key = ServerKey::generate()?;
+        let key_server = key_server::of_cluster(&config, &key, store.clone());
+        let copies = options.copies.settings(&config, &[], || Ok(key.clone()))?;
         let changed_blocks =
             options
                 .changed_blocks
-                .of_agent(&config, copies.as_ref(), store.clone())?;
+                .of_agent(&config, key, copies.as_ref(), store.clone())?;
         let mut agent = AgentTask::start(config, store, journal.clone(), move |agent| {
             agent
                 .with_reporter(reporter)

@@ -59,6 +59,7 @@ impl ChangedBlocksOptions {
     pub fn of_agent(
         &self,
         config: &AgentConfig,
+        key: ServerKey,
         copies: Option<&CopySettings>,
         store: Arc<KubeStore>,
     ) -> Result<Option<ChangedBlocks>> {
@@ -77,7 +78,7 @@ impl ChangedBlocksOptions {
         );
         let links = LinkSettings {
             name: config.node_name.clone(),
-            key: ServerKey::generate()?,
+            key,
             addresses: match self.changed_blocks_address {
                 Some(address) => vec![SocketAddr::new(address, port)],
                 None => portals_at(config, port),
