@@ -4,6 +4,7 @@
 //! names, each of which uses one kernel interface. An operation may be interrupted after any step: the next call observes
 //! again and plans what is left.
 
+pub mod backoff;
 pub mod bounded;
 pub mod clock;
 pub mod fault;

@@ -21,24 +21,13 @@ use tokio_stream::Stream;
 
 use super::socket::{Endpoint, Error, ListeningSocket};
 use crate::ops::Locked as _;
+use crate::ops::backoff::Backoff;
 
 /// Pause after a failed accept(2). It fails at once while the process has no free file descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Exponential backoff between retries.
-#[derive(Debug, Default)]
-pub(super) struct Backoff(u32);
-
-impl Backoff {
-    const MIN: Duration = Duration::from_secs(1);
-    const MAX: Duration = Duration::from_secs(60);
-
-    pub(super) fn next_pause(&mut self) -> Duration {
-        let pause = Self::MIN.saturating_mul(1 << self.0.min(16));
-        self.0 = self.0.saturating_add(1);
-        pause.min(Self::MAX)
-    }
-}
+pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// A listening socket whose file is recreated when it is removed, until the socket is closed.
 #[derive(Debug, Clone)]
@@ -76,7 +65,7 @@ impl RecreatedSocket {
             socket: self.clone(),
             open: None,
             retry: None,
-            backoff: Backoff::default(),
+            backoff: BACKOFF,
         };
         acceptor.open()?;
         Ok(Incoming(Box::pin(acceptor.next())))
@@ -227,7 +216,7 @@ impl Acceptor {
     /// Like `open`, but if that fails, schedules an attempt to recreate the socket.
     fn reopen(&mut self) {
         match self.open() {
-            Ok(()) => self.backoff = Backoff::default(),
+            Ok(()) => self.backoff = BACKOFF,
             Err(error) => self.retry_later(&error),
         }
     }
@@ -338,7 +327,7 @@ mod tests {
                 watch: None,
             }),
             retry: None,
-            backoff: Backoff::default(),
+            backoff: BACKOFF,
         };
         let mut next = pin!(acceptor.next());
         let soon = timeout(ACCEPT_PAUSE / 10, &mut next).await;

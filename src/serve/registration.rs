@@ -22,7 +22,7 @@ use zvolt_proto::registration::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
 
-use super::recreated_socket::{Backoff, RecreatedSocket};
+use super::recreated_socket::{BACKOFF, RecreatedSocket};
 use super::socket::{self, Endpoint};
 use crate::model::DRIVER_NAME;
 use crate::node::KubeletDir;
@@ -96,7 +96,7 @@ async fn renew_until_registered(
     socket: &RecreatedSocket,
     mut changes: watch::Receiver<Progress>,
 ) -> Infallible {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     let mut due = None;
     loop {
         let changed = match due {
@@ -109,7 +109,7 @@ async fn renew_until_registered(
                 Progress::NotStarted => None,
                 Progress::Asked => Some(Instant::now() + OUTCOME_TIMEOUT),
                 Progress::Registered => {
-                    backoff = Backoff::default();
+                    backoff = BACKOFF;
                     tracing::info!("kubelet has registered the driver");
                     None
                 }

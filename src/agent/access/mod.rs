@@ -19,10 +19,11 @@ use crate::agent::host::access::Access;
 use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::Reconciler;
 use crate::model::storage_node::PoolStatus;
+use crate::ops::backoff::Backoff;
 use crate::store::Store;
 
 /// The shortest and the longest pause before an unfinished update is tried again. The pause doubles each time.
-const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// Starts the work, which ends when the result is dropped. `pools` are the pools as they were last reported.
 pub(crate) fn start<S: Store, H: Host>(
@@ -54,7 +55,6 @@ async fn keep_updating<S: Store, H: Host>(
     mut pools: watch::Receiver<Vec<PoolStatus>>,
     updated: Arc<Notify>,
 ) {
-    let [shortest, longest] = RETRY_PAUSES;
     let (mut updates, mut running) = (JoinSet::new(), HashSet::new());
     let mut retries: HashMap<u64, Retry> = HashMap::new();
     loop {
@@ -89,9 +89,9 @@ async fn keep_updating<S: Store, H: Host>(
             () = sleep_until(next_retry.unwrap_or_else(Instant::now)), if next_retry.is_some() => {}
             Some(Ok((guid, has_succeeded))) = updates.join_next() => {
                 running.remove(&guid);
-                let pause = retries.remove(&guid).map_or(shortest, |last| longest.min(2 * last.pause));
+                let mut backoff = retries.remove(&guid).map_or(BACKOFF, |last| last.backoff);
                 if !has_succeeded || access.is_unfinished(guid) {
-                    retries.insert(guid, Retry { at: Instant::now() + pause, pause, has_failed: !has_succeeded });
+                    retries.insert(guid, Retry { at: Instant::now() + backoff.next_pause(), backoff, has_failed: !has_succeeded });
                 }
             }
         }
@@ -101,7 +101,7 @@ async fn keep_updating<S: Store, H: Host>(
 /// When the update of a pool is tried again.
 struct Retry {
     at: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// After a failure, not even a change brings the next try forward.
     has_failed: bool,
 }

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyState, DEFAULT_INTERVAL, MovePhase};
+use crate::ops::backoff::Backoff;
 use crate::ops::fault;
 
-/// The longest pause before a failed job is tried again. The first is a second, and each is twice as long as the one before.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The pauses before a failed job is tried again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The kinds of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -307,9 +308,7 @@ impl Schedule {
                 }
                 (Ending::Stopped, _) => Duration::ZERO,
                 (Ending::FailedInPause, _) if failures >= 8 => DEFAULT_INTERVAL,
-                (Ending::Failed | Ending::FailedInPause, _) => {
-                    LONGEST_PAUSE.min(Duration::from_secs(1 << failures.min(8)))
-                }
+                (Ending::Failed | Ending::FailedInPause, _) => BACKOFF.pause_after(failures),
             };
             if matches!(ending, Ending::Failed | Ending::FailedInPause) {
                 entry

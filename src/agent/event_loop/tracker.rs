@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::agent::reconcile::{Outcome, StartFrom};
 use crate::model::object::Object;
+use crate::ops::backoff::Backoff;
 
 /// The delay after the first failure; it doubles with each further one.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
@@ -184,9 +185,7 @@ impl<T: Object> Tracker<T> {
     }
 
     fn retry_delay(&self) -> Duration {
-        FIRST_DELAY
-            .saturating_mul(2u32.saturating_pow(self.failures))
-            .min(LONGEST_DELAY)
+        Backoff::new(FIRST_DELAY, LONGEST_DELAY).pause_after(self.failures)
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::model::object::Object;
+use crate::ops::backoff::Backoff;
 use crate::store::{self, ObjectList, Objects};
 
 /// The first pause before we retry an unreachable store. It doubles with each retry. We poll, because no event announces that the store is
@@ -17,7 +18,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 pub(crate) async fn list_when_reachable<T: Object>(
     objects: &impl Objects<T>,
 ) -> Result<ObjectList<T>, store::Error> {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     loop {
         match objects.list().await {
             Err(error) if error.is_transient() => {
@@ -29,7 +30,6 @@ pub(crate) async fn list_when_reachable<T: Object>(
             }
             outcome => return outcome,
         }
-        sleep_until(Instant::now() + pause).await;
-        pause = (2 * pause).min(LONGEST_PAUSE);
+        sleep_until(Instant::now() + backoff.next_pause()).await;
     }
 }

@@ -18,10 +18,11 @@ use crate::model::volume::{MAPPED_INITIATORS, Volume};
 use crate::model::workload::Pod;
 use crate::model::{event, names};
 use crate::ops::Timeline;
+use crate::ops::backoff::Backoff;
 use crate::store::{Cluster, Error, Objects as _};
 
 /// The minimum and maximum backoff after a request has failed, or its answer has contradicted the view.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 /// How long a pod waits before it gets an Event. When a pod moves, the old node usually releases the volume sooner than this.
 const EVENT_DELAY: Duration = Duration::from_secs(3);
 /// How long a deleted Node has to release the volume after its last pod is gone. The machine may still be running and writing that pod's
@@ -42,7 +43,7 @@ pub(super) async fn run(
         waits: BTreeMap::new(),
         deleted: BTreeMap::new(),
     };
-    let mut backoff = Duration::ZERO;
+    let mut backoff: Option<Backoff> = None;
     loop {
         let permit = direct.turns.acquire().await;
         // Discard a queued message, because this reconcile covers it too.
@@ -50,15 +51,15 @@ pub(super) async fn run(
         let outcome = task.reconcile().await;
         drop(permit);
         if let Err(error) = &outcome
-            && backoff.is_zero()
+            && backoff.is_none()
         {
             tracing::warn!(volume = handle, %error, "the admissions of the volume were not updated; this is tried again");
         }
         backoff = match outcome {
-            Ok(Outcome::Done) => Duration::ZERO,
-            _ => (backoff * 2).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
+            Ok(Outcome::Done) => None,
+            _ => backoff.or(Some(BACKOFF)),
         };
-        let retry = (!backoff.is_zero()).then(|| Instant::now() + backoff);
+        let retry = backoff.as_mut().map(|b| Instant::now() + b.next_pause());
         match retry.or_else(|| task.next_due()) {
             Some(due) => drop(timeout_at(due, wake_ups.recv()).await),
             None if task.is_under_way() => drop(wake_ups.recv().await),

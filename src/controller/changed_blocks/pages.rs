@@ -15,6 +15,7 @@ use crate::model::object::Object as _;
 use crate::model::snapshot::{Snapshot, parse_id};
 use crate::model::{names, quote};
 use crate::ops::Locked as _;
+use crate::ops::backoff::Backoff;
 use crate::store::{Objects, Store};
 
 /// The pause before a page is asked for again. It doubles up to [`LONGEST_PAUSE`], because each attempt reads from the store.
@@ -74,7 +75,8 @@ impl<S: Store> Pages<S> {
     pub async fn at(&mut self, wanted: &Snapshots, offset: u64) -> Result<(u64, Page), Error> {
         // The turn ends with the page, so a slow client holds up no other.
         let mut turn = None;
-        let (mut begin, mut outage, mut pause) = (Instant::now(), None::<Instant>, FIRST_PAUSE);
+        let (mut begin, mut outage) = (Instant::now(), None::<Instant>);
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         loop {
             match self.attempt(wanted, offset, &mut turn).await {
                 Ok((size, Ok(page))) => return Ok((size, page)),
@@ -91,8 +93,7 @@ impl<S: Store> Pages<S> {
                     }
                 }
             }
-            sleep_until((Instant::now() + pause).into()).await;
-            pause = LONGEST_PAUSE.min(2 * pause);
+            sleep_until((Instant::now() + backoff.next_pause()).into()).await;
         }
     }
 

@@ -20,6 +20,7 @@ use super::Resource;
 use super::api::{Events, metadata_of, name_of};
 use super::objects::Endpoint;
 use crate::model::object::Object;
+use crate::ops::backoff::Backoff;
 
 /// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, either the server
 /// hangs although its machine keeps the connection alive, or it waits for a version that it has not reached.
@@ -244,7 +245,7 @@ async fn pause(failures: u32) {
     let Some(doublings) = failures.checked_sub(1) else {
         return;
     };
-    let longest = PAUSE.1.min(PAUSE.0 * 2_u32.pow(doublings.min(8)));
+    let longest = Backoff::new(PAUSE.0, PAUSE.1).pause_after(doublings);
     let share = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
     tokio::time::sleep(longest.mul_f64(0.5 + share / 2.0)).await;
 }

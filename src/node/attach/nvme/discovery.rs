@@ -20,18 +20,19 @@ use crate::model::publish::Published;
 use crate::model::subsystem::Subsystem;
 use crate::node::{Error, Node, StageRequest};
 use crate::ops::Locked as _;
+use crate::ops::backoff::Backoff;
 
 /// How long a portal may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum and maximum delay before a portal is tried again. The delay doubles with every failure.
-const RETRY_DELAY_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), LONGEST_DELAY);
+const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
 impl Node {
     /// Watches a portal's discovery log for as long as the process runs, and connects to the subsystems in it. If the storage host does not
     /// answer, we just retry from time to time. That is harmless, because staging a volume also connects.
     pub async fn follow_discovery(self: Arc<Self>, portal: SocketAddr) {
-        let [shortest, longest] = RETRY_DELAY_RANGE;
-        let mut pause = shortest;
+        let mut backoff = BACKOFF;
         loop {
             let begin = Instant::now();
             let Err(error) = self.follow_until_error(portal).await;
@@ -42,11 +43,10 @@ impl Node {
             {
                 tracing::debug!(%error, %portal, "the paths through the portal were not checked");
             }
-            if begin.elapsed() > longest {
-                pause = shortest;
+            if begin.elapsed() > LONGEST_DELAY {
+                backoff = BACKOFF;
             }
-            sleep_until(Instant::now() + pause).await;
-            pause = longest.min(2 * pause);
+            sleep_until(Instant::now() + backoff.next_pause()).await;
         }
     }
 

@@ -26,6 +26,7 @@ use crate::model::authentication::KeyMaterial;
 use crate::node::link::LinkedNode;
 use crate::node::link::to_controller::{WELCOME_TIMEOUT, pause_after};
 use crate::node::{KeyRequest, PoolLogin};
+use crate::ops::backoff::Backoff;
 
 /// The maximum size of a message from an agent, in bytes.
 const MESSAGE_MAX: usize = 16 << 10;
@@ -36,7 +37,7 @@ const TASKS_MAX: usize = POOLS_MAX + 64;
 /// How long a switch lets the requests from before [`LinkedNode::prepare_switch`] run. No event says when they have ended.
 const LARGE_REQUESTS_END: Duration = Duration::from_secs(3);
 /// The shortest and the longest pause before a failed switch is tried again. The pause doubles each time.
-const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// Stays connected to a host, for ever.
 pub(super) async fn follow(
@@ -329,7 +330,7 @@ async fn switch_and_confirm(
     if let Ok(Ok(true)) = spawn_blocking(move || preparing.prepare_switch(pool)).await {
         sleep_until(Instant::now() + LARGE_REQUESTS_END).await;
     }
-    let [mut pause, longest] = RETRY_PAUSES;
+    let mut backoff = BACKOFF;
     loop {
         let node = node.clone();
         match spawn_blocking(move || node.switch_login(pool)).await {
@@ -346,7 +347,6 @@ async fn switch_and_confirm(
             }
             Err(_) => {} // The panic has been logged.
         }
-        sleep_until(Instant::now() + pause).await;
-        pause = longest.min(2 * pause);
+        sleep_until(Instant::now() + backoff.next_pause()).await;
     }
 }

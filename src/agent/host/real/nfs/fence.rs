@@ -17,6 +17,7 @@ use crate::agent::host::failure::Failure;
 use crate::model::share::Share;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
+use crate::ops::backoff::Backoff;
 
 /// How long one attempt waits for the requests that the server has already accepted. The next attempt continues to wait.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -106,7 +107,7 @@ pub(super) fn wait_for_requests(
     volume: &str,
 ) -> Result<(), Failure> {
     let end = Instant::now() + REQUEST_TIMEOUT;
-    let mut pause = Duration::from_millis(1);
+    let mut backoff = Backoff::new(Duration::from_millis(1), REQUEST_TIMEOUT);
     while !unfinished.is_empty() {
         if Instant::now() >= end {
             return Err(Failure::transient(
@@ -118,8 +119,7 @@ pub(super) fn wait_for_requests(
             ));
         }
         // Poll, because the kernel sends no event when a request ends.
-        std::thread::park_timeout(pause);
-        pause *= 2;
+        std::thread::park_timeout(backoff.next_pause());
         let now = requests()?;
         unfinished.retain(|request| now.contains(request));
     }

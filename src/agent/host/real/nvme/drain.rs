@@ -15,6 +15,7 @@ use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::model::volume::reason;
 use crate::ops::Locked as _;
+use crate::ops::backoff::Backoff;
 use crate::ops::bounded::bounded;
 
 /// How long one attempt waits for a device to finish its requests. A healthy device needs a few milliseconds. If a disk has to spin up, the
@@ -63,14 +64,14 @@ pub(crate) fn wait_for_requests(
     let Some(first) = read_counters()? else {
         return Ok(()); // The device is gone, and all its requests with it.
     };
-    let (mut now, mut pause) = (first, FIRST_PAUSE);
+    let mut now = first;
+    let mut backoff = Backoff::new(FIRST_PAUSE, DRAIN_TIMEOUT);
     while !has_finished(first, now) {
         if Instant::now() >= end {
             return Err(still_busy(device, dataset));
         }
         // Poll, because the kernel sends no event when a request ends.
-        std::thread::park_timeout(pause);
-        pause *= 2;
+        std::thread::park_timeout(backoff.next_pause());
         match read_counters()? {
             Some(requests) => now = requests,
             None => return Ok(()),
