@@ -28,6 +28,8 @@
 mod attach;
 pub mod calls;
 mod config;
+#[cfg(test)]
+pub(crate) mod decisions;
 mod detach;
 mod devices;
 mod error;

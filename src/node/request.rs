@@ -27,7 +27,7 @@ pub struct StageRequest<T = Target> {
 
 impl<T> StageRequest<T> {
     /// A copy of the request with `target` as its publish context.
-    pub(super) fn with_target<U>(&self, target: U) -> StageRequest<U> {
+    pub(crate) fn with_target<U>(&self, target: U) -> StageRequest<U> {
         StageRequest {
             volume: self.volume.clone(),
             target,
@@ -54,7 +54,7 @@ pub struct PublishRequest<T = Target> {
 
 impl<T> PublishRequest<T> {
     /// A copy of the request with `target` as its publish context.
-    pub(super) fn with_target<U>(&self, target: U) -> PublishRequest<U> {
+    pub(crate) fn with_target<U>(&self, target: U) -> PublishRequest<U> {
         PublishRequest {
             stage: self.stage.with_target(target),
             target_path: self.target_path.clone(),

@@ -1,6 +1,6 @@
 //! NodeUnpublishVolume and NodeUnstageVolume. These calls carry no publish context, so the same plan handles every kind of volume.
 
-pub(super) mod plan;
+pub(crate) mod plan;
 mod unstage;
 mod users;
 

@@ -29,7 +29,7 @@ use crate::node::Roots;
 use crate::ops::Locked as _;
 use crate::zvols::Zvols;
 
-pub(super) use owner::Owner;
+pub(crate) use owner::Owner;
 pub(super) use waiters::Waiter;
 
 use index::Index;

@@ -192,7 +192,7 @@ impl Node {
 
 /// The state of a volume that has two mounts, because a dead one was left beside its successor. The worse one counts. If both are dead,
 /// the pods of both are reported, since those of the leftover may be long gone.
-fn merge(one: MountState, other: MountState) -> MountState {
+pub(crate) fn merge(one: MountState, other: MountState) -> MountState {
     let milder = one.cause.min(other.cause);
     match milder.is_some_and(Cause::is_dead) {
         // Only the successor can still have a disk, and so the milder cause.

@@ -13,7 +13,7 @@ pub(super) use find::{VolumeAtPath, server_and_share};
 
 pub(super) use identify::mount_access;
 pub(super) use mounts::filesystem_root_mounts;
-pub(super) use state::{
+pub(crate) use state::{
     AttachedVolume, Attachment, DeviceKind, MountedDevice, PathState, Source, any_live,
 };
 

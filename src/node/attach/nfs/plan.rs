@@ -93,7 +93,7 @@ pub(super) fn mount_options(request: &StageRequest<SharedTarget>) -> Result<NfsM
     })
 }
 
-pub(super) fn stage(
+pub(crate) fn stage(
     request: &StageRequest<SharedTarget>,
     observed: &Staging,
 ) -> Result<Vec<StageStep>, Error> {
