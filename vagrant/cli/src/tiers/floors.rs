@@ -9,14 +9,15 @@ use walkdir::WalkDir;
 use zvolt_support::folders::workspace;
 
 /// The floors of some modules, from the top. Modules on one floor do not import each other, nor does any import from their parent.
-const FLOORS: [(&[&str], &[&[&str]]); 2] = [
+const FLOORS: [(&[&str], &[&[&str]]); 3] = [
     (
         &[],
         &[
             &["fuzz"],
             &["cli"],
+            &["serve"],
             &["csi"],
-            &["agent", "node"],
+            &["agent", "controller", "node"],
             &["channel", "store", "telemetry", "zvols"],
             &["model", "ops"],
         ],
@@ -33,9 +34,36 @@ const FLOORS: [(&[&str], &[&[&str]]); 2] = [
             &["host"],
         ],
     ),
+    (
+        &["controller"],
+        &[
+            &["intents"],
+            &["drains", "failovers"],
+            &["attach", "changed_blocks", "moves", "snapshots"],
+            &["channel", "healing", "volumes"],
+            &["metrics", "owners", "placement"],
+            &["context", "requests"],
+            &[
+                "attach_limit",
+                "errors",
+                "facts",
+                "holders",
+                "pending",
+                "wait",
+            ],
+        ],
+    ),
 ];
 
-/// A path from the root of the crate, without `crate`.
+/// The one module that imports from above, and what: it serves direct attach on the listener that it also has for tickets.
+const EXCEPTION: [[&str; 2]; 2] = [["controller", "channel"], ["controller", "attach"]];
+
+/// The modules that may name the types of CSI. All others get plain values.
+const SPEAKS_CSI: [&str; 3] = ["cli", "serve", "csi"];
+
+const PROTO: &str = "zvolt_proto";
+
+/// A path from the root of the crate, without `crate`, or one that begins with [`PROTO`].
 type ModulePath = Vec<String>;
 
 /// Checks all files of the driver.
@@ -81,10 +109,20 @@ fn check_file(file: &Path, text: &str) -> Result<Vec<String>> {
         &mut imports,
     );
     let mut faults = Vec::new();
+    if let Some(own) = module.first()
+        && !SPEAKS_CSI.contains(&own.as_str())
+        && imports
+            .iter()
+            .any(|path| begins_with(path, &[PROTO, "csi"]))
+    {
+        faults.push(format!("{own} must not import {PROTO}::csi"));
+    }
+    imports.retain(|path| !begins_with(path, &[PROTO]));
+    if module == EXCEPTION[0] {
+        imports.retain(|path| !begins_with(path, &EXCEPTION[1]));
+    }
     for (parent, floors) in FLOORS {
-        let is_below = |path: &[String]| {
-            path.len() > parent.len() && path.iter().zip(parent).all(|(a, b)| a == b)
-        };
+        let is_below = |path: &[String]| path.len() > parent.len() && begins_with(path, parent);
         let floor_of = |name: &str| floors.iter().position(|floor| floor.contains(&name));
         if !is_below(&module) {
             continue;
@@ -105,7 +143,11 @@ fn check_file(file: &Path, text: &str) -> Result<Vec<String>> {
     Ok(faults)
 }
 
-/// Finds all paths that begin with `crate` or `super`, in `use` declarations and elsewhere. It reads tokens and not a syntax tree,
+fn begins_with(path: &[String], start: &[&str]) -> bool {
+    path.get(..start.len()).is_some_and(|found| found == start)
+}
+
+/// Finds all paths that begin with `crate`, `super` or [`PROTO`], in `use` declarations and elsewhere. It reads tokens and not a syntax tree,
 /// so that it also sees into macros.
 fn find_imports(code: TokenStream, module: &[String], found: &mut Vec<ModulePath>) {
     let tokens: Vec<TokenTree> = code.into_iter().collect();
@@ -130,6 +172,7 @@ fn find_imports(code: TokenStream, module: &[String], found: &mut Vec<ModulePath
             (TokenTree::Ident(word), _) if word == "crate" || word == "super" => {
                 read_path(rest, module.to_vec(), found)
             }
+            (TokenTree::Ident(word), _) if word == PROTO => read_path(rest, Vec::new(), found),
             (TokenTree::Group(group), _) => {
                 find_imports(group.stream(), module, found);
                 others
@@ -228,6 +271,17 @@ mod tests {
             faults("agent/host/tests/mod.rs", "use crate::cli;"),
             [""; 0]
         );
+    }
+
+    #[test]
+    fn only_the_front_ends_name_the_types_of_csi() {
+        let text = "use zvolt_proto::{channel, csi::Volume};";
+        assert_eq!(
+            faults("controller/volumes/create.rs", text),
+            ["controller must not import zvolt_proto::csi"]
+        );
+        assert_eq!(faults("csi/node.rs", text), [""; 0]);
+        assert_eq!(faults("node/mod.rs", "use zvolt_proto::channel;"), [""; 0]);
     }
 
     #[test]
