@@ -2,6 +2,8 @@
 
 #![allow(dead_code)]
 
+mod disks;
 mod io;
 mod network;
+mod storage;
 mod store;
