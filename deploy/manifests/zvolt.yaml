@@ -2667,7 +2667,8 @@ rules:
     verbs: [create, get, list, watch, patch, delete]
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [storagenodes]
-    verbs: [get, list, watch]
+    # `patch` removes the intent of a drain that is done.
+    verbs: [get, list, watch, patch]
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [volumeimports]
     verbs: [list, watch]
@@ -3196,6 +3197,9 @@ spec:
     - expression: >-
         request.operation != "CREATE" || !(has(object.spec.replica) || has(object.spec.moveTo) || has(object.spec.arrival))
       message: an agent may not create a Volume that has copies in other pools
+      reason: Forbidden
+    - expression: request.operation != "CREATE" || !(has(object.spec.failovers) || has(object.spec.drain))
+      message: an agent may not ask for a failover or a drain
       reason: Forbidden
     - expression: request.operation == "CREATE" || object.spec == oldObject.spec
       message: an agent may change the status, but never the spec

@@ -7,13 +7,12 @@ use clap::{Args, Subcommand};
 
 use super::options::{parse_directory, parse_node_id};
 use super::output::print;
-use super::store_options::{OpenStore, StoreOptions, with_store};
+use super::store_options::{StoreOptions, with_store};
 use super::volume::drain;
 use super::{Exit, current_thread_runtime};
-use crate::model::names;
+use crate::controller::intents::uncordon;
 use crate::serve::key_server::key_in;
 use crate::store::dir::{DirStore, MemberFolder};
-use crate::store::{self, Objects, Store};
 
 /// Options of `zvolt host`.
 #[derive(Debug, Args)]
@@ -30,11 +29,12 @@ Example:
     zvolt host drain storage0 --namespace zvolt-system
 
 Without --to, each volume goes to a pool of the same name on another host. If you interrupt the
-command, run it again. The host is empty only when the command says that it is drained.
+command, the controller goes on: run it again to watch. The host is empty only when the command
+says that it is drained.
 
 Exit status: 1 if something cannot leave. A volume that waits for its next detach does not count.")]
     Drain(drain::Options),
-    /// Let a drained storage host get new volumes and replicas again. Moves that have begun go on
+    /// End the drain of a storage host, and let it get new volumes and replicas again. Moves that have begun go on
     Uncordon {
         /// CSI node ID of the storage host
         #[arg(value_parser = parse_node_id)]
@@ -50,25 +50,14 @@ Exit status: 1 if something cannot leave. A volume that waits for its next detac
     },
 }
 
-/// Whether a host gets new volumes and replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scheduling {
-    Open,
-    Cordoned,
-}
-
 pub(super) fn run(options: &Options) -> Result<Exit> {
     current_thread_runtime()?.block_on(async {
         match &options.command {
             Command::Drain(options) => return drain::run(options).await,
             Command::Uncordon { host, store } => {
-                set_scheduling(
-                    &store.open().await?,
-                    host,
-                    Scheduling::Open,
-                    &store.suffix(),
-                )
-                .await?
+                let store = store.open().await?;
+                with_store!(store, uncordon(&*store, host).await?);
+                print(&format!("{host} gets new volumes and replicas again.\n"))?;
             }
             Command::Identity { store } => {
                 // Peers exchange their keys before their first start, so the store may have to be created.
@@ -80,32 +69,5 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             }
         }
         Ok(Exit::Success)
-    })
-}
-
-pub(super) async fn set_scheduling(
-    store: &OpenStore,
-    node: &str,
-    scheduling: Scheduling,
-    suffix: &str,
-) -> Result<()> {
-    loop {
-        let host = with_store!(
-            store,
-            store.storage_nodes().get(&names::handle_of(node)).await?
-        );
-        let mut host = host.with_context(|| format!("there is no storage host {node}: give its --node-id, and pass --namespace for a cluster"))?;
-        host.spec.unschedulable = scheduling == Scheduling::Cordoned;
-        match with_store!(store, store.storage_nodes().update_spec(host).await) {
-            Ok(_) => break,
-            Err(store::Error::Conflict(..)) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    print(&match scheduling {
-        Scheduling::Open => format!("{node} gets new volumes and replicas again.\n"),
-        Scheduling::Cordoned => format!(
-            "{node} gets no new volumes, and only replicas that no other host can take, until you run: zvolt host uncordon {node}{suffix}\n"
-        ),
     })
 }

@@ -43,9 +43,9 @@ use self::signals::Signals;
 use self::socket::{Endpoint, ListeningSocket};
 use crate::channel::ServerKey;
 use crate::controller::context::Topology;
+use crate::controller::intents::{self, PodDeleter};
 use crate::controller::{
-    AgentMetrics, DirectOptions, Failover, follow_moves, follow_moves_with_peers, follow_owners,
-    mark_data, serve_channel,
+    AgentMetrics, DirectOptions, Failover, follow_owners, mark_data, serve_channel,
 };
 use crate::model::healing::Owners;
 use crate::model::portals;
@@ -124,7 +124,10 @@ pub fn standalone(options: options::Standalone) -> Result<Ended> {
             return agent.stop().await;
         }
         tokio::spawn(follow_owners(store.clone()));
-        tokio::spawn(follow_moves_with_peers(store.clone(), peers.clone()));
+        tokio::spawn(intents::carry_out(
+            store.clone(),
+            intents::Mode::Standalone(peers.clone()),
+        ));
         let controller = ControllerBackend {
             store,
             owner: Some(node_id),
@@ -210,7 +213,10 @@ pub fn controller(options: options::Controller) -> Result<Ended> {
             tokio::spawn(async move { store.publish_portals(&name).await });
         }
         tokio::spawn(follow_owners(store.clone()));
-        tokio::spawn(follow_moves(store.clone()));
+        // The chart lets the controller delete pods only with one of these options.
+        let deletes_pods = options.heal || options.failover_after.is_some();
+        let mode = intents::Mode::Cluster(deletes_pods.then(|| PodDeleter::of(store.clone())));
+        tokio::spawn(intents::carry_out(store.clone(), mode));
         tokio::spawn(mark_data(store.clone()));
         let (leases, agents) = (store.clone(), AgentMetrics(store.agents()));
         tokio::spawn(async move { leases.follow_leases().await });

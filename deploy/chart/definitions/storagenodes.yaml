@@ -47,6 +47,32 @@ spec:
           spec:
             description: Which host it is.
             properties:
+              drain:
+                description: >-
+                  The drain that `zvolt host drain` has asked for. It counts only while the host
+                  is unschedulable, and is removed when it is done.
+                properties:
+                  node:
+                    description: The CSI node ID of the host to which they go. If absent, any other host will do.
+                    maxLength: 256
+                    minLength: 1
+                    type: string
+                  pool:
+                    description: >-
+                      The pool or dataset to which the volumes go. If absent, each goes to one with
+                      the name of its own.
+                    maxLength: 80
+                    minLength: 1
+                    type: string
+                  uid:
+                    description: >-
+                      The UID of this StorageNode. So an object that an agent or a backup tool
+                      creates starts no drain.
+                    maxLength: 64
+                    type: string
+                required:
+                - uid
+                type: object
               nodeName:
                 description: The CSI node ID of the host, as in a Volume's `ownerNode`.
                 maxLength: 256

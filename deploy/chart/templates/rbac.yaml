@@ -34,7 +34,8 @@ rules:
     verbs: [create, get, list, watch, patch, delete]
   - apiGroups: [{{ include "zvolt.driver" . }}]
     resources: [storagenodes]
-    verbs: [get, list, watch]
+    # `patch` removes the intent of a drain that is done.
+    verbs: [get, list, watch, patch]
   - apiGroups: [{{ include "zvolt.driver" . }}]
     resources: [volumeimports]
     verbs: [list, watch]

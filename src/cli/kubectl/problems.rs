@@ -302,9 +302,8 @@ fn copies(volume: &Volume) -> Vec<Problem> {
     let (handle, mut problems) = (&volume.metadata.name, Vec::new());
     for copy in &volume.status.copies {
         let moving = volume
-            .status
-            .moving
-            .as_ref()
+            .relocation()
+            .move_status()
             .filter(|m| m.to == copy.place && !m.message.is_empty());
         let (reason, message) = match (copy.state, moving) {
             (CopyState::FailedOver | CopyState::Diverged, _) => (

@@ -280,7 +280,7 @@ impl VolumeRow {
                 .as_deref()
                 .and_then(parse_moment)
                 .map(|millis| cluster.since(Some(millis / 1000))),
-            moves_to: volume.spec.move_to.clone(),
+            moves_to: volume.relocation().moves_to().cloned(),
         }
     }
 }

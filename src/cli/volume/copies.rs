@@ -1,16 +1,19 @@
 //! `zvolt volume copies` and `zvolt volume resync`.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::objects::{Observed, local_copies, write};
+use super::objects::{local_copies, observe, setting_of, with_copies};
 use super::wait::progress;
-use super::{age, claim_of, diverged, parse_volume, say, title};
+use super::{age, parse_volume, say};
 use crate::cli::Exit;
 use crate::cli::output::{Output, print, print_json, table};
-use crate::cli::store_options::StoreOptions;
+use crate::cli::store_options::{StoreOptions, with_store};
+use crate::controller::intents::request_resync;
+use crate::controller::moves::plan;
+use crate::controller::requests::{claim_of, diverged, title};
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyState, CopyStatus, Place};
 
@@ -53,7 +56,8 @@ struct Row {
 
 fn rows_of(volume: &Volume) -> Vec<Row> {
     let (spec, mut copies) = (&volume.spec, volume.status.copies.clone());
-    for place in spec.replica.iter().chain(&spec.move_to) {
+    let relocation = volume.relocation();
+    for place in spec.replica.iter().chain(relocation.moves_to()) {
         if copies.iter().all(|copy| copy.place != *place) {
             copies.push(CopyStatus {
                 place: place.clone(),
@@ -62,16 +66,14 @@ fn rows_of(volume: &Volume) -> Vec<Row> {
         }
     }
     let row = |mut copy: CopyStatus| {
-        if let Some(moving) = volume
-            .status
-            .moving
-            .as_ref()
+        if let Some(moving) = relocation
+            .move_status()
             .filter(|m| m.to == copy.place && !m.message.is_empty())
         {
             copy.message.clone_from(&moving.message);
         }
         let purpose = match Some(&copy.place) {
-            place if place == spec.move_to.as_ref() => "move",
+            place if place == relocation.moves_to() => "move",
             place if place == spec.replica.as_ref() && copy.state == CopyState::Following => {
                 "replica"
             }
@@ -89,9 +91,9 @@ fn rows_of(volume: &Volume) -> Vec<Row> {
 }
 
 pub(super) async fn list(options: &List) -> Result<Exit> {
-    let seen = Observed::read(&options.store.open().await?)
-        .await?
-        .with_copies(&local_copies());
+    let store = options.store.open().await?;
+    let seen = observe(&store, &setting_of(&store, &options.store)).await?;
+    let seen = with_copies(seen, &local_copies());
     let incomplete = seen
         .incomplete
         .iter()
@@ -154,31 +156,21 @@ pub(super) async fn resync(options: &Resync) -> Result<Exit> {
         options.store.open().await?,
         options.store.resolve(&options.volume).await,
     );
-    let (seen, volume) = loop {
-        let seen = Observed::read(&store).await?;
-        let mut volume = seen.find(&name)?.clone();
-        ensure!(
-            volume.pending_arrival().is_none(),
-            "{} does not serve {name} yet, so its other copies are still needed",
-            volume.place()
-        );
-        if diverged(&volume).next().is_none() {
-            say(
-                Output::Table,
-                &format!(
-                    "{} has no copy that has diverged, so there is nothing to do.",
-                    title(&volume)
-                ),
-            )?;
-            return Ok(Exit::Success);
-        }
-        volume.spec.resyncs = volume
-            .spec
-            .resyncs
-            .max(volume.status.resyncs.saturating_add(1));
-        if !options.yes || write(&store, [&volume]).await? {
-            break (seen, volume);
-        }
+    let store = &store;
+    let setting = setting_of(store, &options.store);
+    let seen = match options.yes {
+        true => with_store!(store, request_resync(&**store, &setting, &name).await?),
+        false => observe(store, &setting).await?,
+    };
+    let Some(volume) = plan::resync(&seen, &name)? else {
+        say(
+            Output::Table,
+            &format!(
+                "{} has no copy that has diverged, so there is nothing to do.",
+                title(seen.find(&name)?)
+            ),
+        )?;
+        return Ok(Exit::Success);
     };
     say(
         Output::Table,

@@ -1,5 +1,5 @@
-//! `zvolt volume`: shows the copies of volumes, moves a volume, and fails over to its replica. The commands only write specs, and then
-//! watch the agents do the work. So each can be interrupted, and run again.
+//! `zvolt volume`: shows the copies of volumes, moves a volume, and fails over to its replica. The commands record what is wanted, and
+//! then show the progress. So each can be interrupted, and run again.
 
 mod copies;
 pub(super) mod drain;
@@ -17,9 +17,9 @@ use super::kubectl::format_age;
 use super::options::{parse_node_id, split_namespaced};
 use super::output::{Output, escape_control, print};
 use super::{Exit, current_thread_runtime};
+use crate::controller::requests::Destination;
 use crate::model::names;
-use crate::model::volume::Volume;
-use crate::model::volume::copies::{CopyState, CopyStatus, Place, parse_moment};
+use crate::model::volume::copies::parse_moment;
 
 /// Options of `zvolt volume`.
 #[derive(Debug, Args)]
@@ -48,8 +48,9 @@ Examples:
     zvolt volume failover --all-of storage0 --host-is-off storage0 --yes --namespace zvolt-system
 
 The volumes of a replicaGroup fail over together. Their pods are deleted, so that they start again.
-If the command is interrupted, run it again at once. With zvolt standalone, or if the Volume objects
-are lost, run it as root on the replica's host.
+If you interrupt the command, the controller goes on, but deletes pods only if healing or the failover
+policy is on. Run the command again to watch, and to delete them. With zvolt standalone, or if the
+Volume objects are lost, run it as root on the replica's host.
 
 Exit status: with --yes, 1 also when one of the volumes has no usable replica.")]
     Failover(failover::Options),
@@ -70,7 +71,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
 
 /// What the administrator has said about a destination.
 #[derive(Debug, Clone, Default, Args)]
-struct Destination {
+struct DestinationOptions {
     /// Pool or dataset of the destination
     #[arg(long, value_name = "POOL", value_parser = parse_base)]
     to: Option<String>,
@@ -79,10 +80,12 @@ struct Destination {
     host: Option<String>,
 }
 
-impl Destination {
-    fn allows(&self, place: &Place) -> bool {
-        self.to.as_ref().is_none_or(|base| *base == place.base)
-            && self.host.as_ref().is_none_or(|node| *node == place.node)
+impl DestinationOptions {
+    fn wanted(&self) -> Destination {
+        Destination {
+            to: self.to.clone(),
+            host: self.host.clone(),
+        }
     }
 }
 
@@ -109,36 +112,9 @@ fn say(output: Output, line: &str) -> Result<()> {
     Ok(())
 }
 
-fn claim_of(volume: &Volume) -> Option<String> {
-    let claim = volume.spec.claim.as_ref()?;
-    Some(format!("{}/{}", claim.namespace, claim.name))
-}
-
-/// The handle, with the claim by which people know the volume.
-fn title(volume: &Volume) -> String {
-    let claim = claim_of(volume).map(|claim| format!(" ({claim})"));
-    format!("{}{}", volume.metadata.name, claim.unwrap_or_default())
-}
-
 /// How long ago a time in `asOf` was. `now` is in milliseconds since the Unix epoch.
 fn age(as_of: &str, now: i64) -> String {
     parse_moment(as_of).map_or("?".into(), |then| {
         format_age(((now - then) / 1000).max(0).unsigned_abs())
     })
-}
-
-/// Whether both have the same `replicaGroup` in the same namespace, wherever they are now.
-fn have_same_group(one: &Volume, other: &Volume) -> bool {
-    one.replica_group()
-        .zip(other.replica_group())
-        .is_some_and(|(one, other)| one[2..] == other[2..])
-}
-
-/// The copies that may have data which the volume lacks.
-fn diverged(volume: &Volume) -> impl Iterator<Item = &CopyStatus> {
-    volume
-        .status
-        .copies
-        .iter()
-        .filter(|copy| matches!(copy.state, CopyState::FailedOver | CopyState::Diverged))
 }

@@ -1,15 +1,16 @@
 //! `zvolt volume move`.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::Result;
 use clap::{ArgGroup, Args};
 
-use super::objects::{Observed, write};
+use super::objects::{observe, setting_of};
 use super::wait::{Patience, Stage, arriving, follow, progress, with_message};
-use super::{Destination, diverged, parse_volume, say, title};
+use super::{DestinationOptions, parse_volume, say};
 use crate::cli::Exit;
 use crate::cli::output::Output;
-use crate::cli::store_options::{OpenStore, StoreOptions};
-use crate::model::placement::destinations;
+use crate::cli::store_options::{OpenStore, StoreOptions, with_store};
+use crate::controller::intents::{cancel_move, request_move};
+use crate::controller::requests::{Observed, Setting, title};
 use crate::model::snapshot::SnapshotKind;
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{ArrivalKind, CopyState, MovePhase, Place};
@@ -21,7 +22,7 @@ pub(super) struct Options {
     #[arg(value_parser = parse_volume)]
     volume: String,
     #[command(flatten)]
-    destination: Destination,
+    destination: DestinationOptions,
     /// Cancel the move, and destroy what it has copied
     #[arg(long, conflicts_with = "host")]
     cancel: bool,
@@ -36,29 +37,19 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
         options.store.open().await?,
         options.store.resolve(&options.volume).await,
     );
+    let mut setting = setting_of(&store, &options.store);
     if options.cancel {
-        return cancel(&store, &name, &options.patience).await;
+        return cancel(&store, &setting, &name, &options.patience).await;
     }
-    let owner = Observed::read(&store).await?.find(&name)?.place().node;
-    let host = options.destination.host.as_deref();
-    let down = store
+    let owner = observe(&store, &setting).await?.find(&name)?.place().node;
+    let wanted = options.destination.wanted();
+    let host = wanted.host.as_deref();
+    setting.down = store
         .down_agents(|node| node == owner || host.is_none_or(|host| host == node))
         .await;
-    let (seen, volume, to) = loop {
-        let seen = Observed {
-            down: down.clone(),
-            suffix: options.store.suffix(),
-            ..Observed::read(&store).await?
-        };
-        let mut volume = seen.find(&name)?.clone();
-        let to = plan(&seen, &volume, &options.destination)
-            .with_context(|| format!("{} cannot move", title(&volume)))?;
-        let is_requested = to == volume.place() || volume.spec.move_to.is_some();
-        volume.spec.move_to = Some(to.clone());
-        if is_requested || write(&store, [&volume]).await? {
-            break (seen, volume, to);
-        }
-    };
+    let open = &store;
+    let (seen, to) = with_store!(open, request_move(&**open, &setting, &name, &wanted).await?);
+    let volume = seen.find(&name)?.clone();
     if to == volume.place() {
         say(
             Output::Table,
@@ -104,18 +95,13 @@ async fn wait(
     ))
 }
 
-async fn cancel(store: &OpenStore, name: &str, patience: &Patience) -> Result<Exit> {
-    let (volume, to) = loop {
-        let mut volume = Observed::read(store).await?.find(name)?.clone();
-        ensure!(
-            !volume.is_changing_pools(),
-            "it is too late to cancel, because {name} is already switching pools: move it back afterwards"
-        );
-        let to = volume.spec.move_to.take();
-        if to.is_none() || write(store, [&volume]).await? {
-            break (volume, to);
-        }
-    };
+async fn cancel(
+    store: &OpenStore,
+    setting: &Setting,
+    name: &str,
+    patience: &Patience,
+) -> Result<Exit> {
+    let (volume, to) = with_store!(store, cancel_move(&**store, setting, name).await?);
     let line = match &to {
         Some(to) => format!("The move of {} to {to} is cancelled.", title(&volume)),
         None => format!("{} has no move to cancel.", title(&volume)),
@@ -139,109 +125,13 @@ async fn cancel(store: &OpenStore, name: &str, patience: &Patience) -> Result<Ex
                     &copy.message,
                 ),
             ),
-            None if now.status.moving.is_some() => (Stage::Running, "waiting for its agent".into()),
+            None if now.relocation().move_status().is_some() => {
+                (Stage::Running, "waiting for its agent".into())
+            }
             None => (Stage::Done, format!("it stays in {}", now.place())),
         }
     })
     .await
-}
-
-/// Chooses the destination. If an earlier run has begun or finished this move, the result is the same as it was then.
-pub(super) fn plan(seen: &Observed, volume: &Volume, wanted: &Destination) -> Result<Place> {
-    let (spec, here) = (&volume.spec, volume.place());
-    // Many hosts have a pool of the same name, so without --host a second run would move the volume on, or back.
-    let has_moved = spec
-        .arrival
-        .as_ref()
-        .is_some_and(|arrival| arrival.kind == ArrivalKind::Move);
-    match &spec.move_to {
-        Some(to) if wanted.allows(to) => return Ok(to.clone()),
-        None if wanted.allows(&here) && (has_moved || wanted.host.is_some()) => return Ok(here),
-        _ => check_movable(seen, volume)?,
-    }
-    let places = places(
-        seen,
-        volume,
-        wanted.to.as_deref().unwrap_or(&here.base),
-        wanted.host.as_deref(),
-    )?;
-    let rank = |place: &Place| spec.replica.as_ref() != Some(place);
-    places
-        .into_iter()
-        .min_by_key(rank)
-        .context("no storage host can take it")
-}
-
-/// Fails if the volume cannot begin a move now, wherever to.
-pub(super) fn check_movable(seen: &Observed, volume: &Volume) -> Result<()> {
-    let (handle, owner) = (&volume.metadata.name, &volume.spec.owner_node);
-    let suffix = &seen.suffix;
-    ensure!(
-        !volume.is_imported(),
-        "it is imported, and zvolt leaves such a dataset where it is: copy its data to a new volume"
-    );
-    ensure!(!volume.is_deleting(), "it is being deleted");
-    ensure!(
-        !seen.down.contains(owner),
-        "the agent of {owner} is down: start it, or use zvolt volume failover {handle}{suffix} if the host is lost"
-    );
-    if let Some(to) = &volume.spec.move_to {
-        bail!(
-            "it is moving to {to}: wait for that, or run zvolt volume move {handle} --cancel{suffix}"
-        );
-    }
-    let is_unfinished = volume.pending_arrival().is_some()
-        || volume.status.moving.is_some()
-        || volume
-            .spec
-            .arrival
-            .as_ref()
-            .is_some_and(|arrival| !arrival.has_snapshots)
-        || volume
-            .status
-            .copies
-            .iter()
-            .any(|copy| copy.state == CopyState::MovedAway);
-    ensure!(
-        !is_unfinished,
-        "its last move or failover is not finished: see zvolt volume copies {handle}{suffix}, and try again later"
-    );
-    match volume.why_not_ready() {
-        None if volume.status.was_ready => Ok(()),
-        why => bail!(
-            "it is not ready: {}",
-            why.unwrap_or("its agent has not created it yet")
-        ),
-    }
-}
-
-/// The places with this pool or dataset that can get a copy of the volume now.
-pub(super) fn places(
-    seen: &Observed,
-    volume: &Volume,
-    base: &str,
-    host: Option<&str>,
-) -> Result<Vec<Place>> {
-    let mut places = match host {
-        Some(peer) if seen.is_peer(peer) => vec![Place {
-            node: peer.to_owned(),
-            base: base.to_owned(),
-        }],
-        _ => destinations(volume, &seen.hosts, base, host).map_err(anyhow::Error::msg)?,
-    };
-    let (handle, mut obstacles) = (&volume.metadata.name, Vec::new());
-    places.retain(|place| {
-        if seen.down.contains(&place.node) {
-            obstacles.push(format!("the agent of {} is down: start it first", place.node));
-        } else if diverged(volume).any(|copy| copy.place.shares_pool_with(place)) {
-            obstacles.push(format!("{place} has a copy with data that the volume may lack: see zvolt volume resync {handle}{}", seen.suffix));
-        } else {
-            return true;
-        }
-        false
-    });
-    ensure!(!places.is_empty(), "{}", obstacles.join("; "));
-    Ok(places)
 }
 
 pub(super) fn warnings(seen: &Observed, volume: &Volume, to: &Place) -> Vec<String> {
@@ -249,7 +139,7 @@ pub(super) fn warnings(seen: &Observed, volume: &Volume, to: &Place) -> Vec<Stri
     let others = seen.volumes.iter().filter(|v| {
         group.is_some() && v.replica_group() == group && v.metadata.name != volume.metadata.name
     });
-    for other in others.filter(|other| other.spec.move_to.as_ref() != Some(to)) {
+    for other in others.filter(|other| other.relocation().moves_to() != Some(to)) {
         warnings.push(format!(
             "this splits its group: until {} moves there too, their replicas are not of one moment",
             title(other)
@@ -311,18 +201,13 @@ pub(super) fn judge(seen: &Observed, volume: Option<&Volume>, to: &Place) -> (St
             None => (Stage::Done, format!("it is in {to} now")),
         };
     }
-    if volume.spec.move_to.as_ref() != Some(to) {
+    if volume.relocation().moves_to() != Some(to) {
         return (
             Stage::Failed,
             format!("the move was cancelled, and it is in {}", volume.place()),
         );
     }
-    let Some(moving) = volume
-        .status
-        .moving
-        .as_ref()
-        .filter(|moving| moving.to == *to)
-    else {
+    let Some(moving) = volume.relocation().move_status() else {
         let line = format!("waiting for the agent of {}", volume.spec.owner_node);
         return (
             Stage::Running,

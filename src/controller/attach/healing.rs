@@ -184,8 +184,7 @@ impl<S: Cluster> DirectAttach<S> {
         // Read the pods again, because the watch may have missed that one has opted out or lost its owner.
         for id in pods {
             let both = self.store.pod(id).await?.zip(self.healing.as_ref());
-            if both
-                .is_none_or(|(pod, owners)| pod.is_terminating || owners.obstacle(&pod).is_some())
+            if both.is_none_or(|(pod, owners)| !plan::may_delete(&pod, owners, Deletion::Graceful))
             {
                 return Ok(());
             }

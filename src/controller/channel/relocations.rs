@@ -22,23 +22,19 @@ pub(super) fn of_volume(volume: &Volume) -> ByNode {
         .iter()
         .flat_map(|arrival| &arrival.former_admissions);
     let former: Vec<_> = former.cloned().map(NamespaceAdmission::from).collect();
-    let is_failover = spec
-        .arrival
-        .as_ref()
-        .is_some_and(|arrival| arrival.kind == ArrivalKind::Failover);
+    let is_failover = volume.last_arrival(ArrivalKind::Failover).is_some();
+    let moves_to = volume.relocation().moves_to();
     let is_pending = volume.pending_arrival().is_some();
     for admission in volume.namespaces() {
         let has_moved = !is_failover
             && former
                 .iter()
                 .any(|old| old.device_uuid == admission.device_uuid);
-        if has_moved || spec.move_to.is_some() {
+        if has_moved || moves_to.is_some() {
             let message = all.entry(admission.initiator_id.clone()).or_default();
             message.kept = Some(encode_export(&admission));
             message.hosts = vec![spec.owner_node.clone()];
-            message
-                .hosts
-                .extend(spec.move_to.iter().map(|to| to.node.clone()));
+            message.hosts.extend(moves_to.map(|to| to.node.clone()));
         }
     }
     // Until a move is complete, the old context still serves to publish a staged volume.

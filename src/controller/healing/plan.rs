@@ -9,7 +9,7 @@ use crate::controller::facts::{Facts, mapping_of};
 use crate::model::healing::{Cause, MountFault, Owners, Restarts};
 use crate::model::storage_node::PoolStatus;
 use crate::model::volume::{MappedInitiator, Provisioning, Volume};
-use crate::model::workload::{Pod, PodRef};
+use crate::model::workload::{Deletion, Pod, PodRef};
 use crate::store::time;
 
 /// The pause after the first restart, in seconds. It doubles with each further one.
@@ -118,6 +118,12 @@ pub fn next(volume: &Volume, facts: &Facts, seen: &Situation<'_>) -> Option<Step
             ))
         }
     }
+}
+
+/// Whether a controller may delete this pod, whose mount is dead for whatever cause. Only force adds anything to a deletion that is under
+/// way.
+pub fn may_delete(pod: &Pod, owners: &Owners, deletion: Deletion) -> bool {
+    owners.obstacle(pod).is_none() && (deletion == Deletion::Forced || !pod.is_terminating)
 }
 
 /// Says why the mount cannot be replaced now. If it can, returns the new count, unless this restart is counted already.

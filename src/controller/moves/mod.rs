@@ -4,29 +4,25 @@
 //! Each step follows from the stored objects alone, and its write fails if the object has changed. So any controller can continue what
 //! another one has begun.
 
+pub mod plan;
+
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
+use self::plan::{Step, next_step, repointed};
 use super::metrics::replicas::REPLICAS;
 use super::owners::write_all;
 use super::placement::replica::ReplicaChoice;
 use crate::model::names;
-use crate::model::snapshot::{Snapshot, SnapshotKind};
+use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
-use crate::model::volume::copies::{ArrivalKind, MovePhase, Place};
+use crate::model::volume::copies::ArrivalKind;
 use crate::store::{self, Change, Objects, Store};
 
 /// The pause before a failed request to the store is tried again.
 const RETRY: Duration = Duration::from_secs(5);
-
-enum Step {
-    TakeSnapshotsAlong,
-    Relocate(Place),
-    ChooseReplica,
-}
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -35,13 +31,17 @@ pub enum Outcome {
     AwaitsHost,
 }
 
-/// Completes moves and failovers, and keeps the metrics of replicas current, until the store is closed.
-pub async fn follow_moves<S: Store>(store: Arc<S>) {
-    follow_moves_with_peers(store, Vec::new()).await;
+/// Hears what the watches of [`follow`] report, so that it needs none of its own.
+pub(super) trait Listener: Sync {
+    /// A Volume exists, has changed, or is gone (`None`).
+    fn volume(&self, name: &str, volume: Option<&Volume>);
+    /// A StorageNode has changed.
+    fn host(&self, host: &StorageNode);
 }
 
-/// [`follow_moves`] for a standalone host, whose adopted volumes get their replicas on one of these peers.
-pub async fn follow_moves_with_peers<S: Store>(store: Arc<S>, peers: Vec<String>) {
+/// Completes moves and failovers, and keeps the metrics of replicas current, until the store is closed. The adopted volumes of a
+/// standalone host get their replicas on one of its `peers`.
+pub(super) async fn follow<S: Store>(store: &S, peers: &[String], listener: &impl Listener) {
     let mut changes = store.volumes().watch(None);
     let mut host_changes = store.storage_nodes().watch(None);
     let [mut due, mut waiting, mut failed]: [BTreeSet<String>; 3] = Default::default();
@@ -50,20 +50,28 @@ pub async fn follow_moves_with_peers<S: Store>(store: Arc<S>, peers: Vec<String>
         tokio::select! {
             change = changes.next() => match change {
                 None => return,
-                Some(Change::Stored(volume)) => notice(&volume, &mut due),
-                Some(Change::Removed(name)) => REPLICAS.forget(&name),
+                Some(Change::Stored(volume)) => notice(&volume, &mut due, listener),
+                Some(Change::Removed(name)) => {
+                    REPLICAS.forget(&name);
+                    listener.volume(&name, None);
+                }
             },
-            Some(_) = host_changes.next() => due.append(&mut waiting),
+            Some(change) = host_changes.next() => {
+                if let Change::Stored(host) = change {
+                    listener.host(&host);
+                }
+                due.append(&mut waiting);
+            }
             () = sleep_until(retry_at), if !is_listed || !failed.is_empty() => {
                 if !is_listed {
-                    is_listed = notice_all(&*store, &mut due).await.is_ok();
+                    is_listed = notice_all(store, &mut due, listener).await.is_ok();
                 }
                 due.append(&mut failed);
                 retry_at = Instant::now() + RETRY;
             }
         }
         while let Some(name) = due.pop_first() {
-            let next = match advance(&*store, &peers, &name).await {
+            let next = match advance(store, peers, &name).await {
                 Ok(Outcome::Done) => continue,
                 Ok(Outcome::AwaitsHost) => &mut waiting,
                 Err(store::Error::Conflict(..)) => &mut due,
@@ -77,39 +85,23 @@ pub async fn follow_moves_with_peers<S: Store>(store: Arc<S>, peers: Vec<String>
     }
 }
 
-async fn notice_all<S: Store>(store: &S, due: &mut BTreeSet<String>) -> Result<(), store::Error> {
+async fn notice_all<S: Store>(
+    store: &S,
+    due: &mut BTreeSet<String>,
+    listener: &impl Listener,
+) -> Result<(), store::Error> {
     for volume in store.volumes().list().await?.objects {
-        notice(&volume, due);
+        notice(&volume, due, listener);
     }
     Ok(())
 }
 
-fn notice(volume: &Volume, due: &mut BTreeSet<String>) {
+fn notice(volume: &Volume, due: &mut BTreeSet<String>, listener: &impl Listener) {
     REPLICAS.record(volume);
+    listener.volume(&volume.metadata.name, Some(volume));
     if next_step(volume).is_some() {
         due.insert(volume.metadata.name.clone());
     }
-}
-
-fn next_step(volume: &Volume) -> Option<Step> {
-    let spec = &volume.spec;
-    if volume.pending_arrival().is_some() || volume.is_imported() {
-        return None;
-    }
-    // This comes first, because the next move replaces the arrival that says where the Snapshots were.
-    if spec.arrival.as_ref().is_some_and(|a| !a.has_snapshots) {
-        return Some(Step::TakeSnapshotsAlong);
-    }
-    if let Some(moving) = &volume.status.moving
-        && moving.phase == MovePhase::Released
-        && spec.move_to.as_ref() == Some(&moving.to)
-    {
-        return Some(Step::Relocate(moving.to.clone()));
-    }
-    let lacks_replica = spec.replica.is_none() && !spec.tuning.replica_pool.is_empty();
-    // `zvolt adopt` writes the status after the spec, and a write in between would make that fail.
-    (lacks_replica && volume.status.was_ready && !volume.is_deleting())
-        .then_some(Step::ChooseReplica)
 }
 
 /// Takes the volume's next step. The watch reports the write, which leads to the step after it.
@@ -129,7 +121,10 @@ pub async fn advance<S: Store>(
             if store.storage_nodes().get(&host).await?.is_none() {
                 return Ok(Outcome::AwaitsHost);
             }
+            // The intents that it holds are also those of other volumes.
+            let failovers = std::mem::take(&mut volume.spec.failovers);
             volume.relocate(&to, ArrivalKind::Move);
+            volume.spec.failovers = failovers;
         }
         Some(Step::TakeSnapshotsAlong) => {
             take_snapshots_along(store, &volume).await?;
@@ -166,20 +161,4 @@ async fn take_snapshots_along<S: Store>(store: &S, volume: &Volume) -> Result<()
         return Err(store::Error::Conflict("volume", name.clone()));
     }
     write_all(store.snapshots(), moved).await
-}
-
-/// The Snapshot as it is in the volume's new pool; `None` if it has not come along, or names that pool already.
-fn repointed(mut snapshot: Snapshot, volume: &Volume) -> Option<Snapshot> {
-    let (spec, guid) = (&mut snapshot.spec, &snapshot.status.members.first()?.guid);
-    let mut from = volume.spec.arrival.as_ref()?.from.iter();
-    let has_come = spec.kind == SnapshotKind::Single
-        && from.any(|place| place.node == spec.owner_node && place.pool() == spec.pool)
-        && volume.status.arrival.snapshots.contains(guid);
-    let path = &mut spec.members.first_mut().filter(|_| has_come)?.dataset_path;
-    let old = names::container(names::base_of(path));
-    *path = names::container(volume.spec.base()) + path.strip_prefix(old.as_str())?;
-    spec.owner_node.clone_from(&volume.spec.owner_node);
-    spec.pool.clone_from(&volume.spec.pool);
-    spec.pool_guid.clone_from(volume.status.pool_guid.as_ref()?);
-    Some(snapshot)
 }

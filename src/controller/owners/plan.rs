@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::model::pool::{Pool, PoolOwnership};
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
-use crate::model::volume::copies::MovePhase;
 use crate::store::agents::Agents;
 
 /// A pool, as one host reports it.
@@ -90,7 +89,7 @@ pub(super) fn repoint(
 ) -> bool {
     let PoolOwnership { name, node, .. } = &now.ownership;
     let has_arrived = volume.pending_arrival().is_none();
-    let is_before_switch = volume.move_phase() < Some(MovePhase::Switching);
+    let is_before_switch = volume.switch().is_none();
     let spec = &mut volume.spec;
     let is_here = match &volume.status.pool_guid {
         Some(own) if has_arrived => own == guid,

@@ -1,5 +1,7 @@
 //! Chooses where a volume's replica goes, and keeps the volumes of a replica group together.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tokio::sync::MutexGuard;
@@ -45,6 +47,8 @@ pub struct ReplicaChoice {
     peers: Vec<String>,
     /// The other volumes of its group.
     members: Vec<Volume>,
+    /// If set, only these places will do. Each has the free bytes that no other copy is about to take.
+    open: Option<BTreeMap<Place, i128>>,
 }
 
 impl ReplicaChoice {
@@ -78,13 +82,55 @@ impl ReplicaChoice {
             agents,
             peers: peers.to_vec(),
             members,
+            open: None,
+        })
+    }
+
+    /// A choice among the `open` places only. A replica that exists is not given up for a place that cannot take it now.
+    pub fn among<'a>(
+        open: BTreeMap<Place, i128>,
+        tuning: &Tuning,
+        hosts: &[StorageNode],
+        members: impl Iterator<Item = &'a Volume>,
+    ) -> Self {
+        Self {
+            tuning: tuning.clone(),
+            hosts: hosts.to_vec(),
+            members: members.cloned().collect(),
+            open: Some(open),
+            ..Self::default()
+        }
+    }
+
+    /// The replica that replaces the one in `old`. It goes to the volume's own host only if no other can take it.
+    pub fn for_drain(&self, origin: &Origin, old: &Place) -> Option<Place> {
+        let (base, pinned) = wish(&self.tuning);
+        let own = origin.place.node.as_str();
+        // As for a clone, `replicaHost` cannot hold once the volume itself is in that pool.
+        let hosts = match pinned.filter(|_| !self.is_wished(&origin.place)) {
+            Some(host) => vec![Some(host)],
+            None => {
+                let of_group = self.members.iter().filter_map(|m| m.spec.replica.as_ref());
+                let others = of_group
+                    .map(|replica| replica.node.as_str())
+                    .filter(|node| *node != own);
+                others.map(Some).chain([None, Some(own)]).collect()
+            }
+        };
+        hosts.into_iter().find_map(|host| {
+            self.find(origin, base, host)
+                .or_else(|_| self.find(origin, &old.base, host))
+                .ok()
         })
     }
 
     /// Where a new volume must go to be with its group. `pools` are those of its class. While the group is moving, it goes to the
     /// volumes that have arrived.
     pub fn place_of_group(&self, pools: &[String]) -> Option<Place> {
-        let member = self.members.iter().min_by_key(|m| m.spec.move_to.is_some());
+        let member = self
+            .members
+            .iter()
+            .min_by_key(|m| m.relocation().moves_to().is_some());
         let mut place = member?.place();
         if !pools.contains(&place.base)
             && let Some(base) = pools.iter().find(|base| pool_of(base) == place.pool())
@@ -180,7 +226,8 @@ impl ReplicaChoice {
             .find_map(|m| m.spec.replica.clone())
     }
 
-    /// The best place named `base`. A host that is down or drained and a pool that is full or unhealthy come last, but they will do.
+    /// The best place named `base`. Every replica gets its place here, or shares that of its group. A host that is down or drained and a
+    /// pool that is full or unhealthy come last, but they will do.
     fn find(&self, origin: &Origin, base: &str, host: Option<&str>) -> Result<Place, String> {
         let own = origin.place.node.as_str();
         if !self.peers.is_empty() && host != Some(own) {
@@ -202,10 +249,17 @@ impl ReplicaChoice {
         }
         let mut found = origin.other_pools(&self.hosts, base, host)?;
         found.retain(|(place, _)| host.is_some() || place.node != own);
+        let room = |place: &Place| {
+            self.open
+                .as_ref()
+                .map_or(Some(0), |open| open.get(place).copied())
+        };
+        found.retain(|(place, _)| room(place).is_some());
         let best = found.into_iter().min_by_key(|(place, pool)| {
             (
                 is_drained(&self.hosts, &place.node),
                 self.agents.is_down(&place.node) || !pool.is_usable(),
+                Reverse(room(place)),
             )
         });
         best.map(|(place, _)| place).ok_or_else(|| {

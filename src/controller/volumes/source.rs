@@ -111,11 +111,9 @@ impl<S: Store> Controller<S> {
         let volume = volume.filter(|volume| volume.metadata.uid == member.volume_uid);
         if let Some(volume) = &volume
             && snapshot.spec.kind == SnapshotKind::Single
+            && (volume.is_changing_pools() || volume.awaits_snapshots())
         {
-            let arrival = volume.spec.arrival.as_ref();
-            if volume.is_changing_pools() || arrival.is_some_and(|a| !a.has_snapshots) {
-                return Err(changing_pools(volume));
-            }
+            return Err(changing_pools(volume));
         }
         Ok(SourceInfo {
             may_have_moved: false,

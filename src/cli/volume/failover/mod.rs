@@ -1,6 +1,6 @@
 //! `zvolt volume failover`.
 
-mod plan;
+mod losses;
 mod pods;
 #[cfg(test)]
 mod tests;
@@ -12,23 +12,37 @@ use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
 
-use self::plan::{Failover, Plan, Request};
-use self::pods::Turn;
-use super::objects::{Observed, is_stored, local_copies, write};
-use super::say;
+use self::pods::Restart;
+use super::objects::{local_copies, observe, setting_of, with_copies};
 use super::wait::{Stage, arriving, follow};
+use super::{DestinationOptions, parse_volume, say};
 use crate::agent::adopt::{FoundCopy, claim_pools, foreign_pools};
 use crate::cli::Exit;
+use crate::cli::options::parse_node_id;
 use crate::cli::output::{Output, print_json};
 use crate::cli::store_options::{OpenStore, StoreOptions, with_store};
+use crate::controller::failovers::plan::{self, Failover, Plan, Request};
+use crate::controller::failovers::{Requested, record};
+use crate::controller::requests::{Setting, is_stored};
 use crate::model::names;
 use crate::model::volume::Volume;
+use crate::model::volume::failover::Turn;
 use crate::store::Store;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
+    /// A volume handle, or NAMESPACE/CLAIM
+    #[arg(value_parser = parse_volume, required_unless_present = "all_of", conflicts_with = "all_of")]
+    volume: Option<String>,
+    /// Fail over all volumes of this storage host
+    #[arg(long, value_name = "HOST", value_parser = parse_node_id)]
+    all_of: Option<String>,
     #[command(flatten)]
-    request: Request,
+    destination: DestinationOptions,
+    /// Do not wait for this host to confirm that it has stopped. Make sure that it is powered off: a host that is only cut off goes on
+    /// serving its nodes. May be repeated
+    #[arg(long, value_name = "HOST", value_parser = parse_node_id)]
+    host_is_off: Vec<String>,
     /// Fail over. Without this, only print what would be lost
     #[arg(long, short = 'y')]
     yes: bool,
@@ -43,17 +57,22 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(options: &Options) -> Result<Exit> {
-    let (store, output, mut request) = (
-        options.store.open().await?,
-        options.output,
-        options.request.clone(),
-    );
-    if let Some(name) = &mut request.volume {
-        *name = options.store.resolve(name).await;
+    let store = &options.store.open().await?;
+    let output = options.output;
+    let mut request = Request {
+        volume: None,
+        all_of: options.all_of.clone(),
+        destination: options.destination.wanted(),
+        host_is_off: options.host_is_off.clone(),
+    };
+    if let Some(name) = &options.volume {
+        request.volume = Some(options.store.resolve(name).await);
     }
     let copies = local_copies();
-    let mut seen = Observed::read(&store).await?.with_copies(&copies);
-    seen.suffix = options.store.suffix();
+    let mut seen = with_copies(
+        observe(store, &setting_of(store, &options.store)).await?,
+        &copies,
+    );
     // It takes some seconds to be sure that an agent is down, so ask only about those that the failover needs.
     let draft = plan::plan(&seen, &request)?;
     let is_needed = |node: &str| {
@@ -63,19 +82,12 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
                 .iter()
                 .any(|f| f.volume.spec.owner_node == node)
     };
-    seen.down = store.down_agents(is_needed).await;
-    let mut plan = plan::plan(&seen, &request)?;
-    for line in plan.describe(&seen, Timestamp::now().as_millisecond()) {
+    seen.setting.down = store.down_agents(is_needed).await;
+    let plan = plan::plan(&seen, &request)?;
+    for line in losses::describe(&plan, &seen, Timestamp::now().as_millisecond()) {
         say(output, &line)?;
     }
-    if let Some(host) = plan
-        .confirming_hosts()
-        .find(|host| seen.down.contains(*host))
-    {
-        let why = format!(
-            "the agent of {host} is down, so it cannot confirm that it has stopped, and its kernel may still serve the nodes. Start that \
-             agent, or make sure that the host is powered off and pass --host-is-off {host}"
-        );
+    if let Some(why) = plan.obstacle(&seen) {
         ensure!(!options.yes, "nothing was changed: {why}");
         say(output, &format!("! {why}"))?;
     }
@@ -83,10 +95,10 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
         Some(cluster) => pods::find(cluster, &plan, &request.host_is_off).await,
         None => Ok(Vec::new()),
     };
-    for warning in restarts.iter().flatten().filter_map(pods::Restart::warning) {
+    for warning in restarts.iter().flatten().filter_map(Restart::warning) {
         say(output, &warning)?;
     }
-    take_foreign_pools(&store, &plan, &copies, options).await?;
+    take_foreign_pools(store, &plan, &copies, options).await?;
     if plan.failovers.is_empty() || !options.yes {
         let next = if plan.failovers.is_empty() {
             "There is no volume that can fail over"
@@ -98,48 +110,68 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
         return Ok(Exit::success_if(!options.yes || plan.refused.is_empty()));
     }
 
-    let mut is_fine = restarts.is_ok();
+    let has_pods = restarts.is_ok();
     let restarts = restarts.inspect_err(|error| {
         eprintln!("zvolt: delete the pods of these volumes yourself: {error:#}")
     });
-    while !write(
-        &store,
-        plan.failovers
-            .iter()
-            .filter(|f| f.needs_write)
-            .map(|f| &f.volume),
-    )
-    .await?
-    {
-        seen = Observed {
-            down: seen.down.clone(),
-            suffix: options.store.suffix(),
-            ..Observed::read(&store).await?
+    let restarts = restarts.unwrap_or_default();
+    let entries = Vec::from_iter(restarts.iter().filter_map(Restart::entry));
+    let requested = loop {
+        let seen = with_copies(observe(store, &seen.setting).await?, &copies);
+        if let Some(requested) =
+            with_store!(store, record(&**store, &seen, &request, &entries).await?)
+        {
+            break requested;
         }
-        .with_copies(&copies);
-        plan = plan::plan(&seen, &request)?;
+    };
+    let is_done = watch(store, &seen.setting, &requested, restarts, options).await?;
+    Ok(Exit::success_if(has_pods && is_done))
+}
+
+/// Shows the progress, and takes the controller's steps too, since that may be down, too old, or without the right to delete pods. Returns
+/// whether all has succeeded.
+async fn watch(
+    store: &OpenStore,
+    setting: &Setting,
+    requested: &Requested,
+    restarts: Vec<Restart>,
+    options: &Options,
+) -> Result<bool> {
+    let plan = &requested.plan;
+    let output = options.output;
+    if !requested.is_recorded {
+        eprintln!(
+            "zvolt: the store cannot record this failover: if this command is interrupted, run it again at once"
+        );
     }
-    print_result(&plan, output)?;
+    let left_out = with_store!(store, requested.reassign(&**store).await?);
+    print_result(plan, output)?;
     let handles: Vec<String> = plan
         .failovers
         .iter()
         .map(|f| f.volume.metadata.name.clone())
         .collect();
-    let restarts = restarts.unwrap_or_default().into_iter().filter(|restart| {
+    let restarts = restarts.into_iter().filter(|restart| {
         restart
             .volumes
             .iter()
-            .any(|handle| handles.contains(handle))
+            .any(|handle| handles.contains(handle) && !left_out.contains(handle))
     });
     let (mut later, first): (Vec<_>, Vec<_>) =
         restarts.partition(|restart| restart.turn == Turn::Afterwards);
-    is_fine &= pods::delete(store.cluster(), &first, output).await?;
+    let mut is_fine = pods::delete(store.cluster(), &first, output).await?;
     let stages = follow(
-        &store,
+        store,
         handles,
         Some(options.timeout),
         output,
-        |handle, now| judge(&plan, handle, now),
+        |handle, now| match left_out.iter().any(|name| name == handle) {
+            true => (
+                Stage::Failed,
+                "it or its copy has changed meanwhile: run this command again".into(),
+            ),
+            false => judge(plan, handle, now),
+        },
     )
     .await?;
     later.retain(|restart| {
@@ -149,8 +181,17 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
             .all(|handle| stages.get(handle) == Some(&Stage::Done))
     });
     is_fine &= pods::delete(store.cluster(), &later, output).await?;
+    if is_fine {
+        let deleted = Vec::from_iter(
+            first
+                .iter()
+                .chain(&later)
+                .filter_map(|restart| Some(restart.entry()?.pod)),
+        );
+        with_store!(store, requested.forget_pods(&**store, &deleted).await?);
+    }
     if stages.values().any(|stage| *stage == Stage::Done) {
-        if seen.is_standalone {
+        if setting.is_standalone {
             say(
                 output,
                 "Stop what has used these volumes, and attach them again through this host.",
@@ -160,16 +201,14 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
             output,
             &format!(
                 "The old copies keep what only they have. They become replicas only when you run: zvolt volume resync VOLUME{}",
-                seen.suffix
+                setting.suffix
             ),
         )?;
     }
     plan.refused
         .iter()
         .try_for_each(|why| say(Output::Json, &format!("zvolt: {why}")))?;
-    Ok(Exit::success_if(
-        is_fine && plan.refused.is_empty() && stages.into_values().all(Stage::is_success),
-    ))
+    Ok(is_fine && plan.refused.is_empty() && stages.into_values().all(Stage::is_success))
 }
 
 /// After the loss of a store, the pools of the replicas still belong to it, and the agent would not touch them.

@@ -6,27 +6,16 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::sync::mpsc;
 
-use super::plan::{Failover, Plan};
 use crate::cli::output::Output;
 use crate::cli::volume::say;
+use crate::controller::failovers::plan::{Failover, Plan};
+use crate::controller::failovers::turn_of;
 use crate::model::healing::Owners;
-use crate::model::volume::reason;
+use crate::model::volume::failover::{PodRestart, Turn};
 use crate::model::workload::{ClusterUpdate, Deletion, OUT_OF_SERVICE, Pod, Update};
-use crate::model::write_cache::LOST_CONDITION;
 use crate::store::kube::KubeStore;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// When and how a pod is deleted. If its volumes differ in that, the first of these counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Turn {
-    /// At once and without a grace period, because its node is off.
-    Forced,
-    /// At once. It has the zvol open, so the old host cannot confirm before the pod is gone.
-    First,
-    /// When its volumes are served again.
-    Afterwards,
-}
 
 #[derive(Debug)]
 pub(super) struct Restart {
@@ -37,6 +26,18 @@ pub(super) struct Restart {
 }
 
 impl Restart {
+    /// Its entry in the intent; `None` for a pod that is spared.
+    pub(super) fn entry(&self) -> Option<PodRestart> {
+        Owners::Any
+            .obstacle(&self.pod)
+            .is_none()
+            .then(|| PodRestart {
+                pod: self.pod.id.clone(),
+                turn: self.turn,
+                volumes: self.volumes.clone(),
+            })
+    }
+
     /// What to know beforehand, if the failover cannot end without a person.
     pub(super) fn warning(&self) -> Option<String> {
         let why = Owners::Any.obstacle(&self.pod)?;
@@ -45,33 +46,6 @@ impl Restart {
             format!("! Pod {id} {why}, and has the zvol open on {node}. Nobody serves its volume until you have deleted that pod.")
         })
     }
-}
-
-/// `None` for a pod that has only ever seen the new copy. `off` are the hosts that this run declares to be off.
-pub(super) fn turn_of(
-    pod: &Pod,
-    Failover {
-        volume, arrival, ..
-    }: &Failover,
-    off: &[String],
-) -> Option<Turn> {
-    let is_off = arrival.hosts_off.contains(&pod.node) && pod.node != volume.spec.owner_node;
-    let is_pending = volume.pending_arrival().is_some();
-    if is_off && (is_pending || off.contains(&pod.node)) {
-        return Some(Turn::Forced);
-    }
-    if !is_pending {
-        let lost = volume
-            .condition(LOST_CONDITION)
-            .filter(|lost| lost.reason == reason::OLDER_DATA)?;
-        return (pod.created < lost.last_transition_time).then_some(Turn::Afterwards);
-    }
-    let is_local = volume.is_zvol() && arrival.from.iter().any(|from| from.node == pod.node);
-    Some(if is_local {
-        Turn::First
-    } else {
-        Turn::Afterwards
-    })
 }
 
 /// Finds the pods to restart. Call it before the specs are written, so that no replacement is among them.

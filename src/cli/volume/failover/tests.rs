@@ -1,10 +1,13 @@
 //! Tests of the plans of a failover.
 
-use super::plan::{Request, plan};
-use super::pods::{Turn, turn_of};
+use super::losses::describe;
 use crate::agent::adopt::{BackingDataset, CopyRecord, FoundCopy, Role};
-use crate::cli::volume::tests::{observed, place, replicated, volume};
+use crate::cli::volume::objects::with_copies;
+use crate::controller::failovers::plan::{Request, plan};
+use crate::controller::failovers::turn_of;
+use crate::controller::requests::fixtures::{observed, place, replicated, volume};
 use crate::model::volume::copies::{CopyState, CopyStatus, MovePhase, MoveStatus, format_moment};
+use crate::model::volume::failover::Turn;
 use crate::model::workload::Pod;
 use crate::store::conformance;
 
@@ -30,7 +33,7 @@ fn a_replica_group_fails_over_as_of_one_moment_and_a_second_run_only_finishes_it
         vec![Some(format_moment(1000)); 2]
     );
     assert_eq!(first.confirming_hosts().next(), Some("storage0"));
-    assert!(first.describe(&seen, 61_000)[1].contains("60s ago"));
+    assert!(describe(&first, &seen, 61_000)[1].contains("60s ago"));
 
     // Only the first member was written.
     seen.volumes[0] = first.failovers[0].volume.clone();
@@ -87,7 +90,7 @@ fn a_replica_group_fails_over_as_of_one_moment_and_a_second_run_only_finishes_it
     assert_eq!(all.refused, ["d cannot fail over: it has no replica"]);
     assert_eq!(turn_of(&on("node0"), &all.failovers[0], &[]), None);
 
-    seen.down.insert("storage1".into());
+    seen.setting.down.insert("storage1".into());
     let refusal = plan(&seen, &request("a", &[])).unwrap_err();
     assert!(format!("{refusal:#}").contains("--host-is-off storage1"));
     let mut back = request("a", &["storage1"]);
@@ -115,7 +118,7 @@ fn a_volume_move_that_is_switching_has_newer_data_than_the_replica() {
             place(to)
         );
     }
-    seen.down.insert("storage2".into());
+    seen.setting.down.insert("storage2".into());
     assert!(plan(&seen, &request("a", &[])).is_err());
 }
 
@@ -139,11 +142,14 @@ fn a_replica_of_an_unknown_volume_fails_over_by_its_record() {
         notes: Vec::new(),
         copy: Some(record.clone()),
     };
-    let seen = observed(Vec::new()).with_copies(&[FoundCopy {
-        pool_guid: "1".into(),
-        record,
-        backing,
-    }]);
+    let seen = with_copies(
+        observed(Vec::new()),
+        &[FoundCopy {
+            pool_guid: "1".into(),
+            record,
+            backing,
+        }],
+    );
     let failover = plan(&seen, &request("a", &[])).unwrap().failovers.remove(0);
     assert_eq!(
         (failover.volume.place(), failover.volume.spec.replica),
@@ -162,14 +168,14 @@ fn a_replica_of_an_unknown_volume_fails_over_by_its_record() {
 #[test]
 fn a_replica_failover_warns_of_different_moments_and_of_a_failed_pool() {
     let mut seen = observed(vec![replicated("a", "g", 2000), replicated("b", "g", 1000)]);
-    let lines = plan(&seen, &request("a", &[])).unwrap().describe(&seen, 0);
+    let lines = describe(&plan(&seen, &request("a", &[])).unwrap(), &seen, 0);
     assert!(!lines.concat().contains('!'), "{lines:?}");
     seen.volumes[1].spec.replica = Some(place(2));
     seen.hosts[0].status.pools[0].health = "SUSPENDED".into();
     for off in [&[][..], &["storage0"][..]] {
         let planned = plan(&seen, &request("a", off)).unwrap();
         assert_eq!(planned.failovers[0].as_of, Some(format_moment(2000)));
-        let text = planned.describe(&seen, 0).concat();
+        let text = describe(&planned, &seen, 0).concat();
         assert!(text.contains("different moments"), "{text}");
         assert_eq!(text.contains("keep hanging"), off.is_empty());
     }

@@ -9,6 +9,7 @@ use tokio::time::sleep_until;
 use super::super::DirectAttach;
 use super::super::view::View;
 use super::policy::LOOK_PERIOD;
+use crate::controller::healing::plan::may_delete;
 use crate::model::event::failover as event;
 use crate::model::healing::Owners;
 use crate::model::workload::{Deletion, PodRef};
@@ -38,7 +39,7 @@ impl HandledCacheLosses {
             }
             for pod in view.users(handle).into_iter().map(|user| user.pod) {
                 let is_affected = loss.writers.contains(&pod.node) && pod.created < loss.found;
-                if is_affected && Owners::Any.obstacle(&pod).is_none() && !pod.is_terminating {
+                if is_affected && may_delete(&pod, &Owners::Any, Deletion::Graceful) {
                     pods.push((pod.id, handle.clone()));
                 }
             }

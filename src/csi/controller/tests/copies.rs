@@ -1,7 +1,8 @@
 //! Replicas of volumes, and volumes that change pools.
 
 use super::*;
-use crate::controller::moves::{Outcome, advance, follow_moves};
+use crate::controller::intents::{Mode, carry_out};
+use crate::controller::moves::{Outcome, advance};
 use crate::model::parameters::Changes;
 use crate::model::volume::copies::{MovePhase, MoveStatus, Place};
 use crate::model::volume::reason;
@@ -193,8 +194,8 @@ async fn volume_move_takes_snapshots_along_and_the_class_keeps_working() {
             change.await.unwrap();
         }
     };
-    tokio::spawn(follow_moves(store.clone()));
-    tokio::spawn(follow_moves(store.clone()));
+    tokio::spawn(carry_out(store.clone(), Mode::Cluster(None)));
+    tokio::spawn(carry_out(store.clone(), Mode::Cluster(None)));
     wait_until(|v| v.pending_arrival().is_some()).await;
     assert_refused(
         cluster.create(&restore).await,

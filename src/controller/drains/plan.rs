@@ -1,0 +1,271 @@
+//! Decides where the volumes and replicas of a drained host go. Pure.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use crate::controller::moves::plan as moves;
+use crate::controller::placement::replica::ReplicaChoice;
+use crate::controller::requests::{
+    Destination, Error, Observed, Result, diverged, have_same_group, is_stored, require, title,
+};
+use crate::model::placement::Origin;
+use crate::model::snapshot::SnapshotKind;
+use crate::model::volume::copies::Place;
+use crate::model::volume::{Provisioning, Relocation, Volume};
+
+/// What is left to do of a drain.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The volumes whose specs are to be written.
+    pub changed: Vec<Volume>,
+    /// The volumes to wait for, and where each will be.
+    pub awaited: BTreeMap<String, Place>,
+    /// What cannot leave, and why.
+    pub staying: Vec<String>,
+    /// Whether a later plan may have more to begin: something cannot leave yet, or a volume is still here and can be cloned.
+    pub is_unfinished: bool,
+}
+
+/// Plans the drain of `host`. What an earlier plan has begun stays as it is.
+pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
+    let mut plan = Plan::default();
+    let mut planner = Planner {
+        seen,
+        host,
+        volumes: seen.volumes.clone(),
+    };
+    for (at, before) in seen
+        .volumes
+        .iter()
+        .enumerate()
+        .filter(|(_, volume)| !volume.is_deleting())
+    {
+        let (name, mut volume) = (title(before), before.clone());
+        if !is_stored(before) {
+            let copies = before
+                .status
+                .copies
+                .iter()
+                .filter(|copy| copy.place.node == host);
+            plan.staying.extend(copies.map(|_| {
+                format!(
+                    "a copy of {name}: its volume is in {}, and not in this store",
+                    before.place()
+                )
+            }));
+            continue;
+        }
+        if future_place(&volume).node == host {
+            match planner.choose_destination(before, wanted) {
+                Ok(to) => volume.spec.move_to = Some(to),
+                Err(why) => plan.staying.push(format!("{name}: {why}")),
+            }
+        }
+        let to = future_place(&volume);
+        // A detach can be months away, and that move needs no drain to finish.
+        let is_copying = volume.spec.owner_node == host
+            && !matches!(volume.relocation(), Relocation::AwaitingDetach(_));
+        plan.is_unfinished |= !volume.is_imported() && (to.node == host || is_copying);
+        // A volume that moves to its replica's pool swaps places with it.
+        let ends_here = |replica: &Place| {
+            replica.node == host || volume.spec.owner_node == host && replica.shares_pool_with(&to)
+        };
+        if let Some(replica) = before
+            .spec
+            .replica
+            .as_ref()
+            .filter(|replica| ends_here(replica))
+        {
+            let pinned = &before.spec.tuning.replica_host;
+            let place = planner.place_replica(&volume, replica);
+            plan.is_unfinished |=
+                place.is_none() && seen.setting.down.iter().any(|node| node != host);
+            match place {
+                Some(place) => volume.spec.replica = Some(place),
+                None if !pinned.is_empty() && *pinned != to.node => plan.staying.push(format!(
+                    "the replica of {name}: its replicaHost allows only {pinned}. That is fine for maintenance: it catches up when {host} \
+                     is back. Only to retire {host}, change replicaHost or set replicaPool to none"
+                )),
+                None => plan.staying.push(format!(
+                    "the replica of {name}: no other host can take it. That is fine for maintenance: it catches up when {host} is back. \
+                     Only to retire {host}, add another host or set replicaPool to none"
+                )),
+            }
+        }
+        let kept = diverged(before).filter(|copy| copy.place.node == host);
+        plan.staying.extend(kept.map(|_| {
+            format!(
+                "a copy of {name} that has diverged: see zvolt volume resync {}{}",
+                before.metadata.name, seen.setting.suffix
+            )
+        }));
+        let is_changed = volume.spec != before.spec;
+        let is_leaving = volume.spec.owner_node == host
+            || volume
+                .pending_arrival()
+                .is_some_and(|arrival| arrival.from.iter().any(|place| place.node == host))
+            || volume
+                .status
+                .copies
+                .iter()
+                .any(|copy| copy.place.node == host);
+        if to.node != host && (is_changed || is_leaving) {
+            plan.awaited.insert(volume.metadata.name.clone(), to);
+        }
+        if is_changed {
+            planner.volumes[at] = volume.clone();
+            plan.changed.push(volume);
+        }
+    }
+    plan.staying.extend(
+        seen.unreadable
+            .iter()
+            .map(|handle| format!("{handle}, if it is there: this version cannot read its Volume")),
+    );
+    for snapshot in seen
+        .snapshots
+        .iter()
+        .filter(|snapshot| snapshot.spec.owner_node == host)
+    {
+        let why = match seen
+            .volumes
+            .iter()
+            .find(|v| !v.is_deleting() && snapshot.member(&v.metadata.name).is_some())
+        {
+            _ if snapshot.spec.kind == SnapshotKind::Group => "group snapshots do not move",
+            None => "its volume is deleted",
+            Some(v) if v.awaits_snapshots() => continue,
+            Some(v) if v.spec.owner_node == host && v.spec.pool == snapshot.spec.pool => continue,
+            Some(_) => "its volume has left without it",
+        };
+        plan.staying.push(format!(
+            "snapshot {}: {why}; delete it when you no longer need it",
+            snapshot.metadata.name
+        ));
+    }
+    plan
+}
+
+fn future_place(volume: &Volume) -> Place {
+    volume
+        .relocation()
+        .moves_to()
+        .cloned()
+        .unwrap_or_else(|| volume.place())
+}
+
+struct Planner<'a> {
+    seen: &'a Observed,
+    host: &'a str,
+    /// All volumes, with what has been planned for them so far.
+    volumes: Vec<Volume>,
+}
+
+impl Planner<'_> {
+    /// The free bytes of a place, less the sizes of the volumes that are yet to be copied there. Only a peer's space is unknown.
+    fn space(&self, place: &Place) -> i128 {
+        let is_coming = |volume: &&Volume| {
+            let mut wanted = volume
+                .relocation()
+                .moves_to()
+                .into_iter()
+                .chain(&volume.spec.replica);
+            wanted.any(|to| {
+                to.shares_pool_with(place)
+                    && volume.copy_at(to).is_none_or(|copy| copy.as_of.is_none())
+            })
+        };
+        let coming: i128 = self
+            .volumes
+            .iter()
+            .filter(is_coming)
+            .map(|volume| i128::from(volume.spec.capacity))
+            .sum();
+        i128::from(self.seen.free_bytes(place).unwrap_or(u64::MAX)) - coming
+    }
+
+    fn choose_destination(&self, volume: &Volume, wanted: &Destination) -> Result<Place> {
+        moves::check_movable(self.seen, volume)?;
+        let places_for = |v: &Volume| {
+            moves::places(
+                self.seen,
+                v,
+                wanted.to.as_deref().unwrap_or(v.spec.base()),
+                wanted.host.as_deref(),
+            )
+        };
+        let mut places = places_for(volume)?;
+        places.retain(|place| place.node != self.host);
+        let (here, mut reserved) = (volume.place(), 0_i128);
+        for member in self
+            .volumes
+            .iter()
+            .filter(|v| v.metadata.name == volume.metadata.name || have_same_group(v, volume))
+        {
+            let (to, is_here) = (future_place(member), member.place().shares_pool_with(&here));
+            let was_here = member
+                .spec
+                .arrival
+                .iter()
+                .flat_map(|arrival| &arrival.from)
+                .any(|from| from.shares_pool_with(&here));
+            if to.node != self.host && (is_here || was_here) {
+                places.retain(|place| place.shares_pool_with(&to));
+                require!(
+                    !places.is_empty(),
+                    "it cannot follow its group to {to}: use zvolt volume move{} to split the group",
+                    self.seen.setting.suffix
+                );
+            } else if is_here && !member.is_deleting() {
+                let theirs =
+                    moves::check_movable(self.seen, member).and_then(|()| places_for(member));
+                let theirs = theirs.map_err(|why| {
+                    why.leads_to(&format!(
+                        "it stays with {}, of its group",
+                        member.metadata.name
+                    ))
+                })?;
+                places.retain(|place| theirs.iter().any(|other| other.shares_pool_with(place)));
+                if member.spec.tuning.provisioning == Provisioning::Thick {
+                    reserved += i128::from(member.spec.capacity);
+                }
+            }
+        }
+        places.retain(|place| reserved == 0 || self.space(place) >= reserved);
+        let has_replica = |place: &Place| {
+            volume
+                .spec
+                .replica
+                .as_ref()
+                .is_some_and(|replica| replica.node == place.node)
+        };
+        let best = places
+            .into_iter()
+            .min_by_key(|place| (has_replica(place), Reverse(self.space(place))));
+        let why = "no other host has that pool with enough space: name another pool with --to";
+        best.ok_or_else(|| Error::Refused(why.into()))
+    }
+
+    /// The new place of a replica, among those that can get a copy now.
+    fn place_replica(&self, volume: &Volume, old: &Place) -> Option<Place> {
+        let bases = [&volume.spec.tuning.replica_pool, &old.base]
+            .into_iter()
+            .filter(|base| !base.is_empty());
+        let open = bases
+            .flat_map(|base| moves::places(self.seen, volume, base, None).unwrap_or_default())
+            .filter(|place| place.node != self.host)
+            .map(|place| (place.clone(), self.space(&place)));
+        let members = self.volumes.iter().filter(|v| have_same_group(v, volume));
+        let origin = Origin {
+            place: future_place(volume),
+            ..Origin::of(volume)
+        };
+        ReplicaChoice::among(
+            open.collect(),
+            &volume.spec.tuning,
+            &self.seen.hosts,
+            members,
+        )
+        .for_drain(&origin, old)
+    }
+}

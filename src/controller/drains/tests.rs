@@ -1,0 +1,146 @@
+//! Tests of drains.
+
+use super::plan::plan;
+use super::*;
+use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated, volume};
+use crate::model::volume::Provenance;
+use crate::store::full;
+
+#[test]
+fn a_drain_spreads_volumes_keeps_groups_together_and_leaves_no_replica_behind() {
+    let mut seen = observed(vec![
+        volume("a"),
+        volume("b"),
+        volume("c"),
+        replicated("d", "", 0),
+        volume("e"),
+    ]);
+    for member in &mut seen.volumes[..2] {
+        member.spec.tuning.replica_group = "g".into();
+    }
+    seen.volumes[4].spec.provenance = Provenance::Imported;
+    seen.snapshots.push(full::snapshot("of-a-group"));
+    let first = plan(&seen, "storage0", &Destination::default());
+    assert_eq!(
+        Vec::from_iter(first.awaited.values().cloned()),
+        [2, 2, 1, 2].map(place)
+    );
+    assert_eq!(first.staying.len(), 2, "{:?}", first.staying);
+    seen.volumes[0] = first.changed[0].clone();
+    assert_eq!(
+        plan(&seen, "storage0", &Destination::default()).changed,
+        first.changed[1..]
+    );
+
+    let mut seen = observed(vec![replicated("d", "", 0)]);
+    let to_replica = Destination {
+        to: None,
+        host: Some("storage1".into()),
+    };
+    assert_eq!(
+        plan(&seen, "storage0", &to_replica).changed[0].spec.replica,
+        Some(place(2))
+    );
+    assert_eq!(
+        plan(&seen, "storage1", &Destination::default()).changed[0]
+            .spec
+            .replica,
+        Some(place(2))
+    );
+    seen.hosts.pop();
+    assert!(plan(&seen, "storage0", &to_replica).staying[0].starts_with("the replica of d"));
+}
+
+#[test]
+fn a_drain_respects_replica_host_unless_the_volume_itself_goes_there() {
+    let mut seen = observed(vec![replicated("d", "", 0)]);
+    seen.volumes[0].spec.tuning.replica_pool = "tank".into();
+    seen.volumes[0].spec.tuning.replica_host = "storage1".into();
+    let pinned = plan(&seen, "storage1", &Destination::default());
+    assert!(pinned.changed.is_empty() && !pinned.is_unfinished);
+    assert!(pinned.staying[0].contains("replicaHost allows only storage1"));
+    let to_replica = Destination {
+        to: None,
+        host: Some("storage1".into()),
+    };
+    assert_eq!(
+        plan(&seen, "storage0", &to_replica).changed[0].spec.replica,
+        Some(place(2))
+    );
+}
+
+#[tokio::test]
+async fn two_controllers_finish_a_drain_that_was_interrupted_after_any_write() {
+    for writes in 0..=3 {
+        let mut volumes = vec![volume("a"), volume("b"), volume("c")];
+        volumes[0].spec.tuning.replica_group = "g".into();
+        volumes[1].spec.tuning.replica_group = "g".into();
+        volumes[2].spec.owner_node = "storage1".into();
+        volumes[2].spec.replica = Some(place(0));
+        let store = Interrupted::with(volumes).await;
+        request(&store, "storage0", &Destination::default())
+            .await
+            .unwrap();
+        let setting = Setting::default();
+        let step = || advance(&store, &setting, "storage0");
+        store.allow(writes);
+        assert_eq!(step().await.is_ok(), writes == 3);
+        store.allow(usize::MAX);
+        tokio::try_join!(step(), step()).unwrap();
+        for Volume { spec, .. } in store.seen().await.volumes {
+            assert_eq!(spec.move_to.or(spec.replica), Some(place(2)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn nothing_moves_without_both_a_cordon_and_an_intent_for_this_object() {
+    let changes: [fn(&mut StorageNode); 3] = [
+        |host| host.spec.drain = None,
+        |host| host.spec.unschedulable = false,
+        |host| host.spec.drain.as_mut().unwrap().uid = "of-a-backup".into(),
+    ];
+    let store = Interrupted::with(vec![volume("a")]).await;
+    for change in changes {
+        request(&store, "storage0", &Destination::default())
+            .await
+            .unwrap();
+        edit(&store, "storage0", change).await.unwrap();
+        advance(&store, &Setting::default(), "storage0")
+            .await
+            .unwrap();
+        let seen = store.seen().await;
+        assert_eq!(seen.volumes[0].spec.move_to, None);
+        assert_eq!(seen.hosts[0].spec.drain, None);
+    }
+}
+
+#[tokio::test]
+async fn a_drain_outlasts_an_agent_that_is_down_but_not_an_uncordon() {
+    let store = Interrupted::with(vec![volume("a")]).await;
+    let wanted = Destination::default();
+    request(&store, "storage0", &wanted).await.unwrap();
+    let down = Setting {
+        down: ["storage0".into()].into(),
+        ..Setting::default()
+    };
+    advance(&store, &down, "storage0").await.unwrap();
+    let seen = store.seen().await;
+    assert!(seen.hosts[0].drain().is_some());
+    let changed = plan(&seen, "storage0", &wanted).changed;
+    uncordon(&store, "storage0").await.unwrap();
+    assert!(!begin(&store, &seen.hosts[0], &changed).await.unwrap());
+}
+
+#[tokio::test]
+async fn old_definitions_still_take_the_cordon() {
+    let store = Interrupted::with(Vec::new()).await;
+    store.is_old.store(true, Ordering::Relaxed);
+    assert_eq!(
+        request(&store, "storage0", &Destination::default())
+            .await
+            .unwrap(),
+        None
+    );
+    assert!(store.seen().await.hosts[0].spec.unschedulable);
+}

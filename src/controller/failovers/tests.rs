@@ -1,0 +1,216 @@
+//! Tests of failovers that are interrupted, outdated, or not recorded.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+
+use super::steps::PodStep;
+use super::task::advance;
+use super::*;
+use crate::controller::requests::Setting;
+use crate::controller::requests::fixtures::{Interrupted, place, replicated};
+use crate::model::volume::copies::{ArrivalKind, CopyState, format_moment};
+use crate::model::volume::failover::Turn;
+use crate::model::volume::{Provenance, Relocation};
+use crate::model::workload::Deletion;
+
+const LATER: &str = "2999-01-01T00:00:00Z";
+
+fn volumes() -> Vec<Volume> {
+    vec![
+        replicated("a", "g", 1000),
+        replicated("b", "g", 2000),
+        replicated("c", "", 500),
+    ]
+}
+
+fn all_of() -> Request {
+    Request {
+        all_of: Some("storage0".into()),
+        host_is_off: vec!["storage0".into()],
+        ..Request::default()
+    }
+}
+
+async fn ask(store: &Interrupted, pods: &[PodRestart]) -> Requested {
+    request(store, &Setting::default(), &all_of(), pods)
+        .await
+        .unwrap()
+}
+
+fn restart(name: &str, turn: Turn) -> PodRestart {
+    PodRestart {
+        pod: PodRef {
+            name: name.into(),
+            ..PodRef::default()
+        },
+        turn,
+        volumes: vec!["a".into(), "b".into()],
+    }
+}
+
+async fn assert_failed_over_once(store: &Interrupted) {
+    let mut moments = Vec::new();
+    for volume in store.seen().await.volumes {
+        assert_eq!(volume.place(), place(1));
+        assert_eq!(volume.spec.failovers, []);
+        let arrival = volume.spec.arrival.unwrap();
+        assert_eq!(arrival.number, 1);
+        assert_eq!(arrival.hosts_off, ["storage0"]);
+        moments.push(arrival.as_of);
+    }
+    assert_eq!(
+        moments,
+        [Some(1000), Some(1000), None].map(|m| m.map(format_moment))
+    );
+}
+
+#[tokio::test]
+async fn two_controllers_finish_a_failover_that_was_interrupted_after_any_write() {
+    for writes in 0..=4 {
+        let store = Interrupted::with(volumes()).await;
+        let requested = ask(&store, &[]).await;
+        assert_eq!(
+            store.seen().await.volumes[2].relocation(),
+            Relocation::FailoverRequested(&place(1))
+        );
+        store.allow(writes);
+        assert_eq!(requested.reassign(&store).await.is_ok(), writes == 4);
+        store.allow(usize::MAX);
+        tokio::try_join!(advance(&store, "c", None), advance(&store, "c", None)).unwrap();
+        assert_failed_over_once(&store).await;
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_failover_creates_the_volumes_that_the_store_lacks() {
+    for writes in 0..=3 {
+        let store = Interrupted::with(Vec::new()).await;
+        let mut seen = store.seen().await;
+        seen.volumes = volumes();
+        seen.volumes.iter_mut().for_each(|v| v.metadata.uid.clear());
+        record(&store, &seen, &all_of(), &[]).await.unwrap();
+        store.allow(writes);
+        assert_eq!(advance(&store, "c", None).await.is_ok(), writes == 3);
+        store.allow(usize::MAX);
+        advance(&store, "c", None).await.unwrap();
+        assert_failed_over_once(&store).await;
+    }
+}
+
+#[tokio::test]
+async fn the_command_fails_over_alone_if_the_definitions_refuse_the_intent() {
+    let store = Interrupted::with(volumes()).await;
+    store.is_old.store(true, Relaxed);
+    let requested = ask(&store, &[]).await;
+    assert!(!requested.is_recorded);
+    assert!(requested.reassign(&store).await.unwrap().is_empty());
+    assert_failed_over_once(&store).await;
+}
+
+#[tokio::test]
+async fn an_intent_holds_only_for_the_state_that_it_was_made_for() {
+    let store = Interrupted::with(volumes()).await;
+    let intent = &ask(&store, &[]).await.intent;
+    let stored = store.seen().await.volumes;
+    let due = |volumes: &[Volume], now: &str| {
+        Situation {
+            intent,
+            volumes,
+            hosts: &[],
+            now,
+        }
+        .reassignments()
+    };
+    let first = due(&stored, &intent.requested_at);
+    assert_eq!(first.len(), 3);
+    let changes: [fn(&mut Volume); 4] = [
+        |v| v.metadata.uid = "restored".into(),
+        |v| v.spec.owner_node = "storage2".into(),
+        |v| v.status.copies[0].state = CopyState::Discarded,
+        |v| {
+            v.relocate(&place(1), ArrivalKind::Failover);
+            v.relocate(&place(0), ArrivalKind::Failover);
+        },
+    ];
+    for change in changes {
+        let mut changed = stored.clone();
+        changed.iter_mut().for_each(change);
+        assert_eq!(due(&changed, &intent.requested_at), []);
+    }
+    assert_eq!(due(&stored, LATER), [], "nothing begins late");
+    let mut half = stored;
+    half[0] = first[0].clone();
+    assert_eq!(due(&half, LATER), first[1..], "what has begun is finished");
+    half[2].status.copies[0].as_of = Some(format_moment(9000));
+    assert_eq!(due(&half, LATER), first[1..2], "c was in use since");
+}
+
+#[tokio::test]
+async fn rule_16_a_host_that_has_reported_since_the_request_is_not_off() {
+    let store = Interrupted::with(volumes()).await;
+    let intent = &ask(&store, &[]).await.intent;
+    let mut seen = store.seen().await;
+    seen.hosts[0].status.observed_at = LATER.into();
+    let before = Situation {
+        intent,
+        volumes: &seen.volumes,
+        hosts: &seen.hosts,
+        now: &intent.requested_at,
+    };
+    let volumes = &before.reassignments();
+    assert!(volumes[0].pending_arrival().unwrap().hosts_off.is_empty());
+    let pod = restart("local", Turn::Forced);
+    assert_eq!(before.pod_step(&pod), PodStep::Forget);
+    assert_eq!(
+        Situation { volumes, ..before }.pod_step(&pod),
+        PodStep::Delete(Deletion::Graceful)
+    );
+}
+
+#[tokio::test]
+async fn a_volume_that_an_agent_has_created_orders_no_failover() {
+    let store = Interrupted::with(volumes()).await;
+    let mut import = replicated("import", "", 0);
+    import.spec.failovers = vec![ask(&store, &[]).await.intent];
+    let mut from_peer = import.clone();
+    from_peer.relocate(&place(1), ArrivalKind::Move);
+    assert_eq!(from_peer.spec.failovers, []);
+    import.spec.provenance = Provenance::Imported;
+    store.volumes().create(import).await.unwrap();
+    advance(&store, "import", None).await.unwrap();
+    assert!(
+        store
+            .seen()
+            .await
+            .volumes
+            .iter()
+            .all(|v| v.place() == place(0))
+    );
+}
+
+#[tokio::test]
+async fn the_controller_deletes_each_pod_once_and_in_its_turn() {
+    let store = Interrupted::with(volumes()).await;
+    let turns = [
+        restart("off", Turn::Forced),
+        restart("local", Turn::First),
+        restart("far", Turn::Afterwards),
+    ];
+    ask(&store, &turns).await;
+    let deleted = Arc::new(Mutex::new(Vec::new()));
+    let log = deleted.clone();
+    let pods = PodDeleter(Box::new(move |pod, deletion| {
+        log.lock()
+            .unwrap()
+            .push(format!("{} {deletion:?}", pod.name));
+        Box::pin(async { Ok(()) })
+    }));
+    for name in ["a", "b"] {
+        advance(&store, "c", Some(&pods)).await.unwrap();
+        assert_eq!(*deleted.lock().unwrap(), ["off Forced", "local Graceful"]);
+        store.report(name, |v| v.status.arrival.number = 1).await;
+    }
+    advance(&store, "c", Some(&pods)).await.unwrap();
+    assert_eq!(deleted.lock().unwrap()[2..], ["far Graceful"]);
+    assert_failed_over_once(&store).await;
+}
