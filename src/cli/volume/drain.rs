@@ -19,6 +19,7 @@ use crate::controller::intents::request_drain;
 use crate::controller::requests::{Observed, Setting, title};
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{ArrivalKind, CopyState, Place};
+use crate::ops::fault::{Side, kill_point};
 
 /// Options of `zvolt host drain`.
 #[derive(Debug, Args)]
@@ -43,6 +44,7 @@ pub(in crate::cli) async fn run(options: &Options) -> Result<Exit> {
     let before = observe(store, &setting).await?.volumes;
     let wanted = options.destination.wanted();
     let intent = with_store!(store, request_drain(&**store, host, &wanted).await?);
+    kill_point("intent.record", Side::After);
     let suffix = &setting.suffix;
     say(
         Output::Table,

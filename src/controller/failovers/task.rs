@@ -15,8 +15,7 @@ use crate::controller::healing::plan::may_delete;
 use crate::model::healing::Owners;
 use crate::model::volume::Volume;
 use crate::model::workload::{Deletion, PodRef};
-use crate::store::kube::KubeStore;
-use crate::store::{Error, Objects, Store, time};
+use crate::store::{Cluster, Error, Objects, Store, time};
 
 /// The shortest time between two looks at the intents. Each lists all volumes.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -28,7 +27,7 @@ pub struct PodDeleter(pub(super) Box<dyn Fn(PodRef, Deletion) -> Deleting + Send
 
 impl PodDeleter {
     /// Deletes pods of this cluster, except those that the command would spare.
-    pub fn of(cluster: Arc<KubeStore>) -> Self {
+    pub fn of(cluster: Arc<impl Cluster>) -> Self {
         Self(Box::new(move |id, deletion| {
             let cluster = cluster.clone();
             Box::pin(async move {

@@ -5,7 +5,7 @@ use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::SHARED;
 
 use super::fixture::driver_objects;
-use super::two_pools::start;
+use super::two_pools::{kill_after_intent, start};
 use crate::copies::volume::replicated_at;
 use crate::copies::{FIRST, SECOND, WAIT, small};
 use crate::fixture::objects::Objects;
@@ -133,7 +133,15 @@ fn volume_move_by_a_drain_outlasts_restarts_of_the_driver_and_the_new_host() {
     });
 
     hosts.scene("storage0 is drained, and takes no new volume until it is uncordoned");
-    hosts.zvolt(FIRST, "host drain storage0 --to depot");
+    let drain = "host drain storage0 --to depot";
+    kill_after_intent(drain);
+    for volume in &volumes {
+        volume.wait("the controller begins its move", |v| {
+            v.spec.move_to.is_some() || v.spec.arrival.is_some()
+        });
+    }
+    // This has nothing left to begin, and only watches.
+    hosts.zvolt(FIRST, drain);
     for volume in &volumes {
         assert!(
             volume.has_arrived(SECOND),
@@ -142,6 +150,12 @@ fn volume_move_by_a_drain_outlasts_restarts_of_the_driver_and_the_new_host() {
         );
         volume.assert_gone_from(FIRST);
     }
+    kill_after_intent(drain);
+    Objects::new().wait_for(
+        &driver_objects("storagenodes/storage0"),
+        "without the intent of a drain that is done",
+        |host| host["spec"]["drain"].is_null().then_some(()),
+    );
     let new = small("pvc-new", RAW);
     hosts.controller(FIRST).create(&new).unwrap_err();
     hosts.zvolt(FIRST, "host uncordon storage0");

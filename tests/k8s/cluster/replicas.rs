@@ -6,7 +6,7 @@ use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::orchestrator::SHARED;
 
-use super::two_pools::start;
+use super::two_pools::{kill_after_intent, start};
 use crate::copies::machines::RESTORE_LINK;
 use crate::copies::volume::Copied;
 use crate::copies::{FIRST, PATIENCE, SECOND, WAIT, small};
@@ -33,10 +33,7 @@ fn rule_16_replica_serves_the_same_node_while_the_old_host_is_off_and_after_it_r
 
     hosts.scene("storage0 loses power");
     hosts.vm(FIRST).kill().unwrap();
-    hosts.zvolt(
-        SECOND,
-        "volume failover --all-of storage0 --host-is-off storage0 --yes",
-    );
+    kill_after_intent("volume failover --all-of storage0 --host-is-off storage0 --yes");
     let written = used.map(|(volume, mut writer, confirmed)| {
         hosts.scene(&format!(
             "{}: the old pod gets an error, and a new one the replica",

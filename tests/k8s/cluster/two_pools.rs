@@ -1,5 +1,6 @@
 //! A cluster in which storage0 and storage1 each have a pool of their own, and copy volumes to each other.
 
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use zvolt::model::volume::Volume;
@@ -47,6 +48,16 @@ impl Control for Cluster {
     fn port(&self) -> Option<u16> {
         Some(plane().port())
     }
+}
+
+/// Runs a command that is killed as soon as it has recorded its intent.
+#[track_caller]
+pub(super) fn kill_after_intent(arguments: &str) {
+    let output = zvolt_command(NAMESPACE, arguments)
+        .env("ZVOLT_KILL_AT", "intent.record:after")
+        .output()
+        .unwrap();
+    assert_eq!(output.status.signal(), Some(9), "{output:?}");
 }
 
 pub(super) fn start() -> Hosts {

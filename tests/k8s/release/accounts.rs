@@ -32,7 +32,12 @@ async fn each_account_may_do_its_work_and_nothing_else() {
             here,
         ),
         ("controller", "patch", "zfs:volumes/status", here),
-        ("controller", "get list watch", "zfs:storagenodes", here),
+        (
+            "controller",
+            "get list watch patch",
+            "zfs:storagenodes",
+            here,
+        ),
         ("controller", "create get patch", "zfs:pools", here),
         ("controller", "update", "zfs:pools/status", here),
         (

@@ -27,6 +27,7 @@ use crate::controller::requests::{Setting, is_stored};
 use crate::model::names;
 use crate::model::volume::Volume;
 use crate::model::volume::failover::Turn;
+use crate::ops::fault::{Side, kill_point};
 use crate::store::Store;
 
 #[derive(Debug, Args)]
@@ -124,6 +125,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
             break requested;
         }
     };
+    kill_point("intent.record", Side::After);
     let is_done = watch(store, &seen.setting, &requested, restarts, options).await?;
     Ok(Exit::success_if(has_pods && is_done))
 }
