@@ -180,7 +180,7 @@ async fn each_account_may_do_its_work_and_nothing_else() {
         ("controller", "update patch", "snapshots/status"),
         (
             "controller",
-            "create update patch delete deletecollection",
+            "create update delete deletecollection",
             "storagenodes",
         ),
         ("controller", "update patch", "storagenodes/status"),

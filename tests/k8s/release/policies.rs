@@ -114,6 +114,11 @@ async fn an_agent_creates_volumes_only_for_imports_and_these_can_be_deleted() {
         json!({"number": 1, "kind": "Failover", "from": [{"node": "storage1", "pool": "tank"}]});
     let made = create("import-a", "storage0", arrived).await;
     made.expect_err("a claim to the copy of another host");
+    let mut ordering = import.clone();
+    ordering["failovers"] = json!([{"requestedAt": "2026-01-01T00:00:00Z", "members": []}]);
+    let made = create("import-a", "storage0", ordering).await;
+    let refusal = made.expect_err("the intent of a failover").message;
+    assert!(refusal.contains("may not ask for a failover"), "{refusal}");
     create("import-a", "storage0", import).await.unwrap();
     // Its data stays, so this destroys nothing.
     let target = format!("{volumes}/import-a");
