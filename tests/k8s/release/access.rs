@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use zvolt::model::host_access::Members;
+use zvolt::store::Cluster as _;
 use zvolt::store::kube::KubeStore;
 
 use super::fixture::{PROPAGATION_TIMEOUT, Release, chart_folder, kubeconfig_of, storage_node};
