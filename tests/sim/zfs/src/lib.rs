@@ -4,6 +4,7 @@
 //! checks only the values of those properties that limit space.
 
 mod change;
+pub mod conformance;
 mod datasets;
 mod errors;
 mod io;
@@ -12,6 +13,8 @@ mod properties;
 mod snapshots;
 mod space;
 mod streams;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -7,6 +7,7 @@
 )]
 
 mod clones;
+mod conformance;
 mod counters;
 mod datasets;
 mod keys;

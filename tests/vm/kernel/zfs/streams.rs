@@ -147,7 +147,7 @@ pub(super) fn send(
     stream
 }
 
-fn receive(zfs: &Zfs, snapshot: &str, stream: &[u8]) -> Result<(), Error> {
+pub(super) fn receive(zfs: &Zfs, snapshot: &str, stream: &[u8]) -> Result<(), Error> {
     thread::scope(|scope| {
         let (reader, mut writer) = io::pipe().unwrap();
         scope.spawn(move || writer.write_all(stream));
