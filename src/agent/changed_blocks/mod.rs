@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 use self::queue::Queue;
-use super::host::real::KernelHost;
+use super::host::changed_blocks::ScanHost;
 use super::reconcile::Reconciler;
 use crate::channel::PublicKey;
 use crate::channel::messages::texts_of;
@@ -68,13 +68,13 @@ impl ChangedBlocks {
     }
 }
 
-/// The type of [`serve`], which only a real host has.
+/// The type of [`serve`], which only a [`ScanHost`] has.
 pub(super) type Serve<S, H> =
     fn(Arc<Reconciler<S, H>>, ChangedBlocks, watch::Receiver<bool>) -> Option<Links>;
 
 /// Begins to answer queries. Scans end when `stop` becomes true, and the port is closed when the result is dropped.
-pub(super) fn serve<S: Store>(
-    reconciler: Arc<Reconciler<S, KernelHost>>,
+pub(super) fn serve<S: Store, H: ScanHost>(
+    reconciler: Arc<Reconciler<S, H>>,
     settings: ChangedBlocks,
     stop: watch::Receiver<bool>,
 ) -> Option<Links> {
@@ -103,14 +103,14 @@ pub(super) fn serve<S: Store>(
     }
 }
 
-struct Service<S> {
-    reconciler: Arc<Reconciler<S, KernelHost>>,
+struct Service<S, H> {
+    reconciler: Arc<Reconciler<S, H>>,
     queue: Queue,
     issuer: Option<Issuer>,
     stop: watch::Receiver<bool>,
 }
 
-impl<S: Store> Handler for Service<S> {
+impl<S: Store, H: ScanHost> Handler for Service<S, H> {
     fn key_of(&self, peer: &str) -> Option<PublicKey> {
         let keys = self.issuer.as_ref().filter(|_| peer == CALLER)?.borrow();
         keys.as_ref()?.values().next()?.parse().ok()

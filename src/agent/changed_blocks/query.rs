@@ -7,13 +7,11 @@ use zvolt_kernel::zfs::Snapshot;
 use super::Service;
 use super::plan::{Extent, Scanned, union};
 use super::scan::{Stream, busy, refusal_of};
+use crate::agent::host::changed_blocks::{KnownHoles as _, ScanHost};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs::bookmarks;
-use crate::agent::host::real::zfs::holes::Holes;
-use crate::agent::host::snapshots::{Owner, Snapshots as _, owner};
-use crate::agent::host::zfs::Datasets as _;
+use crate::agent::host::snapshots::{Owner, owner};
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::volumes::plan::preconditions;
 use crate::model::changed_blocks::{Base, Page, Query, Refusal, SnapshotRef};
@@ -25,12 +23,12 @@ use crate::store::Store;
 const TURN_LIMIT: Duration = Duration::from_secs(120);
 
 /// A snapshot or a bookmark, where it is now.
-struct Found {
+struct Found<H: ScanHost> {
     at: SnapshotRef,
     createtxg: u64,
     volblocksize: Option<u64>,
     /// The folder of the zvol that has it.
-    holes: Holes,
+    holes: H::Holes,
 }
 
 impl From<Failure> for Refusal {
@@ -46,7 +44,7 @@ fn deleted(snapshot: &SnapshotRef) -> Refusal {
     Refusal::NotFound(format!("snapshot {} was deleted", snapshot.path))
 }
 
-impl<S: Store> Service<S> {
+impl<S: Store, H: ScanHost> Service<S, H> {
     pub(super) fn page(&self, query: &Query) -> Result<Page, Refusal> {
         let reconciler = &*self.reconciler;
         // A query waits outside the pool's gate, so it does not delay an export. If the gate closes or the agent stops, the running
@@ -102,9 +100,9 @@ impl<S: Store> Service<S> {
 
     fn find_both(
         &self,
-        pass: &mut Pass<'_, S, KernelHost>,
+        pass: &mut Pass<'_, S, H>,
         query: &Query,
-    ) -> Result<(Found, Option<Found>), Refusal> {
+    ) -> Result<(Found<H>, Option<Found<H>>), Refusal> {
         let target = self
             .find_snapshot(pass, &query.target)?
             .ok_or_else(|| deleted(&query.target))?;
@@ -122,9 +120,9 @@ impl<S: Store> Service<S> {
 
     fn find_snapshot(
         &self,
-        pass: &mut Pass<'_, S, KernelHost>,
+        pass: &mut Pass<'_, S, H>,
         wanted: &SnapshotRef,
-    ) -> Result<Option<Found>, Refusal> {
+    ) -> Result<Option<Found<H>>, Refusal> {
         let is_wanted =
             |found: &Snapshot| found.guid == wanted.guid && owner(found) == Owner::Object;
         let Some(found) =
@@ -140,7 +138,7 @@ impl<S: Store> Service<S> {
         }
         let zvol = self.zvol_of(&found.name)?;
         Ok(Some(Found {
-            holes: Holes::of(zvol.guid),
+            holes: self.reconciler.host.holes_of(zvol.guid),
             volblocksize: zvol.volblocksize,
             createtxg: found.createtxg,
             at: SnapshotRef {
@@ -151,14 +149,13 @@ impl<S: Store> Service<S> {
     }
 
     /// Searches the target's zvol, and then its origins, to which a promotion moves the older bookmarks.
-    fn find_bookmark(&self, base: &Base, target: &Found) -> Result<Found, Refusal> {
+    fn find_bookmark(&self, base: &Base, target: &Found<H>) -> Result<Found<H>, Refusal> {
         let mut next = Some(target.at.path.clone());
         while let Some(snapshot) = next {
             let zvol = self.zvol_of(&snapshot)?;
             let all = self
                 .reconciler
                 .host
-                .zfs
                 .bookmarks(names::split_snapshot(&snapshot).0);
             let found = all
                 .map_err(refusal_of)?
@@ -169,7 +166,7 @@ impl<S: Store> Service<S> {
                 });
             if let Some(found) = found {
                 return Ok(Found {
-                    holes: Holes::of(zvol.guid),
+                    holes: self.reconciler.host.holes_of(zvol.guid),
                     volblocksize: zvol.volblocksize,
                     createtxg: found.createtxg,
                     at: SnapshotRef {
@@ -195,7 +192,7 @@ impl<S: Store> Service<S> {
     }
 
     /// The known holes of a base. A snapshot that was never listed is scanned for one page first.
-    fn holes_of_base(&self, base: &Found, target: &Found) -> Result<Vec<Extent>, Refusal> {
+    fn holes_of_base(&self, base: &Found<H>, target: &Found<H>) -> Result<Vec<Extent>, Refusal> {
         // If a promotion has moved the base, its file has stayed with the target's zvol.
         let known = [base, target]
             .into_iter()
@@ -216,7 +213,7 @@ impl<S: Store> Service<S> {
     /// Scans one page of a snapshot, and remembers its holes.
     fn scan(
         &self,
-        found: &Found,
+        found: &Found<H>,
         base: Option<&SnapshotRef>,
         base_holes: &[Extent],
         offset: u64,
@@ -246,7 +243,7 @@ impl<S: Store> Service<S> {
             block_size: found.volblocksize.unwrap_or(1),
             must_stop: &must_stop,
         };
-        let scanned = stream.scan(&reconciler.host.zfs)?;
+        let scanned = stream.scan(&reconciler.host)?;
         let known = found.holes.load(target.guid);
         let holes = union(
             known.as_deref().unwrap_or_default(),

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use zvolt_kernel::error::Errno as ZfsErrno;
-use zvolt_kernel::zfs::{self, Record, Records, ResumePoint, ZVOL_DATA, Zfs};
+use zvolt_kernel::zfs::{self, Record, Records, ResumePoint, ZVOL_DATA};
 
 use super::plan::Scanned;
+use crate::agent::host::changed_blocks::ScanHost;
 use crate::channel::peers;
 use crate::model::changed_blocks::{Refusal, SnapshotRef};
 
@@ -39,7 +40,7 @@ pub(super) struct Stream<'a> {
 
 impl Stream<'_> {
     /// Scans at a low priority. The result always has progress.
-    pub(super) fn scan(&self, zfs: &Zfs) -> Result<Scanned, Refusal> {
+    pub(super) fn scan(&self, host: &impl ScanHost) -> Result<Scanned, Refusal> {
         let (pipe, into) = peers::pipe().map_err(|error| self.failed(error))?;
         rustix::io::ioctl_fionbio(&pipe, true).map_err(|error| self.failed(error))?;
         let resume = self.resume_point();
@@ -49,7 +50,7 @@ impl Stream<'_> {
         let (sent, read) = thread::scope(|scope| {
             let sender = scope.spawn(move || {
                 let _ = rustix::process::nice(10);
-                zfs.send(&self.target.path, from, Some(&resume), into.as_fd())
+                host.send_from(&self.target.path, from, &resume, into.as_fd())
             });
             let reader = scope.spawn(move || {
                 let _ = rustix::process::nice(10);

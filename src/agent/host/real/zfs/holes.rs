@@ -12,6 +12,8 @@ use std::time::SystemTime;
 
 use uuid::Uuid;
 
+use crate::agent::host::changed_blocks::KnownHoles;
+
 const ROOT: &str = "/var/lib/zvolt/holes";
 const VERSION: u64 = 1;
 /// How many holes a file has at most. That is 1 MiB.
@@ -37,8 +39,14 @@ impl Holes {
         self.file(snapshot).exists()
     }
 
-    /// The start and the end of each known hole, in ascending order.
-    pub(crate) fn load(&self, snapshot: u64) -> Option<Vec<(u64, u64)>> {
+    /// Removes the folder, if there is one.
+    pub(super) fn remove(&self) {
+        drop(fs::remove_dir_all(&self.0));
+    }
+}
+
+impl KnownHoles for Holes {
+    fn load(&self, snapshot: u64) -> Option<Vec<(u64, u64)>> {
         let path = self.file(snapshot);
         let holes = decode(snapshot, &fs::read(&path).ok()?)?;
         // The files that were used last are those that stay.
@@ -46,8 +54,7 @@ impl Holes {
         Some(holes)
     }
 
-    /// Replaces the file of a snapshot. If there are too many holes, the largest are kept.
-    pub(crate) fn store(&self, snapshot: u64, mut holes: Vec<(u64, u64)>) -> io::Result<()> {
+    fn store(&self, snapshot: u64, mut holes: Vec<(u64, u64)>) -> io::Result<()> {
         if holes.len() > MAX_HOLES {
             holes.sort_unstable_by_key(|(start, end)| Reverse(end - start));
             holes.truncate(MAX_HOLES);
@@ -71,11 +78,6 @@ impl Holes {
             drop(fs::remove_file(path));
         }
         Ok(())
-    }
-
-    /// Removes the folder, if there is one.
-    pub(super) fn remove(&self) {
-        drop(fs::remove_dir_all(&self.0));
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod bases;
 pub(crate) mod bookmarks;
+mod changed_blocks;
 mod create;
 pub(crate) mod ended_admissions;
 pub(crate) mod format;
