@@ -5,5 +5,6 @@
 mod disks;
 mod io;
 mod network;
+mod node;
 mod storage;
 mod store;

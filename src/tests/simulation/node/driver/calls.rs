@@ -1,4 +1,4 @@
-//! The locks of the CSI calls, and their waits for admissions. Mirrors `csi/node.rs`.
+//! The locks of the CSI calls, and their waits for admissions. Mirrors `csi/node.rs` and `node/calls/`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use zvolt_proto::csi;
 use zvolt_proto::csi::volume_capability::AccessType;
 
 use super::{Driver, KUBELET_DIR};
-use crate::csi::check::PublishCall;
+use crate::csi::check::publish_call;
+use crate::node::calls::PublishCall;
 use crate::node::link::admissions::Permit;
 use crate::node::{Error, ErrorKind};
 use crate::ops::clock;
@@ -113,7 +114,7 @@ impl Driver {
             readonly: asked.read_only,
             ..Default::default()
         };
-        PublishCall::new(&message, &self.kubelet_dir)
+        publish_call(&message, &self.kubelet_dir)
     }
 
     fn lock(&self, name: &str) -> Result<Held, Error> {
