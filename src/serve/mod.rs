@@ -41,7 +41,7 @@ use self::server::{ControllerBackend, NodeBackend, Services};
 use self::side_services::{SideServices, listen};
 use self::signals::Signals;
 use self::socket::{Endpoint, ListeningSocket};
-use crate::channel::ServerKey;
+use crate::channel::{Listener, ServerKey};
 use crate::controller::context::Topology;
 use crate::controller::intents::{self, PodDeleter};
 use crate::controller::{
@@ -268,7 +268,7 @@ pub fn controller(options: options::Controller) -> Result<Ended> {
             });
             side_services.add(serve_channel(
                 store,
-                listener,
+                Listener::Tcp(listener),
                 options.consumers.consumers,
                 direct,
             ));

@@ -12,6 +12,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use zvolt_proto::access as proto;
 use zvolt_proto::access::keys_server::{Keys, KeysServer};
@@ -71,9 +72,7 @@ impl KeyServer {
             })?;
             let service =
                 KeysServer::from_arc(service.clone()).max_decoding_message_size(MESSAGE_MAX);
-            let serving = channel::server()
-                .add_service(service)
-                .serve_with_incoming(channel::accept(listener, key.clone()));
+            let serving = channel::serve(listener, key.clone(), Routes::new(service));
             tasks.spawn(async move {
                 if let Err(error) = serving.await {
                     tracing::error!(%error, %address, "nodes get no keys here any more: restart the agent");

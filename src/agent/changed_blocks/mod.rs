@@ -27,7 +27,7 @@ use super::host::changed_blocks::ScanHost;
 use super::reconcile::Reconciler;
 use crate::channel::PublicKey;
 use crate::channel::messages::texts_of;
-use crate::channel::peers::{Handler, LinkSettings, Links};
+use crate::channel::peers::{Handler, LinkSettings, Links, Transport as _};
 use crate::model::changed_blocks::{CALLER, Query};
 use crate::model::storage_node::CopyEndpoint;
 use crate::store::Store;

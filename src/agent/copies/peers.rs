@@ -12,7 +12,7 @@ use super::CopySettings;
 use super::protocol::{Action, Refusal, Request, Subject};
 use crate::agent::host::failure::Failure;
 use crate::channel::messages::addresses_in;
-use crate::channel::peers::{Call, Handler, Links, Peer, Upload};
+use crate::channel::peers::{self, Call, Handler, Peer, Transport, Upload};
 use crate::model::names;
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::reason;
@@ -26,7 +26,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Peers {
-    links: Option<Links>,
+    links: Option<Box<dyn Transport>>,
     foreign: Vec<Peer>,
     /// By the name of their StorageNodes.
     listed: Mutex<HashMap<String, Peer>>,
@@ -39,7 +39,7 @@ impl Peers {
             return Ok(Self::default());
         };
         Ok(Self {
-            links: Some(Links::start(links).map_err(Failure::kernel)?),
+            links: Some(peers::start(links).map_err(Failure::kernel)?),
             foreign: peers,
             ..Self::default()
         })
@@ -56,7 +56,7 @@ impl Peers {
     }
 
     pub(super) fn make_way(&self) {
-        self.links.iter().for_each(Links::make_way);
+        self.links.iter().for_each(|links| links.make_way());
     }
 
     pub(super) fn has_foreign(&self) -> bool {

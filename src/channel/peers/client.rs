@@ -14,7 +14,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::Bytes;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use zvolt_proto::peers::Part;
 use zvolt_proto::peers::peers_client::PeersClient;
@@ -24,7 +23,8 @@ use super::{
     ENCODED_MAX, LinkSettings, MESSAGE_MAX, PART_BYTES, PROOF_KEY, Peer, TOKEN_KEY, UPLOAD_KEY,
     claim, lock, plain,
 };
-use crate::channel::{CONNECT_TIMEOUT, NODE_ID_KEY, TCP_TIMEOUT, start_grpc, with_timeout};
+use crate::channel::client::start_grpc;
+use crate::channel::{self, CONNECT_TIMEOUT, NODE_ID_KEY, TCP_TIMEOUT, with_timeout};
 
 /// How many idle connections are kept, for all peers together.
 const IDLE_MAX: usize = 32;
@@ -43,7 +43,7 @@ pub(super) struct Connection {
     /// Its first byte, which also says on which thread it runs.
     kind: u8,
     address: SocketAddr,
-    channel: Channel,
+    channel: channel::Connection,
     proof: BinaryMetadataValue,
     pub(super) socket: OwnedFd,
 }
@@ -165,12 +165,7 @@ impl Client {
         let mut stream = with_timeout(TCP_TIMEOUT, dial(address)).await?;
         stream.write_u8(kind).await?;
         let socket = stream.as_fd().try_clone_to_owned()?;
-        let stream = peer
-            .key
-            .connector()?
-            .connect(address.ip().into(), stream)
-            .await?;
-        let channel = start_grpc(stream).await?;
+        let channel = start_grpc(stream, address, &peer.key).await?;
         let signature = self
             .settings
             .key

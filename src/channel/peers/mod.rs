@@ -21,12 +21,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
+use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
 use self::client::Client;
 use self::lane::Lane;
 use self::meter::{Bucket, Meter};
 use super::{PublicKey, ServerKey};
+use crate::ops::{clock, threads};
 
 /// The maximum size of a request and of an answer, in bytes.
 pub const MESSAGE_MAX: usize = 4 << 20;
@@ -103,6 +105,26 @@ pub enum Pace {
     Unlimited,
 }
 
+/// Carries the calls from and to other agents.
+pub trait Transport: Send + Sync {
+    /// Begins to answer calls. Fails if a port is in use.
+    fn serve(&self, handler: Arc<dyn Handler>) -> io::Result<()>;
+    /// Stops the limited uploads from and to this host for a moment, but never for more than half of the time. Their low priority is not
+    /// enough for a publish, because it does not apply to the threads of ZFS, to the disks or to the network.
+    fn make_way(&self);
+    /// Begins a call, without blocking. The peer gets the request at most once.
+    fn call(&self, peer: &Peer, request: Vec<u8>, stream: Option<Upload>) -> Call;
+}
+
+/// Starts [`Links`], or their model in a simulation.
+pub fn start(settings: LinkSettings) -> io::Result<Box<dyn Transport>> {
+    #[cfg(test)]
+    if tokio::sim::is_running() {
+        return Ok(Box::new(crate::tests::simulation::peers::Links(settings)));
+    }
+    Ok(Box::new(Links::start(settings)?))
+}
+
 /// The connections from and to other agents. Dropping it ends them all.
 #[derive(Debug)]
 pub struct Links {
@@ -124,20 +146,18 @@ impl Links {
             settings,
         })
     }
+}
 
-    /// Begins to answer calls. Fails if a port is in use.
-    pub fn serve(&self, handler: Arc<dyn Handler>) -> io::Result<()> {
+impl Transport for Links {
+    fn serve(&self, handler: Arc<dyn Handler>) -> io::Result<()> {
         server::start(self, handler).map(drop)
     }
 
-    /// Stops the limited uploads from and to this host for a moment, but never for more than half of the time. Their low priority is not
-    /// enough for a publish, because it does not apply to the threads of ZFS, to the disks or to the network.
-    pub fn make_way(&self) {
+    fn make_way(&self) {
         self.bulk.rest(REST);
     }
 
-    /// Begins a call, without blocking. The peer gets the request at most once.
-    pub fn call(&self, peer: &Peer, request: Vec<u8>, stream: Option<Upload>) -> Call {
+    fn call(&self, peer: &Peer, request: Vec<u8>, stream: Option<Upload>) -> Call {
         let (lane, kind, bucket) = match stream.as_ref().map(|upload| upload.pace) {
             Some(Pace::Limited) => (&self.bulk, BULK, self.bucket.clone()),
             Some(Pace::Unlimited) | None => (&self.quick, QUICK, None),
@@ -153,16 +173,9 @@ impl Links {
             )
         });
         let (client, peer) = (self.client.clone(), peer.clone());
-        let (done, outcome) = mpsc::channel();
-        let task = lane.runtime.spawn(async move {
-            let answer = client.exchange(&peer, kind, request, upload).await;
-            drop(done.send(answer));
-        });
-        Call {
-            task: task.abort_handle(),
-            outcome,
-            sent,
-        }
+        Call::start(&lane.runtime, sent, async move {
+            client.exchange(&peer, kind, request, upload).await
+        })
     }
 }
 
@@ -175,9 +188,24 @@ pub struct Call {
 }
 
 impl Call {
+    /// Runs `exchange`, which counts the bytes of its upload in `sent`.
+    pub(crate) fn start(
+        runtime: &Handle,
+        sent: Arc<AtomicU64>,
+        exchange: impl Future<Output = io::Result<Vec<u8>>> + Send + 'static,
+    ) -> Self {
+        let (done, outcome) = mpsc::channel();
+        let task = runtime.spawn(async move { drop(done.send(exchange.await)) });
+        Self {
+            task: task.abort_handle(),
+            outcome,
+            sent,
+        }
+    }
+
     /// Blocks until the call has ended, or returns `None` after `limit`. After an error, the peer may or may not have acted on the request.
     pub fn wait(&mut self, limit: Duration) -> Option<io::Result<Vec<u8>>> {
-        match self.outcome.recv_timeout(limit) {
+        match threads::receive(&self.outcome, clock::now() + limit) {
             Ok(outcome) => Some(outcome),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(Err(io::Error::other("the call is over"))),
@@ -198,6 +226,10 @@ impl Drop for Call {
 
 /// Makes a blocking pipe for an upload. Returns its read end and its write end.
 pub fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+    #[cfg(test)]
+    if tokio::sim::is_running() {
+        return Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?);
+    }
     let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
     // If the kernel refuses, the pipe is only slower.
     let _ = fcntl_setpipe_size(&write, PIPE_BYTES);

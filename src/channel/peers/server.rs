@@ -9,13 +9,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::unix::pipe::Sender;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 use zvolt_proto::peers::Part;
@@ -25,7 +25,8 @@ use super::{
     BULK, ENCODED_MAX, Handler, LinkSettings, Links, PART_BYTES, PLAIN, PROOF_KEY, QUICK,
     TOKEN_KEY, UPLOAD_KEY, claim, lock, pipe, plain,
 };
-use crate::channel::{self, CONNECT_TIMEOUT, NODE_ID_KEY, accept_each, with_timeout};
+use crate::channel::server::{self, accept_each};
+use crate::channel::{CONNECT_TIMEOUT, NODE_ID_KEY, with_timeout};
 use crate::model::quote;
 
 /// How many bytes of an upload with TLS may be on their way. This bounds its memory on both sides, and what it sends in a round trip.
@@ -46,7 +47,7 @@ pub(super) fn start(links: &Links, handler: Arc<dyn Handler>) -> io::Result<Vec<
     let _runtime = links.quick.runtime.enter();
     let mut addresses = Vec::new();
     for address in &links.settings.addresses {
-        let listener = channel::listen(*address).map_err(|error| {
+        let listener = server::bind(*address).map_err(|error| {
             let message = format!("listen on {address}: {error}");
             io::Error::new(error.kind(), message)
         })?;
@@ -62,18 +63,19 @@ pub(super) fn start(links: &Links, handler: Arc<dyn Handler>) -> io::Result<Vec<
 /// The gRPC server on one thread.
 struct Server {
     runtime: Handle,
-    connections: mpsc::Sender<io::Result<TlsStream<TcpStream>>>,
+    grpc: server::Server,
 }
 
 impl Server {
     fn start(runtime: &Handle, service: Arc<Service>) -> Self {
-        let (connections, accepted) = mpsc::channel::<io::Result<TlsStream<TcpStream>>>(1);
-        let serving = channel::server()
+        let settings = tonic::transport::Server::builder()
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
-            .max_frame_size(2 * PART_BYTES as u32)
-            .add_service(PeersServer::from_arc(service).max_decoding_message_size(ENCODED_MAX))
-            .serve_with_incoming(ReceiverStream::new(accepted));
+            .max_frame_size(2 * PART_BYTES as u32);
+        let (_, key) = watch::channel(Some(service.settings.key.clone()));
+        let routes =
+            Routes::new(PeersServer::from_arc(service).max_decoding_message_size(ENCODED_MAX));
+        let (grpc, serving) = server::Server::new(settings, key, routes);
         runtime.spawn(async move {
             if let Err(error) = serving.await {
                 tracing::error!(%error, "other agents cannot copy to this one any more: restart it");
@@ -81,7 +83,7 @@ impl Server {
         });
         Self {
             runtime: runtime.clone(),
-            connections,
+            grpc,
         }
     }
 }
@@ -107,12 +109,10 @@ impl Router {
             }
             _ => return Err(io::Error::other("the caller is not an agent")),
         };
-        let (stream, connections) = (stream.into_std()?, server.connections.clone());
-        let acceptor = self.service.settings.key.acceptor();
+        let stream = stream.into_std()?;
+        let grpc = server.grpc.clone();
         let handshake = with_timeout(CONNECT_TIMEOUT, async move {
-            let stream = acceptor.accept(TcpStream::from_std(stream)?).await?;
-            drop(connections.send(Ok(stream)).await);
-            Ok(())
+            grpc.take(TcpStream::from_std(stream)?).await
         });
         server.runtime.spawn(handshake).await?
     }

@@ -11,7 +11,7 @@ use super::super::channel::publish_key;
 use super::super::wait::within;
 use crate::channel::ServerKey;
 use crate::channel::messages::addresses_in;
-use crate::channel::peers::{Handler, LinkSettings, Links, Peer};
+use crate::channel::peers::{Handler, LinkSettings, Links, Peer, Transport as _};
 use crate::model::changed_blocks::{CALLER, Page, Query, Refusal};
 use crate::model::error::Error;
 use crate::model::names;

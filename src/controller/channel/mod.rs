@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+use tonic::service::Routes;
 
 use self::tickets::Issuer;
 use super::attach::{self, DirectOptions};
@@ -39,7 +39,7 @@ const CUT_OFF: Duration = Duration::from_secs(25);
 /// Serves tickets on `listener`. With `direct`, it also admits and fences nodes. Only returns if the server fails.
 pub async fn serve_channel<S: Cluster>(
     store: Arc<S>,
-    listener: TcpListener,
+    listener: channel::Listener,
     consumers: Vec<String>,
     direct: Option<DirectOptions>,
 ) -> Result<()> {
@@ -52,10 +52,11 @@ pub async fn serve_channel<S: Cluster>(
     let issuer = Issuer::new(store.clone(), consumers.clone(), newest_key.clone());
     let prepare = |options| attach::prepare(store.clone(), reviews.clone(), consumers, options);
     let (admissions, admitting) = direct.map(prepare).unzip();
-    let serving = channel::server()
-        .add_service(issuer.clone().server(reviews))
-        .add_optional_service(admissions)
-        .serve_with_incoming(channel::accept(listener, newest_key));
+    let mut routes = Routes::new(issuer.clone().server(reviews));
+    if let Some(admissions) = admissions {
+        routes = routes.add_service(admissions);
+    }
+    let serving = channel::serve(listener, newest_key, routes);
     let background = async {
         tokio::join!(publish_key(&*store, key), issuer.run(), async {
             if let Some(admitting) = admitting {

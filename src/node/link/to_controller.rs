@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use tokio::time::{Instant, sleep_until};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use uuid::Uuid;
 
 use crate::channel::{self, NODE_ID_KEY};
@@ -24,7 +23,7 @@ pub(super) async fn connect<T>(
     folder: &Path,
     node_id: &str,
     message: T,
-) -> Result<(SocketAddr, Channel, Request<T>)> {
+) -> Result<(SocketAddr, channel::Connection, Request<T>)> {
     let address = read(folder, "address").await?.parse();
     let address = address.context("the file `address` has no ADDR:PORT")?;
     let key = read(folder, "key").await?.parse();

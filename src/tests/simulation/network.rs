@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sim;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 pub(crate) const API: &str = "api";
 pub(crate) const CONTROLLERS: [&str; 2] = ["control0", "control1"];
@@ -73,6 +74,25 @@ pub(crate) async fn until(holds: impl Fn() -> bool) {
 
 pub(crate) async fn until_open(a: &str, b: &str) {
     until(|| is_open(a, b)).await;
+}
+
+/// Waits until a connection between two machines has been silent for so long that its keep-alive ends it.
+pub(crate) async fn until_timed_out(a: &str, b: &str) {
+    loop {
+        until(|| !is_open(a, b)).await;
+        if timeout(sim::millis(15_000..30_000), until_open(a, b))
+            .await
+            .is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Waits until a message on an established connection has arrived.
+pub(crate) async fn carry(from: &str, to: &str) {
+    sim::delay(sim::millis(1..3)).await;
+    until(|| reaches(from, to)).await;
 }
 
 fn change<T>(change: impl FnOnce(&Network) -> T) {

@@ -10,7 +10,6 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use zvolt_kernel::authentication::Support;
 use zvolt_proto::access as proto;
@@ -137,7 +136,7 @@ async fn follow_once(
 }
 
 /// Connects to the first address at which the host answers.
-async fn connect(node: &dyn LinkedNode, host: &Host) -> Result<Channel> {
+async fn connect(node: &dyn LinkedNode, host: &Host) -> Result<channel::Connection> {
     let mut problems = Vec::new();
     for address in &host.addresses {
         match channel::connect_from(node.source(), *address, &host.key).await {
@@ -171,7 +170,7 @@ struct Session {
     node: Arc<dyn LinkedNode>,
     host: Host,
     role: Role,
-    client: KeysClient<Channel>,
+    client: KeysClient<channel::Connection>,
     outgoing: mpsc::Sender<proto::NodeMessage>,
     /// The newest login for each pool. While the node uses it, also the task that switches to it.
     logins: BTreeMap<u64, (PoolLogin, Option<AbortHandle>)>,
