@@ -12,6 +12,7 @@ use crate::model::error::{Error, ErrorKind};
 use crate::model::names::{self, node_of};
 use crate::model::publish::{Content, SharedTarget, Target, with_arrival};
 use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
+use crate::ops::fault::{Planted, is_planted};
 use crate::store::time;
 
 /// A node, and how it wants to use a volume.
@@ -98,7 +99,11 @@ pub fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Error> 
 /// Finds another admitted node whose access is incompatible with the consumer's.
 pub fn blocker<'a>(volume: &'a Volume, consumer: &Consumer) -> Option<&'a MappedInitiator> {
     let mapped = volume.status.mapped_initiators.iter();
-    let mut others = mapped.filter(|m| m.initiator_id != consumer.host);
+    let is_overlooked = |m: &MappedInitiator| {
+        is_planted(Planted::AdmittedBeforeFence)
+            && m.direct.as_ref().is_some_and(|direct| direct.ending)
+    };
+    let mut others = mapped.filter(|m| m.initiator_id != consumer.host && !is_overlooked(m));
     others.find(|other| !may_share(access(other), consumer.access()))
 }
 

@@ -16,6 +16,7 @@ use super::requests::RpcRequest;
 use crate::model::error::{Error, task_failed};
 use crate::model::names::CSI_STRING_MAX;
 use crate::ops::Running;
+use crate::ops::clock;
 use crate::ops::locks::Locks;
 use crate::telemetry;
 
@@ -136,7 +137,7 @@ impl Calls {
         request: Request<M>,
         start: impl FnOnce(M) -> Result<Work<T>, Error>,
     ) -> Result<Response<T>, Status> {
-        let received = Instant::now();
+        let received = clock::now();
         let timeout = client_timeout(request.metadata())
             .unwrap_or(self.default_timeout)
             .min(MAX_TIMEOUT);
@@ -164,7 +165,7 @@ impl Calls {
                 Err(refusal) => (Err(refusal), Effect::Change),
             };
             let logged = outcome.as_ref().map(drop).map_err(Error::clone);
-            self.log_later(logged, effect, received.elapsed());
+            self.log_later(logged, effect, clock::since(received));
             outcome.map(Response::new).map_err(Status::from)
         }
         .instrument(span)

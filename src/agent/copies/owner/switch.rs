@@ -25,6 +25,7 @@ use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::{self, Plan, preconditions};
 use crate::model::volume::copies::{MovePhase, MoveStatus, Place};
 use crate::model::volume::{NamespaceAdmission, Volume};
+use crate::ops::fault::{Planted, is_planted};
 use crate::ops::{clock, threads};
 use crate::store::Store;
 
@@ -90,6 +91,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             self.resume(&route.volume)?;
             return Err(failure);
         }
+        if is_planted(Planted::ServedBeforeRelease) {
+            self.hand_over(&mut route.volume, &route.source)?;
+        }
         let released = CopyRecord {
             role: Role::Released,
             source: Some(switching.to),
@@ -152,6 +156,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             &route.volume.namespaces(),
             PathState::Paused,
         )?;
+        if is_planted(Planted::LastIncrementSkipped) {
+            return Ok(());
+        }
         let (_, names) = next_snapshots(slice::from_ref(route));
         self.step("move.snapshot", || {
             self.copies

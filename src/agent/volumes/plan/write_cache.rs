@@ -19,6 +19,7 @@ use crate::agent::reconcile::steps::{Step, VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
 use crate::model::volume::{Admission, Volume};
 use crate::model::write_cache::CacheMode;
+use crate::ops::fault::{Planted, is_planted};
 
 /// The cause of the loss that [`lost_namespaces`] finds.
 pub(super) const NOT_FLUSHED: &str =
@@ -38,7 +39,7 @@ pub(super) fn lost_namespaces(
         Some(record) => record == FLUSHED || record == site.boot_id,
         None => dataset.cache == CacheMode::WriteThrough,
     };
-    match is_intact {
+    match is_intact || is_planted(Planted::CacheLostInSilence) {
         true => Vec::new(),
         false => export.missing_writable_namespaces(),
     }
