@@ -623,26 +623,25 @@ spec:
             description: Which host it is.
             properties:
               drain:
-                description: >-
-                  The drain that `zvolt host drain` has asked for. It counts only while the host
-                  is unschedulable, and is removed when it is done.
+                description: The drain that `zvolt host drain` has asked for. It counts
+                  only while the host is unschedulable, and is removed when it is
+                  done.
                 properties:
                   node:
-                    description: The CSI node ID of the host to which they go. If absent, any other host will do.
+                    description: The CSI node ID of the host to which they go. If
+                      absent, any other host will do.
                     maxLength: 256
                     minLength: 1
                     type: string
                   pool:
-                    description: >-
-                      The pool or dataset to which the volumes go. If absent, each goes to one with
-                      the name of its own.
+                    description: The pool or dataset to which the volumes go. If absent,
+                      each goes to one with the name of its own.
                     maxLength: 80
                     minLength: 1
                     type: string
                   uid:
-                    description: >-
-                      The UID of this StorageNode. So an object that an agent or a backup tool
-                      creates starts no drain.
+                    description: The UID of this StorageNode. So an object that an
+                      agent or a backup tool creates starts no drain.
                     maxLength: 64
                     type: string
                 required:
@@ -1404,38 +1403,40 @@ spec:
                 pattern: ^(transit/[^/]+|kv/.+|file/[^/]+)$
                 type: string
               failovers:
-                description: >-
-                  The failovers that `zvolt volume failover` has asked for, of this volume and of
-                  those that go with it. Each is removed when it is done.
+                description: The failovers that `zvolt volume failover` has asked
+                  for, of this volume and of those that go with it. Each is removed
+                  when it is done.
                 items:
                   description: A failover of one or more volumes that is not finished.
                   properties:
                     hostsOff:
-                      description: The hosts that the administrator has declared to be off.
+                      description: The hosts that the administrator has declared to
+                        be off.
                       items:
                         maxLength: 256
                         type: string
                       maxItems: 256
                       type: array
                     isReassigned:
-                      description: Whether the volumes have got their new owners, so that only the pods are left.
+                      description: Whether the volumes have got their new owners,
+                        so that only the pods are left.
                       type: boolean
                     members:
-                      description: The volumes, in the order in which they get their new owners.
+                      description: The volumes, in the order in which they get their
+                        new owners.
                       items:
-                        description: >-
-                          One volume of a failover. The entry is void once the volume has moved or failed
-                          over in another way.
+                        description: One volume of a failover. The entry is void once
+                          the volume has moved or failed over in another way.
                         properties:
                           arrival:
-                            description: The number that this failover has in its `spec.arrival`.
+                            description: The number that this failover has in its
+                              `spec.arrival`.
                             format: int64
                             minimum: 0
                             type: integer
                           asOf:
-                            description: >-
-                              The `asOf` of that copy at the time of the request, if it was following the
-                              volume.
+                            description: The `asOf` of that copy at the time of the
+                              request, if it was following the volume.
                             format: date-time
                             type: string
                           from:
@@ -1447,7 +1448,8 @@ spec:
                                 minLength: 1
                                 type: string
                               pool:
-                                description: The pool or the dataset, as in the parameter `pool`.
+                                description: The pool or the dataset, as in the parameter
+                                  `pool`.
                                 maxLength: 80
                                 minLength: 1
                                 type: string
@@ -1461,9 +1463,9 @@ spec:
                             minLength: 1
                             type: string
                           rebuilt:
-                            description: >-
-                              The Volume to create, in JSON, if the store has none. It was rebuilt from the
-                              properties of the copy.
+                            description: The Volume to create, in JSON, if the store
+                              has none. It was rebuilt from the properties of the
+                              copy.
                             maxLength: 65536
                             type: string
                           to:
@@ -1475,7 +1477,8 @@ spec:
                                 minLength: 1
                                 type: string
                               pool:
-                                description: The pool or the dataset, as in the parameter `pool`.
+                                description: The pool or the dataset, as in the parameter
+                                  `pool`.
                                 maxLength: 80
                                 minLength: 1
                                 type: string
@@ -1484,7 +1487,8 @@ spec:
                             - pool
                             type: object
                           uid:
-                            description: The UID of its Volume. Absent if the failover creates that.
+                            description: The UID of its Volume. Absent if the failover
+                              creates that.
                             maxLength: 64
                             type: string
                         required:
@@ -1496,9 +1500,11 @@ spec:
                       maxItems: 8192
                       type: array
                     pods:
-                      description: The pods that had the volumes before, and are yet to be deleted.
+                      description: The pods that had the volumes before, and are yet
+                        to be deleted.
                       items:
-                        description: A pod whose mounts and caches belong to data that a failover gives up.
+                        description: A pod whose mounts and caches belong to data
+                          that a failover gives up.
                         properties:
                           pod:
                             description: Which pod it is.
@@ -1512,7 +1518,8 @@ spec:
                                 maxLength: 63
                                 type: string
                               uid:
-                                description: Its UID. Earlier and later pods with this name have other ones.
+                                description: Its UID. Earlier and later pods with
+                                  this name have other ones.
                                 maxLength: 64
                                 type: string
                             required:
@@ -1542,9 +1549,8 @@ spec:
                       maxItems: 8192
                       type: array
                     requestedAt:
-                      description: >-
-                        When it was asked for. A failover that has not begun 15 minutes later is
-                        dropped.
+                      description: When it was asked for. A failover that has not
+                        begun 15 minutes later is dropped.
                       format: date-time
                       type: string
                   required:
