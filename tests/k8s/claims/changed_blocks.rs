@@ -7,7 +7,7 @@ use std::{fs, io};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use zvolt::channel::ServerKey;
-use zvolt::channel::peers::{LinkSettings, Links, Peer};
+use zvolt::channel::peers::{LinkSettings, Links, Peer, Transport};
 use zvolt::model::changed_blocks::CALLER;
 use zvolt_lab::control_plane::{METADATA_DEFINITIONS, METADATA_IN, METADATA_VERIFIER};
 
