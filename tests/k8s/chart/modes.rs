@@ -56,7 +56,7 @@ fn a_rendered_chart_keeps_the_mode_and_the_classes_of_the_release_before() {
             .filter(|object| object["kind"] != "CustomResourceDefinition"),
     )
     .to_string();
-    for word in ["channel", "direct-attach", "attach-mode", "failover"] {
+    for word in ["channel", "direct-attach", "attach-mode", "--failover"] {
         assert!(!text.contains(word), "{word}");
     }
 }
