@@ -53,7 +53,6 @@ impl Pool {
             root: self.dataset(split(&spec.origin).0)?.root,
             ..Dataset::default()
         };
-        self.check_unlocked(split(&spec.origin).0)?;
         self.create(
             &spec.dataset,
             new,

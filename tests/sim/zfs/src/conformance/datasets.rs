@@ -14,7 +14,7 @@ pub(super) const CASES: &[Case] = &[
     shared_blocks_count_once_and_not_towards_a_reservation,
     a_reservation_and_a_refquota_limit_each_other,
     a_full_pool_refuses_writes_snapshots_and_bookmarks,
-    a_locked_dataset_can_be_snapshotted_but_not_cloned,
+    a_locked_dataset_can_be_snapshotted_and_cloned,
 ];
 
 fn native_properties_are_inherited_and_follow_a_rename(s: &Scene<'_>) {
@@ -151,7 +151,7 @@ fn a_full_pool_refuses_writes_snapshots_and_bookmarks(s: &Scene<'_>) {
     s.must(Change::DestroySnapshot(s.full("v@1"), Destroy::Now));
 }
 
-fn a_locked_dataset_can_be_snapshotted_but_not_cloned(s: &Scene<'_>) {
+fn a_locked_dataset_can_be_snapshotted_and_cloned(s: &Scene<'_>) {
     s.zvol("v", Some(key("one")));
     assert_refused(
         s.0.apply_while_open(&s.full("v"), Change::UnloadKey(s.full("v"))),
@@ -160,8 +160,9 @@ fn a_locked_dataset_can_be_snapshotted_but_not_cloned(s: &Scene<'_>) {
     s.must(Change::UnloadKey(s.full("v")));
     assert_eq!(s.get("v", "keystatus"), "unavailable");
     s.snapshot("v@1").unwrap();
-    assert_refused(s.clone_of("v@1", "c"), "EACCES");
-    s.must(Change::LoadKey(s.full("v"), key("one")));
     s.clone_of("v@1", "c").unwrap();
+    assert_eq!(s.get("c", "keystatus"), "unavailable");
+    s.must(Change::LoadKey(s.full("v"), key("one")));
+    assert_eq!(s.get("c", "keystatus"), "available");
     assert_eq!(s.read("c"), blocks(4, 1));
 }

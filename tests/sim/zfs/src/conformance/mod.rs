@@ -5,6 +5,8 @@
 mod datasets;
 mod streams;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use zvolt_kernel::zfs::{
     Bookmark, CloneSpec, DatasetProperties, Error, FilesystemSpec, ResumePoint, SnapshotAndClones,
     ZvolSpec,
@@ -56,11 +58,13 @@ pub struct Transfer {
 
 type Case = fn(&Scene<'_>);
 
-/// Runs each case on a new pool, and panics at the first difference.
+/// Runs each case on a new pool, and then panics if any has failed. So one run on ZFS, which takes minutes, shows all that fail.
 pub fn run<S: Subject>(new_pool: impl Fn() -> S) {
-    for case in datasets::CASES.iter().chain(streams::CASES) {
-        case(&Scene(&new_pool()));
-    }
+    let cases = datasets::CASES.iter().chain(streams::CASES);
+    let failed = cases
+        .filter(|case| catch_unwind(AssertUnwindSafe(|| case(&Scene(&new_pool())))).is_err())
+        .count();
+    assert!(failed == 0, "{failed} cases have failed, as shown above");
 }
 
 /// A subject whose datasets are named without their pool.
