@@ -28,6 +28,20 @@ impl Agents {
         Self::Leases(BTreeMap::new())
     }
 
+    /// What a controller knows after it has read these renewals of one host's Lease, one in each period.
+    #[cfg(test)]
+    pub fn after_reads(node: &str, reads: &[&str]) -> Self {
+        let mut renewals = Renewals::default();
+        let mut now = Instant::now();
+        let mut agents = Self::Unknown;
+        for renewal in reads {
+            let seen = BTreeMap::from([(node.to_owned(), (*renewal).to_owned())]);
+            agents = renewals.observe(Some(seen), now);
+            now += RENEWAL_PERIOD;
+        }
+        agents
+    }
+
     /// Whether this host's agent is known to have stopped renewing its Lease.
     pub fn is_down(&self, node: &str) -> bool {
         matches!(self, Self::Leases(leases) if leases.get(node) == Some(&false))

@@ -4,6 +4,7 @@ use super::plan::plan;
 use super::*;
 use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated, volume};
 use crate::model::volume::Provenance;
+use crate::store::agents::Agents;
 use crate::store::full;
 
 #[test]
@@ -143,4 +144,44 @@ async fn old_definitions_still_take_the_cordon() {
         None
     );
     assert!(store.seen().await.hosts[0].spec.unschedulable);
+}
+
+async fn assert_waits_for_a_renewal(before: Agents) {
+    let store = Interrupted::with(vec![replicated("d", "", 0)]).await;
+    request(&store, "storage1", &Destination::default())
+        .await
+        .unwrap();
+    let drains = Drains::default();
+    let mut setting = Setting::default();
+    store.agents.send_replace(before.clone());
+    drains.advance_all(&store, &mut setting).await.unwrap();
+    let seen = store.seen().await;
+    assert_eq!(seen.volumes[0].spec.replica, Some(place(1)));
+    assert!(seen.hosts[1].drain().is_some());
+    assert!(drains.is_active.load(Ordering::Relaxed));
+
+    let renewed = Agents::after_reads("storage2", &["1", "2", "2"]);
+    assert_ne!(before, renewed, "only a change wakes the task");
+    store.agents.send_replace(renewed);
+    drains.advance_all(&store, &mut setting).await.unwrap();
+    assert_eq!(store.seen().await.volumes[0].spec.replica, Some(place(2)));
+}
+
+#[tokio::test]
+async fn a_drain_waits_while_the_leases_are_unknown() {
+    assert_waits_for_a_renewal(Agents::Unknown).await;
+}
+
+#[tokio::test]
+async fn a_drain_sends_nothing_to_a_host_until_its_lease_has_changed() {
+    assert_waits_for_a_renewal(Agents::after_reads("storage2", &["1", "1"])).await;
+}
+
+#[test]
+fn a_drain_leaves_the_replica_of_a_volume_whose_owner_is_down() {
+    let mut seen = observed(vec![replicated("d", "", 0)]);
+    seen.setting.down.insert("storage0".into());
+    let waiting = plan(&seen, "storage1", &Destination::default());
+    assert!(waiting.changed.is_empty() && waiting.is_unfinished);
+    assert!(waiting.staying[0].starts_with("the replica of d"));
 }

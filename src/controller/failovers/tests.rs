@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use super::steps::PodStep;
 use super::task::advance;
 use super::*;
-use crate::controller::requests::Setting;
+use crate::controller::drains;
 use crate::controller::requests::fixtures::{Interrupted, place, replicated};
+use crate::controller::requests::{Destination, Setting};
 use crate::model::volume::copies::{ArrivalKind, CopyState, format_moment};
 use crate::model::volume::failover::Turn;
 use crate::model::volume::{Provenance, Relocation};
@@ -213,4 +214,58 @@ async fn the_controller_deletes_each_pod_once_and_in_its_turn() {
     advance(&store, "c", Some(&pods)).await.unwrap();
     assert_eq!(deleted.lock().unwrap()[2..], ["far Graceful"]);
     assert_failed_over_once(&store).await;
+}
+
+#[tokio::test]
+async fn a_drain_leaves_the_replicas_that_a_failover_is_about_to_use() {
+    let store = Interrupted::with(volumes()).await;
+    ask(&store, &[]).await;
+    drains::request(&store, "storage1", &Destination::default())
+        .await
+        .unwrap();
+    drains::advance(&store, &Setting::default(), "storage1")
+        .await
+        .unwrap();
+    advance(&store, "c", None).await.unwrap();
+    assert_failed_over_once(&store).await;
+    assert!(store.seen().await.hosts[1].drain().is_some());
+}
+
+#[tokio::test]
+async fn rule_16_a_host_that_is_back_must_confirm_for_a_rebuilt_volume() {
+    let store = Interrupted::with(Vec::new()).await;
+    let mut seen = store.seen().await;
+    seen.volumes = volumes();
+    seen.volumes.iter_mut().for_each(|v| v.metadata.uid.clear());
+    record(&store, &seen, &all_of(), &[]).await.unwrap();
+    let mut host = seen.hosts[0].clone();
+    host.status.observed_at = LATER.into();
+    store.storage_nodes().update_status(host).await.unwrap();
+    advance(&store, "c", None).await.unwrap();
+    let seen = store.seen().await;
+    for name in ["a", "b"] {
+        let arrival = seen.find(name).unwrap().pending_arrival().unwrap();
+        assert!(arrival.hosts_off.is_empty(), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn an_earlier_failover_keeps_a_late_intent_alive_only_if_it_split_a_group() {
+    for (earlier, due) in [(1, 2), (2, 0)] {
+        let store = Interrupted::with(volumes()).await;
+        let first = ask(&store, &[]).await;
+        store.allow(earlier);
+        assert!(first.reassign(&store).await.is_err());
+        store.allow(usize::MAX);
+        let second = ask(&store, &[]).await;
+        assert_eq!(second.intent.members.len(), 3);
+        let seen = store.seen().await;
+        let late = Situation {
+            intent: &second.intent,
+            volumes: &seen.volumes,
+            hosts: &[],
+            now: LATER,
+        };
+        assert_eq!(late.reassignments().len(), due, "after {earlier}");
+    }
 }

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
+use tokio::sync::watch;
+
 use super::{Observed, Setting};
 use crate::model::object::Object;
 use crate::model::pool::Pool;
@@ -10,6 +12,7 @@ use crate::model::storage_node::{CopyEndpoint, PoolStatus, StorageNode};
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyStatus, Place, format_moment};
 use crate::model::volume_import::VolumeImport;
+use crate::store::agents::Agents;
 use crate::store::dir::DirStore;
 use crate::store::{Error, ObjectList, Objects, Store, Watch, conformance, time};
 
@@ -74,6 +77,8 @@ pub struct Interrupted {
     writes_left: AtomicUsize,
     /// Whether it refuses intents, as old definitions do.
     pub is_old: AtomicBool,
+    /// What it knows of the agents.
+    pub agents: watch::Sender<Agents>,
     _folder: tempfile::TempDir,
 }
 
@@ -96,6 +101,7 @@ impl Interrupted {
             store,
             writes_left: usize::MAX.into(),
             is_old: false.into(),
+            agents: watch::Sender::new(Agents::without_leases()),
             _folder: folder,
         }
     }
@@ -194,6 +200,9 @@ impl Store for Interrupted {
     }
     fn imports(&self) -> &impl Objects<VolumeImport> {
         self.store.imports()
+    }
+    fn agents(&self) -> watch::Receiver<Agents> {
+        self.agents.subscribe()
     }
     async fn identity(&self) -> Result<String, Error> {
         self.store.identity().await
