@@ -3,7 +3,7 @@
 //!
 //! We never compare the time in a Lease with the local clock, because the clocks of two machines may differ.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::time::{Duration, Instant};
 
 /// How often an agent renews its Lease, and how often a controller reads all Leases.
@@ -19,13 +19,39 @@ pub enum Agents {
     Unknown,
     /// Whether each agent is still renewing its Lease, by node ID. Agents of older releases have no Lease, and neither does an agent
     /// that uses the embedded store.
-    Leases(BTreeMap<String, bool>),
+    Leases(Leases),
+}
+
+/// What the Leases say, by node ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Leases {
+    is_up: BTreeMap<String, bool>,
+    /// The Leases that have not been seen to change yet.
+    unconfirmed: BTreeSet<String>,
+}
+
+impl IntoIterator for Leases {
+    type Item = (String, bool);
+    type IntoIter = btree_map::IntoIter<String, bool>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.is_up.into_iter()
+    }
+}
+
+impl<const N: usize> From<[(String, bool); N]> for Leases {
+    fn from(is_up: [(String, bool); N]) -> Self {
+        Self {
+            is_up: is_up.into(),
+            unconfirmed: BTreeSet::new(),
+        }
+    }
 }
 
 impl Agents {
     /// The value for a store that has no Leases.
     pub fn without_leases() -> Self {
-        Self::Leases(BTreeMap::new())
+        Self::Leases(Leases::default())
     }
 
     /// What a controller knows after it has read these renewals of one host's Lease, one in each period.
@@ -44,21 +70,29 @@ impl Agents {
 
     /// Whether this host's agent is known to have stopped renewing its Lease.
     pub fn is_down(&self, node: &str) -> bool {
-        matches!(self, Self::Leases(leases) if leases.get(node) == Some(&false))
+        matches!(self, Self::Leases(leases) if leases.is_up.get(node) == Some(&false))
+    }
+
+    /// Whether this host's agent is down, or has a Lease that was not seen to change yet. Also true while the Leases are unknown.
+    pub fn may_be_down(&self, node: &str) -> bool {
+        match self {
+            Self::Unknown => true,
+            Self::Leases(leases) => self.is_down(node) || leases.unconfirmed.contains(node),
+        }
     }
 
     /// Whether this host's agent is renewing its Lease. Also true while the Leases are unknown.
     pub fn may_renew(&self, node: &str) -> bool {
         match self {
             Self::Unknown => true,
-            Self::Leases(leases) => leases.get(node) == Some(&true),
+            Self::Leases(leases) => leases.is_up.get(node) == Some(&true),
         }
     }
 }
 
-/// The last renewal of each Lease, and when it was first seen, by node ID.
+/// The last renewal of each Lease, when it was first seen, and whether another was seen before it, by node ID.
 #[derive(Debug, Default)]
-pub(super) struct Renewals(BTreeMap<String, (String, Instant)>);
+pub(super) struct Renewals(BTreeMap<String, (String, Instant, bool)>);
 
 impl Renewals {
     /// Records one read of the Leases. `seen` holds the renewal times by node ID, or is `None` if the read failed. After a failed read,
@@ -72,12 +106,19 @@ impl Renewals {
         let Some(seen) = seen else {
             return Agents::Unknown;
         };
-        let mut leases = BTreeMap::new();
+        let mut leases = Leases::default();
         for (node, renewal) in seen {
-            let unchanged = before.get(&node).filter(|(known, _)| *known == renewal);
-            let since = unchanged.map_or(now, |(_, since)| *since);
-            leases.insert(node.clone(), now.duration_since(since) < LEASE_DURATION);
-            self.0.insert(node, (renewal, since));
+            let unchanged = before.get(&node).filter(|(known, ..)| *known == renewal);
+            let since = unchanged.map_or(now, |(_, since, _)| *since);
+            let has_changed =
+                unchanged.map_or(before.contains_key(&node), |(.., changed)| *changed);
+            if !has_changed {
+                leases.unconfirmed.insert(node.clone());
+            }
+            leases
+                .is_up
+                .insert(node.clone(), now.duration_since(since) < LEASE_DURATION);
+            self.0.insert(node, (renewal, since, has_changed));
         }
         Agents::Leases(leases)
     }

@@ -17,6 +17,7 @@ use super::requests::{Destination, Error, Observed, Result, Setting, refuse, req
 use crate::model::names;
 use crate::model::storage_node::{DrainIntent, StorageNode};
 use crate::model::volume::Volume;
+use crate::store::agents::Agents;
 use crate::store::{self, Objects, Store};
 
 /// The shortest time between two plans. Each lists all volumes, and those that move change all the time.
@@ -208,10 +209,14 @@ impl Drains {
         setting.down = hosts
             .iter()
             .map(|host| host.spec.node_name.clone())
-            .filter(|node| agents.is_down(node))
+            .filter(|node| agents.may_be_down(node))
             .collect();
         hosts.retain(|host| host.spec.drain.is_some());
         self.is_active.store(!hosts.is_empty(), Ordering::Relaxed);
+        if agents == Agents::Unknown {
+            // Any host may be dead. An active task looks again when the Leases have been read.
+            return Ok(());
+        }
         let mut outcome = Ok(());
         for host in hosts {
             outcome = outcome.and(advance(store, setting, &host.spec.node_name).await);

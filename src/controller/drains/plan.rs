@@ -77,11 +77,20 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
             .filter(|replica| ends_here(replica))
         {
             let pinned = &before.spec.tuning.replica_host;
-            let place = planner.place_replica(&volume, replica);
+            // A failover finds the common moment of a group only in its current replicas.
+            let is_needed =
+                seen.awaits_failover(before) || seen.setting.down.contains(&before.spec.owner_node);
+            let place = planner
+                .place_replica(&volume, replica)
+                .filter(|_| !is_needed);
             plan.is_unfinished |=
-                place.is_none() && seen.setting.down.iter().any(|node| node != host);
+                is_needed || place.is_none() && seen.setting.down.iter().any(|node| node != host);
             match place {
                 Some(place) => volume.spec.replica = Some(place),
+                None if is_needed => plan.staying.push(format!(
+                    "the replica of {name}: a failover may need it. It can leave when {} is back or the volume has failed over",
+                    before.spec.owner_node
+                )),
                 None if !pinned.is_empty() && *pinned != to.node => plan.staying.push(format!(
                     "the replica of {name}: its replicaHost allows only {pinned}. That is fine for maintenance: it catches up when {host} \
                      is back. Only to retire {host}, change replicaHost or set replicaPool to none"

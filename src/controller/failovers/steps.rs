@@ -4,7 +4,7 @@
 //! restore of the store has brought back, does only what still fits that state.
 
 use super::plan::{Failover, Subject, assign};
-use crate::controller::requests::is_stored;
+use crate::controller::requests::{have_same_group, is_stored};
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::copies::{CopyState, Place};
 use crate::model::volume::failover::{FailoverIntent, Member, PodRestart, Turn};
@@ -31,6 +31,13 @@ pub(super) fn member(before: &Volume, failover: &Failover) -> Member {
             false => serde_json::to_string(&failover.volume).unwrap_or_default(),
         },
     }
+}
+
+/// The Volume to create for a member. It names no host as off, because one may have come back since the request (rule 16).
+fn rebuilt_volume(member: &Member) -> Option<Volume> {
+    let mut volume: Volume = serde_json::from_str(&member.rebuilt).ok()?;
+    volume.spec.arrival.as_mut()?.hosts_off.clear();
+    Some(volume)
 }
 
 fn moment_of<'a>(volume: &'a Volume, place: &Place) -> Option<&'a String> {
@@ -119,6 +126,20 @@ impl Situation<'_> {
         members.map(|member| member.name.clone()).collect()
     }
 
+    /// A member that had failed over before the request counts only if a part of its group has yet to follow.
+    fn has_begun(&self) -> bool {
+        let members = &self.intent.members;
+        let due: Vec<&Volume> = members
+            .iter()
+            .filter_map(|m| self.volume(m).filter(|volume| m.is_due(volume)))
+            .collect();
+        members.iter().any(|member| {
+            self.reassigned(member).is_some_and(|volume| {
+                member.from != member.to || due.iter().any(|other| have_same_group(volume, other))
+            })
+        })
+    }
+
     fn is_late(&self) -> bool {
         let times = time::seconds(self.now).zip(time::seconds(&self.intent.requested_at));
         times.is_none_or(|(now, then)| now.abs_diff(then) > LIFETIME)
@@ -143,14 +164,11 @@ impl Situation<'_> {
     pub(super) fn reassignments(&self) -> Vec<Volume> {
         let members = &self.intent.members;
         let is_late = self.is_late();
-        if self.intent.is_reassigned || is_late && self.left_out().len() == members.len() {
+        if self.intent.is_reassigned || is_late && !self.has_begun() {
             return Vec::new();
         }
         let hosts_off = self.hosts_off();
-        let rebuilt: Vec<Option<Volume>> = members
-            .iter()
-            .map(|member| serde_json::from_str(&member.rebuilt).ok())
-            .collect();
+        let rebuilt: Vec<Option<Volume>> = members.iter().map(rebuilt_volume).collect();
         let mut chosen = Vec::new();
         for (member, rebuilt) in members.iter().zip(&rebuilt) {
             let volume = self.volume(member).or(rebuilt

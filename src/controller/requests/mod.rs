@@ -17,7 +17,7 @@ use crate::store::{self, Objects, Store};
 /// What a plan depends on beside the stored objects. The default is a cluster whose agents all run.
 #[derive(Debug, Clone, Default)]
 pub struct Setting {
-    /// The hosts whose agents are known to be down.
+    /// The hosts whose agents are known to be down. A controller's drain adds those that may be.
     pub down: BTreeSet<String>,
     /// Whether the store is that of a standalone host.
     pub is_standalone: bool,
