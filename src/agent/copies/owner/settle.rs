@@ -102,7 +102,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let has_left = copy.state == CopyState::MovedAway;
         if copy.has_paths && !is_unwanted && !has_left {
             self.remove_paths(volume, place)?;
-        } else if copy.has_paths || has_left {
+        } else if copy.has_paths || (has_left && arrival.is_some()) {
             let mut admissions = volume.namespaces();
             if let Some(arrival) = arrival.as_ref().filter(|_| has_left) {
                 let was = |old: &Admission, new: &_| matches!(old, Admission::Namespace(old) if namespace_key(old) == namespace_key(new));
