@@ -125,7 +125,7 @@ impl Authentication {
         Self {
             method,
             secret: pool_secret_name(rotation),
-            fingerprint: format!("{:08x}", uuid::Uuid::new_v4().as_fields().0),
+            fingerprint: format!("{:08x}", super::random_uuid().as_fields().0),
         }
     }
 

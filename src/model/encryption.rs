@@ -1,8 +1,6 @@
 //! Parses the two settings that select a volume's key: the StorageClass parameter `encryption`, and `spec.encryptionKeyRef`, which
 //! names the key of one volume. Neither is secret.
 
-use uuid::Uuid;
-
 /// Name prefix of the transit keys that zvolt creates. It never deletes a transit key without this prefix.
 pub const OWN_KEY_PREFIX: &str = "zvolt-";
 /// The default folder for data keys in the KV store.
@@ -50,7 +48,7 @@ impl Encryption {
     /// reused while a clone still needs the key of the earlier volume.
     pub fn new_reference(&self, handle: &str) -> String {
         let own = || {
-            let mut id = Uuid::new_v4().simple().to_string();
+            let mut id = super::random_uuid().simple().to_string();
             id.truncate(8);
             format!("{handle}-{id}")
         };

@@ -41,6 +41,16 @@ pub mod volume_import;
 pub mod workload;
 pub mod write_cache;
 
+/// A random UUID. In the simulation it comes from the seed, because names that contain it decide the order of steps.
+pub(crate) fn random_uuid() -> uuid::Uuid {
+    #[cfg(test)]
+    if tokio::sim::is_running() {
+        let bytes = [(); 16].map(|()| tokio::sim::random(0..256) as u8);
+        return uuid::Builder::from_random_bytes(bytes).into_uuid();
+    }
+    uuid::Uuid::new_v4()
+}
+
 /// The name of the driver and of its CSIDriver object, and the group of its custom resources.
 pub const DRIVER_NAME: &str = "zfs.csi.randomvariable.co.uk";
 

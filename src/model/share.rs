@@ -26,7 +26,7 @@ impl Share {
     pub fn new(handle: &str) -> Self {
         Self {
             handle: handle.to_owned(),
-            token: Builder::from_custom_bytes(Uuid::new_v4().into_bytes()).into_uuid(),
+            token: Builder::from_custom_bytes(super::random_uuid().into_bytes()).into_uuid(),
         }
     }
 

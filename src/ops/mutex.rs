@@ -11,7 +11,7 @@ impl<T> Locked<T> for Mutex<T> {
     fn locked(&self) -> MutexGuard<'_, T> {
         // The holder may be a coroutine on this very thread.
         #[cfg(test)]
-        if tokio::sim::is_running() {
+        if tokio::sim::can_block() {
             let is_held = || matches!(self.try_lock(), Err(std::sync::TryLockError::WouldBlock));
             tokio::sim::block_until(None, || (!is_held()).then_some(()));
         }

@@ -86,7 +86,7 @@ impl Timeline {
         name: &'static str,
         act: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        fault::kill_point(name, Side::Before);
+        self.reach(name, Side::Before);
         let begin = clock::since(self.began);
         let outcome = act();
         self.record(name, begin, &outcome);
@@ -99,7 +99,7 @@ impl Timeline {
         name: &'static str,
         act: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        fault::kill_point(name, Side::Before);
+        self.reach(name, Side::Before);
         let begin = clock::since(self.began);
         let outcome = act.await;
         self.record(name, begin, &outcome);
@@ -111,6 +111,13 @@ impl Timeline {
         let last = self.operation.steps.last();
         let begin = last.map_or(0, |step| step.offset + step.duration);
         self.record(name, Duration::from_nanos(begin), &Ok::<(), &str>(()));
+    }
+
+    /// Here a test may kill the process.
+    fn reach(&self, step: &str, side: Side) {
+        #[cfg(test)]
+        crate::tests::simulation::steps::reach(&self.operation.volume, step, side);
+        fault::kill_point(step, side);
     }
 
     fn record<T, E: fmt::Display>(
@@ -127,7 +134,7 @@ impl Timeline {
             error: outcome.as_ref().err().map(ToString::to_string),
         });
         if outcome.is_ok() {
-            fault::kill_point(name, Side::After);
+            self.reach(name, Side::After);
             fault::hold_point(&self.operation.volume, name);
         }
     }

@@ -1,6 +1,6 @@
 //! The work queue for one kind of object. It tracks which reconciles are waiting, running, or due for a retry.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use tokio::task::{JoinError, JoinSet};
@@ -20,7 +20,7 @@ pub(crate) struct Queue<T, S, H> {
     /// How many reconciles run at a time in each lane.
     parallel: usize,
     /// By object name.
-    trackers: HashMap<String, Tracker<T>>,
+    trackers: BTreeMap<String, Tracker<T>>,
     /// The ID of the newest tracker.
     last_id: u64,
     /// The running reconciles, by object name.
@@ -103,7 +103,7 @@ impl<T: Reconciled, S: Store, H: Host> Queue<T, S, H> {
             reconciler: reconciler.clone(),
             watch,
             parallel,
-            trackers: HashMap::new(),
+            trackers: BTreeMap::new(),
             last_id: 0,
             running: HashMap::new(),
             lanes: HashMap::new(),

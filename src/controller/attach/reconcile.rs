@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
-use uuid::Uuid;
 
 use super::plan::{self, Change, FenceReason, Wait};
 use super::{DirectAttach, State};
@@ -174,7 +173,10 @@ impl<S: Cluster> Task<'_, S> {
                 return Ok(None);
             }
             let mut changed = volume.clone();
-            change.apply(&mut changed, Uuid::new_v4().simple().to_string());
+            change.apply(
+                &mut changed,
+                crate::model::random_uuid().simple().to_string(),
+            );
             if matches!(change, Change::Convert(..)) {
                 let volumes = self.direct.store.volumes();
                 let written = Box::pin(volumes.update_spec(changed));

@@ -1,12 +1,138 @@
-//! The whole cluster in one process.
+//! The whole cluster in one process. Controllers, agents and the nodes' links are the product's code, and the rest is a model.
+//!
+//! | modules | job |
+//! | --- | --- |
+//! | `history`, `run` | turn a seed into operations and faults, and run them |
+//! | `safety`, `recovery`, `ledger`, `known`, `steps` | judge a history |
+//! | `operations`, `faults`, `claims`, `pods` | play users, accidents and Kubernetes |
+//! | `cluster` | starts and kills the product's processes |
+//! | `disks`, `storage`, `node`, `store`, `network`, `grpc`, `peers` | the models |
 
-#![allow(dead_code)]
-
+mod claims;
+mod cluster;
 mod disks;
+mod faults;
 pub(crate) mod grpc;
+mod history;
 mod io;
+mod known;
+mod ledger;
 mod network;
 mod node;
+mod operations;
 pub(crate) mod peers;
+mod pods;
+mod recovery;
+mod run;
+mod safety;
+pub(crate) mod steps;
 mod storage;
 mod store;
+
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use self::known::Known;
+use self::run::{Summary, run};
+use self::steps::{FAILOVER_STEPS, MOVE_STEPS};
+use crate::ops::fault::Planted;
+
+const HISTORIES: u64 = 300;
+
+fn number_in(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(
+        text.trim()
+            .parse()
+            .unwrap_or_else(|_| panic!("{variable} must be a whole number")),
+    )
+}
+
+/// Prints also if the test passes.
+fn print(text: impl std::fmt::Display) {
+    drop(writeln!(std::io::stderr(), "{text}"));
+}
+
+fn require_no_failure(summary: &Summary) {
+    print(summary);
+    assert!(
+        summary.failures.is_empty(),
+        "these seeds fail: {:?}",
+        summary.failures.keys()
+    );
+}
+
+#[test]
+fn histories_are_safe_and_recover() {
+    let seed = number_in("ZVOLT_SEED");
+    if let Some(seconds) = number_in("ZVOLT_SIMULATE_SECONDS") {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        return require_no_failure(&Summary::of(
+            (seed.unwrap_or(HISTORIES)..).take_while(|_| Instant::now() < end),
+        ));
+    }
+    if let Some(seed) = seed {
+        let report = run(seed, None);
+        report.log().for_each(print);
+        return assert_eq!(report.outcome.violation, None);
+    }
+    let summary = Summary::of(0..HISTORIES);
+    require_no_failure(&summary);
+    for step in [MOVE_STEPS, FAILOVER_STEPS].concat() {
+        assert!(
+            summary
+                .steps
+                .get(step)
+                .is_some_and(|count| count.interrupted > 0),
+            "{step} was never interrupted"
+        );
+    }
+    for known in Known::ALL {
+        assert!(
+            summary.known.contains_key(&known),
+            "{known:?} was not found: if it is mended, remove it"
+        );
+    }
+}
+
+#[test]
+fn planted_faults_are_found() {
+    for (fault, rules) in [
+        (Planted::ServedBeforeRelease, &["rule 16"][..]),
+        (Planted::LastIncrementSkipped, &["lost write", "rule 14"]),
+        (Planted::LoginInUseRevoked, &["rule 17"]),
+        (Planted::AdmittedBeforeFence, &["rule 4"]),
+        (Planted::CacheLostInSilence, &["rule 14"]),
+    ] {
+        let find = |seed| {
+            let violation = run(seed, Some(fault))
+                .outcome
+                .violation
+                .filter(|found| rules.contains(&found.rule))?;
+            run(seed, None)
+                .outcome
+                .violation
+                .is_none()
+                .then_some((seed, violation))
+        };
+        let (seed, violation) = (0..HISTORIES)
+            .find_map(find)
+            .unwrap_or_else(|| panic!("{fault:?} was not found"));
+        print(format_args!(
+            "{fault:?} is found by seed {seed}: {}",
+            violation.message
+        ));
+    }
+}
+
+#[test]
+fn a_seed_repeats_the_order_of_steps() {
+    for seed in 0..4 {
+        let [first, second] = [(); 2].map(|()| run(seed, None));
+        let difference = first
+            .log()
+            .zip(second.log())
+            .find(|(one, other)| one != other);
+        assert_eq!(difference, None, "seed {seed}");
+    }
+}

@@ -100,11 +100,6 @@ impl NodeMachine {
             .await
     }
 
-    pub(crate) async fn unpublish(&self, pod_uid: &str, handle: &str) -> Result<(), String> {
-        self.unmount_pod(pod_uid, handle).await?;
-        self.unstage_if_unused(handle).await
-    }
-
     /// NodeUnpublishVolume alone, after which kubelet already lets the Pod object go.
     pub(crate) async fn unmount_pod(&self, pod_uid: &str, handle: &str) -> Result<(), String> {
         self.call(|driver| driver.node_unpublish_volume(handle.to_owned(), pod_uid.to_owned()))

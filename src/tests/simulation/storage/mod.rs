@@ -86,10 +86,6 @@ fn machines() -> Arc<Machines> {
     network::shared()
 }
 
-pub(crate) fn machine(name: &str) -> Arc<StorageMachine> {
-    machines().by_name.lock().unwrap()[name].clone()
-}
-
 pub(crate) fn at(address: IpAddr) -> Option<Arc<StorageMachine>> {
     let name = network::machine_of(address)?;
     machines().by_name.lock().unwrap().get(name).cloned()

@@ -122,7 +122,6 @@ impl Store for SimStore {
                 ..
             } = &event;
             sim::note(format_args!("event {reason} on {}: {note}", subject.name));
-            self.link.server.events.lock().unwrap().push(event);
         }
     }
 }

@@ -24,7 +24,6 @@ pub(crate) use self::client::SimStore;
 use self::leases::Lease;
 use self::table::{Rows, Table};
 use self::workloads::Workloads;
-use crate::model::event::Event;
 use crate::model::pool::Pool;
 use crate::model::snapshot::Snapshot;
 use crate::model::storage_node::StorageNode;
@@ -47,7 +46,6 @@ pub(crate) struct ApiServer {
     leases: Mutex<BTreeMap<String, Lease>>,
     workloads: Workloads,
     channel: Channel,
-    events: Mutex<Vec<Event>>,
     faults: watch::Sender<Faults>,
 }
 
@@ -132,20 +130,12 @@ impl ApiServer {
         self.volumes.get(handle)
     }
 
-    pub(crate) fn volume_changes(&self) -> watch::Receiver<()> {
-        self.volumes.changes()
-    }
-
     pub(crate) fn snapshots(&self) -> Vec<Arc<Snapshot>> {
         self.snapshots.all()
     }
 
     pub(crate) fn storage_nodes(&self) -> Vec<Arc<StorageNode>> {
         self.storage_nodes.all()
-    }
-
-    pub(crate) fn events(&self) -> Vec<Event> {
-        self.events.lock().unwrap().clone()
     }
 
     /// Calls `observer` with the old and the new state after each write, in the writer's process. It may read the server. A restore is

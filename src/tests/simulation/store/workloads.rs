@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use tokio::sim;
-use tokio::sync::watch;
 
 use super::table::Table;
 use super::{ApiServer, NAMESPACE, new_uid};
@@ -126,14 +125,6 @@ impl ApiServer {
 
     pub(crate) fn pod(&self, name: &str) -> Option<Arc<Pod>> {
         self.workloads.pods.get(&key_of(name))
-    }
-
-    pub(crate) fn pods(&self) -> Vec<Arc<Pod>> {
-        self.workloads.pods.all()
-    }
-
-    pub(crate) fn pod_changes(&self) -> watch::Receiver<()> {
-        self.workloads.pods.changes()
     }
 
     pub(super) fn pod_by_id(&self, id: &PodRef) -> Option<Arc<Pod>> {

@@ -1,0 +1,214 @@
+//! Begins and ends faults and conditions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sim;
+
+use super::cluster::{Cluster, number_in};
+use super::history::{Fault, Kind};
+use super::io::BLOCK;
+use super::network::{self, CONTROLLERS, HOSTS, NODES};
+use super::node::Attach;
+use super::safety;
+use crate::model::volume::Volume;
+use crate::ops::Locked as _;
+use crate::ops::fault::Side;
+
+/// How long portals wait for a late volume before they may give it up (rule 17).
+const AWAIT_POOLS: Duration = Duration::from_secs(75);
+
+/// The faults that have not ended.
+#[derive(Default)]
+pub(super) struct Active {
+    /// The faults that wait for a step, with their durations.
+    pub traps: Vec<(Fault, Duration)>,
+    /// When the last one ends.
+    pub end: Duration,
+    /// The host with a nearly full pool, and the size at which its copies have taken all the rest.
+    pub nearly_full: Option<(usize, u64)>,
+    pub has_foreign_snapshots: bool,
+    /// Until when each host's pool hangs or lacks keys.
+    impaired_until: [Duration; 3],
+}
+
+fn later(
+    cluster: &Arc<Cluster>,
+    time: Duration,
+    work: impl FnOnce(&Arc<Cluster>) + Send + 'static,
+) {
+    let end = &mut cluster.faults.locked().end;
+    *end = (sim::elapsed() + time).max(*end);
+    let this = cluster.clone();
+    cluster.test.spawn(async move {
+        sim::delay(time).await;
+        work(&this);
+    });
+}
+
+pub(super) fn begin(cluster: &Arc<Cluster>, fault: Fault, lasts: Duration) {
+    let api = &cluster.api;
+    if let Fault::Hung(host) | Fault::KeyMissing(host) = fault {
+        cluster.faults.locked().impaired_until[host] = sim::elapsed() + lasts;
+    }
+    match fault {
+        Fault::KillAt(..) | Fault::PowerCutAt(..) => {
+            return cluster.faults.locked().traps.push((fault, lasts));
+        }
+        Fault::StoreRestored => return restore_store(cluster, lasts),
+        Fault::PowerCut(machine, _) if !network::has_power(machine) => return,
+        Fault::PowerCut(machine, _) => cut_power(cluster, machine),
+        Fault::Kill(machine) => cluster.kill(machine),
+        Fault::Cut(from, to) => network::cut(from, to),
+        Fault::StoreAway => api.set_away(true),
+        Fault::StoreLags(machine) => api.set_lag(machine, lasts / 2),
+        Fault::StoreLosesAnswers(machine) => api.lose_answers(machine, 2),
+        Fault::NearlyFull(host, blocks) => {
+            let disks = &cluster.hosts[host].disks;
+            disks.leave_free(Some(blocks * BLOCK));
+            cluster.faults.locked().nearly_full =
+                Some((host, disks.bytes_of_copies() + blocks * BLOCK));
+        }
+        Fault::Hung(host) => cluster.hosts[host].disks.set_hung(true),
+        Fault::ForeignSnapshots(host) => {
+            cluster.faults.locked().has_foreign_snapshots = true;
+            return cluster.hosts[host].disks.snapshot_recursively("hourly");
+        }
+        Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], true),
+    }
+    later(cluster, lasts, move |cluster| end(cluster, fault));
+}
+
+fn end(cluster: &Arc<Cluster>, fault: Fault) {
+    sim::note(format_args!("* end of {fault:?}"));
+    match fault {
+        Fault::Kill(machine) => cluster.start(machine),
+        Fault::PowerCut(machine, lateness) => boot(cluster, machine, lateness),
+        Fault::Cut(from, to) => network::mend(from, to),
+        Fault::StoreAway => cluster.api.set_away(false),
+        Fault::StoreLags(machine) => cluster.api.set_lag(machine, Duration::ZERO),
+        Fault::NearlyFull(host, _) => {
+            safety::check_space(cluster);
+            cluster.hosts[host].disks.leave_free(None);
+            cluster.faults.locked().nearly_full = None;
+        }
+        Fault::Hung(host) => cluster.hosts[host].disks.set_hung(false),
+        Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], false),
+        _ => {}
+    }
+}
+
+/// Returns whether a fault was waiting for this step.
+pub(super) fn spring_trap(
+    cluster: &Arc<Cluster>,
+    step: &str,
+    side: Side,
+    machines: &[&str],
+) -> bool {
+    let is_due = |(fault, _): &mut (Fault, Duration)| matches!(*fault, Fault::KillAt(at, when) | Fault::PowerCutAt(at, when) if at == step && when == side);
+    let Some((trap, lasts)) = cluster.faults.locked().traps.extract_if(.., is_due).next() else {
+        return false;
+    };
+    for machine in HOSTS
+        .into_iter()
+        .chain(NODES)
+        .chain(CONTROLLERS)
+        .filter(|name| machines.contains(name))
+    {
+        let fault = match trap {
+            Fault::KillAt(..) => Fault::Kill(machine),
+            _ => Fault::PowerCut(machine, Duration::ZERO),
+        };
+        sim::note(format_args!("* {fault:?} {side:?} {step}"));
+        cluster.test.enter(|| begin(cluster, fault, lasts));
+    }
+    true
+}
+
+fn is_served_by(volume: &Volume, host: &str) -> bool {
+    volume.spec.owner_node == host || volume.switch().is_some_and(|switch| switch.to.node == host)
+}
+
+fn cut_power(cluster: &Cluster, machine: &'static str) {
+    cluster.kill(machine);
+    network::switch_off(machine);
+    if let Some(node) = number_in(&NODES, machine) {
+        cluster.nodes[node].power_cut();
+        cluster.api.put_node(machine, false, false);
+    }
+    if let Some(host) = number_in(&HOSTS, machine) {
+        cluster.hosts[host].power_cut();
+    }
+}
+
+fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
+    network::switch_on(machine);
+    if let Some(node) = number_in(&NODES, machine) {
+        cluster.nodes[node].boot();
+        cluster.api.put_node(machine, true, false);
+    }
+    if let Some(host) = number_in(&HOSTS, machine) {
+        cluster.hosts[host].boot();
+        let is_too_late =
+            cluster.faults.locked().impaired_until[host] > sim::elapsed() + AWAIT_POOLS;
+        for volume in cluster
+            .api
+            .volumes()
+            .iter()
+            .filter(|volume| is_served_by(volume, machine))
+        {
+            let claim = cluster.claim(&volume.metadata.name).unwrap();
+            if is_too_late || (claim.class.is_write_back && claim.class.kind != Kind::Nfs) {
+                claim.allow_failure(lateness);
+            }
+        }
+        later(cluster, lateness, move |cluster| {
+            if network::has_power(machine) {
+                cluster.hosts[host].disks.import();
+            }
+        });
+    }
+    cluster.start(machine);
+}
+
+fn restore_store(cluster: &Arc<Cluster>, age: Duration) {
+    let backup = cluster.api.backup();
+    later(cluster, age, move |cluster| {
+        sim::note("* the store is restored");
+        let api = &cluster.api;
+        let claims = cluster.claims.locked().clone();
+        let volumes = Vec::from_iter(claims.iter().map(|claim| api.volume(&claim.name)));
+        let others = || {
+            (
+                api.snapshots(),
+                Vec::from_iter(api.storage_nodes().iter().map(|host| host.spec.clone())),
+            )
+        };
+        let others_before = others();
+        api.restore(&backup);
+        for (claim, before) in claims.iter().zip(volumes) {
+            let after = api.volume(&claim.name);
+            let spec = |volume: &Option<Arc<Volume>>| {
+                volume.as_ref().map(|v| {
+                    (
+                        v.metadata.generation,
+                        v.is_deleting(),
+                        v.relocation().state(),
+                    )
+                })
+            };
+            let admissions = |volume: &Option<Arc<Volume>>| {
+                volume
+                    .as_ref()
+                    .map(|v| (v.admissions(), v.status.mapped_initiators.clone()))
+            };
+            let has_other_admissions = admissions(&before) != admissions(&after);
+            if has_other_admissions {
+                claim.allow_failure(Duration::from_secs(1));
+            }
+            claim.state.locked().needs_person |= spec(&before) != spec(&after)
+                || others() != others_before
+                || (has_other_admissions && cluster.modes.attach == Attach::Attacher);
+        }
+    });
+}

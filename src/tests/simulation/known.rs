@@ -1,0 +1,42 @@
+//! The faults of the product that the simulation finds, and that are not mended yet. A mend removes its entry.
+
+use tokio::sim;
+
+use super::cluster::Cluster;
+use crate::ops::Locked as _;
+
+/// An expected failure after which the history goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Known {
+    /// Copies take the last space of a pool.
+    CopiesFillPool,
+    /// A foreign snapshot on the source keeps a move from ending.
+    ForeignSnapshotBlocksMove,
+    /// A foreign snapshot keeps a volume or a replica from being destroyed.
+    ForeignSnapshotBlocksDeletion,
+    /// A failover that lacks its key lets the pod write on, and later ends by itself without those writes.
+    FailoverEndsLate,
+    /// A deletion leaves a copy that last heard of the volume from an earlier host.
+    CopyOfEarlierHostIsLeft,
+    /// A move or failover brings along a snapshot that was just deleted. It keeps the dataset when the volume is deleted.
+    DeletedSnapshotReturns,
+    /// After a failover, a pod waits for the NFS server of the old host, which has rebooted and starts none.
+    NfsPodHangsAfterFailover,
+}
+
+impl Known {
+    pub(super) const ALL: [Self; 7] = [
+        Self::NfsPodHangsAfterFailover,
+        Self::CopyOfEarlierHostIsLeft,
+        Self::DeletedSnapshotReturns,
+        Self::CopiesFillPool,
+        Self::ForeignSnapshotBlocksMove,
+        Self::ForeignSnapshotBlocksDeletion,
+        Self::FailoverEndsLate,
+    ];
+
+    pub(super) fn found(self, cluster: &Cluster) {
+        sim::note(format_args!("* expected failure {self:?}"));
+        cluster.report.locked().known.insert(self);
+    }
+}

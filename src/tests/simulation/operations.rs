@@ -1,0 +1,152 @@
+//! Carries out what users and administrators do. A command that the product refuses is only noted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sim;
+use tokio::task::JoinHandle;
+use zvolt_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
+
+use super::claims::Claim;
+use super::cluster::{Cluster, POOLS, number_in};
+use super::history::{Class, Operation};
+use super::ledger::moment;
+use super::network::{self, HOSTS};
+use super::pods;
+use crate::controller::failovers::plan::Request;
+use crate::controller::intents;
+use crate::controller::requests::{self, Destination, Setting};
+use crate::ops::Locked as _;
+
+pub(super) fn begin(cluster: &Arc<Cluster>, number: usize, operation: Operation) -> JoinHandle<()> {
+    let mut claims = cluster.claims.locked();
+    let (class, source) = match operation {
+        Operation::Create(class) => (class, None),
+        Operation::Clone(source) | Operation::Restore(source) => (
+            Class {
+                has_replica: false,
+                ..claims[source].class
+            },
+            Some(claims[source].clone()),
+        ),
+        _ => return tokio::spawn(change(cluster.clone(), claims[number].clone(), operation)),
+    };
+    let claim = Claim::new(number, class);
+    let life = claim.life.clone().try_write_owned().unwrap();
+    claims.push(claim.clone());
+    let cluster = cluster.clone();
+    tokio::spawn(async move {
+        match source {
+            None => claim.create(&cluster, None).await,
+            Some(source) => derive(&cluster, &claim, &source, operation).await,
+        }
+        drop(life);
+    })
+}
+
+async fn derive(cluster: &Cluster, claim: &Claim, source: &Claim, operation: Operation) {
+    let _life = source.life.read().await;
+    if source.volume_context.get().is_none() || source.state.locked().is_deleted {
+        return;
+    }
+    let began = moment();
+    if matches!(operation, Operation::Clone(_)) {
+        claim
+            .create(
+                cluster,
+                Some(Source::Volume(VolumeSource {
+                    volume_id: source.name.clone(),
+                })),
+            )
+            .await;
+    } else {
+        let id = source.snapshot(cluster).await;
+        claim
+            .create(
+                cluster,
+                Some(Source::Snapshot(SnapshotSource {
+                    snapshot_id: id.clone(),
+                })),
+            )
+            .await;
+        source.state.locked().snapshots.push(id);
+    }
+    claim.state.locked().ledger = source.state.locked().ledger.as_of(began);
+}
+
+async fn change(cluster: Arc<Cluster>, claim: Arc<Claim>, operation: Operation) {
+    if matches!(operation, Operation::Delete) {
+        claim.state.locked().is_deleted = true;
+        pods::stop_all(&cluster, &claim);
+        while !claim.state.locked().pods.is_empty() {
+            sim::delay(Duration::from_secs(1)).await;
+        }
+        let _life = claim.life.write().await;
+        return claim.delete(&cluster).await;
+    }
+    let life = claim.life.read().await;
+    match operation {
+        Operation::DeleteSnapshot => claim.delete_oldest_snapshot(&cluster).await,
+        _ if claim.volume_context.get().is_none() || claim.state.locked().is_deleted => {}
+        Operation::Expand => claim.expand(&cluster).await,
+        Operation::RotateKey => claim.rotate_key(&cluster).await,
+        Operation::Snapshot => {
+            let id = claim.snapshot(&cluster).await;
+            claim.state.locked().snapshots.push(id);
+        }
+        Operation::RunOn(node) => {
+            pods::stop_all(&cluster, &claim);
+            pods::start(&cluster, &claim, node);
+        }
+        Operation::AddPod(node) => pods::start(&cluster, &claim, node),
+        Operation::StopPods => pods::stop_all(&cluster, &claim),
+        Operation::Fill(blocks) => claim.state.locked().to_fill = blocks,
+        _ => {
+            drop(life);
+            if let Err(error) = command(&cluster, &claim.name, operation).await {
+                sim::note(format_args!(
+                    "{} {operation:?} is refused: {error}",
+                    claim.name
+                ));
+            }
+        }
+    }
+}
+
+/// Each command ends as soon as it has recorded its intent, as after Ctrl-C.
+async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> requests::Result<()> {
+    let Some(volume) = cluster.api.volume(name) else {
+        return Ok(());
+    };
+    let store = &*cluster.api.client("");
+    let setting = &Setting::default();
+    let host = number_in(&HOSTS, &volume.spec.owner_node).unwrap();
+    let further = |steps: usize| Destination {
+        to: Some(POOLS[(host + steps) % POOLS.len()].into()),
+        host: None,
+    };
+    match operation {
+        Operation::Move(steps) => {
+            drop(intents::request_move(store, setting, name, &further(steps)).await?)
+        }
+        Operation::CancelMove => drop(intents::cancel_move(store, setting, name).await?),
+        Operation::Resync => drop(intents::request_resync(store, setting, name).await?),
+        Operation::FailOver => {
+            let off = (!network::has_power(HOSTS[host])).then(|| HOSTS[host].to_owned());
+            let request = Request {
+                volume: Some(name.into()),
+                host_is_off: Vec::from_iter(off),
+                ..Request::default()
+            };
+            intents::request_failover(store, setting, &request, &[]).await?;
+        }
+        Operation::Drain => {
+            intents::request_drain(store, HOSTS[host], &further(1)).await?;
+            sim::delay(Duration::from_secs(30)).await;
+            intents::uncordon(store, HOSTS[host]).await?;
+        }
+        Operation::RotateLogins => cluster.rotate_logins(host),
+        _ => unreachable!("{operation:?} is no command"),
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! What must hold at every moment. The pods check their data, and the models check what only they can see.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sim;
+
+use super::claims::Claim;
+use super::cluster::{Cluster, POOLS};
+use super::io::BLOCK;
+use super::known::Known;
+use super::ledger::moment;
+use super::network::CONTROLLERS;
+use super::{steps, storage};
+use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
+use crate::agent::host::properties::property_name;
+use crate::model::names;
+use crate::model::volume::Volume;
+use crate::model::volume::copies::{ArrivalKind, parse_moment};
+use crate::ops::Locked as _;
+use crate::ops::fault::Side;
+
+/// For how many milliseconds pods may go on writing to a copy that a failover has given up.
+const FAILOVER_LIMIT: i64 = 30_000;
+
+/// Checks who can write, after each change of a target or an NFS server.
+pub(super) async fn watch_writers(cluster: Arc<Cluster>) {
+    let mut changes = storage::changes();
+    while changes.changed().await.is_ok() {
+        let mut first_writers = BTreeMap::new();
+        for writer in cluster.hosts.iter().flat_map(|host| host.writers()) {
+            let handle = writer.0.rsplit('/').next().unwrap().to_owned();
+            let first = first_writers
+                .entry(handle)
+                .or_insert_with(|| writer.clone());
+            if first.0 != writer.0 {
+                sim::violate(
+                    "rule 16",
+                    format_args!("two copies can be written: {first:?} and {writer:?}"),
+                );
+            } else if first.1 != writer.1 && !names::is_filesystem(&writer.0) {
+                sim::violate(
+                    "rule 4",
+                    format_args!("two nodes can write: {first:?} and {writer:?}"),
+                );
+            }
+        }
+    }
+}
+
+/// Checks that no two pools record that they serve a moving volume. After a failover, a pool that was away may still say so.
+pub(super) fn check_roles(cluster: &Cluster, handle: &str) {
+    let Some(volume) = cluster
+        .api
+        .volume(handle)
+        .filter(|volume| volume.switch().is_some())
+    else {
+        return;
+    };
+    let records = cluster.hosts.iter().zip(POOLS).filter_map(|(host, pool)| {
+        host.disks.property(
+            &volume.spec.volume_type.dataset(pool, handle),
+            &property_name(COPY),
+        )
+    });
+    let served = records.filter(|record| CopyRecord::parse(record).role == Role::Served);
+    if served.count() > 1
+        && !cluster
+            .claim(handle)
+            .unwrap()
+            .state
+            .locked()
+            .has_failed_over
+    {
+        sim::violate(
+            "rule 16",
+            format_args!("two pools record that they serve {handle}"),
+        );
+    }
+}
+
+/// Checks that copies have left some space in a pool that was nearly full.
+pub(super) fn check_space(cluster: &Cluster) {
+    let nearly_full = cluster.faults.locked().nearly_full;
+    if nearly_full.is_some_and(|(host, all)| {
+        cluster.hosts[host].disks.bytes_of_copies() >= all
+            && cluster.hosts[host].disks.available() < BLOCK
+    }) {
+        Known::CopiesFillPool.found(cluster);
+    }
+}
+
+/// Checks the I/O error of a pod that was created at `began`.
+pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, error: &str) {
+    if cluster.faults.locked().nearly_full.is_some() && error.contains("no space") {
+        return claim.allow_failure(Duration::ZERO);
+    }
+    let state = claim.state.locked();
+    if began > state.may_fail_until && state.failover.is_none() && !state.needs_person {
+        sim::violate(
+            "rule 17",
+            format_args!("a pod of {} gets an I/O error: {error}", claim.name),
+        );
+    }
+}
+
+/// Checks a write to a Volume against the table of transitions, and follows what a failover promises.
+pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
+    let Some(((old, new), cluster)) = old.zip(new).zip(sim::get::<Cluster>()) else {
+        return;
+    };
+    let claim = cluster.claim(&new.metadata.name).unwrap();
+    claim
+        .state
+        .locked()
+        .last_host
+        .clone_from(&new.spec.owner_node);
+    follow_failover(&cluster, &claim, old, new);
+    let has_object = |guid: &String| {
+        let mut wanted = cluster
+            .api
+            .snapshots()
+            .into_iter()
+            .filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none());
+        wanted.any(|snapshot| {
+            snapshot
+                .status
+                .members
+                .iter()
+                .any(|member| member.guid == *guid)
+        })
+    };
+    claim.state.locked().has_brought_orphan |= !new.status.arrival.snapshots.iter().all(has_object);
+    if let Some(why) = new
+        .why_not_ready()
+        .filter(|why| old.why_not_ready() != Some(why))
+    {
+        sim::note(format_args!("{} is not ready: {why}", claim.name));
+    }
+    let [from, to] = [old, new].map(|volume| volume.relocation().state());
+    if from == to {
+        return;
+    }
+    sim::note(format_args!("{} in {} is {to:?}", claim.name, new.place()));
+    if !from.may_become(to) && !claim.state.locked().needs_person {
+        sim::violate(
+            "transition",
+            format_args!("{} goes from {from:?} to {to:?}", claim.name),
+        );
+    }
+    let step = format!("{to:?}");
+    steps::pass(&cluster, &step, Side::Before, &CONTROLLERS);
+    steps::pass(&cluster, &step, Side::After, &[&new.spec.owner_node]);
+}
+
+fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume) {
+    let mut state = claim.state.locked();
+    match new
+        .pending_arrival()
+        .filter(|arrival| arrival.kind == ArrivalKind::Failover)
+    {
+        Some(_) if old.next_arrival() == new.next_arrival() => {}
+        Some(arrival) => {
+            let as_of = arrival
+                .as_of
+                .as_ref()
+                .or_else(|| old.copy_at(&new.place())?.as_of.as_ref());
+            state.failover = Some((
+                moment(),
+                as_of
+                    .and_then(|text| parse_moment(text))
+                    .unwrap_or_else(moment),
+            ));
+            state.has_failed_over = true;
+        }
+        None => {
+            let Some((began, promised)) = state.failover.take() else {
+                return;
+            };
+            let lacked_key = old.why_not_ready().is_some_and(|why| why.contains("key"));
+            if lacked_key && state.ledger.last_moment() > Some(began + FAILOVER_LIMIT) {
+                Known::FailoverEndsLate.found(cluster);
+            }
+            state.failed_over_at = moment();
+            state.ledger = state.ledger.as_of(promised);
+            state.may_fail_until = state.may_fail_until.max(sim::elapsed());
+        }
+    }
+}
