@@ -12,6 +12,7 @@ use super::schedule::{Ending, Schedule};
 use super::{Copies, owner, plan};
 use crate::agent::host::copies::CopyHost;
 use crate::agent::reconcile::listing::list_when_reachable;
+use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
 use crate::ops::Locked;
 use crate::ops::clock;
@@ -50,8 +51,11 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
         store.storage_nodes().watch(None),
     );
     let (mut schedule, mut jobs) = (Schedule::new(copies.node(), clock::now()), JoinSet::new());
+    let mut own_pools = Vec::new();
     for host in list_when_reachable(store.storage_nodes()).await?.objects {
-        copies.peers.note(&Change::Stored(Arc::new(host)));
+        let change = Change::Stored(Arc::new(host));
+        note_own_pools(copies, &mut own_pools, &change);
+        copies.peers.note(&change);
     }
     for volume in list_when_reachable(store.volumes()).await?.objects {
         note(copies, &mut schedule, Change::Stored(Arc::new(volume)));
@@ -73,12 +77,33 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
                     Some(change) => if !note(copies, &mut schedule, change) { continue },
                     None => return Ok(()),
                 },
-                Some(change) = hosts.next() => if copies.peers.note(&change) { schedule.retry_now(clock::now()) },
+                Some(change) = hosts.next() => {
+                    note_own_pools(copies, &mut own_pools, &change);
+                    if copies.peers.note(&change) { schedule.retry_now(clock::now()) }
+                }
                 Some(Ok((order, ending))) = jobs.join_next() => schedule.finish(&order, ending, clock::now()),
                 () = sleep_until(next.unwrap_or(now).into()), if next.is_some() => {}
             }
             break;
         }
+    }
+}
+
+/// A pool that is imported late may have notes about the copies of deleted volumes.
+fn note_own_pools<S: Store, H: CopyHost>(
+    copies: &Copies<S, H>,
+    known: &mut Vec<String>,
+    change: &Change<StorageNode>,
+) {
+    if let Change::Stored(host) = change
+        && host.spec.node_name == copies.node()
+    {
+        let usable = host.status.pools.iter().filter(|pool| pool.is_usable());
+        let guids = Vec::from_iter(usable.map(|pool| pool.guid.clone()));
+        copies
+            .has_notes
+            .fetch_or(guids != *known, Ordering::Relaxed);
+        *known = guids;
     }
 }
 

@@ -178,7 +178,9 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
             let Some((began, promised)) = state.failover.take() else {
                 return;
             };
-            let lacked_key = old.why_not_ready().is_some_and(|why| why.contains("sealed"));
+            let lacked_key = old
+                .why_not_ready()
+                .is_some_and(|why| why.contains("sealed"));
             if lacked_key && state.ledger.last_moment() > Some(began + FAILOVER_LIMIT) {
                 Known::FailoverEndsLate.found(cluster);
             }
