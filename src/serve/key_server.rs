@@ -17,9 +17,7 @@ pub(super) fn of_cluster(
     key: &ServerKey,
     store: Arc<impl Cluster>,
 ) -> Option<KeyServer> {
-    if config.access.mode.is_none() {
-        return None;
-    }
+    config.access.mode?;
     let (sender, members) = watch::channel(None);
     tokio::spawn(async move { store.follow_members(sender).await });
     Some(KeyServer {
