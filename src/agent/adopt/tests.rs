@@ -133,6 +133,7 @@ fn recorded(volume_type: VolumeType) -> (Volume, Properties) {
     spec.volume_type = volume_type;
     spec.tuning_before = None;
     spec.wants_filesystem = false;
+    spec.failovers.clear();
     spec.vol_name = "pvc-1".into();
     (spec.replica, spec.move_to, spec.arrival, spec.resyncs) = (None, None, None, 0);
     spec.owner_node = site().node;
