@@ -1,9 +1,9 @@
 //! Runs many processes on one thread, in simulated time.
 //!
 //! The driver's unit tests use this crate under the name `tokio`. It is tokio, except for the items that it defines itself. Those differ
-//! only inside [`sim::run`]:
+//! only inside `sim::run`:
 //!
-//! - A task belongs to a [`sim::Process`], and ends when that is killed.
+//! - A task belongs to a `sim::Process`, and ends when that is killed.
 //! - A seed decides in which order the ready tasks run, and `select!` tries its branches in order.
 //! - Blocking work runs as a coroutine, which gives way whenever it waits. So the clock can jump as soon as everything waits.
 
