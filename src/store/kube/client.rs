@@ -121,7 +121,7 @@ mod tests {
     }
 
     /// Makes the kernel drop every packet for this socket before TCP sees it, so that nothing is acknowledged and no reset is sent.
-    /// Unlike a firewall, a socket filter needs no privileges.
+    /// Some kernels let only root attach a filter to a TCP socket.
     fn drop_packets(connection: &TcpStream) {
         const BPF_RET: u16 = 0x06;
         let accept_no_bytes = SockFilter::new(BPF_RET, 0, 0, 0);
