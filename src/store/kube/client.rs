@@ -77,7 +77,7 @@ fn no_client(error: impl std::error::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use socket2::{SockFilter, SockRef};
+    use socket2::SockRef;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::timeout;
@@ -121,12 +121,9 @@ mod tests {
     }
 
     /// Makes the kernel drop every packet for this socket before TCP sees it, so that nothing is acknowledged and no reset is sent.
-    /// Some kernels let only root attach a filter to a TCP socket.
     fn drop_packets(connection: &TcpStream) {
-        const BPF_RET: u16 = 0x06;
-        let accept_no_bytes = SockFilter::new(BPF_RET, 0, 0, 0);
-        let socket = SockRef::from(connection);
-        socket.attach_filter(&[accept_no_bytes]).unwrap();
+        // The client sends with a lower TTL. A socket filter would need root on some kernels.
+        SockRef::from(connection).set_min_ttl_v4(255).unwrap();
     }
 
     #[tokio::test]
