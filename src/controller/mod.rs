@@ -21,12 +21,13 @@ mod owners;
 mod pending;
 pub mod placement;
 pub mod requests;
+mod server;
 pub mod snapshots;
 pub mod volumes;
 pub mod wait;
 
 pub use self::attach::{DirectOptions, Failover};
-pub use self::channel::serve_channel;
 pub use self::metrics::agents::AgentMetrics;
 pub use self::owners::follow_owners;
+pub use self::server::serve_channel;
 pub use self::volumes::marks::mark_data;

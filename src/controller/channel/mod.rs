@@ -1,9 +1,8 @@
 //! The controller's end of the channel to the nodes. Tickets and direct attach share its listener, its key and its check of tokens.
 
 mod relocations;
-mod tickets;
+pub(super) mod tickets;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +11,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
-use tonic::service::Routes;
 
-use self::tickets::Issuer;
-use super::attach::{self, DirectOptions};
-use crate::channel::{self, NODE_ID_KEY, ServerKey};
+use crate::channel::{NODE_ID_KEY, ServerKey};
 use crate::model::quote;
 use crate::store::agents::Agents;
 use crate::store::{Cluster, TokenNode};
@@ -35,40 +31,6 @@ const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
 const PUBLISH_AGAIN: Duration = Duration::from_secs(2);
 /// If the agents' Leases stay unreadable for this long, the controller considers itself cut off from the API server.
 const CUT_OFF: Duration = Duration::from_secs(25);
-
-/// Serves tickets on `listener`. With `direct`, it also admits and fences nodes. Only returns if the server fails.
-pub async fn serve_channel<S: Cluster>(
-    store: Arc<S>,
-    listener: channel::Listener,
-    consumers: Vec<String>,
-    direct: Option<DirectOptions>,
-) -> Result<()> {
-    let consumers: BTreeSet<String> = consumers.into_iter().collect();
-    let reviews = Arc::new(Reviews {
-        store: store.clone(),
-        turns: Semaphore::new(PARALLEL_REVIEWS),
-    });
-    let (key, newest_key) = watch::channel(None);
-    let issuer = Issuer::new(store.clone(), consumers.clone(), newest_key.clone());
-    let prepare = |options| attach::prepare(store.clone(), reviews.clone(), consumers, options);
-    let (admissions, admitting) = direct.map(prepare).unzip();
-    let mut routes = Routes::new(issuer.clone().server(reviews));
-    if let Some(admissions) = admissions {
-        routes = routes.add_service(admissions);
-    }
-    let serving = channel::serve(listener, newest_key, routes);
-    let background = async {
-        tokio::join!(publish_key(&*store, key), issuer.run(), async {
-            if let Some(admitting) = admitting {
-                admitting.await;
-            }
-        })
-    };
-    tokio::select! {
-        served = serving => served.context("serve the channel"),
-        _ = background => Ok(()),
-    }
-}
 
 /// Periodically loads the controllers' shared key into `key`, and publishes its public key in the ConfigMap.
 pub(super) async fn publish_key(store: &impl Cluster, key: watch::Sender<Option<ServerKey>>) {
@@ -128,6 +90,13 @@ pub(super) struct Reviews<S> {
 }
 
 impl<S: Cluster> Reviews<S> {
+    pub(super) fn new(store: Arc<S>) -> Self {
+        Self {
+            store,
+            turns: Semaphore::new(PARALLEL_REVIEWS),
+        }
+    }
+
     /// Verifies the caller's token, and returns its node.
     pub(super) async fn authenticate(&self, metadata: &MetadataMap) -> Result<TokenNode, Status> {
         let header = metadata.get("authorization");

@@ -84,7 +84,7 @@ impl Host {
     }
 }
 
-pub(super) struct Issuer<S> {
+pub(in crate::controller) struct Issuer<S> {
     store: Arc<S>,
     /// The nodes that may use volumes; empty allows every node.
     consumers: BTreeSet<String>,
@@ -98,7 +98,7 @@ pub(super) struct Issuer<S> {
 }
 
 impl<S: Cluster> Issuer<S> {
-    pub(super) fn new(
+    pub(in crate::controller) fn new(
         store: Arc<S>,
         consumers: BTreeSet<String>,
         key: watch::Receiver<Option<ServerKey>>,
@@ -114,7 +114,10 @@ impl<S: Cluster> Issuer<S> {
         })
     }
 
-    pub(super) fn server(self: Arc<Self>, reviews: Arc<Reviews<S>>) -> TicketsServer<Service<S>> {
+    pub(in crate::controller) fn server(
+        self: Arc<Self>,
+        reviews: Arc<Reviews<S>>,
+    ) -> TicketsServer<Service<S>> {
         TicketsServer::new(Service {
             issuer: self,
             reviews,
@@ -123,7 +126,7 @@ impl<S: Cluster> Issuer<S> {
     }
 
     /// Runs the watches for ever. They start at the first call, because an installation without keys does not need them.
-    pub(super) async fn run(&self) {
+    pub(in crate::controller) async fn run(&self) {
         self.first_call.notified().await;
         let (host_sender, mut hosts) = watch::channel(None);
         let (pool_sender, mut pools) = watch::channel(None);
@@ -244,7 +247,7 @@ fn is_member(node: &TokenNode, uids: &Mirrored<String>) -> bool {
     uids.as_ref().and_then(|uids| uids.get(&node.name)) == Some(&node.uid)
 }
 
-pub(super) struct Service<S> {
+pub(in crate::controller) struct Service<S> {
     issuer: Arc<Issuer<S>>,
     reviews: Arc<Reviews<S>>,
 }

@@ -37,7 +37,7 @@ const FLOORS: [(&[&str], &[&[&str]]); 3] = [
     (
         &["controller"],
         &[
-            &["intents"],
+            &["intents", "server"],
             &["drains", "failovers"],
             &["attach", "changed_blocks", "moves", "snapshots"],
             &["channel", "healing", "volumes"],
@@ -54,9 +54,6 @@ const FLOORS: [(&[&str], &[&[&str]]); 3] = [
         ],
     ),
 ];
-
-/// The one module that imports from above, and what: it serves direct attach on the listener that it also has for tickets.
-const EXCEPTION: [[&str; 2]; 2] = [["controller", "channel"], ["controller", "attach"]];
 
 /// The modules that may name the types of CSI. All others get plain values.
 const SPEAKS_CSI: [&str; 3] = ["cli", "serve", "csi"];
@@ -118,9 +115,6 @@ fn check_file(file: &Path, text: &str) -> Result<Vec<String>> {
         faults.push(format!("{own} must not import {PROTO}::csi"));
     }
     imports.retain(|path| !begins_with(path, &[PROTO]));
-    if module == EXCEPTION[0] {
-        imports.retain(|path| !begins_with(path, &EXCEPTION[1]));
-    }
     for (parent, floors) in FLOORS {
         let is_below = |path: &[String]| path.len() > parent.len() && begins_with(path, parent);
         let floor_of = |name: &str| floors.iter().position(|floor| floor.contains(&name));
