@@ -329,7 +329,7 @@ fn owner_for(volume: &Volume, consumer: &Consumer) -> String {
     let is_direct = |m: &MappedInitiator| m.initiator_id == consumer.host && m.direct.is_some();
     let keeps_network = consumer.host == volume.local_host()
         && volume.local_consumer().is_none()
-        && (volume.spec.arrival.is_some() || volume.status.mapped_initiators.iter().any(is_direct));
+        && (volume.spec.has_relocated() || volume.status.mapped_initiators.iter().any(is_direct));
     match keeps_network {
         true => "this host".into(),
         false => volume.spec.owner_node.clone(),

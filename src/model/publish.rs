@@ -334,7 +334,7 @@ pub fn with_arrival(
     mut context: HashMap<String, String>,
     volume: &Volume,
 ) -> HashMap<String, String> {
-    let number = volume.status.arrival.number;
+    let number = volume.completed_arrival();
     context.extend((number > 0).then(|| (ARRIVAL.to_owned(), number.to_string())));
     context
 }

@@ -23,6 +23,7 @@ pub mod failover;
 pub mod reason;
 mod relocation;
 mod spec;
+mod transitions;
 
 pub use admission::{Admission, NamespaceAdmission, ShareAdmission};
 pub use relocation::{Relocation, RelocationState};
@@ -268,7 +269,7 @@ impl Object for Volume {
             || self.spec != next.spec
             || self.status.was_ready != next.status.was_ready
             || self.status.pool_guid != next.status.pool_guid
-            || self.move_phase() != next.move_phase()
+            || self.relocation().state() != next.relocation().state()
             || self.status.arrival != next.status.arrival
             || self.status.resyncs != next.status.resyncs
             || self.status.copies.len() != next.status.copies.len()

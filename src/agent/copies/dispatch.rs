@@ -138,8 +138,8 @@ fn concerns(volume: &Volume, node: &str) -> bool {
     match volume.spec.owner_node == node {
         true => {
             places.next().is_some()
-                || volume.spec.arrival.is_some()
-                || volume.status.moving.is_some()
+                || volume.spec.has_relocated()
+                || volume.relocation().move_status().is_some()
         }
         false => places.any(|place| place.node == node),
     }

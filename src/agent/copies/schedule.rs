@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::model::volume::Volume;
-use crate::model::volume::copies::{CopyState, DEFAULT_INTERVAL, MovePhase};
+use crate::model::volume::copies::{CopyState, DEFAULT_INTERVAL};
+use crate::model::volume::{Relocation, Volume};
 use crate::ops::backoff::Backoff;
 use crate::ops::fault;
 
@@ -40,9 +40,7 @@ impl Lane {
             Task::Settle if volume.is_changing_pools() || volume.is_deleting() => Self::Urgent,
             Task::Settle => Self::Chores,
             Task::Move if volume.is_held_for_move() => Self::Urgent,
-            Task::Move if volume.move_phase() == Some(MovePhase::AwaitingDetach) => {
-                Self::Increments
-            }
+            Task::Move if volume.awaits_detach() => Self::Increments,
             Task::Replicate if volume.status.replicated_at.is_some() => Self::Increments,
             Task::Move | Task::Replicate => Self::FullCopies,
         }
@@ -129,7 +127,7 @@ impl Schedule {
                 v.is_deleting(),
                 v.place(),
                 v.spec.replica.clone(),
-                v.spec.move_to.clone(),
+                v.relocation().moves_to().cloned(),
             )
         };
         let is_outdated = aim(old) != aim(new);
@@ -142,7 +140,7 @@ impl Schedule {
             (
                 v.metadata.generation,
                 v.status.was_ready,
-                v.status.arrival.number,
+                v.completed_arrival(),
                 // A converted volume gets this after its new format record, which the replica needs for a failover.
                 v.status.filesystem_uuid,
                 states(v),
@@ -203,11 +201,10 @@ impl Schedule {
             }
             Task::Move => {
                 is_usable
-                    && volume
-                        .status
-                        .moving
-                        .as_ref()
-                        .is_some_and(|m| Some(&m.to) == volume.spec.move_to.as_ref())
+                    && matches!(
+                        volume.relocation(),
+                        Relocation::Copying(_) | Relocation::AwaitingDetach(_)
+                    )
             }
         }
     }

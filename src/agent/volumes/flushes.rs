@@ -31,7 +31,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             return;
         };
         // The agent of another host may be too old to ask the nodes before it changes `sync`.
-        let involves_another_host = volume.spec.move_to.is_some()
+        let involves_another_host = volume.relocation().moves_to().is_some()
             || self.site.pool_addresses.contains_key(&volume.spec.pool)
             || volume.namespaces().iter().any(|a| a.guest.is_some());
         let flushes = match wants_write_through(volume)

@@ -22,8 +22,7 @@ pub(super) fn volume(stored: &Volume, found: &Volume) -> Option<Volume> {
         && stored.dataset() == found.dataset()
         && stored.spec.attach == found.spec.attach
         && stored.spec.encryption_key_ref == found.spec.encryption_key_ref;
-    let mut arrival = stored.spec.arrival.iter();
-    let has_left = arrival.any(|arrival| arrival.from.contains(&found.place()));
+    let has_left = stored.former_places().contains(&found.place());
     if has_left || !(is_same || recorded == found.spec) {
         return None;
     }

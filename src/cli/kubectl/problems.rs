@@ -13,7 +13,7 @@ use crate::cli::output::wrap;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::SnapshotState;
 use crate::model::storage_node::PoolStatus;
-use crate::model::volume::copies::{CopyState, MovePhase};
+use crate::model::volume::copies::CopyState;
 use crate::model::volume::{State, Volume, reason};
 use crate::model::volume_import::ImportState;
 use crate::model::{DRIVER_NAME, truncate, write_cache};
@@ -310,9 +310,7 @@ fn copies(volume: &Volume) -> Vec<Problem> {
                 "CopyDiverged",
                 "it receives nothing until zvolt volume resync",
             ),
-            (_, Some(m)) if m.phase == MovePhase::AwaitingDetach => {
-                ("MoveAwaitsDetach", m.message.as_str())
-            }
+            (_, Some(m)) if volume.awaits_detach() => ("MoveAwaitsDetach", m.message.as_str()),
             (_, Some(m)) => ("MoveDelayed", m.message.as_str()),
             _ if copy.message.is_empty() => continue,
             _ => ("CopyFailed", copy.message.as_str()),

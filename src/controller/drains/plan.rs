@@ -11,7 +11,7 @@ use crate::controller::requests::{
 use crate::model::placement::Origin;
 use crate::model::snapshot::SnapshotKind;
 use crate::model::volume::copies::Place;
-use crate::model::volume::{Provisioning, Relocation, Volume};
+use crate::model::volume::{Provisioning, Volume};
 
 /// What is left to do of a drain.
 #[derive(Debug, Default)]
@@ -57,14 +57,13 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
         }
         if future_place(&volume).node == host {
             match planner.choose_destination(before, wanted) {
-                Ok(to) => volume.spec.move_to = Some(to),
+                Ok(to) => volume.request_move(to),
                 Err(why) => plan.staying.push(format!("{name}: {why}")),
             }
         }
         let to = future_place(&volume);
         // A detach can be months away, and that move needs no drain to finish.
-        let is_copying = volume.spec.owner_node == host
-            && !matches!(volume.relocation(), Relocation::AwaitingDetach(_));
+        let is_copying = volume.spec.owner_node == host && !volume.awaits_detach();
         plan.is_unfinished |= !volume.is_imported() && (to.node == host || is_copying);
         // A volume that moves to its replica's pool swaps places with it.
         let ends_here = |replica: &Place| {
@@ -213,10 +212,8 @@ impl Planner<'_> {
         {
             let (to, is_here) = (future_place(member), member.place().shares_pool_with(&here));
             let was_here = member
-                .spec
-                .arrival
+                .former_places()
                 .iter()
-                .flat_map(|arrival| &arrival.from)
                 .any(|from| from.shares_pool_with(&here));
             if to.node != self.host && (is_here || was_here) {
                 places.retain(|place| place.shares_pool_with(&to));

@@ -81,7 +81,7 @@ pub async fn request_move(
         let to = moves::plan::destination(&seen, &volume, wanted)
             .map_err(|why| why.leads_to(&format!("{} cannot move", title(&volume))))?;
         let is_requested = to == volume.place() || volume.relocation().moves_to().is_some();
-        volume.spec.move_to = Some(to.clone());
+        volume.request_move(to.clone());
         if is_requested || write(store, [volume]).await? {
             return Ok((seen, to));
         }
@@ -100,7 +100,7 @@ pub async fn cancel_move(
             !volume.is_changing_pools(),
             "it is too late to cancel, because {name} is already switching pools: move it back afterwards"
         );
-        let Some(to) = volume.spec.move_to.take() else {
+        let Some(to) = volume.cancel_move() else {
             return Ok((volume, None));
         };
         drains::end(store, &volume.spec.owner_node, |_| true).await?;

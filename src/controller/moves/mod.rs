@@ -128,9 +128,7 @@ pub async fn advance<S: Store>(
         }
         Some(Step::TakeSnapshotsAlong) => {
             take_snapshots_along(store, &volume).await?;
-            if let Some(arrival) = &mut volume.spec.arrival {
-                arrival.has_snapshots = true;
-            }
+            volume.end_arrival();
         }
         Some(Step::ChooseReplica) => {
             let (tuning, claim) = (&volume.spec.tuning, volume.spec.claim.as_ref());

@@ -132,8 +132,7 @@ pub(super) fn next_step(volume: &Volume) -> Option<Step> {
         Relocation::Arriving(_) => return None,
         // This comes first, because the next move replaces the arrival that says where the Snapshots were.
         _ if volume.awaits_snapshots() => return Some(Step::TakeSnapshotsAlong),
-        // The agent writes the status, so only the spec shows that the move was asked for.
-        Relocation::Released(moving) if spec.move_to.as_ref() == Some(&moving.to) => {
+        Relocation::Released(moving) if volume.may_move_to(&moving.to) => {
             return Some(Step::Relocate(moving.to.clone()));
         }
         _ => {}
@@ -147,7 +146,7 @@ pub(super) fn next_step(volume: &Volume) -> Option<Step> {
 /// The Snapshot as it is in the volume's new pool; `None` if it has not come along, or names that pool already.
 pub(super) fn repointed(mut snapshot: Snapshot, volume: &Volume) -> Option<Snapshot> {
     let (spec, guid) = (&mut snapshot.spec, &snapshot.status.members.first()?.guid);
-    let mut from = volume.spec.arrival.as_ref()?.from.iter();
+    let mut from = volume.former_places().iter();
     let has_come = spec.kind == SnapshotKind::Single
         && from.any(|place| place.node == spec.owner_node && place.pool() == spec.pool)
         && volume.status.arrival.snapshots.contains(guid);

@@ -22,7 +22,7 @@ use crate::store::{self, Objects, Store};
 
 /// Whether the volume may rightly be in a pool that its class does not name: it has moved, or has followed its source or its group.
 pub fn may_be_elsewhere(spec: &VolumeSpec) -> bool {
-    spec.arrival.is_some()
+    spec.has_relocated()
         || spec.source_snapshot_id.is_some()
         || spec.source_volume_id.is_some()
         || is_grouped(&spec.tuning)

@@ -251,11 +251,6 @@ impl Volume {
         (!group.is_empty()).then_some([&spec.owner_node, &spec.pool, namespace, group])
     }
 
-    /// The stage of the move that the agent is working on.
-    pub fn move_phase(&self) -> Option<MovePhase> {
-        self.status.moving.as_ref().map(|moving| moving.phase)
-    }
-
     /// The volume as the destination of its move exports it, from the switch until the arrival is complete. `None` at other times, and
     /// if no node uses it. The result is never stored.
     pub fn as_incoming(&self) -> Option<Self> {
@@ -289,44 +284,5 @@ impl Volume {
                 .moving
                 .as_ref()
                 .is_some_and(|moving| moving.to == self.place())
-    }
-
-    /// Changes the spec so that `to` serves the volume. If the replica was there, the old place gets the replica. Returns the new arrival,
-    /// to which a failover adds what the administrator has said.
-    pub fn relocate(&mut self, to: &Place, kind: ArrivalKind) -> &mut Arrival {
-        let (old, pending) = (self.place(), self.pending_arrival().cloned());
-        let (mut from, hosts_off) = pending.map(|p| (p.from, p.hosts_off)).unwrap_or_default();
-        from.push(old.clone());
-        // The destination of a move begins to serve before the store learns of it.
-        from.extend(self.switch().map(|moving| moving.to.clone()));
-        from.retain(|place| place != to);
-        from.sort();
-        from.dedup();
-        let number = self.next_arrival();
-        let (former_admissions, spec) = (self.admissions(), &mut self.spec);
-        if old != *to
-            && spec
-                .replica
-                .as_ref()
-                .is_some_and(|replica| replica.shares_pool_with(to))
-        {
-            spec.replica = Some(old);
-        }
-        spec.owner_node.clone_from(&to.node);
-        spec.set_base(&to.base);
-        spec.move_to = None;
-        if kind == ArrivalKind::Move {
-            // A standalone host stores the spec that its peer has sent, and a peer may not order failovers.
-            spec.failovers.clear();
-        }
-        spec.arrival.insert(Arrival {
-            number,
-            kind,
-            from,
-            hosts_off,
-            as_of: None,
-            has_snapshots: false,
-            former_admissions,
-        })
     }
 }

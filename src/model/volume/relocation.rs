@@ -1,8 +1,8 @@
 //! The state of a volume's move or failover, and its transitions. It is derived from `spec.moveTo`, `status.move`, `spec.arrival`,
-//! `status.arrival` and `spec.failovers`, and is never stored.
+//! `status.arrival` and `spec.failovers`, and is never stored. `transitions` has the changes of those fields.
 
-use super::Volume;
 use super::copies::{Arrival, ArrivalKind, MovePhase, MoveStatus, Place};
+use super::{Volume, VolumeSpec};
 
 /// How far a volume has come on its way to another pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,6 +151,13 @@ impl RelocationState {
     }
 }
 
+impl VolumeSpec {
+    /// Whether the volume has ever moved or failed over.
+    pub fn has_relocated(&self) -> bool {
+        self.arrival.is_some()
+    }
+}
+
 impl Volume {
     /// How far its move or failover has come.
     pub fn relocation(&self) -> Relocation<'_> {
@@ -205,8 +212,7 @@ impl Volume {
 
     /// Whether new admissions wait, because the volume was detached and its move can now be finished.
     pub fn is_held_for_move(&self) -> bool {
-        matches!(self.relocation(), Relocation::AwaitingDetach(_))
-            && self.status.published_initiators.is_empty()
+        self.awaits_detach() && self.status.published_initiators.is_empty()
     }
 
     /// The move whose destination may have begun to serve the volume. It stays until an arrival is complete, also that of a failover.
@@ -223,6 +229,26 @@ impl Volume {
     /// The last arrival, complete or not, if it is of this kind.
     pub fn last_arrival(&self, kind: ArrivalKind) -> Option<&Arrival> {
         self.spec.arrival.as_ref().filter(|last| last.kind == kind)
+    }
+
+    /// The places that its last move or failover has left.
+    pub fn former_places(&self) -> &[Place] {
+        self.spec.arrival.as_ref().map_or(&[], |last| &last.from)
+    }
+
+    /// Whether the spec asks for a move to this place. Agents write the status, so that alone is no proof.
+    pub fn may_move_to(&self, place: &Place) -> bool {
+        self.spec.move_to.as_ref() == Some(place)
+    }
+
+    /// Whether it is copied ahead, and moves when its last node is detached.
+    pub fn awaits_detach(&self) -> bool {
+        matches!(self.relocation(), Relocation::AwaitingDetach(_))
+    }
+
+    /// The number of its last complete move or failover; 0 if it has had none.
+    pub fn completed_arrival(&self) -> u64 {
+        self.status.arrival.number
     }
 
     /// The number that its next move or failover gets.

@@ -231,7 +231,12 @@ fn volume_move_is_cancelled_swaps_with_the_replica_or_waits_for_the_detach() {
     volume.write(2);
     volume.request_move(SECOND, "");
     assert_eq!(
-        volume.object().unwrap().move_phase(),
+        volume
+            .object()
+            .unwrap()
+            .status
+            .moving
+            .map(|moving| moving.phase),
         Some(MovePhase::AwaitingDetach)
     );
     let last = volume.write(1);

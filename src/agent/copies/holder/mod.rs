@@ -141,9 +141,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         let allows = |volume: &Arc<Volume>| {
             let is_place = match action {
                 _ if is_retiring => true,
-                Action::AddPaths | Action::Open { .. } => {
-                    volume.spec.move_to.as_ref() == Some(place)
-                }
+                Action::AddPaths | Action::Open { .. } => volume.may_move_to(place),
                 _ => plan::destinations(volume).any(|wanted| wanted == place),
             };
             is_place && volume.place() == *source && place != source && !volume.is_imported()
@@ -165,7 +163,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             None if *action == Action::Discard => Ok(None),
             Some(other)
                 if *action == Action::Discard
-                    && other.spec.arrival.is_none()
+                    && !other.spec.has_relocated()
                     && other.metadata.uid != subject.lineage =>
             {
                 Ok(None)

@@ -9,9 +9,7 @@ use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::status::{self, Changes, Exported};
-use crate::model::volume::copies::{
-    Arrival, ArrivalKind, ArrivalStatus, CopyState, CopyStatus, parse_moment,
-};
+use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, CopyStatus, parse_moment};
 use crate::model::volume::{Admission, Volume, reason};
 use crate::model::write_cache::LOST_CONDITION;
 use crate::store::{Store, time};
@@ -57,10 +55,8 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             record.epoch = arrival.number.max(record.epoch.saturating_add(1));
         }
         let mut admissions = volume
-            .status
-            .moving
-            .clone()
-            .map(|moving| moving.admissions)
+            .switch()
+            .map(|moving| moving.admissions.clone())
             .unwrap_or_default();
         if arrival.kind == ArrivalKind::Failover {
             admissions.clear();
@@ -101,10 +97,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 changes: Changes::Pending,
             };
             v.status = status::ready(v, exported, &copies.reconciler.site, &time::now());
-            v.status.arrival = ArrivalStatus {
-                number: arrival.number,
-                snapshots: snapshots.iter().map(|s| s.guid.to_string()).collect(),
-            };
+            v.arrive(
+                arrival.number,
+                snapshots.iter().map(|s| s.guid.to_string()).collect(),
+            );
             note_former_places(v, arrival);
         };
         self.step("arrival.status", || self.update(volume, write))
@@ -167,7 +163,7 @@ fn note_former_places(volume: &mut Volume, arrival: &Arrival) {
             ..CopyStatus::default()
         }));
     // A resync that was requested earlier was not meant for these copies.
-    (status.moving, status.resyncs) = (None, volume.spec.resyncs);
+    status.resyncs = volume.spec.resyncs;
     if arrival.kind == ArrivalKind::Failover
         && !arrival.former_admissions.is_empty()
         && !status.mapped_initiators.is_empty()

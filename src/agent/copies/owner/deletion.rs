@@ -39,9 +39,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                         .contains(&failure.reason) => {}
             Err(failure) => return Err(failure),
         }
-        self.update(volume, |v| {
-            (v.status.copies, v.status.moving) = (Vec::new(), None)
-        })
+        self.update(volume, Volume::forget_copies)
     }
 
     /// A failure is only logged, because a volume must be deletable even in a full pool.

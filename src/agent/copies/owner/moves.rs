@@ -34,7 +34,7 @@ enum Attempt {
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn advance_move(&self, volume: &mut Volume) -> Result<(), Failure> {
-        let Some(to) = volume.spec.move_to.clone() else {
+        let Some(to) = volume.relocation().moves_to().cloned() else {
             return Ok(());
         };
         self.begin_operation(operation::MOVE);
@@ -52,15 +52,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             Err(failure) => (MovePhase::Copying, message_of(failure)),
         };
         self.refresh(volume)?;
-        self.update(volume, |v| {
-            if let Some(moving) = &mut v.status.moving {
-                moving.message.clone_from(&message);
-                // Only the dataset's record can tell how a switch has ended.
-                if moving.phase < MovePhase::Switching {
-                    moving.phase = phase;
-                }
-            }
-        })?;
+        self.update(volume, |v| v.delay_move(phase, &message))?;
         attempt.map(drop)
     }
 
@@ -75,9 +67,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             .snapshots
             .iter()
             .any(|s| matches!(s.purpose, Purpose::Round(_)));
-        if volume.spec.replica.is_some()
-            && (!has_all || volume.move_phase() == Some(MovePhase::AwaitingDetach))
-        {
+        if volume.spec.replica.is_some() && (!has_all || volume.awaits_detach()) {
             self.turn_ends.set(Some(
                 clock::now() + volume.spec.tuning.interval().max(SHORTEST_TURN),
             ));

@@ -9,21 +9,15 @@ use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::volumes::plan::preconditions;
 use crate::model::names;
-use crate::model::volume::copies::{CopyState, CopyStatus, MovePhase, MoveStatus, Place};
-use crate::model::volume::{Admission, Volume, reason};
+use crate::model::volume::copies::{CopyState, CopyStatus, Place};
+use crate::model::volume::{Admission, Relocation, Volume, reason};
 use crate::store::{Objects, Store};
 
 /// Lists each destination in the status, which must happen before anything is sent to it, so that no copy is ever forgotten.
 fn note_spec(volume: &mut Volume) {
     let destinations: Vec<Place> = plan::destinations(volume).cloned().collect();
-    let (spec, status) = (&volume.spec, &mut volume.status);
-    let to = spec.move_to.clone().filter(|to| destinations.contains(to));
-    if status.moving.as_ref().map(|moving| &moving.to) != to.as_ref() {
-        status.moving = to.map(|to| MoveStatus {
-            to,
-            ..MoveStatus::default()
-        });
-    }
+    volume.take_up_request(&destinations);
+    let Volume { spec, status, .. } = volume;
     for place in destinations {
         if status.copies.iter().all(|copy| copy.place != place) {
             status.copies.push(CopyStatus {
@@ -41,22 +35,17 @@ fn note_spec(volume: &mut Volume) {
             (copy.state, copy.as_of) = (CopyState::Discarded, None);
         }
     }
-    if spec
-        .arrival
-        .as_ref()
-        .is_some_and(|arrival| arrival.has_snapshots)
-    {
-        status.arrival.snapshots.clear();
-    }
 }
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn settle(&self, volume: &mut Volume) -> Result<(), Failure> {
-        if let Some(arrival) = volume.pending_arrival().cloned() {
-            return self.arrive(volume, &arrival);
-        }
-        if volume.move_phase() >= Some(MovePhase::Switching) {
-            self.recover_switch(volume)?;
+        match volume.relocation() {
+            Relocation::Arriving(arrival) => {
+                let arrival = arrival.clone();
+                return self.arrive(volume, &arrival);
+            }
+            Relocation::Switching(_) | Relocation::Released(_) => self.recover_switch(volume)?,
+            _ => {}
         }
         if volume.is_changing_pools() || !volume.status.was_ready {
             return Ok(());

@@ -23,7 +23,7 @@ use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::{self, Plan, preconditions};
-use crate::model::volume::copies::{MovePhase, MoveStatus, Place};
+use crate::model::volume::copies::Place;
 use crate::model::volume::{NamespaceAdmission, Volume};
 use crate::ops::fault::{Planted, is_planted};
 use crate::ops::{clock, threads};
@@ -63,16 +63,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let _held = admissions
             .first()
             .and_then(|_| copies.host().hold_zvol(&name));
-        let switching = MoveStatus {
-            to: route.subject.place.clone(),
-            phase: MovePhase::Switching,
-            message: String::new(),
-            admissions: admissions.to_vec(),
-        };
+        let to = route.subject.place.clone();
         while !self.step("move.begin", || {
-            self.try_update(&mut route.volume, |v| {
-                v.status.moving = Some(switching.clone())
-            })
+            self.try_update(&mut route.volume, |v| v.begin_switch(&to, admissions))
         })? {
             self.refresh(&mut route.volume)?;
             self.check_unchanged(route, admissions)?;
@@ -96,7 +89,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         }
         let released = CopyRecord {
             role: Role::Released,
-            source: Some(switching.to),
+            source: Some(to),
             ..route.source.record.clone()
         };
         self.step("move.release", || copies.write_record(&name, &released))?;
@@ -130,8 +123,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 .eq(admissions.iter().map(namespace_key));
         // The destination cannot replace the key of a zvol that is open.
         let has_same_key = admissions.is_empty() || self.key_of(&route.source)? == route.found.key;
-        let is_wanted =
-            volume.spec.move_to.as_ref() == Some(&route.subject.place) && !volume.is_deleting();
+        let is_wanted = volume.may_move_to(&route.subject.place) && !volume.is_deleting();
         match is_settled && has_same_nodes && has_same_key && is_wanted {
             true => Ok(()),
             false => Err(busy(
@@ -178,7 +170,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
 
     /// Tells the destination and the store that the volume is released. In a cluster, either is enough.
     fn hand_over(&self, volume: &mut Volume, source: &Source) -> Result<(), Failure> {
-        let Some(moving) = volume.status.moving.clone() else {
+        let Some(moving) = volume.switch().cloned() else {
             return Ok(());
         };
         self.deadline.set(Some(clock::now() + PAUSE_LIMIT));
@@ -191,14 +183,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         });
         self.finish_operation(&opened);
         self.begin_operation(operation::MOVE);
-        self.step("move.report", || {
-            self.update(volume, |v| {
-                v.status
-                    .moving
-                    .iter_mut()
-                    .for_each(|m| m.phase = MovePhase::Released)
-            })
-        })?;
+        self.step("move.report", || self.update(volume, Volume::finish_switch))?;
         opened
     }
 
@@ -229,11 +214,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             },
         )?;
         self.resume(volume)?;
-        self.update(volume, |v| {
-            if let Some(moving) = &mut v.status.moving {
-                (moving.phase, moving.admissions) = (MovePhase::Copying, Vec::new());
-            }
-        })
+        self.update(volume, Volume::undo_switch)
     }
 
     /// Ends a pause that has led to nothing. A node may have made its path anew meanwhile, and should limit the size of requests on it

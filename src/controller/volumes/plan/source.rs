@@ -117,5 +117,5 @@ impl SourceInfo {
 }
 
 pub fn is_displaced(spec: &VolumeSpec) -> bool {
-    spec.arrival.is_some() || is_grouped(&spec.tuning)
+    spec.has_relocated() || is_grouped(&spec.tuning)
 }

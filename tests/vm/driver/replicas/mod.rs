@@ -203,7 +203,12 @@ fn volume_move_between_two_pools_of_a_host_finishes_at_the_detach() {
     hosts.scene("the volume is copied ahead");
     hosts.zvolt(FIRST, "volume move pvc-moved --to extra");
     assert_eq!(
-        volume.object().unwrap().move_phase(),
+        volume
+            .object()
+            .unwrap()
+            .status
+            .moving
+            .map(|moving| moving.phase),
         Some(MovePhase::AwaitingDetach)
     );
     let last = volume.write(1);
