@@ -50,7 +50,14 @@ pub fn plan(snapshot: &Snapshot, seen: &ObservedSnapshot, site: &Site) -> Result
     if snapshot.is_deleting() {
         return delete(snapshot, seen, site);
     }
-    let pool = usable_pool(snapshot, seen, site)?;
+    let pool = usable_pool(snapshot, seen, site).map_err(|failure| match seen.pool {
+        // It may have been taken just before the pool went away. After a permanent failure its object would go, and it would stay.
+        None if !snapshot.status.was_ready => Failure {
+            class: Class::Transient,
+            ..failure
+        },
+        _ => failure,
+    })?;
     let found: Vec<_> = seen.members.iter().map(|m| m.found.as_ref()).collect();
     let all: Option<Vec<&zfs::Snapshot>> = found.iter().copied().collect();
     let (status, records) = match all {

@@ -273,6 +273,13 @@ fn rule_02_a_snapshot_that_was_ready_is_never_taken_again() {
 }
 
 #[test]
+fn a_new_snapshot_waits_for_a_late_pool() {
+    let mut late = seen(vec![Member::default()]);
+    late.pool = None;
+    assert_eq!(failure(&wanted(&["v"]), &late).class, Class::Transient);
+}
+
+#[test]
 fn a_snapshot_is_only_taken_of_the_volume_that_the_member_names() {
     let refused = |change: &dyn Fn(&mut Dataset)| {
         let mut found = source("v");
