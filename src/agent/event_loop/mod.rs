@@ -43,8 +43,7 @@ use crate::model::snapshot::Snapshot;
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
 use crate::model::volume_import::{ImportState, VolumeImport};
-use crate::ops::Locked as _;
-use crate::store::{Change, Store, Watch};
+use crate::store::{Store, Watch};
 
 /// How long a shutdown waits for running reconciles.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(30);
@@ -119,9 +118,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             Some(change) = self.storage_node_watch.next() => {
                 self.movable.known.on_host(&change);
                 self.look_at_pools();
-                if let Change::Removed(name) = change && name == self.reconciler.storage_node_name() {
-                    tracing::warn!(name, "the StorageNode of this host was deleted: it is created again");
-                    *self.reconciler.last_report.locked() = None;
+                if self.reconciler.forget_report_if_lost(&change) {
                     self.report_within(report_schedule::SOON);
                 }
             }

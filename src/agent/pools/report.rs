@@ -154,6 +154,28 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         Ok(())
     }
 
+    /// Returns whether a new report is needed, because the store may no longer have the last one. A restored store has the keys of an
+    /// earlier agent, with which nobody can reach this one.
+    pub(crate) fn forget_report_if_lost(&self, change: &store::Change<StorageNode>) -> bool {
+        let mut last = self.last_report.locked();
+        match change {
+            store::Change::Stored(host) => last
+                .take_if(|last| {
+                    last.metadata.name == host.metadata.name && last.status != host.status
+                })
+                .is_some(),
+            store::Change::Removed(name) if *name == self.storage_node_name() => {
+                tracing::warn!(
+                    name,
+                    "the StorageNode of this host was deleted: it is created again"
+                );
+                *last = None;
+                true
+            }
+            store::Change::Removed(_) => false,
+        }
+    }
+
     /// Writes the status, if the last report differs from it in something relevant.
     async fn write_report(&self, mut status: StorageNodeStatus) -> Result<(), ReconcileError> {
         let nodes = self.store.storage_nodes();
