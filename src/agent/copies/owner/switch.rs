@@ -51,6 +51,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         self.send_records(route, None)?;
         let (name, mode) = (route.source.name.clone(), route.volume.spec.volume_mode);
         if admissions.is_empty() {
+            // An admission may have been exported, and then held back for this move before the status recorded it.
+            copies.cut_off(&route.volume, &route.subject.source)?;
+            copies.reconciler.namespaces.drop_pending(&route.volume);
             copies.host().replay_log(&name)?;
             if route.volume.is_zvol() {
                 copies.act(DatasetAct::CheckUnused {
