@@ -32,6 +32,8 @@ pub enum Planted {
     AdmittedBeforeFence,
     /// Nodes go on using a zvol that has lost its write cache.
     CacheLostInSilence,
+    /// A restored store has a move or failover carried out for a second time.
+    ArrivalRepeated,
 }
 
 /// Whether the running simulation has planted this fault.

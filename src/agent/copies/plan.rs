@@ -7,14 +7,15 @@ use zvolt_kernel::zfs::{Bookmark, Properties, Snapshot};
 use super::protocol::{FoundSnapshot, Purpose, Subject};
 use crate::agent::export::nvme::plan::is_for_readers;
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role, parse_snapshot};
-use crate::agent::host::dataset::Format;
+use crate::agent::host::dataset::{Dataset, Format};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::{CACHE_LOST_AT, KEY, WRITE_CACHE};
+use crate::agent::host::properties::{ARRIVAL, CACHE_LOST_AT, KEY, WRITE_CACHE};
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::user_property;
 use crate::model::names::PROPERTY_PREFIX;
 use crate::model::volume::copies::{CopyState, CopyStatus, Place};
 use crate::model::volume::{Volume, reason};
+use crate::ops::fault::{Planted, is_planted};
 
 /// The native properties that a copy gets. Quotas, reservations and `sync` are set from the spec once it is served.
 const NATIVE: [&str; 7] = [
@@ -51,6 +52,37 @@ pub(super) fn check_converted(volume: &Volume, copy: &str, format: &Format) -> R
          {PROPERTY_PREFIX}:format={record} {copy}"
     );
     Err(Failure::permanent(reason::DATASET_MISSING, message))
+}
+
+/// The number of the last move or failover that a copy knows to be complete.
+pub(super) fn known_arrival(copy: &Dataset) -> u64 {
+    copy.property(ARRIVAL)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0)
+}
+
+/// Refuses a pending arrival that the copy `name` knows to be over, because the volume has since been `served` elsewhere. Only a restored
+/// store asks for one, and it would give up all that was written there.
+pub(super) fn check_not_repeated(
+    volume: &Volume,
+    name: &str,
+    copy: &Dataset,
+    served: &Place,
+) -> Result<(), Failure> {
+    // A volume that is new to its store has no Snapshots to wait for, and counts its arrivals anew.
+    let is_over = volume
+        .pending_arrival()
+        .is_some_and(|arrival| !arrival.has_snapshots && arrival.number <= known_arrival(copy));
+    if !is_over || volume.is_deleting() || is_planted(Planted::ArrivalRepeated) {
+        return Ok(());
+    }
+    let Place { node, base } = served;
+    let message = format!(
+        "the store is older than the pools, and the volume has gone to {served} since: run zvolt volume failover {} --to {base} --host \
+         {node}; to give up the data there instead, run zfs inherit {PROPERTY_PREFIX}:{ARRIVAL} {name}",
+        volume.metadata.name
+    );
+    Err(Failure::permanent(reason::NOT_SERVED, message))
 }
 
 pub(super) fn describe(snapshot: &Snapshot) -> FoundSnapshot {

@@ -206,6 +206,7 @@ impl Refusal {
             reason::DIVERGED,
             reason::POOL_NOT_FOUND,
             reason::DATASET_FOREIGN,
+            reason::NOT_SERVED,
         ];
         let reason = known
             .into_iter()

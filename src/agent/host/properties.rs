@@ -12,6 +12,9 @@ pub(crate) const KEY_RETENTION: &str = "key-retention";
 /// The user property with the size of a filesystem volume, in bytes. It is set only while the dataset's quota may be above that size.
 pub const SIZE: &str = "size";
 
+/// The user property with the number of the volume's last complete move or failover. Copies get it like any other property.
+pub(crate) const ARRIVAL: &str = "arrival";
+
 /// The full name of the user property `key` of zvolt.
 pub fn property_name(key: &str) -> String {
     format!("{PROPERTY_PREFIX}:{key}")

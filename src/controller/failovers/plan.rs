@@ -41,6 +41,17 @@ impl Request {
         .then_some(arrival)
     }
 
+    /// Whether this only tells a restored store where the volume has gone. It loses nothing then, so its group need not go back with it.
+    fn corrects_store(&self, volume: &Volume) -> bool {
+        let names_replica = volume
+            .replica()
+            .is_some_and(|replica| self.destination.allows(&replica.place));
+        self.destination.to.is_some()
+            && self.destination.host.is_some()
+            && is_outdated(volume)
+            && (why_gone(volume).is_some() || !names_replica)
+    }
+
     fn subject<'a>(&self, volume: &'a Volume) -> Subject<'a> {
         Subject {
             volume,
@@ -106,6 +117,7 @@ pub fn plan(seen: &Observed, request: &Request) -> Result<Plan> {
         .map(|name| seen.find(name))
         .transpose()?;
     let is_selected = |volume: &&Volume| match named {
+        Some(named) if request.corrects_store(named) && !is_outdated(volume) => false,
         Some(named) => request.subject(named).goes_with(request.subject(volume)),
         None => {
             !volume.is_deleting()
@@ -209,6 +221,24 @@ fn group_moment(volume: &Volume, to: &Place) -> Option<String> {
         .filter(|_| volume.spec.replica.as_ref() == Some(to) && switching_to(volume) != Some(to))
 }
 
+/// Whether its pool does not serve it. A store that was restored from a backup may not know the copy that is served.
+fn is_outdated(volume: &Volume) -> bool {
+    let reasons = [
+        reason::NOT_SERVED,
+        reason::DATASET_MISSING,
+        reason::DATASET_FOREIGN,
+    ];
+    volume
+        .condition("Ready")
+        .is_some_and(|ready| reasons.contains(&ready.reason.as_str()))
+}
+
+/// What its agent says, if it has found that another copy is served.
+fn why_gone(volume: &Volume) -> Option<&str> {
+    let ready = volume.condition("Ready")?;
+    (ready.reason == reason::NOT_SERVED).then_some(&ready.message)
+}
+
 fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     require!(!volume.is_deleting(), "it is being deleted");
     let to = match request.begun(volume) {
@@ -237,6 +267,10 @@ fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> 
 
 fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     let (wanted, copies) = (&request.destination, &volume.status.copies);
+    if let Some(why) = why_gone(volume).filter(|_| volume.pending_arrival().is_some()) {
+        // The host that serves it would not be asked to stop (rule 16).
+        require!(!wanted.allows(&volume.place()), "{why}");
+    }
     let replica = volume
         .replica()
         .into_iter()
@@ -271,15 +305,6 @@ fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Pl
                 .flat_map(|arrival| &arrival.from),
         )
         .chain(discarded);
-    // A store that was restored from a backup may not know the copy that is served.
-    let is_outdated = volume.condition("Ready").is_some_and(|ready| {
-        [
-            reason::NOT_SERVED,
-            reason::DATASET_MISSING,
-            reason::DATASET_FOREIGN,
-        ]
-        .contains(&ready.reason.as_str())
-    });
     match (
         former.find(|place| wanted.allows(place)),
         &wanted.to,
@@ -293,7 +318,9 @@ fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Pl
             )
         }
         (Some(place), ..) => Ok(place.clone()),
-        (None, Some(base), Some(node)) if is_outdated && !wanted.allows(&volume.place()) => {
+        (None, Some(base), Some(node))
+            if is_outdated(volume) && !wanted.allows(&volume.place()) =>
+        {
             Ok(Place {
                 node: node.clone(),
                 base: base.clone(),

@@ -1,5 +1,6 @@
 //! An agent and a node of an earlier build, with that build's own program, beside a new controller, agent and node.
 
+use zvolt::model::names::PROPERTY_PREFIX;
 use zvolt_bench::job::RAW;
 use zvolt_lab::earlier::{self, EarlierDriver};
 use zvolt_lab::fleet::{Member, assert_clean};
@@ -63,6 +64,10 @@ fn slow_volumes_in_use_move_and_fail_over_between_an_old_and_a_new_agent() {
     }
     hosts.zvolt(NEW, "host uncordon storage1");
 
+    let known_arrival = |host, volume: &Copied<'_>| {
+        let list = format!("zfs list -Ho {PROPERTY_PREFIX}:arrival,name");
+        hosts.ok(host, &format!("{list} | grep /{}$ | cut -f1", volume.id))
+    };
     for (volume, writer) in used {
         hosts.scene(&format!("{} fails over to the old agent", volume.id));
         volume.modify(&hosts.replica_parameters());
@@ -70,6 +75,7 @@ fn slow_volumes_in_use_move_and_fail_over_between_an_old_and_a_new_agent() {
         let confirmed = writer.confirmed().unwrap();
         volume.round();
         assert_eq!(volume.roles(OLD), ["Replica"]);
+        assert_eq!(known_arrival(OLD, volume), "2");
         let writer = volume.assert_writes(writer);
         volume.fail_over();
         writer.wait_for_failure().unwrap();
@@ -80,7 +86,12 @@ fn slow_volumes_in_use_move_and_fail_over_between_an_old_and_a_new_agent() {
         hosts.scene(&format!("{} is replicated back, and fails over", volume.id));
         let sum = volume.write(1);
         volume.resync();
+        // The old agent passes the property on, but does not count.
+        assert_eq!(known_arrival(NEW, volume), "2");
         volume.fail_over();
+        WAIT.until("the arrival is recorded", || {
+            known_arrival(NEW, volume) == "4"
+        });
         volume.assert_takes_no_write();
         volume.remount();
         volume.assert_reads(&sum);

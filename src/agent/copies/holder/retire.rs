@@ -87,6 +87,12 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         // In a cluster the store has already said so, and nothing is destroyed here.
         if self.is_from_foreign_peer() {
             self.check_superseded(copy.as_ref())?;
+        } else if let Some((volume, copy)) = self.volume.zip(copy.as_ref())
+            && let Some(record) = &copy.record
+            && !plan::is_superseded(record, self.subject)
+        {
+            let served = record.source.as_ref().unwrap_or(&self.subject.place);
+            plan::check_not_repeated(volume, &copy.name, &copy.dataset, served)?;
         }
         self.demote(copy.as_ref(), Role::Diverged)?;
         self.forget_volume()

@@ -1,12 +1,15 @@
 //! Makes a copy on this host the volume, after a move or for a failover (rule 16).
 
 use super::Job;
+use super::source::Source;
 use crate::agent::copies::holder::{Held, PathState};
 use crate::agent::copies::protocol::{Action, Purpose, Subject};
 use crate::agent::copies::{deadline, plan};
-use crate::agent::host::copies::CopyHost;
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::{Class, Failure};
+use crate::agent::host::properties::{ARRIVAL, property_name};
+use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::status::{self, Changes, Exported};
 use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, CopyStatus, parse_moment};
@@ -44,6 +47,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             );
             return Err(Failure::permanent(reason::DATASET_MISSING, message));
         };
+        if let Some(served) = &record.source {
+            plan::check_not_repeated(volume, &copy.name, &copy.dataset, served)?;
+        }
         // Check before anybody is asked to stop, so that a failover to a useless copy leaves the volume as it is.
         if !volume.is_deleting() {
             copies.check_usable(volume, &copy)?;
@@ -106,6 +112,20 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         self.step("arrival.status", || self.update(volume, write))
     }
 
+    /// Records the number of the volume's last arrival on its dataset. After an adoption or a restore of the store, that can be a lower
+    /// one. It is not lowered while a failover is asked for, which may be one that the restore has brought back.
+    pub(super) fn record_arrival(&self, volume: &Volume, source: &Source) -> Result<(), Failure> {
+        let number = volume.completed_arrival();
+        let known = plan::known_arrival(&source.dataset);
+        if number == known || (number < known && !volume.spec.failovers.is_empty()) {
+            return Ok(());
+        }
+        self.copies
+            .zfs()
+            .set_property(&source.name, &property_name(ARRIVAL), &number.to_string())
+            .map_err(zfs_failure)
+    }
+
     /// Has the former hosts confirm that they have cut off their nodes, except those that are said to be off.
     fn confirm_stops(
         &self,
@@ -122,6 +142,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 self.ask::<bool>(&Subject::new(volume, record, place), Action::StepDown)
             });
             confirmed.map_err(|failure| {
+                if failure.reason == reason::NOT_SERVED {
+                    return failure;
+                }
                 let node = &place.node;
                 let message = format!("{node} has not confirmed that it has stopped serving the volume ({failure}); if that host is off, repeat the failover with --host-is-off {node}");
                 Failure::transient(reason::PEER, message)

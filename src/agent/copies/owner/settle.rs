@@ -58,7 +58,8 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         // A copy that is not served has no say over the others.
         preconditions::check_served(volume, &source.dataset, &self.copies.reconciler.site)?;
         let places: Vec<&Place> = plan::destinations(volume).collect();
-        let mut outcome = self.tidy(&volume.metadata.name, &mut source, &places);
+        let recorded = self.record_arrival(volume, &source);
+        let mut outcome = recorded.and(self.tidy(&volume.metadata.name, &mut source, &places));
         for copy in volume.status.copies.clone() {
             let settled = self.settle_copy(volume, &source, &copy);
             outcome = outcome.and(
