@@ -24,6 +24,8 @@ pub mod failover;
 pub mod healing;
 pub mod kept_data;
 
+pub use self::copies::of_drain;
+
 /// Reasons that appear only in Events. All other Events use the reason of a condition.
 pub mod reason {
     use crate::model::reason::reasons;
@@ -99,6 +101,9 @@ pub mod reason {
         /// A copy is served in place of the volume. It lacks what was written after its last update.
         VOLUME_FAILED_OVER = "VolumeFailedOver", on "Volume, claim",
             remedy "restart the pods that still use the volume";
+        /// A volume, a replica or a snapshot cannot leave a [drained host](moving-volumes.md), or not yet.
+        DRAIN_INCOMPLETE = "DrainIncomplete", on "StorageNode",
+            remedy "read the message; `zvolt host drain` lists everything that stays";
         /// A pool is not imported any more.
         POOL_MISSING = "PoolMissing", on "StorageNode",
             remedy "import it: `zpool import`";

@@ -411,6 +411,7 @@ fn failover(name: &str) -> FailoverIntent {
             rebuilt: "{}".into(),
         }],
         hosts_off: vec!["storage0".into()],
+        last_reports: vec![time::now()],
         is_reassigned: true,
         pods: vec![PodRestart {
             pod: PodRef {

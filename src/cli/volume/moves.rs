@@ -101,12 +101,24 @@ async fn cancel(
     name: &str,
     patience: &Patience,
 ) -> Result<Exit> {
+    let before = observe(store, setting).await?;
     let (volume, to) = with_store!(store, cancel_move(&**store, setting, name).await?);
     let line = match &to {
         Some(to) => format!("The move of {} to {to} is cancelled.", title(&volume)),
         None => format!("{} has no move to cancel.", title(&volume)),
     };
     say(Output::Table, &line)?;
+    let owner = &volume.spec.owner_node;
+    if to.is_some()
+        && before
+            .host(owner)
+            .is_some_and(|host| host.drain().is_some())
+    {
+        say(
+            Output::Table,
+            &format!("That ends the drain of {owner}. Other moves that have begun go on."),
+        )?;
+    }
     let to = to.filter(|to| volume.spec.replica.as_ref() != Some(to));
     wait(store, &volume, patience, |now| {
         let Some(now) = now else {

@@ -7,6 +7,8 @@ pub mod plan;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -14,9 +16,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::requests::{Destination, Error, Observed, Result, Setting, refuse, require, write};
+use crate::model::event::{self, Event};
 use crate::model::names;
 use crate::model::storage_node::{DrainIntent, StorageNode};
 use crate::model::volume::Volume;
+use crate::ops::Locked as _;
 use crate::store::agents::Agents;
 use crate::store::{self, Objects, Store};
 
@@ -128,32 +132,34 @@ pub async fn begin(
     Ok(true)
 }
 
-/// Begins what can begin of a host's drain, and removes the intent once nothing is left.
+/// Begins what can begin of a host's drain, and removes the intent once nothing is left. Returns what cannot leave.
 pub(super) async fn advance(
     store: &impl Store,
     setting: &Setting,
     node: &str,
-) -> Result<(), store::Error> {
+) -> Result<Vec<String>, store::Error> {
     loop {
         // A cancel ends the drain before it writes the volume, and the hosts are read last. So no cancelled move begins again.
         let seen = Observed::read(store, setting).await?;
         let Some(host) = seen.host(node).filter(|host| host.spec.drain.is_some()) else {
-            return Ok(());
+            return Ok(Vec::new());
         };
+        let mut staying = Vec::new();
         if let Some(drain) = host.drain() {
             let plan = plan::plan(&seen, node, &destination_of(drain));
             if !begin(store, host, &plan.changed).await? {
                 continue;
             }
+            staying = plan.staying;
             if plan.is_unfinished {
-                return Ok(());
+                return Ok(staying);
             }
         }
         let mut host = host.clone();
         host.spec.drain = None;
         match store.storage_nodes().update_spec(host).await {
             Err(store::Error::Conflict(..)) => {}
-            written => return written.map(drop),
+            written => return written.map(|_| staying),
         }
     }
 }
@@ -163,6 +169,8 @@ pub(super) async fn advance(
 pub(super) struct Drains {
     is_active: AtomicBool,
     changed: Notify,
+    /// By host: the last Event about what cannot leave it.
+    reported: Mutex<BTreeMap<String, Event>>,
 }
 
 impl Drains {
@@ -218,8 +226,22 @@ impl Drains {
             return Ok(());
         }
         let mut outcome = Ok(());
+        let before = std::mem::take(&mut *self.reported.locked());
         for host in hosts {
-            outcome = outcome.and(advance(store, setting, &host.spec.node_name).await);
+            let node = &host.spec.node_name;
+            let staying = advance(store, setting, node).await;
+            if let Some(event) = staying
+                .as_ref()
+                .ok()
+                .and_then(|staying| event::of_drain(&host, staying))
+            {
+                if before.get(node) != Some(&event) {
+                    tracing::warn!("{}", event.note);
+                    store.publish_event(event.clone());
+                }
+                self.reported.locked().insert(node.clone(), event);
+            }
+            outcome = outcome.and(staying.map(drop));
         }
         outcome
     }

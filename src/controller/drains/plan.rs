@@ -10,8 +10,9 @@ use crate::controller::requests::{
 };
 use crate::model::placement::Origin;
 use crate::model::snapshot::SnapshotKind;
+use crate::model::storage_node::StorageNode;
 use crate::model::volume::copies::Place;
-use crate::model::volume::{Provisioning, Volume};
+use crate::model::volume::{Provisioning, Relocation, Volume};
 
 /// What is left to do of a drain.
 #[derive(Debug, Default)]
@@ -79,11 +80,12 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
             // A failover finds the common moment of a group only in its current replicas.
             let is_needed =
                 seen.awaits_failover(before) || seen.setting.down.contains(&before.spec.owner_node);
-            let place = planner
-                .place_replica(&volume, replica)
-                .filter(|_| !is_needed);
-            plan.is_unfinished |=
-                is_needed || place.is_none() && seen.setting.down.iter().any(|node| node != host);
+            // Nothing would bring a replica back from its volume's own host.
+            let away = planner.host_that_is_away();
+            let place = planner.place_replica(&volume, replica).filter(|place| {
+                !is_needed && (place.node != to.node || away.is_none() || *pinned == to.node)
+            });
+            plan.is_unfinished |= is_needed || place.is_none() && away.is_some();
             match place {
                 Some(place) => volume.spec.replica = Some(place),
                 None if is_needed => plan.staying.push(format!(
@@ -95,8 +97,9 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
                      is back. Only to retire {host}, change replicaHost or set replicaPool to none"
                 )),
                 None => plan.staying.push(format!(
-                    "the replica of {name}: no other host can take it. That is fine for maintenance: it catches up when {host} is back. \
-                     Only to retire {host}, add another host or set replicaPool to none"
+                    "the replica of {name}: no other host can take it{}. That is fine for maintenance: it catches up when {host} is \
+                     back. Only to retire {host}, add another host or set replicaPool to none",
+                    away.map_or(String::new(), |away| format!(" while {away} or its pool is away"))
                 )),
             }
         }
@@ -169,7 +172,23 @@ struct Planner<'a> {
     volumes: Vec<Volume>,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    /// Another host that may take copies once its agent or its pool is back.
+    fn host_that_is_away(&self) -> Option<&'a str> {
+        let is_away = |host: &&StorageNode| {
+            let pools = &host.status.pools;
+            self.seen.setting.down.contains(&host.spec.node_name)
+                || pools.is_empty()
+                || pools.iter().any(|pool| !pool.is_usable())
+        };
+        let mut others = self
+            .seen
+            .hosts
+            .iter()
+            .filter(|host| host.spec.node_name != self.host && !host.spec.unschedulable);
+        Some(&others.find(is_away)?.spec.node_name)
+    }
+
     /// The free bytes of a place, less the sizes of the volumes that are yet to be copied there. Only a peer's space is unknown.
     fn space(&self, place: &Place) -> i128 {
         let is_coming = |volume: &&Volume| {
@@ -178,10 +197,15 @@ impl Planner<'_> {
                 .moves_to()
                 .into_iter()
                 .chain(&volume.spec.replica);
-            wanted.any(|to| {
-                to.shares_pool_with(place)
-                    && volume.copy_at(to).is_none_or(|copy| copy.as_of.is_none())
-            })
+            // A thick volume gets its reservation only after its arrival.
+            let is_unreserved = volume.spec.tuning.provisioning == Provisioning::Thick
+                && volume.relocation() != Relocation::Settled
+                && future_place(volume).shares_pool_with(place);
+            is_unreserved
+                || wanted.any(|to| {
+                    to.shares_pool_with(place)
+                        && volume.copy_at(to).is_none_or(|copy| copy.as_of.is_none())
+                })
         };
         let coming: i128 = self
             .volumes

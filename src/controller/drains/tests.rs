@@ -3,7 +3,8 @@
 use super::plan::plan;
 use super::*;
 use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated, volume};
-use crate::model::volume::Provenance;
+use crate::model::volume::copies::ArrivalKind;
+use crate::model::volume::{Provenance, Provisioning};
 use crate::store::agents::Agents;
 use crate::store::full;
 
@@ -184,4 +185,72 @@ fn a_drain_leaves_the_replica_of_a_volume_whose_owner_is_down() {
     let waiting = plan(&seen, "storage1", &Destination::default());
     assert!(waiting.changed.is_empty() && waiting.is_unfinished);
     assert!(waiting.staying[0].starts_with("the replica of d"));
+}
+
+#[test]
+fn a_replica_waits_for_a_host_that_is_away_and_does_not_join_its_volume() {
+    let absences: [fn(&mut Observed); 3] = [
+        |seen| seen.setting.down.extend(["storage2".to_owned()]),
+        |seen| seen.hosts[2].status.pools.clear(),
+        |seen| seen.hosts[2].status.pools[1].health = "SUSPENDED".into(),
+    ];
+    for absence in absences {
+        let mut seen = observed(vec![replicated("d", "", 0)]);
+        for host in &mut seen.hosts {
+            let mut backup = host.status.pools[0].clone();
+            backup.name = "backup".into();
+            backup.guid += "9";
+            host.status.pools.push(backup);
+        }
+        let spec = &mut seen.volumes[0].spec;
+        spec.tuning.replica_pool = "backup".into();
+        spec.replica.as_mut().unwrap().base = "backup".into();
+        absence(&mut seen);
+        let waiting = plan(&seen, "storage1", &Destination::default());
+        assert!(
+            waiting.changed.is_empty() && waiting.is_unfinished,
+            "{:?}",
+            waiting.staying
+        );
+
+        seen.hosts.pop();
+        let changed = plan(&seen, "storage1", &Destination::default()).changed;
+        assert_eq!(changed[0].spec.replica.as_ref().unwrap().node, "storage0");
+    }
+}
+
+#[test]
+fn the_space_of_a_thick_volume_stays_booked_until_it_has_arrived() {
+    let mut seen = observed(vec![volume("a"), volume("b")]);
+    seen.hosts.pop();
+    for Volume { spec, .. } in &mut seen.volumes {
+        spec.capacity = 20 << 30;
+        spec.tuning.provisioning = Provisioning::Thick;
+    }
+    let begun = |seen: &Observed| plan(seen, "storage0", &Destination::default()).changed;
+    [seen.volumes[0]] = begun(&seen).try_into().unwrap();
+    seen.volumes[0].status.copies = replicated("a", "", 0).status.copies;
+    assert_eq!(begun(&seen), []);
+    seen.volumes[0].relocate(&place(1), ArrivalKind::Move);
+    assert_eq!(begun(&seen), []);
+}
+
+#[tokio::test]
+async fn the_controller_says_what_cannot_leave() {
+    let mut imported = volume("a");
+    imported.spec.provenance = Provenance::Imported;
+    let store = Interrupted::with(vec![imported]).await;
+    request(&store, "storage0", &Destination::default())
+        .await
+        .unwrap();
+    let drains = Drains::default();
+    drains
+        .advance_all(&store, &mut Setting::default())
+        .await
+        .unwrap();
+    assert!(
+        drains.reported.locked()["storage0"]
+            .note
+            .contains("a: it is imported")
+    );
 }

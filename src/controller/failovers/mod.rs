@@ -62,9 +62,15 @@ pub async fn record(
     if let Some(why) = plan.obstacle(seen) {
         refuse!("nothing was changed: {why}");
     }
+    let last_report = |node: &String| {
+        seen.host(node)
+            .map(|host| host.status.observed_at.clone())
+            .unwrap_or_default()
+    };
     let mut intent = FailoverIntent {
         requested_at: time::now(),
         hosts_off: request.host_is_off.clone(),
+        last_reports: request.host_is_off.iter().map(last_report).collect(),
         pods: pods.to_vec(),
         ..FailoverIntent::default()
     };

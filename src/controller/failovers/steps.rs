@@ -147,16 +147,18 @@ impl Situation<'_> {
 
     /// The hosts that were declared to be off, and have not reported since. One that is back may serve again, and must confirm (rule 16).
     fn hosts_off(&self) -> Vec<String> {
-        let is_back = |node: &String| {
-            self.hosts.iter().any(|host| {
-                host.spec.node_name == *node && host.status.observed_at > self.intent.requested_at
+        let is_back = |at: usize, node: &str| {
+            let host = self.hosts.iter().find(|host| host.spec.node_name == node);
+            host.is_some_and(|host| match self.intent.last_reports.get(at) {
+                Some(last) => host.status.observed_at != *last,
+                // An older command has left only its own clock to go by.
+                None => host.status.observed_at > self.intent.requested_at,
             })
         };
-        self.intent
-            .hosts_off
-            .iter()
-            .filter(|node| !is_back(node))
-            .cloned()
+        let declared = self.intent.hosts_off.iter().enumerate();
+        declared
+            .filter(|(at, node)| !is_back(*at, node))
+            .map(|(_, node)| node.clone())
             .collect()
     }
 

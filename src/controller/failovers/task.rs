@@ -97,8 +97,6 @@ pub(super) async fn advance(
     // An agent may create the Volume of an import, and a backup tool any. Neither speaks for the administrator, and neither can know
     // the UID that the Volume will get.
     let is_trusted = !holder.is_imported() && !holder.is_restored();
-    // An agent of an older release cannot remove its finalizer from a Volume that has an intent.
-    let pods = pods.filter(|_| !holder.is_deleting());
     let mut outcome = Ok(());
     // If two name the same volume, the later word counts.
     for intent in holder.spec.failovers.iter().rev() {
@@ -125,6 +123,11 @@ pub(super) async fn advance(
         for restart in &intent.pods {
             let dealt_with = match (pods, seen.pod_step(restart)) {
                 (None, _) | (_, PodStep::Forget) => Ok(()),
+                // An agent of an older release cannot remove its finalizer from a Volume that has an intent.
+                (_, PodStep::Wait) if holder.is_deleting() => {
+                    tracing::warn!(pod = %restart.pod, "unless healing is on, delete this pod once its volume has failed over");
+                    Ok(())
+                }
                 (_, PodStep::Wait) => continue,
                 (Some(pods), PodStep::Delete(deletion)) => {
                     pods.0(restart.pod.clone(), deletion).await

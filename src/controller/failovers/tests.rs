@@ -49,6 +49,18 @@ fn restart(name: &str, turn: Turn) -> PodRestart {
     }
 }
 
+fn logging_deleter() -> (PodDeleter, Arc<Mutex<Vec<String>>>) {
+    let deleted = Arc::new(Mutex::new(Vec::new()));
+    let log = deleted.clone();
+    let pods = PodDeleter(Box::new(move |pod, deletion| {
+        log.lock()
+            .unwrap()
+            .push(format!("{} {deletion:?}", pod.name));
+        Box::pin(async { Ok(()) })
+    }));
+    (pods, deleted)
+}
+
 async fn assert_failed_over_once(store: &Interrupted) {
     let mut moments = Vec::new();
     for volume in store.seen().await.volumes {
@@ -151,7 +163,8 @@ async fn rule_16_a_host_that_has_reported_since_the_request_is_not_off() {
     let store = Interrupted::with(volumes()).await;
     let intent = &ask(&store, &[]).await.intent;
     let mut seen = store.seen().await;
-    seen.hosts[0].status.observed_at = LATER.into();
+    // It has booted with its clock behind.
+    seen.hosts[0].status.observed_at = "2000-01-01T00:00:00Z".into();
     let before = Situation {
         intent,
         volumes: &seen.volumes,
@@ -198,14 +211,7 @@ async fn the_controller_deletes_each_pod_once_and_in_its_turn() {
         restart("far", Turn::Afterwards),
     ];
     ask(&store, &turns).await;
-    let deleted = Arc::new(Mutex::new(Vec::new()));
-    let log = deleted.clone();
-    let pods = PodDeleter(Box::new(move |pod, deletion| {
-        log.lock()
-            .unwrap()
-            .push(format!("{} {deletion:?}", pod.name));
-        Box::pin(async { Ok(()) })
-    }));
+    let (pods, deleted) = logging_deleter();
     for name in ["a", "b"] {
         advance(&store, "c", Some(&pods)).await.unwrap();
         assert_eq!(*deleted.lock().unwrap(), ["off Forced", "local Graceful"]);
@@ -268,4 +274,28 @@ async fn an_earlier_failover_keeps_a_late_intent_alive_only_if_it_split_a_group(
         };
         assert_eq!(late.reassignments().len(), due, "after {earlier}");
     }
+}
+
+#[tokio::test]
+async fn the_pods_that_are_due_are_deleted_even_if_the_holder_is() {
+    let mut all = volumes();
+    all[2].metadata.finalizers = vec!["example.com/other".into()];
+    let store = Interrupted::with(all).await;
+    ask(
+        &store,
+        &[
+            restart("local", Turn::First),
+            restart("far", Turn::Afterwards),
+        ],
+    )
+    .await;
+    store
+        .volumes()
+        .delete(&store.seen().await.volumes[2])
+        .await
+        .unwrap();
+    let (pods, deleted) = logging_deleter();
+    advance(&store, "c", Some(&pods)).await.unwrap();
+    assert_eq!(*deleted.lock().unwrap(), ["local Graceful"]);
+    assert_eq!(store.seen().await.volumes[2].spec.failovers, []);
 }

@@ -1,6 +1,7 @@
 //! The Events of replicas, moves and failovers. A round of copying that succeeds has none.
 
 use super::{Event, Kind, Subject, reason, with_claim_event};
+use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{ArrivalKind, CopyState};
 
@@ -44,4 +45,19 @@ pub(super) fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
         .into_iter()
         .flat_map(|event| with_claim_event(after, event))
         .collect()
+}
+
+/// The Event for a drain after which something is `staying`.
+pub fn of_drain(host: &StorageNode, staying: &[String]) -> Option<Event> {
+    let note = format!(
+        "{} cannot be drained of {}",
+        host.spec.node_name,
+        staying.first()?
+    );
+    Some(Event::warning(
+        "Drain",
+        reason::DRAIN_INCOMPLETE,
+        note,
+        Subject::of(Kind::StorageNode, host),
+    ))
 }

@@ -24,6 +24,10 @@ pub struct FailoverIntent {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(length(max = 256), inner(length(max = 256))))]
     pub hosts_off: Vec<String>,
+    /// For each of `hostsOff`, its `status.observedAt` at the time of the request. A host with another one has come back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 256), inner(length(max = 64))))]
+    pub last_reports: Vec<String>,
     /// Whether the volumes have got their new owners, so that only the pods are left.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_reassigned: bool,

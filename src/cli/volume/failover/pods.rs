@@ -135,11 +135,11 @@ pub(super) async fn delete(
             )
             .await
         {
-            Ok(true) => say(
+            // A controller may have been faster.
+            Ok(_) => say(
                 output,
                 &format!("Pod {id} on {node} is deleted, so that it starts again."),
             )?,
-            Ok(false) => {}
             Err(error) => {
                 is_fine = false;
                 eprintln!("zvolt: pod {id} must still be deleted: {error}");
