@@ -14,7 +14,7 @@ use zvolt_proto::csi::volume_content_source::Type as Source;
 use super::cluster::{Cluster, POOLS};
 use super::history::{Class, Kind};
 use super::io::BLOCK;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, moment};
 use super::pods::Pod;
 use super::store::NAMESPACE;
 use crate::model::workload::PersistentVolume;
@@ -44,6 +44,8 @@ pub(super) struct Claim {
     /// Also the handle of its volume.
     pub name: String,
     pub class: Class,
+    /// Its number, and those of the claims that it was made from.
+    pub family: Vec<usize>,
     /// Set once it is bound.
     pub volume_context: OnceLock<HashMap<String, String>>,
     /// Its creation and deletion exclude all other uses, as Kubernetes' finalizers see to.
@@ -58,7 +60,8 @@ pub(super) struct State {
     pub is_deleted: bool,
     pub pods: Vec<Arc<Pod>>,
     pub pods_made: usize,
-    pub snapshots: Vec<String>,
+    /// Their IDs, each with the writes that it must have.
+    pub snapshots: Vec<(String, Ledger)>,
     pub ledger: Ledger,
     /// How many blocks its pod is to write at once.
     pub to_fill: u64,
@@ -70,19 +73,39 @@ pub(super) struct State {
     pub failover: Option<(i64, i64)>,
     pub has_failed_over: bool,
     /// When its last failover was complete.
-    pub failed_over_at: i64,
+    pub failed_over_at: Duration,
     /// It has arrived in a pool with a snapshot whose object was deleted.
     pub has_brought_orphan: bool,
     pub last_host: String,
-    /// A restored store has lost a change of its spec. The manual asks for a person then, so only safety is checked.
+    /// The hosts of the copies that its Volume listed when it was deleted.
+    pub last_copies: Vec<String>,
+    /// It has moved or failed over to a third pool, past its replica.
+    pub has_passed_replica: bool,
+    pub had_copies: bool,
+    pub was_resynced: bool,
+    /// The store was restored to before its last arrival, and nobody has asked for a failover since. So none may lose anything.
+    pub is_rewound: bool,
+    /// A restored store has lost a change of its spec. The manual asks for a person then.
     pub needs_person: bool,
 }
 
+impl State {
+    /// Whether the mount of a pod that was created at `began` has a cause to fail.
+    pub(super) fn may_fail(&self, began: Duration) -> bool {
+        began <= self.may_fail_until || self.failover.is_some() || self.needs_person
+    }
+}
+
 impl Claim {
-    pub(super) fn new(number: usize, class: Class) -> Arc<Self> {
+    pub(super) fn new(number: usize, class: Class, source: Option<&Self>) -> Arc<Self> {
         Arc::new(Self {
             name: format!("pvc-{number}"),
             class,
+            family: [
+                &[number][..],
+                source.map_or(&[][..], |source| &source.family),
+            ]
+            .concat(),
             volume_context: OnceLock::new(),
             life: Arc::default(),
             attachments: Default::default(),
@@ -149,6 +172,12 @@ impl Claim {
             (is_nfs, "nfsExportCIDRs", "192.0.2.0/24"),
             (!is_nfs && !class.is_pooled, "attach", "per-volume"),
             (class.is_write_back, "sync", "standard"),
+            (class.is_thick, "provisioning", "thick"),
+            (
+                class.has_replica && class.is_grouped,
+                "replicaGroup",
+                POOLS[class.host],
+            ),
             (class.is_encrypted, "encryption", "transit"),
             (
                 class.has_replica,
@@ -162,7 +191,7 @@ impl Claim {
             .collect()
     }
 
-    /// Binds the claim, unless its source is gone.
+    /// Binds the claim.
     pub(super) async fn create(&self, cluster: &Cluster, source: Option<Source>) {
         let (pools, size) = match source {
             None => (POOLS[self.class.host].to_owned(), SIZE),
@@ -181,9 +210,7 @@ impl Claim {
             }),
             ..Default::default()
         };
-        let Some(answer) = call!(cluster, self, create_volume, request, NotFound) else {
-            return;
-        };
+        let answer = call!(cluster, self, create_volume, request).unwrap();
         let volume = answer.volume.unwrap();
         assert_eq!(volume.volume_id, self.name);
         let mode = if self.class.kind == Kind::Nfs {
@@ -241,18 +268,19 @@ impl Claim {
         );
     }
 
-    /// Returns the snapshot's ID.
-    pub(super) async fn snapshot(&self, cluster: &Cluster) -> String {
+    /// Returns the snapshot's ID, and the writes that it must have.
+    pub(super) async fn snapshot(&self, cluster: &Cluster) -> (String, Ledger) {
+        let began = moment();
         let request = csi::CreateSnapshotRequest {
             source_volume_id: self.name.clone(),
             name: format!("snapshot-{}", sim::random(0..1 << 32)),
             ..Default::default()
         };
-        call!(cluster, self, create_snapshot, request)
-            .unwrap()
-            .snapshot
-            .unwrap()
-            .snapshot_id
+        let answer = call!(cluster, self, create_snapshot, request).unwrap();
+        (
+            answer.snapshot.unwrap().snapshot_id,
+            self.state.locked().ledger.as_of(began),
+        )
     }
 
     pub(super) async fn delete_oldest_snapshot(&self, cluster: &Cluster) {
@@ -262,7 +290,7 @@ impl Claim {
             .snapshots
             .extract_if(.., |_| true)
             .next();
-        if let Some(snapshot_id) = oldest {
+        if let Some((snapshot_id, _)) = oldest {
             call!(
                 cluster,
                 self,

@@ -204,7 +204,7 @@ impl Cluster {
         let is_direct = self.modes.attach == Attach::Direct;
         let direct = is_direct.then(|| DirectOptions {
             failover: None,
-            fence_ending_after: None,
+            fence_ending_after: Some(Duration::from_secs(360)),
             healing: Some(Owners::Kinds(vec!["StatefulSet.apps".into()])),
             journal: journal.clone(),
         });

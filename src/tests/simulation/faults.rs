@@ -1,5 +1,6 @@
 //! Begins and ends faults and conditions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +10,7 @@ use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind};
 use super::io::BLOCK;
 use super::network::{self, CONTROLLERS, HOSTS, NODES};
-use super::node::Attach;
-use super::safety;
+use super::{restores, safety};
 use crate::model::volume::Volume;
 use crate::ops::Locked as _;
 use crate::ops::fault::Side;
@@ -23,16 +23,18 @@ const AWAIT_POOLS: Duration = Duration::from_secs(75);
 pub(super) struct Active {
     /// The faults that wait for a step, with their durations.
     pub traps: Vec<(Fault, Duration)>,
+    /// The step at which the store is backed up, and how much later it is restored.
+    pub backup_at: Option<(&'static str, Duration)>,
     /// When the last one ends.
     pub end: Duration,
-    /// The host with a nearly full pool, and the size at which its copies have taken all the rest.
-    pub nearly_full: Option<(usize, u64)>,
+    /// For each host with a nearly full pool, the size at which its copies have taken all the rest.
+    pub nearly_full: BTreeMap<usize, u64>,
     pub has_foreign_snapshots: bool,
-    /// Until when each host's pool hangs or lacks keys.
-    impaired_until: [Duration; 3],
+    /// Until when each host lacks keys.
+    sealed_until: [Duration; 3],
 }
 
-fn later(
+pub(super) fn later(
     cluster: &Arc<Cluster>,
     time: Duration,
     work: impl FnOnce(&Arc<Cluster>) + Send + 'static,
@@ -48,14 +50,17 @@ fn later(
 
 pub(super) fn begin(cluster: &Arc<Cluster>, fault: Fault, lasts: Duration) {
     let api = &cluster.api;
-    if let Fault::Hung(host) | Fault::KeyMissing(host) = fault {
-        cluster.faults.locked().impaired_until[host] = sim::elapsed() + lasts;
+    if let Fault::KeyMissing(host) = fault {
+        cluster.faults.locked().sealed_until[host] = sim::elapsed() + lasts;
     }
     match fault {
         Fault::KillAt(..) | Fault::PowerCutAt(..) => {
             return cluster.faults.locked().traps.push((fault, lasts));
         }
-        Fault::StoreRestored => return restore_store(cluster, lasts),
+        Fault::StoreRestored => return restores::back_up(cluster, lasts),
+        Fault::StoreRestoredTo(step) => {
+            return cluster.faults.locked().backup_at = Some((step, lasts));
+        }
         Fault::PowerCut(machine, _) if !network::has_power(machine) => return,
         Fault::PowerCut(machine, _) => cut_power(cluster, machine),
         Fault::Kill(machine) => cluster.kill(machine),
@@ -66,8 +71,11 @@ pub(super) fn begin(cluster: &Arc<Cluster>, fault: Fault, lasts: Duration) {
         Fault::NearlyFull(host, blocks) => {
             let disks = &cluster.hosts[host].disks;
             disks.leave_free(Some(blocks * BLOCK));
-            cluster.faults.locked().nearly_full =
-                Some((host, disks.bytes_of_copies() + blocks * BLOCK));
+            cluster
+                .faults
+                .locked()
+                .nearly_full
+                .insert(host, disks.bytes_of_copies() + blocks * BLOCK);
         }
         Fault::Hung(host) => cluster.hosts[host].disks.set_hung(true),
         Fault::ForeignSnapshots(host) => {
@@ -88,9 +96,9 @@ fn end(cluster: &Arc<Cluster>, fault: Fault) {
         Fault::StoreAway => cluster.api.set_away(false),
         Fault::StoreLags(machine) => cluster.api.set_lag(machine, Duration::ZERO),
         Fault::NearlyFull(host, _) => {
-            safety::check_space(cluster);
+            safety::check_space(cluster, host);
             cluster.hosts[host].disks.leave_free(None);
-            cluster.faults.locked().nearly_full = None;
+            cluster.faults.locked().nearly_full.remove(&host);
         }
         Fault::Hung(host) => cluster.hosts[host].disks.set_hung(false),
         Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], false),
@@ -105,7 +113,7 @@ pub(super) fn spring_trap(
     side: Side,
     machines: &[&str],
 ) -> bool {
-    let is_due = |(fault, _): &mut (Fault, Duration)| matches!(*fault, Fault::KillAt(at, when) | Fault::PowerCutAt(at, when) if at == step && when == side);
+    let is_due = |(fault, _): &mut (Fault, Duration)| matches!(*fault, Fault::KillAt(at, when) | Fault::PowerCutAt(at, when) if step.starts_with(at) && when == side);
     let Some((trap, lasts)) = cluster.faults.locked().traps.extract_if(.., is_due).next() else {
         return false;
     };
@@ -149,8 +157,8 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
     }
     if let Some(host) = number_in(&HOSTS, machine) {
         cluster.hosts[host].boot();
-        let is_too_late =
-            cluster.faults.locked().impaired_until[host] > sim::elapsed() + AWAIT_POOLS;
+        let is_too_late = lateness > AWAIT_POOLS
+            || cluster.faults.locked().sealed_until[host] > sim::elapsed() + AWAIT_POOLS;
         for volume in cluster
             .api
             .volumes()
@@ -169,46 +177,4 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
         });
     }
     cluster.start(machine);
-}
-
-fn restore_store(cluster: &Arc<Cluster>, age: Duration) {
-    let backup = cluster.api.backup();
-    later(cluster, age, move |cluster| {
-        sim::note("* the store is restored");
-        let api = &cluster.api;
-        let claims = cluster.claims.locked().clone();
-        let volumes = Vec::from_iter(claims.iter().map(|claim| api.volume(&claim.name)));
-        let others = || {
-            (
-                api.snapshots(),
-                Vec::from_iter(api.storage_nodes().iter().map(|host| host.spec.clone())),
-            )
-        };
-        let others_before = others();
-        api.restore(&backup);
-        for (claim, before) in claims.iter().zip(volumes) {
-            let after = api.volume(&claim.name);
-            let spec = |volume: &Option<Arc<Volume>>| {
-                volume.as_ref().map(|v| {
-                    (
-                        v.metadata.generation,
-                        v.is_deleting(),
-                        v.relocation().state(),
-                    )
-                })
-            };
-            let admissions = |volume: &Option<Arc<Volume>>| {
-                volume
-                    .as_ref()
-                    .map(|v| (v.admissions(), v.status.mapped_initiators.clone()))
-            };
-            let has_other_admissions = admissions(&before) != admissions(&after);
-            if has_other_admissions {
-                claim.allow_failure(Duration::from_secs(1));
-            }
-            claim.state.locked().needs_person |= spec(&before) != spec(&after)
-                || others() != others_before
-                || (has_other_admissions && cluster.modes.attach == Attach::Attacher);
-        }
-    });
 }

@@ -7,6 +7,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::network::{API, CONTROLLERS, HOSTS, NODES};
 use super::node::Attach;
+use super::scenarios;
 use super::steps::{FAILOVER_STEPS, MOVE_STEPS};
 use crate::model::host_access::AccessLevel;
 use crate::ops::fault::Side;
@@ -40,6 +41,9 @@ pub(super) struct Class {
     pub is_encrypted: bool,
     pub is_write_back: bool,
     pub is_pooled: bool,
+    pub is_thick: bool,
+    /// Its replica, if it has one, is in one group with others of its host.
+    pub is_grouped: bool,
 }
 
 /// What a user does with a claim.
@@ -83,7 +87,9 @@ pub(super) enum Fault {
     StoreLosesAnswers(&'static str),
     /// The store goes back to the time at which the fault began.
     StoreRestored,
-    /// Strikes whoever reaches this step next.
+    /// The same, but the fault begins when this step is next reached.
+    StoreRestoredTo(&'static str),
+    /// Strikes whoever next reaches a step whose name begins like this.
     KillAt(&'static str, Side),
     PowerCutAt(&'static str, Side),
     /// Leaves so many blocks free.
@@ -106,7 +112,7 @@ pub(super) struct History {
     pub actions: Vec<(Duration, Action)>,
 }
 
-struct Generator {
+pub(super) struct Generator {
     random: ChaCha8Rng,
     claims: Vec<(usize, Class)>,
     claims_made: usize,
@@ -134,8 +140,26 @@ pub(super) fn generate(seed: u64) -> History {
         claims: Vec::new(),
         claims_made: 0,
     };
+    let mut classes = [generator.class(), generator.class()];
+    let scenario = scenarios::choose(seed, &mut generator, &mut classes);
     let mut actions = Vec::new();
-    while actions.len() < OPERATIONS {
+    for class in classes {
+        let (claim, operations) = generator.add_claim(class, Operation::Create(class));
+        actions.extend(
+            operations
+                .into_iter()
+                .map(|operation| (generator.time(&[0, 1]), Action::Operation(claim, operation))),
+        );
+    }
+    let mut settling = 5;
+    for (pause, action) in scenario {
+        actions.push((
+            generator.time(&[pause + std::mem::take(&mut settling)]),
+            action,
+        ));
+    }
+    let is_operation = |(_, action): &&(Duration, Action)| matches!(action, Action::Operation(..));
+    while actions.iter().filter(is_operation).count() < OPERATIONS {
         let (claim, operations) = generator.operations();
         for operation in operations {
             actions.push((
@@ -164,45 +188,8 @@ pub(super) fn generate(seed: u64) -> History {
         };
         let at = generator.random.random_range(3..latest);
         actions.insert(at, (generator.time(&[0]), Action::Fault(fault, lasts)));
-        aim(&mut actions, at);
     }
     History { modes, actions }
-}
-
-/// A full pool or a missing key rarely meets a copy by chance. So every second one comes early, on the host of the first claim's replica,
-/// and is followed by work for that host.
-fn aim(actions: &mut Vec<(Duration, Action)>, at: usize) {
-    let Action::Operation(_, Operation::Create(first)) = actions[0].1 else {
-        return;
-    };
-    let host = (first.host + 1) % HOSTS.len();
-    let (fault, lasts, work) = match actions[at].1 {
-        _ if at % 2 == 1 => return,
-        Action::Fault(Fault::NearlyFull(_, free), lasts) => (
-            Fault::NearlyFull(host, free),
-            lasts,
-            Operation::Fill(free * 2 / 3),
-        ),
-        Action::Fault(Fault::KeyMissing(_), lasts) => {
-            (Fault::KeyMissing(host), lasts, Operation::FailOver)
-        }
-        _ => return,
-    };
-    actions.remove(at);
-    let early = 1 + actions
-        .iter()
-        .position(|(_, action)| matches!(action, Action::Operation(1, Operation::RunOn(_))))
-        .unwrap();
-    actions[early].0 += Duration::from_secs(35);
-    let aimed = [
-        Action::Fault(fault, lasts),
-        Action::Operation(0, work),
-        Action::Operation(1, work),
-    ];
-    actions.splice(
-        early..early,
-        aimed.map(|action| (Duration::from_secs(1), action)),
-    );
 }
 
 impl Generator {
@@ -210,12 +197,12 @@ impl Generator {
         self.random.random_range(0..end)
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
     fn time(&mut self, seconds: &[u64]) -> Duration {
-        Duration::from_millis(1000 * self.pick(seconds) + self.random.random_range(0..500))
+        Duration::from_millis(1000 * self.pick(seconds) + self.random.random_range(1..500))
     }
 
     fn add_claim(&mut self, class: Class, creation: Operation) -> (usize, Vec<Operation>) {
@@ -228,16 +215,22 @@ impl Generator {
         )
     }
 
+    fn class(&mut self) -> Class {
+        Class {
+            kind: self.pick(&[Kind::Ext4, Kind::Ext4, Kind::Raw, Kind::Nfs]),
+            host: self.pick(&[0, 0, 1, 2]),
+            has_replica: self.below(3) > 0,
+            is_encrypted: self.below(3) == 0,
+            is_write_back: self.below(3) == 0,
+            is_pooled: self.below(3) > 0,
+            is_thick: self.below(6) == 0,
+            is_grouped: self.below(4) == 0,
+        }
+    }
+
     fn operations(&mut self) -> (usize, Vec<Operation>) {
         if self.claims.len() < 2 {
-            let class = Class {
-                kind: self.pick(&[Kind::Ext4, Kind::Ext4, Kind::Raw, Kind::Nfs]),
-                host: self.pick(&[0, 0, 1, 2]),
-                has_replica: self.below(3) > 0,
-                is_encrypted: self.below(3) == 0,
-                is_write_back: self.below(3) == 0,
-                is_pooled: self.below(3) > 0,
-            };
+            let class = self.class();
             return self.add_claim(class, Operation::Create(class));
         }
         let at = self.below(self.claims.len());
@@ -275,6 +268,10 @@ impl Generator {
 
     fn trap(&mut self) -> Fault {
         let step = self.pick(&[MOVE_STEPS, FAILOVER_STEPS].concat());
+        self.trap_at(step)
+    }
+
+    pub(super) fn trap_at(&mut self, step: &'static str) -> Fault {
         let side = self.pick(&[Side::Before, Side::After]);
         self.pick(&[Fault::KillAt(step, side), Fault::PowerCutAt(step, side)])
     }
@@ -282,10 +279,10 @@ impl Generator {
     fn fault(&mut self) -> Fault {
         let any = self.pick(&[&HOSTS[..], &NODES, &CONTROLLERS].concat());
         let client = self.pick(&[&HOSTS[..], &CONTROLLERS].concat());
-        match self.below(14) {
+        match self.below(16) {
             0 | 1 => Fault::Kill(any),
             2 => Fault::PowerCut(any, Duration::ZERO),
-            3 | 4 => Fault::PowerCut(self.pick(&HOSTS), self.time(&[0, 20, 50])),
+            3 | 4 => Fault::PowerCut(self.pick(&HOSTS), self.time(&[0, 20, 50, 65, 120])),
             5..=8 => {
                 let other = if any == client || self.below(4) == 0 {
                     API
@@ -298,7 +295,19 @@ impl Generator {
             10 => Fault::StoreLags(client),
             11 => Fault::StoreLosesAnswers(client),
             12 => Fault::StoreRestored,
-            _ => self.trap(),
+            13 => self.trap(),
+            _ => {
+                let step = self.pick(&[
+                    "nvmet.",
+                    "nfs.",
+                    "zfs.",
+                    "key.",
+                    "fence.",
+                    "volume.",
+                    "snapshot.",
+                ]);
+                self.trap_at(step)
+            }
         }
     }
 

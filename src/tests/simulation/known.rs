@@ -14,10 +14,16 @@ pub(super) enum Known {
     ForeignSnapshotBlocksMove,
     /// A foreign snapshot keeps a volume or a replica from being destroyed.
     ForeignSnapshotBlocksDeletion,
-    /// A failover that lacks its key lets the pod write on, and later ends by itself without those writes.
+    /// A failover that lacks its key, or cannot reach a host or a pool, lets the pod write on, and later ends by itself without those writes.
     FailoverEndsLate,
+    /// A foreign snapshot of a replica makes it count as diverged.
+    ForeignSnapshotStopsReplica,
+    /// A replica that was behind when its volume went to a third pool needs a resync.
+    PassedReplicaDiverges,
     /// A deletion leaves a copy that last heard of the volume from an earlier host.
     CopyOfEarlierHostIsLeft,
+    /// A key is kept for its user in another pool, and is not looked at again when that has gone too.
+    KeyOfSeveralPoolsIsKept,
     /// A move or failover brings along a snapshot that was just deleted. It keeps the dataset when the volume is deleted.
     DeletedSnapshotReturns,
     /// After a failover, a pod waits for the NFS server of the old host, which has rebooted and starts none.
@@ -25,7 +31,10 @@ pub(super) enum Known {
 }
 
 impl Known {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 10] = [
+        Self::KeyOfSeveralPoolsIsKept,
+        Self::ForeignSnapshotStopsReplica,
+        Self::PassedReplicaDiverges,
         Self::NfsPodHangsAfterFailover,
         Self::CopyOfEarlierHostIsLeft,
         Self::DeletedSnapshotReturns,
@@ -36,7 +45,8 @@ impl Known {
     ];
 
     pub(super) fn found(self, cluster: &Cluster) {
-        sim::note(format_args!("* expected failure {self:?}"));
-        cluster.report.locked().known.insert(self);
+        if cluster.report.locked().known.insert(self) {
+            sim::note(format_args!("* expected failure {self:?}"));
+        }
     }
 }

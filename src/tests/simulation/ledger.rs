@@ -8,7 +8,20 @@ pub(super) fn moment() -> i64 {
     clock::timestamp().as_millisecond()
 }
 
-/// The writes that a flush has confirmed, each with the moment of that flush. The number of a write is the moment at which it was made.
+/// More than any history has.
+const CLAIMS: u64 = 100;
+
+/// The number of a write that is made now to this claim. Later writes have higher numbers.
+pub(super) fn number_for(claim: usize) -> u64 {
+    moment() as u64 * CLAIMS + claim as u64
+}
+
+/// The claim to which a write was made.
+pub(super) fn claim_of(number: u64) -> usize {
+    (number % CLAIMS) as usize
+}
+
+/// The writes that a flush has confirmed, each with the moment of that flush.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ledger(Vec<(i64, Blocks)>);
 

@@ -2,9 +2,9 @@
 //!
 //! | modules | job |
 //! | --- | --- |
-//! | `history`, `run` | turn a seed into operations and faults, and run them |
+//! | `history`, `scenarios`, `run` | turn a seed into operations and faults, and run them |
 //! | `safety`, `recovery`, `ledger`, `known`, `steps` | judge a history |
-//! | `operations`, `faults`, `claims`, `pods` | play users, accidents and Kubernetes |
+//! | `operations`, `faults`, `restores`, `claims`, `pods` | play users, accidents and Kubernetes |
 //! | `cluster` | starts and kills the product's processes |
 //! | `disks`, `storage`, `node`, `store`, `network`, `grpc`, `peers` | the models |
 
@@ -23,8 +23,10 @@ mod operations;
 pub(crate) mod peers;
 mod pods;
 mod recovery;
+mod restores;
 mod run;
 mod safety;
+mod scenarios;
 pub(crate) mod steps;
 mod storage;
 mod store;
@@ -103,6 +105,7 @@ fn planted_faults_are_found() {
         (Planted::LoginInUseRevoked, &["rule 17"]),
         (Planted::AdmittedBeforeFence, &["rule 4"]),
         (Planted::CacheLostInSilence, &["rule 14"]),
+        (Planted::ArrivalRepeated, &["lost write"]),
     ] {
         let find = |seed| {
             let violation = run(seed, Some(fault))

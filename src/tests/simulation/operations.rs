@@ -13,9 +13,11 @@ use super::history::{Class, Operation};
 use super::ledger::moment;
 use super::network::{self, HOSTS};
 use super::pods;
-use crate::controller::failovers::plan::Request;
+use crate::controller::failovers::plan::{Request, plan};
+use crate::controller::failovers::turn_of;
 use crate::controller::intents;
-use crate::controller::requests::{self, Destination, Setting};
+use crate::controller::requests::{self, Destination, Observed, Setting};
+use crate::model::volume::failover::PodRestart;
 use crate::ops::Locked as _;
 
 pub(super) fn begin(cluster: &Arc<Cluster>, number: usize, operation: Operation) -> JoinHandle<()> {
@@ -31,7 +33,7 @@ pub(super) fn begin(cluster: &Arc<Cluster>, number: usize, operation: Operation)
         ),
         _ => return tokio::spawn(change(cluster.clone(), claims[number].clone(), operation)),
     };
-    let claim = Claim::new(number, class);
+    let claim = Claim::new(number, class, source.as_deref());
     let life = claim.life.clone().try_write_owned().unwrap();
     claims.push(claim.clone());
     let cluster = cluster.clone();
@@ -60,7 +62,7 @@ async fn derive(cluster: &Cluster, claim: &Claim, source: &Claim, operation: Ope
             )
             .await;
     } else {
-        let id = source.snapshot(cluster).await;
+        let (id, ledger) = source.snapshot(cluster).await;
         claim
             .create(
                 cluster,
@@ -69,7 +71,7 @@ async fn derive(cluster: &Cluster, claim: &Claim, source: &Claim, operation: Ope
                 })),
             )
             .await;
-        source.state.locked().snapshots.push(id);
+        source.state.locked().snapshots.push((id, ledger));
     }
     claim.state.locked().ledger = source.state.locked().ledger.as_of(began);
 }
@@ -91,8 +93,8 @@ async fn change(cluster: Arc<Cluster>, claim: Arc<Claim>, operation: Operation) 
         Operation::Expand => claim.expand(&cluster).await,
         Operation::RotateKey => claim.rotate_key(&cluster).await,
         Operation::Snapshot => {
-            let id = claim.snapshot(&cluster).await;
-            claim.state.locked().snapshots.push(id);
+            let taken = claim.snapshot(&cluster).await;
+            claim.state.locked().snapshots.push(taken);
         }
         Operation::RunOn(node) => {
             pods::stop_all(&cluster, &claim);
@@ -138,7 +140,12 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
                 host_is_off: Vec::from_iter(off),
                 ..Request::default()
             };
-            intents::request_failover(store, setting, &request, &[]).await?;
+            cluster
+                .claims
+                .locked()
+                .iter()
+                .for_each(|claim| claim.state.locked().is_rewound = false);
+            fail_over(cluster, &request).await?;
         }
         Operation::Drain => {
             intents::request_drain(store, HOSTS[host], &further(1)).await?;
@@ -149,4 +156,25 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
         _ => unreachable!("{operation:?} is no command"),
     }
     Ok(())
+}
+
+/// Records a failover with its pods, as the command does.
+pub(super) async fn fail_over(cluster: &Cluster, request: &Request) -> requests::Result<()> {
+    let store = &*cluster.api.client("");
+    let setting = &Setting::default();
+    let mut restarts = Vec::new();
+    for failover in plan(&Observed::read(store, setting).await?, request)?.failovers {
+        let claim = cluster.claim(&failover.volume.metadata.name).unwrap();
+        restarts.extend(claim.state.locked().pods.iter().filter_map(|pod| {
+            let pod = cluster.api.pod(&pod.name)?;
+            Some(PodRestart {
+                pod: pod.id.clone(),
+                turn: turn_of(&pod, &failover, &request.host_is_off)?,
+                volumes: vec![claim.name.clone()],
+            })
+        }));
+    }
+    intents::request_failover(store, setting, request, &restarts)
+        .await
+        .map(drop)
 }

@@ -12,7 +12,7 @@ use super::claims::{Claim, call};
 use super::cluster::Cluster;
 use super::history::Kind;
 use super::io::{Answer, Blocks, Request};
-use super::ledger::{find_lost, moment};
+use super::ledger::{claim_of, find_lost, moment, number_for};
 use super::network::{self, NODES};
 use super::node::{Attach, Publish};
 use super::safety;
@@ -25,7 +25,7 @@ pub(super) struct Pod {
     pub is_wanted: AtomicBool,
     /// The moment of its last flush.
     pub confirmed_at: AtomicI64,
-    pub created_at: i64,
+    pub created_at: Duration,
     pub waits_for_io: AtomicBool,
 }
 
@@ -46,7 +46,7 @@ pub(super) fn start(cluster: &Arc<Cluster>, claim: &Arc<Claim>, node: usize) {
         node,
         is_wanted: true.into(),
         confirmed_at: 0.into(),
-        created_at: moment(),
+        created_at: sim::elapsed(),
         waits_for_io: false.into(),
     });
     state.pods.push(pod.clone());
@@ -94,13 +94,14 @@ impl Run {
         let node = &cluster.nodes[pod.node];
         let has_attacher = cluster.modes.attach == Attach::Attacher;
         // A pod can inherit the mount of its predecessor, and with it the cause of a failure.
-        let began = sim::elapsed();
+        let began = pod.created_at;
         let turn = claim.attachments[pod.node].lock().await;
         let context = if has_attacher {
             self.attach().await
         } else {
             HashMap::new()
         };
+        sim::delay(sim::millis(0..200)).await;
         while !self.is_deleted() {
             tokio::select! {
                 () = network::until(|| !network::has_power(NODES[pod.node])) => sim::delay(Duration::from_secs(2)).await,
@@ -114,6 +115,9 @@ impl Run {
         if pod.is_wanted.swap(false, Relaxed) {
             start(cluster, claim, pod.node);
         }
+        // With direct attach, the next pod may come before kubelet's unstage.
+        let turn = has_attacher.then_some(turn);
+        sim::delay(sim::millis(0..200)).await;
         claim
             .retry("unstage", || node.unstage_if_unused(&claim.name))
             .await;
@@ -211,6 +215,16 @@ impl Run {
                     format_args!("{} on a new mount: {lost}", claim.name),
                 );
             }
+            if let Some(other) = found
+                .values()
+                .map(|number| claim_of(*number))
+                .find(|writer| !claim.family.contains(writer))
+            {
+                sim::violate(
+                    "rule 3",
+                    format_args!("{} has data of pvc-{other}", claim.name),
+                );
+            }
             if let Some(lost) = find_lost(&written, &found) {
                 sim::violate(
                     "rule 14",
@@ -219,8 +233,13 @@ impl Run {
             }
             let first = sim::random(0..3);
             let blocks = first..=first + std::mem::take(&mut claim.state.locked().to_fill);
-            let numbered =
-                || Blocks::from_iter(blocks.clone().map(|block| (block, moment() as u64)));
+            let numbered = || {
+                Blocks::from_iter(
+                    blocks
+                        .clone()
+                        .map(|block| (block, number_for(claim.family[0]))),
+                )
+            };
             self.request(|| Request::Write(numbered())).await?;
             written.extend(numbered());
             unflushed.extend(numbered());

@@ -7,16 +7,17 @@ use std::time::Duration;
 use tokio::sim;
 use tokio::task::JoinHandle;
 
-use super::claims::Claim;
-use super::cluster::Cluster;
+use super::claims::{Claim, State};
+use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind, Operation};
 use super::known::Known;
 use super::ledger::moment;
-use super::network::NODES;
-use super::{faults, operations};
+use super::network::{HOSTS, NODES};
+use super::{faults, operations, restores};
 use crate::agent::host::copy_record::{COPY, CopyRecord};
 use crate::agent::host::dataset::is_deleted;
 use crate::agent::host::properties::property_name;
+use crate::model::names;
 use crate::model::volume::Relocation;
 use crate::model::volume::copies::{CopyState, parse_moment};
 use crate::ops::Locked as _;
@@ -27,10 +28,22 @@ const PRUNED_AFTER: Duration = Duration::from_secs(120);
 
 pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>>) {
     let claims = cluster.claims.locked().clone();
+    let for_all = |operation| {
+        sim::note(format_args!("* {operation:?} for all claims"));
+        Vec::from_iter(
+            (0..claims.len()).map(|number| operations::begin(cluster, number, operation)),
+        )
+    };
     let needs_person = claims.iter().any(|claim| claim.state.locked().needs_person);
     if needs_person {
         cluster.report.locked().is_only_safe = true;
-        return sim::delay(PRUNED_AFTER).await;
+        for_all(Operation::RunOn(1));
+        sim::delay(PRUNED_AFTER / 2).await;
+        for claim in &claims {
+            restores::repair(cluster, claim).await;
+        }
+        for_all(Operation::RunOn(0));
+        return sim::delay(Duration::from_secs(20)).await;
     }
     let find_problem = |since, operations: &[JoinHandle<()>]| {
         let problem = claims.iter().find_map(|claim| {
@@ -63,15 +76,12 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         .for_each(|host| host.disks.destroy_foreign_snapshots());
     require("recovery", || find_problem(since, &operations)).await;
 
-    let for_all = |operation| {
-        sim::note(format_args!("* {operation:?} for all claims"));
-        Vec::from_iter(
-            (0..claims.len()).map(|number| operations::begin(cluster, number, operation)),
-        )
-    };
     // New pods check the data on new mounts.
     let started = for_all(Operation::RunOn(sim::random(0..4) as usize));
     require("recovery", || find_problem(since, &started)).await;
+    claims
+        .iter()
+        .for_each(|claim| check_snapshots(cluster, claim));
     let mut deletions = for_all(Operation::Delete);
     for _ in 0..claims
         .iter()
@@ -90,6 +100,9 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         .into_iter()
         .filter_map(|(_, known)| known)
         .for_each(|known| known.found(cluster));
+    if datasets(cluster).is_empty() {
+        check_keys(cluster, &claims).await;
+    }
 }
 
 /// Returns the problem that is left after `limit`.
@@ -117,7 +130,8 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
         .first_key_value()
         .map(|(call, error)| format!("{call} fails: {error}"));
     let Some(volume) = cluster.api.volume(&claim.name) else {
-        return failing_call;
+        let is_wanted = claim.volume_context.get().is_some() && !state.is_deleted;
+        return failing_call.or(is_wanted.then(|| "its Volume is gone".into()));
     };
     if let Some(why) = volume.why_not_ready() {
         return Some(format!("it is not ready: {why}"));
@@ -128,10 +142,12 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
             .copy_at(place)
             .is_some_and(|copy| copy.state == CopyState::Diverged)
     };
+    let must_move_in_use =
+        volume.is_zvol() && cluster.modes.access.is_some() && !cluster.modes.hosts_differ;
     match volume.relocation() {
         Relocation::Copying(moving) if is_diverged(&moving.to) => {}
         Relocation::Settled => {}
-        Relocation::AwaitingDetach(_) if !state.pods.is_empty() => {}
+        Relocation::AwaitingDetach(_) if !state.pods.is_empty() && !must_move_in_use => {}
         other => {
             return Some(format!(
                 "it stays {:?}: {:?}",
@@ -140,10 +156,19 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
             ));
         }
     }
+    if volume.spec.replica.is_some() && volume.replica().is_none() {
+        return Some("it has no replica".into());
+    }
     for copy in &volume.status.copies {
         let is_fresh = copy.as_of.as_deref().and_then(parse_moment) > Some(since);
         match copy.state {
-            CopyState::Diverged => {}
+            CopyState::Diverged if state.has_failed_over => {}
+            CopyState::Diverged if state.has_passed_replica => {
+                Known::PassedReplicaDiverges.found(cluster)
+            }
+            CopyState::Diverged if cluster.faults.locked().has_foreign_snapshots => {
+                Known::ForeignSnapshotStopsReplica.found(cluster)
+            }
             CopyState::Following if volume.spec.replica.as_ref().is_some_and(is_diverged) => {}
             CopyState::Following
                 if is_fresh || volume.spec.move_to.as_ref() == Some(&copy.place) => {}
@@ -162,10 +187,57 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
     failing_call.or_else(|| stuck.map(|pod| format!("{} neither writes nor ends", pod.name)))
 }
 
+/// Checks that each snapshot has its data, wherever its volume has gone.
+fn check_snapshots(cluster: &Cluster, claim: &Claim) {
+    let objects = cluster.api.snapshots();
+    let wanted = claim.state.locked().snapshots.clone();
+    for (id, ledger) in wanted {
+        let read = || {
+            let object = objects
+                .iter()
+                .find(|object| object.member_id(&claim.name) == id)?;
+            let disks = &cluster.hosts[number_in(&HOSTS, &object.spec.owner_node)?].disks;
+            let (_, component) = names::split_snapshot(&object.status.members[0].snapshot_path);
+            disks
+                .datasets()
+                .iter()
+                .find_map(|dataset| disks.blocks(&format!("{dataset}@{component}")))
+        };
+        if let Some(lost) =
+            read().map_or(Some("it is gone".into()), |found| ledger.find_lost(&found))
+        {
+            sim::violate("lost write", format_args!("snapshot {id}: {lost}"));
+        }
+    }
+}
+
+/// Checks that the keys have gone with the last dataset.
+async fn check_keys(cluster: &Cluster, claims: &[Arc<Claim>]) {
+    wait(PRUNED_AFTER, || cluster.keys.references().pop()).await;
+    for key in cluster.keys.references() {
+        let is_user =
+            |claim: &&Arc<Claim>| key.contains(&format!(".pvc-{}-", claim.family.last().unwrap()));
+        match claims
+            .iter()
+            .filter(is_user)
+            .any(|claim| claim.state.locked().had_copies)
+        {
+            true => Known::KeyOfSeveralPoolsIsKept.found(cluster),
+            false => sim::violate("clean-up", format_args!("the key {key} is left")),
+        }
+    }
+}
+
 fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim) {
     let state = claim.state.locked();
     for pod in state.pods.iter().filter(|_| claim.class.kind == Kind::Nfs) {
-        if pod.waits_for_io.load(Relaxed) && pod.created_at < state.failed_over_at {
+        if pod.waits_for_io.load(Relaxed)
+            && pod.created_at < state.failed_over_at
+            && cluster
+                .hosts
+                .iter()
+                .any(|host| host.has_rebooted() && !host.serves_nfs())
+        {
             Known::NfsPodHangsAfterFailover.found(cluster);
             faults::begin(
                 cluster,
@@ -212,8 +284,14 @@ fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
             let source = disks
                 .property(&name, &property_name(COPY))
                 .and_then(|record| CopyRecord::parse(&record).source);
-            let known = match source.zip(cluster.claim(name.rsplit('/').next().unwrap())) {
-                Some((source, claim)) if source.node != claim.state.locked().last_host => {
+            let has_missed_last_host = |state: &State| {
+                state.last_copies.contains(&disks.machine)
+                    && source
+                        .as_ref()
+                        .is_none_or(|source| source.node != state.last_host)
+            };
+            let known = match cluster.claim(name.rsplit('/').next().unwrap()) {
+                Some(claim) if has_missed_last_host(&claim.state.locked()) => {
                     Some(Known::CopyOfEarlierHostIsLeft)
                 }
                 _ if has_orphan
@@ -234,6 +312,10 @@ fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
 }
 
 fn find_leftover(cluster: &Cluster) -> Option<String> {
+    // A copy that is left keeps the paths of an unfinished move.
+    let has_copy = datasets(cluster)
+        .iter()
+        .any(|(_, known)| *known == Some(Known::CopyOfEarlierHostIsLeft));
     let datasets = datasets(cluster)
         .into_iter()
         .filter_map(|(name, known)| known.is_none().then_some(name));
@@ -252,6 +334,12 @@ fn find_leftover(cluster: &Cluster) -> Option<String> {
                 .into_iter()
                 .map(|snapshot| snapshot.metadata.name.clone()),
         )
-        .chain(cluster.nodes.iter().flat_map(|node| node.leftovers()));
+        .chain(
+            cluster
+                .nodes
+                .iter()
+                .flat_map(|node| node.leftovers())
+                .filter(|left| !(has_copy && left.starts_with("disk"))),
+        );
     Some(format!("{} is left", all.next()?))
 }

@@ -21,7 +21,7 @@ use crate::ops::fault::Planted;
 pub(super) struct Report {
     pub steps: Counts,
     pub known: BTreeSet<Known>,
-    /// Its recovery was not checked, because a restored store needs a person.
+    /// Only its data was checked at the end, because a restored store needs a person.
     pub is_only_safe: bool,
     pub outcome: Outcome,
 }
@@ -59,6 +59,7 @@ pub(super) fn run(seed: u64, planted: Option<Planted>) -> Report {
                 Action::Fault(fault, lasts) => faults::begin(&cluster, fault, lasts),
             }
         }
+        cluster.faults.locked().backup_at = None;
         // A fault whose step has not come strikes now.
         let traps = std::mem::take(&mut cluster.faults.locked().traps);
         for ((_, lasts), host) in traps.into_iter().zip(HOSTS) {
@@ -97,6 +98,9 @@ impl Summary {
                 scope.spawn(|| {
                     for seed in std::iter::from_fn(|| seeds.locked().next()) {
                         let report = run(seed, None);
+                        if let Some(found) = &report.outcome.violation {
+                            super::print(format_args!("seed {seed} fails: {}", found.message));
+                        }
                         summary.locked().add(seed, report);
                     }
                 });
@@ -150,7 +154,7 @@ impl fmt::Display for Summary {
         }
         writeln!(
             f,
-            "{} histories, {} unexpected failures. In {}, a restored store needed a person, so only safety was checked.",
+            "{} histories, {} unexpected failures. In {}, a restored store needed a person, so only safety and data were checked.",
             self.histories,
             self.failures.len(),
             self.only_safe

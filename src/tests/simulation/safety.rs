@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sim;
 
-use super::claims::Claim;
+use super::claims::{Claim, State};
 use super::cluster::{Cluster, POOLS};
 use super::io::BLOCK;
 use super::known::Known;
@@ -81,9 +81,9 @@ pub(super) fn check_roles(cluster: &Cluster, handle: &str) {
 }
 
 /// Checks that copies have left some space in a pool that was nearly full.
-pub(super) fn check_space(cluster: &Cluster) {
-    let nearly_full = cluster.faults.locked().nearly_full;
-    if nearly_full.is_some_and(|(host, all)| {
+pub(super) fn check_space(cluster: &Cluster, host: usize) {
+    let nearly_full = cluster.faults.locked().nearly_full.get(&host).copied();
+    if nearly_full.is_some_and(|all| {
         cluster.hosts[host].disks.bytes_of_copies() >= all
             && cluster.hosts[host].disks.available() < BLOCK
     }) {
@@ -93,14 +93,46 @@ pub(super) fn check_space(cluster: &Cluster) {
 
 /// Checks the I/O error of a pod that was created at `began`.
 pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, error: &str) {
-    if cluster.faults.locked().nearly_full.is_some() && error.contains("no space") {
+    if !cluster.faults.locked().nearly_full.is_empty() && error.contains("no space") {
         return claim.allow_failure(Duration::ZERO);
     }
-    let state = claim.state.locked();
-    if began > state.may_fail_until && state.failover.is_none() && !state.needs_person {
+    if !claim.state.locked().may_fail(began) {
         sim::violate(
             "rule 17",
             format_args!("a pod of {} gets an I/O error: {error}", claim.name),
+        );
+    }
+}
+
+/// Checks that zvolt deletes no healthy pod.
+pub(super) fn check_pod_deletion(name: &str) {
+    let Some(cluster) = sim::get::<Cluster>() else {
+        return;
+    };
+    for claim in cluster.claims.locked().iter() {
+        let state = claim.state.locked();
+        if state
+            .pods
+            .iter()
+            .any(|pod| pod.name == name && !state.may_fail(pod.created_at))
+        {
+            sim::violate("healing", format_args!("the healthy pod {name} is deleted"));
+        }
+    }
+}
+
+/// Checks that somebody has asked to give up the data of this diverged copy.
+pub(super) fn check_loss_of_diverged(dataset: &str) {
+    let Some(claim) =
+        sim::get::<Cluster>().and_then(|cluster| cluster.claim(dataset.rsplit('/').next()?))
+    else {
+        return;
+    };
+    let state = claim.state.locked();
+    if !state.is_deleted && !state.was_resynced {
+        sim::violate(
+            "rule 16",
+            format_args!("the diverged copy {dataset} is destroyed unasked"),
         );
     }
 }
@@ -111,11 +143,7 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
         return;
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
-    claim
-        .state
-        .locked()
-        .last_host
-        .clone_from(&new.spec.owner_node);
+    follow_copies(&mut claim.state.locked(), old, new);
     follow_failover(&cluster, &claim, old, new);
     let has_object = |guid: &String| {
         let mut wanted = cluster
@@ -154,13 +182,25 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     steps::pass(&cluster, &step, Side::After, &[&new.spec.owner_node]);
 }
 
+fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
+    state.last_host.clone_from(&new.spec.owner_node);
+    state.had_copies |= !new.status.copies.is_empty();
+    state.was_resynced |= new.spec.resyncs > 0;
+    state.has_passed_replica |= old.place() != new.place() && old.spec.replica == new.spec.replica;
+    if new.is_deleting() {
+        state
+            .last_copies
+            .extend(new.status.copies.iter().map(|copy| copy.place.node.clone()));
+    }
+}
+
 fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume) {
     let mut state = claim.state.locked();
     match new
         .pending_arrival()
         .filter(|arrival| arrival.kind == ArrivalKind::Failover)
     {
-        Some(_) if old.next_arrival() == new.next_arrival() => {}
+        Some(_) if state.is_rewound || old.next_arrival() == new.next_arrival() => {}
         Some(arrival) => {
             let as_of = arrival
                 .as_of
@@ -178,13 +218,10 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
             let Some((began, promised)) = state.failover.take() else {
                 return;
             };
-            let lacked_key = old
-                .why_not_ready()
-                .is_some_and(|why| why.contains("sealed"));
-            if lacked_key && state.ledger.last_moment() > Some(began + FAILOVER_LIMIT) {
+            if state.ledger.last_moment() > Some(began + FAILOVER_LIMIT) {
                 Known::FailoverEndsLate.found(cluster);
             }
-            state.failed_over_at = moment();
+            state.failed_over_at = sim::elapsed();
             state.ledger = state.ledger.as_of(promised);
             state.may_fail_until = state.may_fail_until.max(sim::elapsed());
         }

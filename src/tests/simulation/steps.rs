@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tokio::sim::{self, Process};
 
 use super::cluster::Cluster;
-use super::{faults, safety};
+use super::{faults, restores, safety};
 use crate::ops::Locked as _;
 use crate::ops::fault::Side;
 
@@ -15,6 +15,7 @@ pub(super) const MOVE_STEPS: &[&str] = &[
     "copy.bookmark",
     "copy.send",
     "copy.receive",
+    "copy.abort",
     "copy.record",
     "copy.commit",
     "copy.prune",
@@ -32,6 +33,10 @@ pub(super) const MOVE_STEPS: &[&str] = &[
     "move.report",
     "copy.destroy",
     "MoveRequested",
+    "Copying",
+    "AwaitingDetach",
+    "Cancelling",
+    "Switching",
     "Released",
     "MoveArriving",
     "MoveArrived",
@@ -75,6 +80,7 @@ pub(crate) fn reach(volume: &str, step: &str, side: Side) {
 
 /// Counts a step. A fault that waits for it strikes these machines.
 pub(super) fn pass(cluster: &std::sync::Arc<Cluster>, step: &str, side: Side, machines: &[&str]) {
+    restores::back_up_at(cluster, step);
     let has_struck = faults::spring_trap(cluster, step, side, machines);
     let mut report = cluster.report.locked();
     let count = report.steps.entry(step.to_owned()).or_default();

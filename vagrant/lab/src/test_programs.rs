@@ -8,7 +8,7 @@ use zvolt_support::{cargo, progress};
 
 use crate::kubernetes::standing;
 
-/// The driver's features that only tests use. All debug builds have them, so that the driver's library is compiled once.
+/// The driver's features that only tests use. All debug builds have them, so that they share as much as they can.
 pub const FEATURES: &str = "--features=zvolt/fault-points,zvolt/conformance";
 
 /// The arguments with which a test program runs one test at a time.
@@ -16,8 +16,7 @@ pub const ONE_BY_ONE: [&str; 2] = ["--test-threads=1", "--color=never"];
 
 /// Builds a test program and gives its file.
 ///
-/// The whole workspace is selected in every debug build, so that the dependencies have the same features in all of them, and
-/// are built once.
+/// The whole workspace is selected in every build of tests, so that the dependencies have the same features in all of them.
 pub fn build(name: &str) -> Result<PathBuf> {
     progress::part(&format!("building the tests `{name}`"), || {
         let arguments = ["test", "--workspace", FEATURES, "--test", name, "--no-run"];
@@ -26,7 +25,7 @@ pub fn build(name: &str) -> Result<PathBuf> {
 }
 
 /// Builds the driver for the machines, with the points at which tests can kill it, and gives its file. It is not optimised, so
-/// that it shares its dependencies with the tests' own build.
+/// that it shares its dependencies with the lab's own build.
 pub fn driver() -> Result<PathBuf> {
     progress::part("building the driver", || {
         let arguments = ["build", "--workspace", FEATURES, "--bin", "zvolt"];

@@ -15,11 +15,14 @@ use zvolt_sim_zfs::Change;
 
 use super::{Disks, State};
 use crate::agent::host::copies::ZfsCalls;
+use crate::agent::host::copy_record::Role;
 use crate::agent::host::machine::HostEvent;
 use crate::agent::host::properties::{ENDED, property_name};
 use crate::agent::host::real::nvme::namespace_ids::Counters;
 use crate::agent::host::real::zfs::ended_admissions::{Batch, Records, prepend};
+use crate::model::names;
 use crate::ops::{Locked as _, clock};
+use crate::tests::simulation::safety;
 
 /// When a call is given up.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +53,12 @@ impl State {
                 format_args!("the foreign snapshot {name} is destroyed"),
             );
         }
+        if let Change::Destroy(name) | Change::Rollback(name) = change {
+            let (dataset, _) = names::split_snapshot(name);
+            if self.role(dataset) == Role::Diverged {
+                safety::check_loss_of_diverged(dataset);
+            }
+        }
         self.pool
             .apply(change)
             .inspect_err(|error| sim::note(format_args!("zfs refuses {change:?}: {error}")))?;
@@ -63,9 +72,7 @@ impl State {
             Change::Inherit(name, property) if property == "sync" => {
                 HostEvent::SyncRelaxed(name.clone())
             }
-            Change::Rollback(name) => {
-                HostEvent::RolledBack(crate::model::names::split_snapshot(name).0.into())
-            }
+            Change::Rollback(name) => HostEvent::RolledBack(names::split_snapshot(name).0.into()),
             _ => HostEvent::Datasets,
         });
         Ok(())

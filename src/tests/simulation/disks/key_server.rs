@@ -53,6 +53,17 @@ impl KeyServer {
         };
     }
 
+    /// The keys that can still be recovered.
+    pub(crate) fn references(&self) -> Vec<String> {
+        self.0
+            .locked()
+            .records
+            .values()
+            .flatten()
+            .map(|record| record.reference.clone())
+            .collect()
+    }
+
     /// From now on, destroying a key that this pool needs is a violation.
     pub(super) fn watch(&self, disks: &Arc<Disks>) {
         self.0.locked().pools.push(Arc::downgrade(disks));

@@ -222,6 +222,14 @@ impl StorageMachine {
         self.nfsd.lock().unwrap().request(node, share_path, request)
     }
 
+    pub(crate) fn has_rebooted(&self) -> bool {
+        self.boots.load(Relaxed) > 0
+    }
+
+    pub(crate) fn serves_nfs(&self) -> bool {
+        self.nfsd.lock().unwrap().is_running
+    }
+
     /// Each dataset with each node that could write to it now.
     pub(crate) fn writers(&self) -> Vec<(String, String)> {
         let mut writers = self.nvmet.lock().unwrap().writers();

@@ -9,6 +9,7 @@ use super::{ApiServer, NAMESPACE, new_uid};
 use crate::model::workload::{Claim, Deletion, Node, PersistentVolume, Pod, PodClaim, PodRef};
 use crate::ops::clock;
 use crate::store::{TokenNode, time};
+use crate::tests::simulation::safety;
 
 #[derive(Default)]
 pub(super) struct Workloads {
@@ -136,6 +137,7 @@ impl ApiServer {
             return false;
         }
         sim::note(format_args!("store: pod {id} is deleted ({deletion:?})"));
+        safety::check_pod_deletion(&id.name);
         match deletion {
             Deletion::Graceful => self.delete_pod(&id.name),
             Deletion::Forced => self.remove_pod(&id.name),

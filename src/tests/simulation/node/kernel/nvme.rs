@@ -295,9 +295,11 @@ impl Nvme {
             let found = controller
                 .target
                 .namespace(id, disk.nsid)
-                .filter(|found| found.is_accessible)?;
-            check_dataset(volume, &found);
+                .filter(|found| found.is_accessible);
+            found.iter().for_each(|found| check_dataset(volume, found));
+            // A path error leads to the next path. The error for a missing namespace does not.
             Some(controller.target.nvme_request(id, disk.nsid, request))
+                .filter(|answer| found.is_some() || *answer != Answer::Waits)
         });
         let answer = answer.unwrap_or(Answer::Waits);
         disk.queued_for = matches!(answer, Answer::Waits).then(|| volume.to_owned());
