@@ -13,7 +13,7 @@ use crate::agent::host::properties::{ARRIVAL, CACHE_LOST_AT, KEY, WRITE_CACHE};
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::user_property;
 use crate::model::names::PROPERTY_PREFIX;
-use crate::model::volume::copies::{CopyState, CopyStatus, Place};
+use crate::model::volume::copies::{CopyState, CopyStatus, Place, gone_to};
 use crate::model::volume::{Volume, reason};
 use crate::ops::fault::{Planted, is_planted};
 
@@ -78,8 +78,9 @@ pub(super) fn check_not_repeated(
     }
     let Place { node, base } = served;
     let message = format!(
-        "the store is older than the pools, and the volume has gone to {served} since: run zvolt volume failover {} --to {base} --host \
-         {node}; to give up the data there instead, run zfs inherit {PROPERTY_PREFIX}:{ARRIVAL} {name}",
+        "the store is older than the pools, and {} since: run zvolt volume failover {} --to {base} --host {node}; to give up the data \
+         there instead, run zfs inherit {PROPERTY_PREFIX}:{ARRIVAL} {name}",
+        gone_to(served),
         volume.metadata.name
     );
     Err(Failure::permanent(reason::NOT_SERVED, message))

@@ -3,7 +3,7 @@
 use crate::controller::requests::{
     Destination, Observed, Result, diverged, have_same_group, is_stored, refuse, require, title,
 };
-use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, Place, parse_moment};
+use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, Place, gone_to, parse_moment};
 use crate::model::volume::{Volume, reason};
 
 /// What the administrator has asked for.
@@ -41,15 +41,16 @@ impl Request {
         .then_some(arrival)
     }
 
+    fn names_place(&self) -> bool {
+        self.destination.to.is_some() && self.destination.host.is_some()
+    }
+
     /// Whether this only tells a restored store where the volume has gone. It loses nothing then, so its group need not go back with it.
     fn corrects_store(&self, volume: &Volume) -> bool {
         let names_replica = volume
             .replica()
             .is_some_and(|replica| self.destination.allows(&replica.place));
-        self.destination.to.is_some()
-            && self.destination.host.is_some()
-            && is_outdated(volume)
-            && (why_gone(volume).is_some() || !names_replica)
+        self.names_place() && is_outdated(volume) && (why_gone(volume).is_some() || !names_replica)
     }
 
     fn subject<'a>(&self, volume: &'a Volume) -> Subject<'a> {
@@ -243,7 +244,17 @@ fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> 
     require!(!volume.is_deleting(), "it is being deleted");
     let to = match request.begun(volume) {
         Some(_) => volume.place(),
-        None => choose_copy(seen, volume, request)?,
+        None => {
+            let to = choose_copy(seen, volume, request)?;
+            // The host that serves it would not be asked to stop (rule 16).
+            if let Some(why) = why_gone(volume).filter(|_| !request.names_place()) {
+                require!(
+                    format!("{why} ").contains(&(gone_to(&to) + " ")),
+                    "name the copy that is served with --to and --host: {why}"
+                );
+            }
+            to
+        }
     };
     let node = &to.node;
     require!(
@@ -267,10 +278,7 @@ fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> 
 
 fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     let (wanted, copies) = (&request.destination, &volume.status.copies);
-    if let Some(why) = why_gone(volume).filter(|_| volume.pending_arrival().is_some()) {
-        // The host that serves it would not be asked to stop (rule 16).
-        require!(!wanted.allows(&volume.place()), "{why}");
-    }
+
     let replica = volume
         .replica()
         .into_iter()

@@ -7,12 +7,13 @@ use super::steps::PodStep;
 use super::task::advance;
 use super::*;
 use crate::controller::drains;
-use crate::controller::requests::fixtures::{Interrupted, place, replicated};
+use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated};
 use crate::controller::requests::{Destination, Setting};
-use crate::model::volume::copies::{ArrivalKind, CopyState, format_moment};
+use crate::model::volume::copies::{ArrivalKind, CopyState, format_moment, gone_to};
 use crate::model::volume::failover::Turn;
-use crate::model::volume::{Provenance, Relocation};
+use crate::model::volume::{Condition, Provenance, Relocation, reason};
 use crate::model::workload::Deletion;
+use crate::store::full;
 
 const LATER: &str = "2999-01-01T00:00:00Z";
 
@@ -298,4 +299,32 @@ async fn the_pods_that_are_due_are_deleted_even_if_the_holder_is() {
     advance(&store, "c", Some(&pods)).await.unwrap();
     assert_eq!(*deleted.lock().unwrap(), ["local Graceful"]);
     assert_eq!(store.seen().await.volumes[2].spec.failovers, []);
+}
+
+#[test]
+fn rule_16_a_volume_that_a_restored_store_has_lost_goes_where_it_is_served_and_alone() {
+    let fail_over = |served: u64, destination: Destination| {
+        let mut seen = observed(volumes());
+        seen.volumes[0].status.conditions = vec![Condition {
+            reason: reason::NOT_SERVED.into(),
+            message: gone_to(place(served)),
+            ..full::volume("a").condition("Ready").unwrap().clone()
+        }];
+        let request = Request {
+            volume: Some("a".into()),
+            destination,
+            ..Request::default()
+        };
+        let failovers = plan::plan(&seen, &request).ok()?.failovers;
+        Some(Vec::from_iter(failovers.iter().map(|f| f.volume.place())))
+    };
+    assert_eq!(fail_over(2, Destination::default()), None);
+    assert_eq!(fail_over(1, Destination::default()).unwrap()[0], place(1));
+    for host in [1, 2] {
+        let named = Destination {
+            to: Some("tank".into()),
+            host: Some(place(host).node),
+        };
+        assert_eq!(fail_over(host, named), Some(vec![place(host)]));
+    }
 }

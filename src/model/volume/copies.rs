@@ -195,6 +195,11 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
+/// How a message of the reason `NotServed` names the place that serves the volume. A failover looks for these words.
+pub fn gone_to(place: impl fmt::Display) -> String {
+    format!("the volume has gone to {place}")
+}
+
 /// Parses an interval as the API stores it: a number, and `s`, `m`, `h` or `d`.
 pub fn parse_interval(text: &str) -> Option<Duration> {
     let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];

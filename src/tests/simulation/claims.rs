@@ -72,8 +72,8 @@ pub(super) struct State {
     /// When the running failover was written, and the moment up to which it promises the data.
     pub failover: Option<(i64, i64)>,
     pub has_failed_over: bool,
-    /// When its last failover was complete.
-    pub failed_over_at: Duration,
+    /// The nodes that had its pods when a failover began.
+    pub nodes_at_failover: Vec<usize>,
     /// It has arrived in a pool with a snapshot whose object was deleted.
     pub has_brought_orphan: bool,
     pub last_host: String,

@@ -26,7 +26,6 @@ pub(super) struct Pod {
     /// The moment of its last flush.
     pub confirmed_at: AtomicI64,
     pub created_at: Duration,
-    pub waits_for_io: AtomicBool,
 }
 
 pub(super) fn start(cluster: &Arc<Cluster>, claim: &Arc<Claim>, node: usize) {
@@ -47,7 +46,6 @@ pub(super) fn start(cluster: &Arc<Cluster>, claim: &Arc<Claim>, node: usize) {
         is_wanted: true.into(),
         confirmed_at: 0.into(),
         created_at: sim::elapsed(),
-        waits_for_io: false.into(),
     });
     state.pods.push(pod.clone());
     let uid = cluster.api.create_pod(&pod.name, NODES[node], &claim.name);
@@ -263,9 +261,6 @@ impl Run {
         loop {
             let answer =
                 self.cluster.nodes[self.pod.node].request(&self.uid, &self.claim.name, &request());
-            self.pod
-                .waits_for_io
-                .store(answer == Answer::Waits, Relaxed);
             match answer {
                 Answer::Done(blocks) => return Ok(blocks),
                 Answer::Failed(error) => return Err(error),

@@ -68,7 +68,7 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         note_blocked(cluster);
         claims
             .iter()
-            .for_each(|claim| reboot_hanging_nodes(cluster, claim));
+            .for_each(|claim| reboot_hanging_nodes(cluster, claim, since));
     }
     cluster
         .hosts
@@ -228,11 +228,11 @@ async fn check_keys(cluster: &Cluster, claims: &[Arc<Claim>]) {
     }
 }
 
-fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim) {
+fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim, since: i64) {
     let state = claim.state.locked();
     for pod in state.pods.iter().filter(|_| claim.class.kind == Kind::Nfs) {
-        if pod.waits_for_io.load(Relaxed)
-            && pod.created_at < state.failed_over_at
+        if pod.confirmed_at.load(Relaxed) < since
+            && state.nodes_at_failover.contains(&pod.node)
             && cluster
                 .hosts
                 .iter()

@@ -213,6 +213,8 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
                     .unwrap_or_else(moment),
             ));
             state.has_failed_over = true;
+            let nodes = Vec::from_iter(state.pods.iter().map(|pod| pod.node));
+            state.nodes_at_failover.extend(nodes);
         }
         None => {
             let Some((began, promised)) = state.failover.take() else {
@@ -221,7 +223,6 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
             if state.ledger.last_moment() > Some(began + FAILOVER_LIMIT) {
                 Known::FailoverEndsLate.found(cluster);
             }
-            state.failed_over_at = sim::elapsed();
             state.ledger = state.ledger.as_of(promised);
             state.may_fail_until = state.may_fail_until.max(sim::elapsed());
         }

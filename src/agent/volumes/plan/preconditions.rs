@@ -11,7 +11,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::NO_NODE_SECRETS;
 use crate::agent::host::site::Site;
 use crate::model::names;
-use crate::model::volume::copies::Place;
+use crate::model::volume::copies::{Place, gone_to};
 use crate::model::volume::{DeletionPolicy, Provenance, Volume, VolumeMode, VolumeType, reason};
 
 /// Rejects a spec that this version cannot serve correctly, such as a ZFS filesystem with volumeMode Block.
@@ -124,9 +124,9 @@ pub(crate) fn check_served(volume: &Volume, dataset: &Dataset, site: &Site) -> R
 
 /// The failure of a volume whose copy in the place `now` is served instead of its dataset.
 pub(crate) fn not_served(volume: &Volume, now: Option<&Place>, site: &Site) -> Failure {
-    let now = now.map_or("another pool".to_owned(), Place::to_string);
+    let gone = now.map_or(gone_to("another pool"), gone_to);
     let message = format!(
-        "{} on {} is not served, because the volume has gone to {now}",
+        "{} on {} is not served, because {gone}",
         volume.dataset(),
         site.node
     );
