@@ -61,11 +61,10 @@ pub(super) fn known_arrival(copy: &Dataset) -> u64 {
         .unwrap_or(0)
 }
 
-/// Refuses a pending arrival that the copy `name` knows to be over, because the volume has since been `served` elsewhere. Only a restored
+/// Refuses a pending arrival that this copy knows to be over, because the volume has since been `served` elsewhere. Only a restored
 /// store asks for one, and it would give up all that was written there.
 pub(super) fn check_not_repeated(
     volume: &Volume,
-    name: &str,
     copy: &Dataset,
     served: &Place,
 ) -> Result<(), Failure> {
@@ -78,8 +77,8 @@ pub(super) fn check_not_repeated(
     }
     let Place { node, base } = served;
     let message = format!(
-        "the store is older than the pools, and {} since: run zvolt volume failover {} --to {base} --host {node}; to give up the data \
-         there instead, run zfs inherit {PROPERTY_PREFIX}:{ARRIVAL} {name}",
+        "the store is older than the pools, and {} since: run zvolt volume failover {} --to {base} --host {node}; if that host is lost, \
+         repeat the failover with --host-is-off {node}",
         gone_to(served),
         volume.metadata.name
     );

@@ -81,7 +81,7 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
             let is_needed =
                 seen.awaits_failover(before) || seen.setting.down.contains(&before.spec.owner_node);
             // Nothing would bring a replica back from its volume's own host.
-            let away = planner.host_that_is_away();
+            let away = planner.host_that_is_away(&to, replica);
             let place = planner.place_replica(&volume, replica).filter(|place| {
                 !is_needed && (place.node != to.node || away.is_none() || *pinned == to.node)
             });
@@ -173,19 +173,20 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Another host that may take copies once its agent or its pool is back.
-    fn host_that_is_away(&self) -> Option<&'a str> {
+    /// A third host that may take the `replica` of a volume in `own`, once its agent or its pool is back.
+    fn host_that_is_away(&self, own: &Place, replica: &Place) -> Option<&'a str> {
         let is_away = |host: &&StorageNode| {
             let pools = &host.status.pools;
             self.seen.setting.down.contains(&host.spec.node_name)
-                || pools.is_empty()
-                || pools.iter().any(|pool| !pool.is_usable())
+                || (pools.is_empty() && host.status.standby.is_empty())
+                || pools
+                    .iter()
+                    .any(|pool| pool.name == replica.pool() && !pool.is_usable())
         };
-        let mut others = self
-            .seen
-            .hosts
-            .iter()
-            .filter(|host| host.spec.node_name != self.host && !host.spec.unschedulable);
+        let mut others = self.seen.hosts.iter().filter(|host| {
+            ![self.host, &own.node].contains(&host.spec.node_name.as_str())
+                && !host.spec.unschedulable
+        });
         Some(&others.find(is_away)?.spec.node_name)
     }
 
@@ -199,7 +200,11 @@ impl<'a> Planner<'a> {
                 .chain(&volume.spec.replica);
             // A thick volume gets its reservation only after its arrival.
             let is_unreserved = volume.spec.tuning.provisioning == Provisioning::Thick
-                && volume.relocation() != Relocation::Settled
+                && (volume.relocation().moves_to().is_some()
+                    || matches!(
+                        volume.relocation(),
+                        Relocation::Arriving(_) | Relocation::Arrived(_)
+                    ))
                 && future_place(volume).shares_pool_with(place);
             is_unreserved
                 || wanted.any(|to| {

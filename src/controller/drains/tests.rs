@@ -213,7 +213,10 @@ fn a_replica_waits_for_a_host_that_is_away_and_does_not_join_its_volume() {
             waiting.staying
         );
 
-        seen.hosts.pop();
+        // A standby host has no pool by design.
+        seen.setting.down.clear();
+        seen.hosts[2].status.pools.clear();
+        seen.hosts[2].status.standby = vec!["7".into()];
         let changed = plan(&seen, "storage1", &Destination::default()).changed;
         assert_eq!(changed[0].spec.replica.as_ref().unwrap().node, "storage0");
     }

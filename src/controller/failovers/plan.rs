@@ -45,6 +45,16 @@ impl Request {
         self.destination.to.is_some() && self.destination.host.is_some()
     }
 
+    /// Whether this asks anew for an arrival that the agent has refused as outdated: it names that place, or the newer one is lost.
+    fn insists(&self, volume: &Volume) -> bool {
+        let Some(why) = why_gone(volume).filter(|_| volume.pending_arrival().is_some()) else {
+            return false;
+        };
+        let is_lost = |host: &String| why.ends_with(&format!("--host-is-off {host}"));
+        self.destination.allows(&volume.place())
+            && (self.names_place() || self.host_is_off.iter().any(is_lost))
+    }
+
     /// Whether this only tells a restored store where the volume has gone. It loses nothing then, so its group need not go back with it.
     fn corrects_store(&self, volume: &Volume) -> bool {
         let names_replica = volume
@@ -134,6 +144,13 @@ pub fn plan(seen: &Observed, request: &Request) -> Result<Plan> {
         match choose(seen, volume, request)
             .map_err(|why| why.leads_to(&format!("{} cannot fail over", title(volume))))
         {
+            Ok(to) if request.insists(volume) => chosen.push((
+                Subject {
+                    volume,
+                    begun: None,
+                },
+                to,
+            )),
             Ok(to) => chosen.push((request.subject(volume), to)),
             Err(error) if named == Some(volume) => return Err(error),
             Err(error) => plan.refused.push(error.to_string()),
@@ -177,8 +194,11 @@ pub(super) fn assign(chosen: &[(Subject<'_>, Place)], hosts_off: &[String]) -> V
                 let oldest = members
                     .filter_map(|(other, to)| group_moment(other.volume, to))
                     .min_by_key(|moment| parse_moment(moment));
+                let repeated = before.pending_arrival().filter(|_| before.place() == *to);
                 Arrival {
-                    as_of: group_moment(before, to).and(decided.or(oldest)),
+                    as_of: group_moment(before, to)
+                        .and(decided.or(oldest))
+                        .or_else(|| repeated?.as_of.clone()),
                     has_snapshots: !is_stored(before),
                     ..volume.relocate(to, ArrivalKind::Failover).clone()
                 }
@@ -244,6 +264,7 @@ fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> 
     require!(!volume.is_deleting(), "it is being deleted");
     let to = match request.begun(volume) {
         Some(_) => volume.place(),
+        None if request.insists(volume) => volume.place(),
         None => {
             let to = choose_copy(seen, volume, request)?;
             // The host that serves it would not be asked to stop (rule 16).

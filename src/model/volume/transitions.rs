@@ -121,6 +121,12 @@ impl Volume {
         self.status.moving = None;
     }
 
+    /// Stays at `Arriving`. Gives the next arrival a number above those that were `used` before the store was restored, so that it
+    /// does not count as a repeated one.
+    pub fn skip_arrivals(&mut self, used: u64) {
+        self.status.arrival.number = used.saturating_add(1);
+    }
+
     /// Forgets the move and the copies of a volume that is being deleted.
     pub fn forget_copies(&mut self) {
         self.status.copies.clear();

@@ -81,6 +81,8 @@ pub(super) struct State {
     pub last_copies: Vec<String>,
     /// It has moved or failed over to a third pool, past its replica.
     pub has_passed_replica: bool,
+    /// The UIDs of its Volumes that were removed before they were Ready.
+    pub withdrawn: Vec<String>,
     pub had_copies: bool,
     pub was_resynced: bool,
     /// The store was restored to before its last arrival, and nobody has asked for a failover since. So none may lose anything.

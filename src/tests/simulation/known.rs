@@ -22,6 +22,8 @@ pub(super) enum Known {
     PassedReplicaDiverges,
     /// A deletion leaves a copy that last heard of the volume from an earlier host.
     CopyOfEarlierHostIsLeft,
+    /// A new volume that goes to another host, because its first one is down, leaves a dataset there.
+    WithdrawnVolumeIsLeft,
     /// A key is kept for its user in another pool, and is not looked at again when that has gone too.
     KeyOfSeveralPoolsIsKept,
     /// A move or failover brings along a snapshot that was just deleted. It keeps the dataset when the volume is deleted.
@@ -31,10 +33,9 @@ pub(super) enum Known {
 }
 
 impl Known {
-    pub(super) const ALL: [Self; 10] = [
-        Self::KeyOfSeveralPoolsIsKept,
+    /// Those that the short run must find. The others are too rare.
+    pub(super) const COMMON: [Self; 8] = [
         Self::ForeignSnapshotStopsReplica,
-        Self::PassedReplicaDiverges,
         Self::NfsPodHangsAfterFailover,
         Self::CopyOfEarlierHostIsLeft,
         Self::DeletedSnapshotReturns,

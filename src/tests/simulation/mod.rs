@@ -89,7 +89,7 @@ fn histories_are_safe_and_recover() {
             "{step} was never interrupted"
         );
     }
-    for known in Known::ALL {
+    for known in Known::COMMON {
         assert!(
             summary.known.contains_key(&known),
             "{known:?} was not found: if it is mended, remove it"

@@ -134,7 +134,10 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
         Operation::CancelMove => drop(intents::cancel_move(store, setting, name).await?),
         Operation::Resync => drop(intents::request_resync(store, setting, name).await?),
         Operation::FailOver => {
-            let off = (!network::has_power(HOSTS[host])).then(|| HOSTS[host].to_owned());
+            let off = HOSTS
+                .into_iter()
+                .filter(|host| !network::has_power(host))
+                .map(str::to_owned);
             let request = Request {
                 volume: Some(name.into()),
                 host_is_off: Vec::from_iter(off),

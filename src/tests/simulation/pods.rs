@@ -91,7 +91,6 @@ impl Run {
         } = &self;
         let node = &cluster.nodes[pod.node];
         let has_attacher = cluster.modes.attach == Attach::Attacher;
-        // A pod can inherit the mount of its predecessor, and with it the cause of a failure.
         let began = pod.created_at;
         let turn = claim.attachments[pod.node].lock().await;
         let context = if has_attacher {
@@ -181,6 +180,13 @@ impl Run {
             return sim::delay(Duration::from_secs(4)).await;
         }
         sim::note(format_args!("{} runs on {}", pod.name, NODES[pod.node]));
+        // A pod can inherit the mount of its predecessor, and with it the cause of a failure.
+        if cluster.nodes[pod.node]
+            .mounted_at(uid, &claim.name)
+            .is_some_and(|at| at <= claim.state.locked().may_fail_until)
+        {
+            claim.allow_failure(Duration::ZERO);
+        }
         while let Err(error) = self.write().await {
             sim::note(format_args!("{} gets an I/O error: {error}", pod.name));
             safety::check_error(cluster, claim, began, &error);

@@ -34,6 +34,9 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
             (0..claims.len()).map(|number| operations::begin(cluster, number, operation)),
         )
     };
+    claims
+        .iter()
+        .for_each(|claim| destroy_withdrawn(cluster, claim));
     let needs_person = claims.iter().any(|claim| claim.state.locked().needs_person);
     if needs_person {
         cluster.report.locked().is_only_safe = true;
@@ -244,6 +247,21 @@ fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim, since: i64) {
                 Fault::PowerCut(NODES[pod.node], Duration::ZERO),
                 Duration::from_secs(5),
             );
+        }
+    }
+}
+
+fn destroy_withdrawn(cluster: &Cluster, claim: &Claim) {
+    let uids = claim.state.locked().withdrawn.clone();
+    for disks in cluster.hosts.iter().map(|host| &host.disks) {
+        for name in disks.datasets() {
+            if disks
+                .property(&name, &property_name("uid"))
+                .is_some_and(|uid| uids.contains(&uid))
+            {
+                Known::WithdrawnVolumeIsLeft.found(cluster);
+                disks.destroy_by_hand(&name);
+            }
         }
     }
 }

@@ -166,3 +166,43 @@ pub(super) async fn repair(cluster: &Cluster, claim: &Claim) {
         );
     }
 }
+
+#[test]
+fn a_failover_from_a_lost_host_goes_through_when_it_is_repeated_after_a_restore() {
+    use super::history::Action::{Fault as Strike, Operation as Do};
+    use super::history::{Class, Fault, Operation, generate};
+
+    let seconds = Duration::from_secs;
+    let class = Class {
+        kind: Kind::Raw,
+        host: 0,
+        has_replica: true,
+        is_encrypted: false,
+        is_write_back: false,
+        is_pooled: true,
+        is_thick: false,
+        is_grouped: false,
+    };
+    let mut history = generate(0);
+    let actions = [
+        Do(0, Operation::Create(class)),
+        Do(0, Operation::RunOn(0)),
+        Strike(Fault::StoreRestored, seconds(35)),
+        Do(0, Operation::Move(2)),
+        Do(0, Operation::Move(1)),
+        Strike(Fault::PowerCut("storage0", Duration::ZERO), seconds(60)),
+        Do(0, Operation::FailOver),
+        Do(0, Operation::FailOver),
+    ];
+    history.actions = actions.map(|action| (seconds(10), action)).into();
+    let report = super::run::run_history(0, history, None);
+    assert_eq!(report.outcome.violation, None);
+    let mut log = report.log();
+    for expected in [
+        "the store is older than the pools",
+        "in depot on storage1 is FailoverArrived",
+        "end of PowerCut",
+    ] {
+        assert!(log.any(|line| line.contains(expected)), "{expected}");
+    }
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sim::{self, Outcome};
 
 use super::cluster::Cluster;
-use super::history::{self, Action, Fault};
+use super::history::{self, Action, Fault, History};
 use super::known::Known;
 use super::network::HOSTS;
 use super::steps::Counts;
@@ -37,7 +37,11 @@ impl Report {
 }
 
 pub(super) fn run(seed: u64, planted: Option<Planted>) -> Report {
-    let history = history::generate(seed);
+    run_history(seed, history::generate(seed), planted)
+}
+
+/// The seed decides only the order of steps.
+pub(super) fn run_history(seed: u64, history: History, planted: Option<Planted>) -> Report {
     let report = Arc::<Mutex<Report>>::default();
     let outcome = sim::run(seed, async {
         planted

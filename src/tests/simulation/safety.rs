@@ -139,8 +139,18 @@ pub(super) fn check_loss_of_diverged(dataset: &str) {
 
 /// Checks a write to a Volume against the table of transitions, and follows what a failover promises.
 pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
-    let Some(((old, new), cluster)) = old.zip(new).zip(sim::get::<Cluster>()) else {
+    let Some((old, cluster)) = old.zip(sim::get::<Cluster>()) else {
         return;
+    };
+    let Some(new) = new else {
+        let withdrawn = (!old.status.was_ready).then(|| old.metadata.uid.clone());
+        return cluster
+            .claim(&old.metadata.name)
+            .unwrap()
+            .state
+            .locked()
+            .withdrawn
+            .extend(withdrawn);
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
     follow_copies(&mut claim.state.locked(), old, new);
@@ -200,7 +210,11 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
         .pending_arrival()
         .filter(|arrival| arrival.kind == ArrivalKind::Failover)
     {
-        Some(_) if state.is_rewound || old.next_arrival() == new.next_arrival() => {}
+        Some(arrival)
+            if state.is_rewound
+                || old
+                    .pending_arrival()
+                    .is_some_and(|old| old.number == arrival.number) => {}
         Some(arrival) => {
             let as_of = arrival
                 .as_of

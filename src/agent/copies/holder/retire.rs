@@ -92,7 +92,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             && !plan::is_superseded(record, self.subject)
         {
             let served = record.source.as_ref().unwrap_or(&self.subject.place);
-            plan::check_not_repeated(volume, &copy.name, &copy.dataset, served)?;
+            plan::check_not_repeated(volume, &copy.dataset, served)?;
         }
         self.demote(copy.as_ref(), Role::Diverged)?;
         self.forget_volume()

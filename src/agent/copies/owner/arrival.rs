@@ -28,8 +28,19 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             class: Class::Transient,
             ..failure
         };
+        let outdated = match failure.reason {
+            reason::NOT_SERVED => self.copies.find(
+                &volume.metadata.name,
+                volume.spec.volume_type,
+                &volume.place(),
+            )?,
+            _ => None,
+        };
         self.update(volume, |v| {
-            v.status = status::failed(v, &failure, &time::now())
+            v.status = status::failed(v, &failure, &time::now());
+            if let Some(copy) = &outdated {
+                v.skip_arrivals(plan::known_arrival(&copy.dataset).max(arrival.number));
+            }
         })?;
         Err(failure)
     }
@@ -48,7 +59,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             return Err(Failure::permanent(reason::DATASET_MISSING, message));
         };
         if let Some(served) = &record.source {
-            plan::check_not_repeated(volume, &copy.name, &copy.dataset, served)?;
+            plan::check_not_repeated(volume, &copy.dataset, served)?;
         }
         // Check before anybody is asked to stop, so that a failover to a useless copy leaves the volume as it is.
         if !volume.is_deleting() {

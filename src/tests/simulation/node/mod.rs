@@ -9,6 +9,7 @@ mod kernel;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::sim::Process;
 use tokio::sync::oneshot;
@@ -119,6 +120,11 @@ impl NodeMachine {
 
     pub(crate) fn request(&self, pod_uid: &str, handle: &str, request: &Request) -> Answer {
         self.kernel.state().request(handle, pod_uid, request)
+    }
+
+    /// When the filesystem of a pod was first mounted.
+    pub(crate) fn mounted_at(&self, pod_uid: &str, handle: &str) -> Option<Duration> {
+        Some(self.kernel.state().mounted(handle, pod_uid)?.1.mounted_at)
     }
 
     /// All mounts and disks.

@@ -1,6 +1,7 @@
 //! Filesystems and their mounts. There is no page cache.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tokio::sim;
 use zvolt_kernel::mount::Access;
@@ -18,6 +19,7 @@ pub(crate) const STAGING: &str = "staging";
 pub(crate) struct Filesystem {
     pub(crate) volume: String,
     pub(crate) backing: Backing,
+    pub(crate) mounted_at: Duration,
     /// By their places. Without any, it still has to write before it can go.
     pub(crate) mounts: BTreeMap<String, Access>,
     /// The error that has shut it down.
@@ -125,6 +127,7 @@ impl State {
             backing,
             mounts: [(place.to_owned(), access)].into(),
             failure: None,
+            mounted_at: sim::elapsed(),
         };
         self.last_filesystem += 1;
         self.filesystems.insert(self.last_filesystem, filesystem);
