@@ -52,14 +52,22 @@ impl Connection {
             .any(|host| self.hosts.is_empty() || self.hosts.contains(host))
     }
 
-    /// Whether it keeps requests waiting for a volume that has failed over. A pooled one takes other volumes with it, so its host must be off.
+    /// Whether it keeps requests waiting for a volume that has failed over. A pooled one takes its other volumes with it, so
+    /// its host must be off, unless it is dead and has no others.
     pub(crate) fn is_lost(
         &self,
         list: &ByVolume,
         is_slow: impl Fn(&NamespacePath) -> bool,
     ) -> bool {
+        let has_failed_over = |path: &NamespacePath| {
+            list.values()
+                .flat_map(|known| &known.lost)
+                .any(|lost| lost.uuid == path.uuid)
+        };
+        let is_shared =
+            self.is_pooled() && (self.is_live() || !self.paths.iter().all(has_failed_over));
         list.values().any(|known| {
-            (!self.is_pooled() || self.may_lead_to(&known.hosts_off))
+            (!is_shared || self.may_lead_to(&known.hosts_off))
                 && known
                     .lost
                     .as_ref()
@@ -258,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_failover_ends_a_pooled_connection_only_if_its_host_is_off() {
+    fn replica_failover_ends_a_shared_connection_only_if_its_host_is_off() {
         for (nqn, state, off, is_lost) in [
             (own_nqn("v"), "connecting", None, true),
             (own_nqn("v"), "live", Some("a"), false),
@@ -275,7 +283,19 @@ mod tests {
                 ..Relocation::default()
             };
             let list = ByVolume::from([("v".into(), known)]);
-            let connection = connection(&nqn, "a", state.trim_end_matches(" but slow"), true);
+            let mut connection = connection(&nqn, "a", state.trim_end_matches(" but slow"), true);
+            if connection.is_pooled() {
+                assert_eq!(
+                    connection.is_lost(&list, |_| false),
+                    state == "connecting",
+                    "alone"
+                );
+                connection.paths.push(NamespacePath {
+                    disk: "nvme0c0n2".into(),
+                    uuid: Uuid::from_u128(2),
+                    is_optimized: true,
+                });
+            }
             assert_eq!(
                 connection.is_lost(&list, |_| state.ends_with("slow")),
                 is_lost,
