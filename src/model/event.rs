@@ -24,7 +24,7 @@ pub mod failover;
 pub mod healing;
 pub mod kept_data;
 
-pub use self::copies::of_drain;
+pub use self::copies::{of_drain, of_dropped_failover};
 
 /// Reasons that appear only in Events. All other Events use the reason of a condition.
 pub mod reason {
@@ -101,6 +101,9 @@ pub mod reason {
         /// A copy is served in place of the volume. It lacks what was written after its last update.
         VOLUME_FAILED_OVER = "VolumeFailedOver", on "Volume, claim",
             remedy "restart the pods that still use the volume";
+        /// The controller has not carried out an [interrupted failover](replicas.md#if-the-command-is-interrupted), because it is outdated.
+        FAILOVER_DROPPED = "FailoverDropped", on "Volume",
+            remedy "run `zvolt volume failover` again, if you still want it";
         /// A volume, a replica or a snapshot cannot leave a [drained host](moving-volumes.md), or not yet.
         DRAIN_INCOMPLETE = "DrainIncomplete", on "StorageNode",
             remedy "read the message; `zvolt host drain` lists everything that stays";

@@ -1,7 +1,8 @@
 //! Decides which volumes fail over, where to, and what they lose. This module does no I/O.
 
 use crate::controller::requests::{
-    Destination, Observed, Result, diverged, have_same_group, is_stored, refuse, require, title,
+    Destination, Observed, Result, claim_of, diverged, have_same_group, is_stored, refuse, require,
+    title,
 };
 use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, Place, gone_to, parse_moment};
 use crate::model::volume::{Volume, reason};
@@ -50,9 +51,13 @@ impl Request {
         let Some(why) = why_gone(volume).filter(|_| volume.pending_arrival().is_some()) else {
             return false;
         };
+        let is_named = self
+            .volume
+            .as_ref()
+            .is_some_and(|name| *name == volume.metadata.name || self.volume == claim_of(volume));
         let is_lost = |host: &String| why.ends_with(&format!("--host-is-off {host}"));
         self.destination.allows(&volume.place())
-            && (self.names_place() || self.host_is_off.iter().any(is_lost))
+            && ((is_named && self.names_place()) || self.host_is_off.iter().any(is_lost))
     }
 
     /// Whether this only tells a restored store where the volume has gone. It loses nothing then, so its group need not go back with it.
@@ -299,7 +304,6 @@ fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> 
 
 fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     let (wanted, copies) = (&request.destination, &volume.status.copies);
-
     let replica = volume
         .replica()
         .into_iter()

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::steps::{PodStep, Situation};
 use super::{note_progress, reassign};
 use crate::controller::healing::plan::may_delete;
+use crate::model::event;
 use crate::model::healing::Owners;
 use crate::model::volume::Volume;
 use crate::model::workload::{Deletion, PodRef};
@@ -118,6 +119,12 @@ pub(super) async fn advance(
         let left_out = seen.left_out();
         if !intent.is_reassigned && !left_out.is_empty() {
             tracing::warn!(volumes = ?left_out, requested = intent.requested_at, "these volumes do not fail over, because the request is outdated: run zvolt volume failover again if they should");
+            for volume in volumes
+                .iter()
+                .filter(|v| left_out.contains(&v.metadata.name))
+            {
+                store.publish_event(event::of_dropped_failover(volume, &intent.requested_at));
+            }
         }
         let mut done = Vec::new();
         for restart in &intent.pods {

@@ -47,6 +47,20 @@ pub(super) fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
         .collect()
 }
 
+/// The Event for a volume that the failover which was requested at this time leaves out.
+pub fn of_dropped_failover(volume: &Volume, requested_at: &str) -> Event {
+    let name = &volume.metadata.name;
+    let note = format!(
+        "the failover that was requested at {requested_at} is outdated: run zvolt volume failover {name} if you still want it"
+    );
+    Event::warning(
+        "Copy",
+        reason::FAILOVER_DROPPED,
+        note,
+        Subject::of(Kind::Volume, volume),
+    )
+}
+
 /// The Event for a drain after which something is `staying`.
 pub fn of_drain(host: &StorageNode, staying: &[String]) -> Option<Event> {
     let note = format!(

@@ -83,6 +83,7 @@ pub(super) struct State {
     pub has_passed_replica: bool,
     /// The UIDs of its Volumes that were removed before they were Ready.
     pub withdrawn: Vec<String>,
+    pub was_deleted_in_full_pool: bool,
     pub had_copies: bool,
     pub was_resynced: bool,
     /// The store was restored to before its last arrival, and nobody has asked for a failover since. So none may lose anything.

@@ -5,9 +5,11 @@ use tokio::sim;
 use super::cluster::Cluster;
 use crate::ops::Locked as _;
 
-/// An expected failure after which the history goes on.
+/// An expected failure. The history goes on after all but the first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Known {
+    /// A host that was away during a failover serves its old copy until it reaches the new one, if a restored store has forgotten it.
+    ForgottenFailover,
     /// Copies take the last space of a pool.
     CopiesFillPool,
     /// A foreign snapshot on the source keeps a move from ending.
@@ -24,9 +26,13 @@ pub(super) enum Known {
     CopyOfEarlierHostIsLeft,
     /// A new volume that goes to another host, because its first one is down, leaves a dataset there.
     WithdrawnVolumeIsLeft,
+    /// A full pool cannot note the copy of a deleted volume, which then gets only one attempt.
+    FullPoolForgetsCopy,
+    /// `--host-is-off` ends a pooled connection, also for the volumes that do not fail over.
+    FailoverEndsNeighbours,
     /// A key is kept for its user in another pool, and is not looked at again when that has gone too.
     KeyOfSeveralPoolsIsKept,
-    /// A move or failover brings along a snapshot that was just deleted. It keeps the dataset when the volume is deleted.
+    /// A move or failover leaves a snapshot without an object, such as one that was just deleted. It keeps its dataset for good.
     DeletedSnapshotReturns,
     /// After a failover, a pod waits for the NFS server of the old host, which has rebooted and starts none.
     NfsPodHangsAfterFailover,

@@ -3,6 +3,7 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `history`, `scenarios`, `run` | turn a seed into operations and faults, and run them |
+//! | `recipes` | histories that are written by hand |
 //! | `safety`, `recovery`, `ledger`, `known`, `steps` | judge a history |
 //! | `operations`, `faults`, `restores`, `claims`, `pods` | play users, accidents and Kubernetes |
 //! | `cluster` | starts and kills the product's processes |
@@ -22,6 +23,7 @@ mod node;
 mod operations;
 pub(crate) mod peers;
 mod pods;
+mod recipes;
 mod recovery;
 mod restores;
 mod run;

@@ -165,6 +165,7 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
 pub(super) async fn fail_over(cluster: &Cluster, request: &Request) -> requests::Result<()> {
     let store = &*cluster.api.client("");
     let setting = &Setting::default();
+    cluster.faults.locked().has_declared_off |= !request.host_is_off.is_empty();
     let mut restarts = Vec::new();
     for failover in plan(&Observed::read(store, setting).await?, request)?.failovers {
         let claim = cluster.claim(&failover.volume.metadata.name).unwrap();

@@ -34,9 +34,6 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
             (0..claims.len()).map(|number| operations::begin(cluster, number, operation)),
         )
     };
-    claims
-        .iter()
-        .for_each(|claim| destroy_withdrawn(cluster, claim));
     let needs_person = claims.iter().any(|claim| claim.state.locked().needs_person);
     if needs_person {
         cluster.report.locked().is_only_safe = true;
@@ -48,6 +45,9 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         for_all(Operation::RunOn(0));
         return sim::delay(Duration::from_secs(20)).await;
     }
+    claims
+        .iter()
+        .for_each(|claim| destroy_withdrawn(cluster, claim));
     let find_problem = |since, operations: &[JoinHandle<()>]| {
         let problem = claims.iter().find_map(|claim| {
             Some(format!(
@@ -287,11 +287,10 @@ fn note_blocked(cluster: &Cluster) {
 
 /// The datasets of volumes, each with the expected failure that would keep it.
 fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
-    let has_orphan = cluster
-        .claims
-        .locked()
-        .iter()
-        .any(|claim| claim.state.locked().has_brought_orphan);
+    let has_orphan = cluster.claims.locked().iter().any(|claim| {
+        let state = claim.state.locked();
+        state.has_brought_orphan || state.has_failed_over
+    });
     let mut found = Vec::new();
     for disks in cluster.hosts.iter().map(|host| &host.disks) {
         for name in disks
@@ -311,6 +310,11 @@ fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
             let known = match cluster.claim(name.rsplit('/').next().unwrap()) {
                 Some(claim) if has_missed_last_host(&claim.state.locked()) => {
                     Some(Known::CopyOfEarlierHostIsLeft)
+                }
+                Some(claim)
+                    if source.is_some() && claim.state.locked().was_deleted_in_full_pool =>
+                {
+                    Some(Known::FullPoolForgetsCopy)
                 }
                 _ if has_orphan
                     && is_deleted(&name)

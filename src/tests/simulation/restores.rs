@@ -1,5 +1,6 @@
 //! Restores the store from a backup, and checks that no data goes with what it has forgotten.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +50,14 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
         api.restore(&backup);
         for (claim, before) in claims.iter().zip(volumes) {
             let after = api.volume(&claim.name);
+            let mut superseded = find_served(cluster, claim).into_iter().rev().skip(1);
+            if superseded.any(|(.., name)| {
+                after
+                    .as_ref()
+                    .is_some_and(|volume| volume.dataset() == name)
+            }) {
+                cluster.report.locked().superseded.push(claim.name.clone());
+            }
             let spec = |volume: &Option<Arc<Volume>>| {
                 volume.as_ref().map(|v| {
                     (
@@ -77,8 +86,8 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
     });
 }
 
-/// The number of the host whose pool has the newest served copy, and that dataset.
-fn find_served(cluster: &Cluster, claim: &Claim) -> Option<(usize, String)> {
+/// The datasets that say that they are served, each with its epoch and the number of its host. The newest comes last.
+fn find_served(cluster: &Cluster, claim: &Claim) -> BTreeSet<(u64, usize, String)> {
     let volume_type = match claim.class.kind {
         Kind::Nfs => VolumeType::Filesystem,
         _ => VolumeType::Block,
@@ -95,7 +104,7 @@ fn find_served(cluster: &Cluster, claim: &Claim) -> Option<(usize, String)> {
             None => Some((0, host, name)),
         }
     });
-    served.max().map(|(_, host, name)| (host, name))
+    served.collect()
 }
 
 /// Checks that the pools have the claim's data. If its Volume names another pool, asks for the failover that the manual names.
@@ -106,7 +115,7 @@ pub(super) async fn repair(cluster: &Cluster, claim: &Claim) {
     {
         return;
     }
-    let Some((host, dataset)) = find_served(cluster, claim) else {
+    let Some((_, host, dataset)) = find_served(cluster, claim).pop_last() else {
         // The restore has come between two copies.
         let ledger = claim.state.locked().ledger.clone();
         let has_all = |disks: &Disks| {
@@ -164,45 +173,5 @@ pub(super) async fn repair(cluster: &Cluster, claim: &Claim) {
                 volume.why_not_ready()
             ),
         );
-    }
-}
-
-#[test]
-fn a_failover_from_a_lost_host_goes_through_when_it_is_repeated_after_a_restore() {
-    use super::history::Action::{Fault as Strike, Operation as Do};
-    use super::history::{Class, Fault, Operation, generate};
-
-    let seconds = Duration::from_secs;
-    let class = Class {
-        kind: Kind::Raw,
-        host: 0,
-        has_replica: true,
-        is_encrypted: false,
-        is_write_back: false,
-        is_pooled: true,
-        is_thick: false,
-        is_grouped: false,
-    };
-    let mut history = generate(0);
-    let actions = [
-        Do(0, Operation::Create(class)),
-        Do(0, Operation::RunOn(0)),
-        Strike(Fault::StoreRestored, seconds(35)),
-        Do(0, Operation::Move(2)),
-        Do(0, Operation::Move(1)),
-        Strike(Fault::PowerCut("storage0", Duration::ZERO), seconds(60)),
-        Do(0, Operation::FailOver),
-        Do(0, Operation::FailOver),
-    ];
-    history.actions = actions.map(|action| (seconds(10), action)).into();
-    let report = super::run::run_history(0, history, None);
-    assert_eq!(report.outcome.violation, None);
-    let mut log = report.log();
-    for expected in [
-        "the store is older than the pools",
-        "in depot on storage1 is FailoverArrived",
-        "end of PowerCut",
-    ] {
-        assert!(log.any(|line| line.contains(expected)), "{expected}");
     }
 }

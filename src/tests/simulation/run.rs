@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sim::{self, Outcome};
+use tokio::sim::{self, Outcome, Violation};
 
 use super::cluster::Cluster;
 use super::history::{self, Action, Fault, History};
@@ -23,6 +23,8 @@ pub(super) struct Report {
     pub known: BTreeSet<Known>,
     /// Only its data was checked at the end, because a restored store needs a person.
     pub is_only_safe: bool,
+    /// The claims whose restored Volumes name a pool that has not heard of their failover.
+    pub superseded: Vec<String>,
     pub outcome: Outcome,
 }
 
@@ -75,10 +77,21 @@ pub(super) fn run_history(seed: u64, history: History, planted: Option<Planted>)
         sim::note("* all faults have ended");
         recovery::check(&cluster, running).await;
     });
-    Report {
+    let mut report = Report {
         outcome,
         ..std::mem::take(&mut *report.locked())
+    };
+    let is_expected = |found: &mut Violation| {
+        ["rule 16", "lost write"].contains(&found.rule)
+            && report
+                .superseded
+                .iter()
+                .any(|name| found.message.contains(name))
+    };
+    if report.outcome.violation.take_if(is_expected).is_some() {
+        report.known.insert(Known::ForgottenFailover);
     }
+    report
 }
 
 #[derive(Default)]

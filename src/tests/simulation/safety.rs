@@ -96,7 +96,16 @@ pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, err
     if !cluster.faults.locked().nearly_full.is_empty() && error.contains("no space") {
         return claim.allow_failure(Duration::ZERO);
     }
-    if !claim.state.locked().may_fail(began) {
+    if claim.state.locked().may_fail(began) {
+        return;
+    }
+    if claim.class.is_pooled
+        && error.ends_with("has failed over from its host")
+        && cluster.faults.locked().has_declared_off
+    {
+        Known::FailoverEndsNeighbours.found(cluster);
+        claim.allow_failure(Duration::ZERO);
+    } else {
         sim::violate(
             "rule 17",
             format_args!("a pod of {} gets an I/O error: {error}", claim.name),
@@ -121,11 +130,18 @@ pub(super) fn check_pod_deletion(name: &str) {
     }
 }
 
+fn claim_with(dataset: &str) -> Option<Arc<Claim>> {
+    sim::get::<Cluster>()?.claim(dataset.rsplit('/').next()?)
+}
+
+/// Whether a restored store may have forgotten this replica, which nothing needs then.
+pub(super) fn may_be_forgotten(dataset: &str) -> bool {
+    claim_with(dataset).is_some_and(|claim| claim.state.locked().needs_person)
+}
+
 /// Checks that somebody has asked to give up the data of this diverged copy.
 pub(super) fn check_loss_of_diverged(dataset: &str) {
-    let Some(claim) =
-        sim::get::<Cluster>().and_then(|cluster| cluster.claim(dataset.rsplit('/').next()?))
-    else {
+    let Some(claim) = claim_with(dataset) else {
         return;
     };
     let state = claim.state.locked();
@@ -154,6 +170,13 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
     follow_copies(&mut claim.state.locked(), old, new);
+    claim.state.locked().was_deleted_in_full_pool |= new.is_deleting()
+        && cluster
+            .faults
+            .locked()
+            .nearly_full
+            .keys()
+            .any(|host| POOLS[*host] == new.spec.pool);
     follow_failover(&cluster, &claim, old, new);
     let has_object = |guid: &String| {
         let mut wanted = cluster
@@ -227,6 +250,7 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
                     .unwrap_or_else(moment),
             ));
             state.has_failed_over = true;
+
             let nodes = Vec::from_iter(state.pods.iter().map(|pod| pod.node));
             state.nodes_at_failover.extend(nodes);
         }

@@ -13,6 +13,7 @@ use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::real::keys::job::{Problem, ProblemKind};
 use crate::model::encryption::KeyRef;
 use crate::ops::Locked as _;
+use crate::tests::simulation::safety;
 
 #[derive(Debug, Default)]
 pub(crate) struct KeyServer(Mutex<Keys>);
@@ -158,7 +159,9 @@ impl Keys {
             for disks in self.pools.iter().filter_map(Weak::upgrade) {
                 let state = disks.state.locked();
                 let is_user = |name: &&String| {
-                    state.pool.secret_of(name) == Some(&secret) && needs_key(state.role(name))
+                    state.pool.secret_of(name) == Some(&secret)
+                        && needs_key(state.role(name))
+                        && !(state.role(name) == Role::Replica && safety::may_be_forgotten(name))
                 };
                 if let Some(user) = state.pool.datasets().find(is_user) {
                     sim::violate(

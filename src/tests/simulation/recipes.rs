@@ -1,0 +1,114 @@
+//! Histories for cases that the short run is too short for. A seed would not keep them, because it changes with the product.
+
+use std::time::Duration;
+
+use super::history::Operation::{CancelMove, Create, FailOver, Move, RunOn};
+use super::history::{Action, Class, Fault, History, Kind, Modes, Operation};
+use super::node::Attach;
+use super::run::run_history;
+use crate::model::host_access::AccessLevel;
+use crate::ops::fault::Side;
+
+const REPLICATED: Class = Class {
+    kind: Kind::Raw,
+    host: 0,
+    has_replica: true,
+    is_encrypted: false,
+    is_write_back: false,
+    is_pooled: true,
+    is_thick: false,
+    is_grouped: false,
+};
+
+fn ask(operation: Operation) -> Action {
+    Action::Operation(0, operation)
+}
+
+fn strike(fault: Fault, seconds: u64) -> Action {
+    Action::Fault(fault, Duration::from_secs(seconds))
+}
+
+/// Starts a pod with one claim, and takes an action every ten seconds. All checks must pass, and the log must have these texts in order.
+#[track_caller]
+fn assert_passes(class: Class, actions: &[Action], expected: &[&str]) {
+    let all = [&[ask(Create(class)), ask(RunOn(0))], actions].concat();
+    let history = History {
+        modes: Modes {
+            attach: Attach::Direct,
+            access: Some(AccessLevel::Tls),
+            hosts_differ: false,
+        },
+        actions: all
+            .into_iter()
+            .map(|action| (Duration::from_secs(10), action))
+            .collect(),
+    };
+    let report = run_history(0, history, None);
+    report.log().for_each(|line| println!("{line}"));
+    assert_eq!(report.outcome.violation, None);
+    let mut log = report.log();
+    for text in expected {
+        assert!(log.any(|line| line.contains(text)), "{text}");
+    }
+}
+
+#[test]
+fn a_failover_from_a_lost_host_goes_through_when_it_is_repeated_after_a_restore() {
+    assert_passes(
+        REPLICATED,
+        &[
+            strike(Fault::StoreRestored, 35),
+            ask(Move(2)),
+            ask(Move(1)),
+            strike(Fault::PowerCut("storage0", Duration::ZERO), 60),
+            ask(FailOver),
+            ask(FailOver),
+        ],
+        &[
+            "the store is older than the pools",
+            "in depot on storage1 is FailoverArrived",
+            "end of PowerCut",
+        ],
+    );
+}
+
+#[test]
+fn an_idle_agent_is_reached_after_a_restore_has_brought_back_its_former_key() {
+    assert_passes(
+        REPLICATED,
+        &[
+            strike(Fault::StoreRestored, 15),
+            strike(Fault::Kill("storage2"), 1),
+            ask(Move(2)),
+        ],
+        &["the store is restored", "is MoveArrived"],
+    );
+}
+
+#[test]
+fn a_move_begins_anew_if_it_is_asked_for_while_its_cancelled_copy_is_destroyed() {
+    assert_passes(
+        Class {
+            kind: Kind::Nfs,
+            has_replica: false,
+            ..REPLICATED
+        },
+        &[
+            ask(Move(1)),
+            strike(Fault::KillAt("copy.destroy", Side::Before), 15),
+            ask(CancelMove),
+            ask(Move(1)),
+            ask(RunOn(1)),
+        ],
+        &["Before copy.destroy", "is AwaitingDetach"],
+    );
+}
+
+#[test]
+fn a_pod_is_replaced_after_a_failover_although_its_node_cannot_reach_the_old_host() {
+    assert_passes(
+        REPLICATED,
+        &[strike(Fault::Cut("node0", "storage0"), 120), ask(FailOver)],
+        &["pvc-0-pod2 runs", "end of Cut"],
+    );
+}
