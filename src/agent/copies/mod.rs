@@ -31,6 +31,7 @@ use std::time::Instant;
 
 use tokio::task::{JoinSet, spawn_blocking};
 
+use self::holder::RequestOrder;
 use self::peers::Peers;
 use super::host::copies::{CopyHost, ZfsCalls};
 use super::host::copy_record::{COPY, CopyRecord};
@@ -77,6 +78,7 @@ struct Copies<S, H> {
     volumes: Mutex<HashMap<String, Arc<Volume>>>,
     /// A copy is locked while it or its record changes. Take this lock before that of the volume.
     locks: PoolLocks,
+    order: RequestOrder,
     /// The snapshots that are kept only until they are sent.
     unsent: Mutex<BTreeSet<String>>,
     /// The datasets whose intent logs this agent has had replayed.
@@ -105,6 +107,7 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             is_started: AtomicBool::new(false),
             volumes: Mutex::default(),
             locks: PoolLocks::default(),
+            order: RequestOrder::default(),
             unsent: Mutex::default(),
             replayed: Mutex::default(),
             syncs: Mutex::default(),

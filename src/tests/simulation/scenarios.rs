@@ -8,7 +8,7 @@ use super::history::Operation::{
 };
 use super::history::{Action, Class, Fault, Generator, Kind};
 use super::network::HOSTS;
-use super::steps::FAILOVER_STEPS;
+use super::steps::{FAILOVER_STEPS, MOVE_STEPS};
 
 /// Returns the actions for the first two claims, each with the seconds before it, and adapts their classes. Some seeds get none.
 pub(super) fn choose(
@@ -98,6 +98,15 @@ pub(super) fn choose(
             (31, Do(0, DeleteSnapshot)),
             (1, Do(0, FailOver)),
         ],
+        9 | 10 => {
+            let step = MOVE_STEPS[(seed / PERIOD * 2 + seed % PERIOD) as usize % MOVE_STEPS.len()];
+            first.kind = if step == "AwaitingDetach" {
+                Kind::Nfs
+            } else {
+                block
+            };
+            vec![(0, strike(random.trap_at(step), 2)), (0, Do(0, Move(2)))]
+        }
         _ => return Vec::new(),
     };
     first.has_replica = true;

@@ -4,6 +4,7 @@
 //! a replica receives, and only a volume of a later epoch can have another one destroyed.
 
 mod objects;
+mod order;
 mod paths;
 mod promote;
 mod receive;
@@ -16,6 +17,7 @@ use std::sync::atomic::Ordering;
 use serde_json::{Value, json};
 use zvolt_kernel::zfs::{self, PoolState};
 
+pub(super) use self::order::RequestOrder;
 pub(super) use self::paths::PathState;
 use super::protocol::{Action, Refusal, Request, Subject};
 use super::{Copies, busy, plan};
@@ -33,7 +35,7 @@ use crate::channel::peers::Handler;
 use crate::model::names;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, VolumeType, reason};
-use crate::ops::Locked;
+use crate::ops::{Locked, clock};
 use crate::store::{Objects, Store};
 
 /// The tag of the hold that keeps other programs from destroying a replica's newest snapshot.
@@ -84,7 +86,11 @@ impl<S: Store, H: CopyHost> Handler for Copies<S, H> {
         let answer = match serde_json::from_slice(request) {
             Ok(search) => self.answer_key_search(peer, &search),
             Err(_) => Request::parse(request).and_then(|request| {
+                let received = clock::now();
                 let volume = self.authorize(peer, &request)?;
+                let Subject { handle, place, .. } = &request.subject;
+                let _lock = self.lock_copy(handle, place)?;
+                self.order.admit(handle, &request.action, received)?;
                 self.carry_out(&request.subject, volume.as_deref(), request.action, stream)
             }),
         };
@@ -174,15 +180,21 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         }
     }
 
-    /// Carries out a request that is allowed.
-    pub(super) fn carry_out(
+    /// Stops serving a former volume of this host, without a request from its new one.
+    pub(super) fn step_down(&self, subject: &Subject, volume: &Volume) -> Result<(), Failure> {
+        let _lock = self.lock_copy(&subject.handle, &subject.place)?;
+        self.carry_out(subject, Some(volume), Action::StepDown, None)
+            .map(drop)
+    }
+
+    /// Carries out a request that is allowed. The caller holds the copy's lock.
+    fn carry_out(
         &self,
         subject: &Subject,
         volume: Option<&Volume>,
         action: Action,
         stream: Option<OwnedFd>,
     ) -> Result<Value, Failure> {
-        let _lock = self.lock_copy(&subject.handle, &subject.place)?;
         let mut visit = Visit {
             copies: self,
             subject,

@@ -129,8 +129,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             source,
             ..Subject::new(volume, theirs, &volume.place())
         };
-        self.copies
-            .carry_out(&subject, Some(volume), Action::StepDown, None)?;
+        self.copies.step_down(&subject, volume)?;
         Ok(failure)
     }
 

@@ -183,12 +183,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         {
             let found = copies.find(&volume.metadata.name, volume.spec.volume_type, &copy.place)?;
             if let Some(record) = found.and_then(|found| found.record) {
-                copies.carry_out(
-                    &Subject::new(volume, &record, &copy.place),
-                    Some(volume),
-                    Action::StepDown,
-                    None,
-                )?;
+                copies.step_down(&Subject::new(volume, &record, &copy.place), volume)?;
             }
         }
         Ok(())
