@@ -138,6 +138,10 @@ pub(super) fn base(
     }
 }
 
+pub(super) fn was_served() -> Failure {
+    diverged("it was served, and may have data of its own")
+}
+
 pub(super) fn diverged(why: &str) -> Failure {
     Failure::permanent(
         reason::DIVERGED,

@@ -84,6 +84,8 @@ pub(super) struct State {
     /// The UIDs of its Volumes that were removed before they were Ready.
     pub withdrawn: Vec<String>,
     pub was_deleted_in_full_pool: bool,
+    /// When its last move began to switch.
+    pub switched_at: Duration,
     pub had_copies: bool,
     pub was_resynced: bool,
     /// The store was restored to before its last arrival, and nobody has asked for a failover since. So none may lose anything.

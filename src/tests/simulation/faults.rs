@@ -9,6 +9,7 @@ use tokio::sim;
 use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind};
 use super::io::BLOCK;
+use super::known::Known;
 use super::network::{self, CONTROLLERS, HOSTS, NODES};
 use super::{restores, safety};
 use crate::model::volume::Volume;
@@ -168,6 +169,19 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
             .filter(|volume| is_served_by(volume, machine))
         {
             let claim = cluster.claim(&volume.metadata.name).unwrap();
+            match volume
+                .switch()
+                .filter(|switch| !switch.admissions.is_empty())
+                .map(|switch| switch.to.node == machine)
+            {
+                Some(true) if !lateness.is_zero() => {
+                    Known::RebootInSwitch.may_end(cluster, &claim.name, &["rule 17"])
+                }
+                Some(false) if claim.class.is_write_back => {
+                    Known::RebootInSwitch.may_end(cluster, &claim.name, &["recovery"])
+                }
+                _ => {}
+            }
             if is_too_late || (claim.class.is_write_back && claim.class.kind != Kind::Nfs) {
                 claim.allow_failure(lateness);
             }

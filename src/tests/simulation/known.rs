@@ -5,11 +5,16 @@ use tokio::sim;
 use super::cluster::Cluster;
 use crate::ops::Locked as _;
 
-/// An expected failure. The history goes on after all but the first.
+/// An expected failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Known {
-    /// A host that was away during a failover serves its old copy until it reaches the new one, if a restored store has forgotten it.
-    ForgottenFailover,
+    /// A restored store has forgotten where a volume has gone, and a second copy is served: by a host that has missed the failover, after
+    /// a failover to another copy, or because the volume is created again.
+    ForgottenArrival,
+    /// A pod loses its disk or hangs, because the destination of its move comes back without its pool, or the source without its cache.
+    RebootInSwitch,
+    /// A node stages a volume anew just before its move switches. It has only the old path then, and its pod needs healing.
+    RestageInSwitch,
     /// Copies take the last space of a pool.
     CopiesFillPool,
     /// A foreign snapshot on the source keeps a move from ending.
@@ -24,12 +29,14 @@ pub(super) enum Known {
     PassedReplicaDiverges,
     /// A deletion leaves a copy that last heard of the volume from an earlier host.
     CopyOfEarlierHostIsLeft,
-    /// A new volume that goes to another host, because its first one is down, leaves a dataset there.
+    /// A new volume that is given up, because its host has gone down, leaves a dataset there. That can block the next attempt.
     WithdrawnVolumeIsLeft,
     /// A full pool cannot note the copy of a deleted volume, which then gets only one attempt.
     FullPoolForgetsCopy,
     /// `--host-is-off` ends a pooled connection, also for the volumes that do not fail over.
     FailoverEndsNeighbours,
+    /// A snapshot that was received just before a power cut lacks its properties. It then counts as foreign, and keeps its copy.
+    BareSnapshotKeepsCopy,
     /// A key is kept for its user in another pool, and is not looked at again when that has gone too.
     KeyOfSeveralPoolsIsKept,
     /// A move or failover leaves a snapshot without an object, such as one that was just deleted. It keeps its dataset for good.
@@ -51,6 +58,16 @@ impl Known {
         Self::FailoverEndsLate,
     ];
 
+    /// Notes that its cause has occurred. If the history ends with a violation of one of these rules by this claim, that is this failure.
+    pub(super) fn may_end(self, cluster: &Cluster, claim: &str, rules: &'static [&'static str]) {
+        cluster
+            .report
+            .locked()
+            .possible_ends
+            .push((self, claim.to_owned(), rules));
+    }
+
+    /// Notes it, and lets the history go on.
     pub(super) fn found(self, cluster: &Cluster) {
         if cluster.report.locked().known.insert(self) {
             sim::note(format_args!("* expected failure {self:?}"));

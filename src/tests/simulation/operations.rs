@@ -12,7 +12,7 @@ use super::cluster::{Cluster, POOLS, number_in};
 use super::history::{Class, Operation};
 use super::ledger::moment;
 use super::network::{self, HOSTS};
-use super::pods;
+use super::{pods, restores};
 use crate::controller::failovers::plan::{Request, plan};
 use crate::controller::failovers::turn_of;
 use crate::controller::intents;
@@ -169,6 +169,7 @@ pub(super) async fn fail_over(cluster: &Cluster, request: &Request) -> requests:
     let mut restarts = Vec::new();
     for failover in plan(&Observed::read(store, setting).await?, request)?.failovers {
         let claim = cluster.claim(&failover.volume.metadata.name).unwrap();
+        restores::note_failover(cluster, &claim, &failover);
         restarts.extend(claim.state.locked().pods.iter().filter_map(|pod| {
             let pod = cluster.api.pod(&pod.name)?;
             Some(PodRestart {

@@ -73,6 +73,22 @@ fn a_failover_from_a_lost_host_goes_through_when_it_is_repeated_after_a_restore(
 }
 
 #[test]
+fn rule_16_a_diverged_copy_stays_if_a_restored_store_takes_it_for_that_of_a_move() {
+    assert_passes(
+        REPLICATED,
+        &[
+            strike(Fault::StoreRestoredTo("Copying"), 15),
+            ask(Move(2)),
+            ask(FailOver),
+        ],
+        &[
+            "pvc-0 is sent to depot",
+            "the copy in vault on storage2 may have data",
+        ],
+    );
+}
+
+#[test]
 fn an_idle_agent_is_reached_after_a_restore_has_brought_back_its_former_key() {
     assert_passes(
         REPLICATED,

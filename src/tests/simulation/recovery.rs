@@ -255,9 +255,11 @@ fn destroy_withdrawn(cluster: &Cluster, claim: &Claim) {
     let uids = claim.state.locked().withdrawn.clone();
     for disks in cluster.hosts.iter().map(|host| &host.disks) {
         for name in disks.datasets() {
+            let is_unfinished =
+                !uids.is_empty() && name.ends_with(&claim.name) && !name.contains("/replicas/");
             if disks
                 .property(&name, &property_name("uid"))
-                .is_some_and(|uid| uids.contains(&uid))
+                .map_or(is_unfinished, |uid| uids.contains(&uid))
             {
                 Known::WithdrawnVolumeIsLeft.found(cluster);
                 disks.destroy_by_hand(&name);
@@ -315,6 +317,13 @@ fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
                     if source.is_some() && claim.state.locked().was_deleted_in_full_pool =>
                 {
                     Some(Known::FullPoolForgetsCopy)
+                }
+                _ if disks
+                    .snapshots_of(&name)
+                    .iter()
+                    .any(|name| name.contains("@snapshot-") && disks.is_bare(name)) =>
+                {
+                    Some(Known::BareSnapshotKeepsCopy)
                 }
                 _ if has_orphan
                     && is_deleted(&name)

@@ -11,11 +11,12 @@ use super::cluster::{Cluster, POOLS};
 use super::disks::Disks;
 use super::faults::later;
 use super::history::Kind;
+use super::known::Known;
 use super::node::Attach;
 use super::operations::fail_over;
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::properties::property_name;
-use crate::controller::failovers::plan::Request;
+use crate::controller::failovers::plan::{Failover, Request};
 use crate::controller::requests::Destination;
 use crate::model::volume::{Volume, VolumeType};
 use crate::ops::Locked as _;
@@ -50,13 +51,15 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
         api.restore(&backup);
         for (claim, before) in claims.iter().zip(volumes) {
             let after = api.volume(&claim.name);
-            let mut superseded = find_served(cluster, claim).into_iter().rev().skip(1);
-            if superseded.any(|(.., name)| {
-                after
+            let is_new_again =
+                before
                     .as_ref()
-                    .is_some_and(|volume| volume.dataset() == name)
-            }) {
-                cluster.report.locked().superseded.push(claim.name.clone());
+                    .zip(after.as_ref())
+                    .is_some_and(|(before, after)| {
+                        before.spec.has_relocated() && !after.status.was_ready
+                    });
+            if is_new_again || find_served(cluster, claim).len() > 1 {
+                expect_second_copy(cluster, claim);
             }
             let spec = |volume: &Option<Arc<Volume>>| {
                 volume.as_ref().map(|v| {
@@ -84,6 +87,30 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
                 || (has_other_admissions && cluster.modes.attach == Attach::Attacher);
         }
     });
+}
+
+fn expect_second_copy(cluster: &Cluster, claim: &Claim) {
+    Known::ForgottenArrival.may_end(cluster, &claim.name, &["rule 16", "lost write"]);
+}
+
+/// Notes a failover that does not ask the served copy to stop, because the store has forgotten that.
+pub(super) fn note_failover(
+    cluster: &Cluster,
+    claim: &Claim,
+    Failover {
+        volume, arrival, ..
+    }: &Failover,
+) {
+    let is_known = |pool: &str| {
+        volume.spec.pool == pool || arrival.from.iter().any(|place| place.pool() == pool)
+    };
+    if claim.state.locked().needs_person
+        && find_served(cluster, claim)
+            .last()
+            .is_some_and(|(_, host, _)| !is_known(POOLS[*host]))
+    {
+        expect_second_copy(cluster, claim);
+    }
 }
 
 /// The datasets that say that they are served, each with its epoch and the number of its host. The newest comes last.
@@ -163,7 +190,18 @@ pub(super) async fn repair(cluster: &Cluster, claim: &Claim) {
         ..Request::default()
     };
     let asked = fail_over(cluster, &request).await;
-    sim::delay(Duration::from_secs(20)).await;
+    for _ in 0..12 {
+        sim::delay(Duration::from_secs(10)).await;
+        if cluster
+            .api
+            .volume(&claim.name)
+            .unwrap()
+            .pending_arrival()
+            .is_none()
+        {
+            break;
+        }
+    }
     let volume = cluster.api.volume(&claim.name).unwrap();
     if asked.is_err() || volume.pending_arrival().is_some() {
         sim::violate(

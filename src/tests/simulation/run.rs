@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sim::{self, Outcome, Violation};
+use tokio::sim::{self, Outcome};
 
 use super::cluster::Cluster;
 use super::history::{self, Action, Fault, History};
@@ -23,8 +23,8 @@ pub(super) struct Report {
     pub known: BTreeSet<Known>,
     /// Only its data was checked at the end, because a restored store needs a person.
     pub is_only_safe: bool,
-    /// The claims whose restored Volumes name a pool that has not heard of their failover.
-    pub superseded: Vec<String>,
+    /// See [`Known::may_end`].
+    pub possible_ends: Vec<(Known, String, &'static [&'static str])>,
     pub outcome: Outcome,
 }
 
@@ -81,15 +81,14 @@ pub(super) fn run_history(seed: u64, history: History, planted: Option<Planted>)
         outcome,
         ..std::mem::take(&mut *report.locked())
     };
-    let is_expected = |found: &mut Violation| {
-        ["rule 16", "lost write"].contains(&found.rule)
-            && report
-                .superseded
-                .iter()
-                .any(|name| found.message.contains(name))
-    };
-    if report.outcome.violation.take_if(is_expected).is_some() {
-        report.known.insert(Known::ForgottenFailover);
+    if let Some(found) = &report.outcome.violation
+        && let Some((known, ..)) = report
+            .possible_ends
+            .iter()
+            .find(|(_, claim, rules)| rules.contains(&found.rule) && found.message.contains(claim))
+    {
+        report.known.insert(*known);
+        report.outcome.violation = None;
     }
     report
 }

@@ -99,7 +99,12 @@ pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, err
     if claim.state.locked().may_fail(began) {
         return;
     }
-    if claim.class.is_pooled
+    let is_new_at_switch =
+        claim.state.locked().switched_at.abs_diff(began) < Duration::from_secs(4);
+    if !claim.class.is_pooled && is_new_at_switch && error.starts_with("namespace gone") {
+        Known::RestageInSwitch.found(cluster);
+        claim.allow_failure(Duration::ZERO);
+    } else if claim.class.is_pooled
         && error.ends_with("has failed over from its host")
         && cluster.faults.locked().has_declared_off
     {
@@ -134,9 +139,12 @@ fn claim_with(dataset: &str) -> Option<Arc<Claim>> {
     sim::get::<Cluster>()?.claim(dataset.rsplit('/').next()?)
 }
 
-/// Whether a restored store may have forgotten this replica, which nothing needs then.
-pub(super) fn may_be_forgotten(dataset: &str) -> bool {
-    claim_with(dataset).is_some_and(|claim| claim.state.locked().needs_person)
+/// Whether nothing needs this replica, because its claim is deleted or a restored store may have forgotten it.
+pub(super) fn is_abandoned(dataset: &str) -> bool {
+    claim_with(dataset).is_some_and(|claim| {
+        let state = claim.state.locked();
+        state.is_deleted || state.needs_person
+    })
 }
 
 /// Checks that somebody has asked to give up the data of this diverged copy.
@@ -218,6 +226,9 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
 fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
     state.last_host.clone_from(&new.spec.owner_node);
     state.had_copies |= !new.status.copies.is_empty();
+    if old.switch().is_none() && new.switch().is_some() {
+        state.switched_at = sim::elapsed();
+    }
     state.was_resynced |= new.spec.resyncs > 0;
     state.has_passed_replica |= old.place() != new.place() && old.spec.replica == new.spec.replica;
     if new.is_deleting() {

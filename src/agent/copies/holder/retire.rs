@@ -16,6 +16,7 @@ use crate::agent::host::snapshots::Dependents;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::volumes::plan::delete::{self, Next};
 use crate::model::names;
+use crate::model::volume::copies::CopyState;
 use crate::store::Store;
 
 impl<S: Store, H: CopyHost> Visit<'_, S, H> {
@@ -155,6 +156,18 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     }
 
     pub(super) fn discard(&mut self, copy: Option<Held>) -> Result<(), Failure> {
+        // Only a resync gives up a former volume. A restored store can take one for what a move has left (rule 16).
+        let listed = self
+            .volume
+            .filter(|v| !v.is_deleting())
+            .and_then(|v| v.copy_at(&self.subject.place));
+        if listed.is_some_and(|listed| listed.state != CopyState::Discarded)
+            && copy
+                .as_ref()
+                .is_some_and(|copy| matches!(copy.role(), Role::Served | Role::Diverged))
+        {
+            return Err(plan::was_served());
+        }
         match self.leave(copy)? {
             Some(copy) => self.step("copy.destroy", |copies| copies.destroy(&copy)),
             None => Ok(()),

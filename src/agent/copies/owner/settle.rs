@@ -17,13 +17,6 @@ use crate::store::{Objects, Store};
 fn note_spec(volume: &mut Volume) {
     let destinations: Vec<Place> = plan::destinations(volume).cloned().collect();
     volume.take_up_request(&destinations);
-    // Its destruction may stop halfway. So if its place is wanted again, it must not count as a copy that can follow.
-    for at in 0..volume.status.copies.len() {
-        let copy = &volume.status.copies[at];
-        if copy.state == CopyState::Following && plan::is_unwanted(volume, copy) {
-            give_up(&mut volume.status.copies[at]);
-        }
-    }
     let Volume { spec, status, .. } = volume;
     for place in destinations {
         if status.copies.iter().all(|copy| copy.place != place) {
@@ -39,14 +32,9 @@ fn note_spec(volume: &mut Volume) {
             .iter_mut()
             .filter(|copy| matches!(copy.state, CopyState::Diverged | CopyState::FailedOver))
         {
-            give_up(copy);
+            (copy.state, copy.as_of) = (CopyState::Discarded, None);
         }
     }
-}
-
-fn give_up(copy: &mut CopyStatus) {
-    copy.state = CopyState::Discarded;
-    copy.as_of = None;
 }
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {

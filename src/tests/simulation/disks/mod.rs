@@ -246,6 +246,15 @@ impl Disks {
         }
     }
 
+    /// Whether a snapshot has no user properties.
+    pub(crate) fn is_bare(&self, snapshot: &str) -> bool {
+        self.state
+            .locked()
+            .pool
+            .snapshot_info(snapshot)
+            .is_ok_and(|it| it.user_properties.is_empty())
+    }
+
     /// Full names, oldest first.
     pub(crate) fn snapshots_of(&self, dataset: &str) -> Vec<String> {
         let all = self
