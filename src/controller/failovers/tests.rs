@@ -328,3 +328,19 @@ fn rule_16_a_volume_that_a_restored_store_has_lost_goes_where_it_is_served_and_a
         assert_eq!(fail_over(host, named), Some(vec![place(host)]));
     }
 }
+
+#[test]
+fn rule_16_only_the_refused_place_gets_a_number_that_no_copy_knows() {
+    let mut volume = replicated("a", "", 0);
+    volume.relocate(&place(1), ArrivalKind::Failover);
+    volume.skip_arrivals(1);
+    assert!(
+        volume
+            .clone()
+            .relocate(&place(1), ArrivalKind::Failover)
+            .number
+            > 2
+    );
+    volume.relocate(&place(2), ArrivalKind::Failover);
+    assert_eq!(volume.pending_arrival().unwrap().number, 2);
+}

@@ -184,15 +184,6 @@ pub struct CopyStatus {
     pub message: String,
 }
 
-impl CopyStatus {
-    /// Gives it a state in which it receives nothing.
-    pub fn stop_following(&mut self, state: CopyState) {
-        self.state = state;
-        self.group.clear();
-        self.progress = None;
-    }
-}
-
 /// How far a transfer has come.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

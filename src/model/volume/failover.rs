@@ -78,7 +78,7 @@ impl Member {
         volume.metadata.name == self.name
             && volume.metadata.uid == self.uid
             && volume.place() == self.from
-            && volume.next_arrival() == self.arrival
+            && volume.next_arrival_in(&self.to) == self.arrival
     }
 
     /// The arrival of this failover, if it is the volume's last one.

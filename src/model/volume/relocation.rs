@@ -162,11 +162,7 @@ impl Volume {
     /// How far its move or failover has come.
     pub fn relocation(&self) -> Relocation<'_> {
         let arrival = self.spec.arrival.as_ref();
-        let pending = arrival
-            .filter(|arrival| arrival.number != self.status.arrival.number)
-            // Snapshots follow only a finished arrival. If that were repeated, it could promote a copy that is outdated by now.
-            .filter(|arrival| !(self.is_restored() && arrival.has_snapshots));
-        if let Some(arrival) = pending {
+        if let Some(arrival) = self.pending_arrival() {
             return Relocation::Arriving(arrival);
         }
         match (&self.status.moving, &self.spec.move_to) {
@@ -196,10 +192,12 @@ impl Volume {
 
     /// The move or failover that the new host has not completed yet. Until it has, the status still describes the old pool.
     pub fn pending_arrival(&self) -> Option<&Arrival> {
-        match self.relocation() {
-            Relocation::Arriving(arrival) => Some(arrival),
-            _ => None,
-        }
+        self.spec
+            .arrival
+            .as_ref()
+            .filter(|arrival| arrival.number != self.status.arrival.number)
+            // Snapshots follow only a finished arrival. If that were repeated, it could promote a copy that is outdated by now.
+            .filter(|arrival| !(self.is_restored() && arrival.has_snapshots))
     }
 
     /// Whether the volume is between two pools, so that no node can be admitted or fenced at the moment.
@@ -251,7 +249,15 @@ impl Volume {
         self.status.arrival.number
     }
 
-    /// The number that its next move or failover gets.
+    /// The number that a move or failover to this place gets. Another copy must still be able to find it outdated.
+    pub fn next_arrival_in(&self, to: &Place) -> u64 {
+        match self.pending_arrival() {
+            Some(pending) if *to != self.place() => pending.number.saturating_add(1),
+            _ => self.next_arrival(),
+        }
+    }
+
+    /// A number above that of every move or failover so far.
     pub fn next_arrival(&self) -> u64 {
         let last = self.spec.arrival.as_ref().map_or(0, |last| last.number);
         last.max(self.status.arrival.number).saturating_add(1)

@@ -26,7 +26,7 @@ impl Volume {
         from.retain(|place| place != to);
         from.sort();
         from.dedup();
-        let number = self.next_arrival();
+        let number = self.next_arrival_in(to);
         let (former_admissions, spec) = (self.admissions(), &mut self.spec);
         if old != *to
             && spec
@@ -121,10 +121,11 @@ impl Volume {
         self.status.moving = None;
     }
 
-    /// Stays at `Arriving`. Gives the next arrival a number above those that were `used` before the store was restored, so that it
-    /// does not count as a repeated one.
+    /// Stays at `Arriving`. If this arrival is asked for anew, it gets a number above those that were `used` before the store was restored.
     pub fn skip_arrivals(&mut self, used: u64) {
-        self.status.arrival.number = used.saturating_add(1);
+        // Arrivals in other places go on counting, and would seem complete if they met this number.
+        const GAP: u64 = 100;
+        self.status.arrival.number = used.saturating_add(GAP);
     }
 
     /// Forgets the move and the copies of a volume that is being deleted.

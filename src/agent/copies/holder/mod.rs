@@ -314,7 +314,9 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             (Action::Follow, copy) => self.follow(copy),
             (Action::Discard, copy) => self.discard(copy),
             (Action::Open { spec, admissions }, Some(copy)) => self.open(copy, *spec, &admissions),
-            (Action::RemovePaths, Some(copy)) if copy.role() == Role::Released => {
+            (Action::RemovePaths, Some(copy))
+                if matches!(copy.role(), Role::Released | Role::Diverged) =>
+            {
                 self.leave(Some(copy)).map(drop)
             }
             (_, Some(copy))

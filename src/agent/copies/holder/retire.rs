@@ -161,14 +161,9 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             .volume
             .filter(|v| !v.is_deleting())
             .and_then(|v| v.copy_at(&self.subject.place));
-        if listed.is_some_and(|listed| listed.state != CopyState::Discarded)
-            && copy
-                .as_ref()
-                .is_some_and(|copy| matches!(copy.role(), Role::Served | Role::Diverged))
-        {
-            return Err(plan::was_served());
-        }
+        let is_unasked = listed.is_some_and(|listed| listed.state != CopyState::Discarded);
         match self.leave(copy)? {
+            Some(copy) if is_unasked && copy.role() == Role::Diverged => Err(plan::was_served()),
             Some(copy) => self.step("copy.destroy", |copies| copies.destroy(&copy)),
             None => Ok(()),
         }

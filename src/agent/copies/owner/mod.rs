@@ -179,7 +179,13 @@ impl<'a, S: Store, H: CopyHost> Job<'a, S, H> {
 
     /// Reads the volume again. Fails if it is not where the job has found it any more.
     fn refresh(&self, volume: &mut Volume) -> Result<(), Failure> {
-        let identity = |v: &Volume| (v.metadata.uid.clone(), v.place(), v.next_arrival());
+        let identity = |v: &Volume| {
+            (
+                v.metadata.uid.clone(),
+                v.place(),
+                v.spec.arrival.as_ref().map(|arrival| arrival.number),
+            )
+        };
         let found = self
             .read(&volume.metadata.name)?
             .filter(|found| identity(found) == identity(volume));

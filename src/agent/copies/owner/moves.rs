@@ -61,6 +61,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let route = &mut self
             .open_route(volume, to)
             .inspect_err(|failure| self.report_failure(volume, to, 0, failure))?;
+        self.start_over_if_useless(route)?;
         // The first increments run without a break, or we could not tell whether they shrink.
         let has_all = route
             .found
@@ -110,6 +111,26 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             admissions = self.add_paths(route)?;
         }
         self.switch(route, &admissions).map(|()| Attempt::Switched)
+    }
+
+    /// Destroys what is left of an earlier copy, as of a cancelled move, if no increment fits it. The replica waits for a resync instead.
+    fn start_over_if_useless(&self, route: &mut Route) -> Result<(), Failure> {
+        let base = route.base().ok().flatten().map(|base| base.guid);
+        let newest = route
+            .found
+            .snapshots
+            .iter()
+            .rfind(|s| Some(s.guid) == base || s.purpose != Purpose::Other);
+        let is_useless =
+            route.found.record.is_some() && newest.is_none_or(|newest| Some(newest.guid) != base);
+        let place = &route.subject.place;
+        if !is_useless || route.volume.spec.replica.as_ref() == Some(place) {
+            return Ok(());
+        }
+        self.update_copy(&mut route.volume, place, |copy| copy.as_of = None)?;
+        self.tell(&route.subject, Action::Discard)?;
+        route.found = self.ask(&route.subject, Action::Observe)?;
+        Ok(())
     }
 
     fn add_paths(&self, route: &Route) -> Result<Vec<NamespaceAdmission>, Failure> {

@@ -241,8 +241,6 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         sent: u64,
         failure: &Failure,
     ) {
-        // A copy that only a move needs can start over, as it must if a cancel has begun to destroy it.
-        let starts_over = volume.may_move_to(place) && volume.spec.replica.as_ref() != Some(place);
         let reported = self.update_copy(volume, place, |copy| {
             copy.sent_bytes += sent;
             if !self.is_stopped() {
@@ -251,11 +249,8 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             if failure.reason == reason::DIVERGED
                 && matches!(copy.state, CopyState::Following | CopyState::MovedAway)
             {
-                copy.stop_following(if starts_over && copy.state == CopyState::Following {
-                    CopyState::Discarded
-                } else {
-                    CopyState::Diverged
-                });
+                (copy.state, copy.group, copy.progress) =
+                    (CopyState::Diverged, String::new(), None);
             }
         });
         if let Err(error) = reported {

@@ -83,10 +83,6 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 return Err(self.give_way(volume, theirs, place)?);
             }
             Some(theirs) if theirs.role != Role::Replica => {
-                // From here on only a resync destroys it, even if a move wants its place.
-                self.update_copy(&mut volume.clone(), place, |copy| {
-                    copy.stop_following(CopyState::Diverged)
-                })?;
                 return Err(plan::was_served());
             }
             _ => {}
