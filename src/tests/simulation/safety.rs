@@ -139,11 +139,12 @@ fn claim_with(dataset: &str) -> Option<Arc<Claim>> {
     sim::get::<Cluster>()?.claim(dataset.rsplit('/').next()?)
 }
 
-/// Whether nothing needs this replica, because its claim is deleted or a restored store may have forgotten it.
-pub(super) fn is_abandoned(dataset: &str) -> bool {
+/// Whether nothing needs this copy: its volume is deleted, or it is a replica that a restored store may have forgotten.
+pub(super) fn is_abandoned(host: &str, dataset: &str, role: Role) -> bool {
     claim_with(dataset).is_some_and(|claim| {
         let state = claim.state.locked();
-        state.is_deleted || state.needs_person
+        (state.is_deleted && state.last_copies.iter().any(|copy| copy == host))
+            || (state.needs_person && role == Role::Replica)
     })
 }
 

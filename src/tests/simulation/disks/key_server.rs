@@ -161,7 +161,7 @@ impl Keys {
                 let is_user = |name: &&String| {
                     state.pool.secret_of(name) == Some(&secret)
                         && needs_key(state.role(name))
-                        && !(state.role(name) == Role::Replica && safety::is_abandoned(name))
+                        && !safety::is_abandoned(&disks.machine, name, state.role(name))
                 };
                 if let Some(user) = state.pool.datasets().find(is_user) {
                     sim::violate(
