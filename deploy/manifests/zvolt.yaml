@@ -1421,6 +1421,15 @@ spec:
                       description: Whether the volumes have got their new owners,
                         so that only the pods are left.
                       type: boolean
+                    lastReports:
+                      description: For each of `hostsOff`, its `status.observedAt`
+                        at the time of the request. A host with another one has come
+                        back.
+                      items:
+                        maxLength: 64
+                        type: string
+                      maxItems: 256
+                      type: array
                     members:
                       description: The volumes, in the order in which they get their
                         new owners.
