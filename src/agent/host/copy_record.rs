@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::aside::is_set_aside;
 use super::dataset::Dataset;
 use crate::model::names;
 use crate::model::volume::copies::Place;
@@ -67,7 +68,8 @@ impl CopyRecord {
 
 /// Whether a dataset in the place of a volume may be served, snapshotted and cloned.
 pub(crate) fn is_served(dataset: &Dataset) -> bool {
-    CopyRecord::of(dataset).is_none_or(|record| record.role == Role::Served)
+    !is_set_aside(dataset)
+        && CopyRecord::of(dataset).is_none_or(|record| record.role == Role::Served)
 }
 
 /// The name, after the `@`, of the snapshot that is taken at this moment to be sent. A received snapshot has no properties at first, so

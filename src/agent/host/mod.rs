@@ -4,6 +4,7 @@
 //! implements the traits on the real kernel, and `tests::sim` simulates them.
 
 pub(crate) mod access;
+pub(crate) mod aside;
 pub(crate) mod changed_blocks;
 pub(crate) mod checks;
 pub(crate) mod claim;

@@ -187,6 +187,13 @@ pub enum DatasetAct {
         /// `dataset@component`.
         snapshot: String,
     },
+    /// Rename a dataset that enters or leaves the trash. If it becomes a volume, its parent is made if that is missing.
+    Rename {
+        /// Full dataset name.
+        from: String,
+        /// The new name.
+        to: String,
+    },
     /// Rename the dataset of a deleted volume to keep it for its snapshots. The new parent dataset is made if it is
     /// missing.
     KeepDeleted {
@@ -218,6 +225,7 @@ impl ops::Step for DatasetAct {
             Self::Promote { .. } => "zfs.promote",
             Self::Unreserve { .. } => "zfs.unreserve",
             Self::Rollback { .. } => "zfs.rollback",
+            Self::Rename { .. } => "zfs.rename",
             Self::KeepDeleted { .. } => "zfs.bury",
         }
     }

@@ -1,6 +1,7 @@
 //! The reconcile machinery that all kinds of objects share. Each kind implements [`object::Reconciled`].
 
 mod access;
+mod aside;
 pub(crate) mod error;
 pub(crate) mod filesystems;
 pub(crate) mod listing;
@@ -229,7 +230,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
         effects.has_changed_space |= act.name().starts_with("zfs.");
         if let VolumeAct::Dataset(
-            DatasetAct::Promote { from, clone: to } | DatasetAct::KeepDeleted { from, to },
+            DatasetAct::Promote { from, clone: to }
+            | DatasetAct::KeepDeleted { from, to }
+            | DatasetAct::Rename { from, to },
         ) = act
         {
             self.snapshot_moves.record(from, to);

@@ -68,7 +68,9 @@ impl Scans {
         let scope = match act {
             VolumeAct::Snapshot(SnapshotAct::Destroy { snapshot, .. }) => snapshot.as_str(),
             VolumeAct::Dataset(
-                DatasetAct::Promote { from, .. } | DatasetAct::KeepDeleted { from, .. },
+                DatasetAct::Promote { from, .. }
+                | DatasetAct::KeepDeleted { from, .. }
+                | DatasetAct::Rename { from, .. },
             ) => pool_of(from),
             _ => return None,
         };

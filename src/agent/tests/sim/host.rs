@@ -546,7 +546,7 @@ impl Datasets for SimHost {
             DatasetAct::Rollback { snapshot } => {
                 self.world.lock().unwrap().rollback(snapshot)?;
             }
-            DatasetAct::KeepDeleted { from, to } => {
+            DatasetAct::KeepDeleted { from, to } | DatasetAct::Rename { from, to } => {
                 let mut world = self.world.lock().unwrap();
                 world.assert_not_exported(from);
                 world.rename(from, to)?;

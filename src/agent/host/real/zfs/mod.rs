@@ -29,6 +29,7 @@ use self::holes::Holes;
 use self::space::status_without_space;
 use super::KernelHost;
 use super::zfs_errors::{succeed_if_gone, zfs_failure};
+use crate::agent::host::aside::is_renamed;
 use crate::agent::host::dataset::{Dataset, Reserved, Storage, pool_of};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost as _;
@@ -226,6 +227,14 @@ impl Datasets for KernelHost {
                 self.destroy_bookmarks_after(snapshot)
                     .map_err(zfs_failure)?;
                 self.when_released(|| self.zfs.rollback_to(snapshot))
+            }
+            DatasetAct::Rename { from, to } => {
+                match names::is_filesystem(to) {
+                    _ if is_renamed(to) => {}
+                    true => self.ensure_filesystem_parent(names::base_of(to))?,
+                    false => self.ensure_parent_datasets(names::base_of(to))?,
+                }
+                self.zfs.rename(from, to).map_err(zfs_failure)
             }
             DatasetAct::KeepDeleted { from, to } => self.keep_deleted_zvol(from, to),
         }

@@ -5,6 +5,7 @@ use std::time::Instant;
 use zvolt_kernel::zfs::{Error, PoolState};
 use zvolt_sim_zfs::{Change, Pool, full_reservation};
 
+use crate::agent::host::aside::is_renamed;
 use crate::agent::host::copies::{Children, CopyDatasets, ZfsCalls};
 use crate::agent::host::dataset::{Dataset, Storage};
 use crate::agent::host::failure::Failure;
@@ -170,6 +171,14 @@ impl Datasets for SimHost {
                     zfs.disks
                         .change(snapshot, Change::Rollback(snapshot.clone()))
                 })
+            }
+            DatasetAct::Rename { from, to } => {
+                match names::is_filesystem(to) {
+                    _ if is_renamed(to) => {}
+                    true => self.ensure_parent_of(Children::Filesystems, names::base_of(to))?,
+                    false => self.ensure_parent_of(Children::Zvols, names::base_of(to))?,
+                }
+                zfs.disks.rename(from, to).map_err(zfs_failure)
             }
             DatasetAct::KeepDeleted { from, to } => self.keep_deleted(from, to),
         }
