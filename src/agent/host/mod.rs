@@ -25,6 +25,7 @@ pub(crate) mod pools;
 pub(crate) mod port_group;
 pub(crate) mod properties;
 pub(crate) mod real;
+pub(crate) mod reserve;
 pub(crate) mod site;
 pub(crate) mod snapshots;
 pub(crate) mod space;

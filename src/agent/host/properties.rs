@@ -15,6 +15,9 @@ pub const SIZE: &str = "size";
 /// The user property with the number of the volume's last complete move or failover. Copies get it like any other property.
 pub(crate) const ARRIVAL: &str = "arrival";
 
+/// The user property of a pool's container with the lowest namespace ID that was never given out.
+pub(crate) const NAMESPACES: &str = "namespaces";
+
 /// The full name of the user property `key` of zvolt.
 pub fn property_name(key: &str) -> String {
     format!("{PROPERTY_PREFIX}:{key}")

@@ -26,6 +26,13 @@ pub struct Space {
     pub recorded_size: Option<u64>,
 }
 
+impl Space {
+    /// The bytes that are available besides the dataset's own reservation. A burst of writes fails without any, even on a thick volume.
+    pub fn unreserved(&self) -> u64 {
+        self.available.saturating_sub(self.unused_refreservation)
+    }
+}
+
 /// What a filesystem needs from the datasets above it in order to grow, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {

@@ -64,6 +64,11 @@ pub enum DatasetAct {
         /// The `encryptionKeyRef` of its key; `None` for a filesystem that is not encrypted.
         key: Option<String>,
     },
+    /// Create a filesystem that is never mounted, unless it exists. Its parent must exist.
+    CreateEmpty {
+        /// Full dataset name.
+        dataset: String,
+    },
     /// Load the key of the dataset's encryption root.
     LoadKey {
         /// Full dataset name.
@@ -207,7 +212,9 @@ pub enum DatasetAct {
 impl ops::Step for DatasetAct {
     fn name(&self) -> &'static str {
         match self {
-            Self::Create { .. } | Self::CreateFilesystem { .. } => "zfs.create",
+            Self::Create { .. } | Self::CreateFilesystem { .. } | Self::CreateEmpty { .. } => {
+                "zfs.create"
+            }
             Self::LoadKey { .. } => "zfs.load-key",
             Self::SetRoot { .. } => "zfs.set-root",
             Self::Set { .. } => "zfs.set",

@@ -12,5 +12,6 @@ mod importer;
 pub(crate) mod known;
 pub(crate) mod moves;
 pub(crate) mod report;
+mod reserves;
 pub(crate) mod settle;
 mod write_caches;

@@ -106,6 +106,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             {
                 tracing::warn!(%error, pool = pool.name, "whose pool this is cannot be read or written");
             }
+            if pool.is_usable() {
+                self.keep_reserves(pool);
+            }
         }
         let mut standby = Vec::new();
         for pool in self.site.port_groups().filter_map(|g| g.pool.as_ref()) {

@@ -40,6 +40,7 @@ use crate::agent::host::access::Access;
 use crate::agent::host::claim::Claims;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::{PoolLock, PoolLocks};
+use crate::agent::host::reserve::loans::WorkingReserve;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
@@ -114,6 +115,7 @@ pub(crate) struct Reconciler<S, H> {
     /// How the controllers reach this agent.
     pub(crate) changed_blocks_endpoint: Option<CopyEndpoint>,
     pub(crate) scans: Scans,
+    pub(crate) reserve: WorkingReserve,
     pub(crate) filesystems: KnownFilesystems,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
@@ -156,6 +158,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             other_hosts: OnceLock::new(),
             changed_blocks_endpoint: None,
             scans: Scans::default(),
+            reserve: WorkingReserve::default(),
             filesystems: KnownFilesystems::default(),
             pool_gates: PoolGates::default(),
             claims: Claims::default(),

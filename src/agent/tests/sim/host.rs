@@ -432,6 +432,13 @@ impl Datasets for SimHost {
     fn act_on_dataset(&self, act: &DatasetAct, deadline: Instant) -> Result<(), Failure> {
         self.record(act.name().into())?;
         match act {
+            DatasetAct::CreateEmpty { dataset } => {
+                self.world
+                    .lock()
+                    .unwrap()
+                    .filesystems
+                    .insert(dataset.clone());
+            }
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline)?,
             DatasetAct::Create {
                 spec,

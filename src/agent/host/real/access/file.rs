@@ -20,7 +20,7 @@ use crate::model::volume::reason;
 const FILE: &str = "record.json";
 const NEW_FILE: &str = "record.new";
 
-/// Creates the dataset if it is missing. Its reservation lets keys change in a full pool.
+/// Creates the dataset if it is missing. `reserve::prepare` raises its reservation, so that keys can change in a full pool.
 pub(crate) fn create_dataset(zfs: &Zfs, pool: &str) -> Result<(), zfs::Error> {
     let dataset = dataset_of(pool);
     if zfs.exists(&dataset)? {

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use zvolt_kernel::zfs::{Counter, Error, PoolState, Zfs};
 
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::property_name;
+use crate::agent::host::properties::{NAMESPACES, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::model::volume::reason;
 use crate::ops::{Locked as _, threads};
@@ -137,7 +137,7 @@ impl NamespaceIds {
     fn reserve_block(&self, name: &str, guid: u64) -> Result<Range<u32>, Failure> {
         let counter = Counter {
             dataset: format!("{name}/csi"),
-            property: property_name("namespaces"),
+            property: property_name(NAMESPACES),
             first: FIRST,
         };
         let block = self

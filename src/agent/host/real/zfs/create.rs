@@ -12,6 +12,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::real::keys::job::NewDataset;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::real::{KernelHost, access};
+use crate::agent::host::reserve;
 use crate::model::names;
 use crate::model::volume::{Provisioning, reason};
 use crate::ops::Locked as _;
@@ -90,8 +91,9 @@ impl KernelHost {
     fn ensure_parent(&self, parent: &str, inherited: &[(&str, &str)]) -> Result<(), Failure> {
         let found = match self.zfs.properties_and_sources(parent) {
             Err(zfs::Error::NotFound { .. }) => {
-                let made = self.create_parent(parent);
-                made.and_then(|()| self.zfs.properties_and_sources(parent))
+                self.create_parent(parent).map_err(zfs_failure)?;
+                self.prepare_for_full_pool(names::base_of(parent));
+                self.zfs.properties_and_sources(parent)
             }
             found => found,
         };
@@ -107,6 +109,14 @@ impl KernelHost {
             set.map_err(zfs_failure)?;
         }
         Ok(())
+    }
+
+    /// Does not wait for the next report, because the first volume may take all the space.
+    fn prepare_for_full_pool(&self, base: &str) {
+        let prepared = reserve::prepare(self, pool_of(base));
+        if let Err(error) = prepared.and_then(|()| reserve::prepare(self, base)) {
+            tracing::debug!(%error, base, "the working reserve is made later");
+        }
     }
 
     /// Creates a parent dataset of volumes and its container. It never creates the base, which belongs to the user, and fails if that is

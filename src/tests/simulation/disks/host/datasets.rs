@@ -15,6 +15,7 @@ use crate::agent::host::properties::property_name;
 use crate::agent::host::real::zfs::zvols::DEVICE_TIMEOUT;
 use crate::agent::host::real::zfs::{check_guid, is_set};
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
+use crate::agent::host::reserve;
 use crate::agent::host::zfs::{DatasetAct, Datasets};
 use crate::model::names;
 use crate::model::storage_node::PoolStatus;
@@ -108,6 +109,10 @@ impl Datasets for SimHost {
                 self.create_filesystem(spec, key.as_deref())
             }
             DatasetAct::Clone { spec, thick } => self.create_clone(spec, *thick, deadline),
+            DatasetAct::CreateEmpty { dataset } => zfs
+                .disks
+                .ensure_filesystem(dataset, &[])
+                .map_err(zfs_failure),
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline),
             DatasetAct::SetRoot { dataset, .. } => zfs.mount_briefly(dataset),
             DatasetAct::Set {
@@ -204,9 +209,16 @@ impl CopyDatasets for SimHost {
             Children::Replicas => (names::replica_parent(base), ("volmode", "none")),
         };
         self.existing(base)?;
-        disks
-            .ensure_filesystem(&parent, &[inherited])
-            .map_err(zfs_failure)?;
+        match self.dataset(&parent)? {
+            Some(found) if found.own.contains_key(inherited.0) => {}
+            Some(_) => self.zfs.set(&parent, inherited.0, inherited.1)?,
+            None => {
+                disks
+                    .ensure_filesystem(&parent, &[inherited])
+                    .map_err(zfs_failure)?;
+                drop(reserve::prepare(self, base));
+            }
+        }
         if children == Children::Zvols {
             self.zfs
                 .namespace_ids

@@ -1,0 +1,144 @@
+//! The space that zvolt keeps back, so that a full pool cannot keep itself full.
+//!
+//! In a full pool, ZFS still sets properties, renames and destroys. It refuses new datasets, snapshots, bookmarks and writes. So zvolt's own
+//! datasets are created ahead of time, and an empty one holds a reservation, the *working reserve*, which [`loans`] gives up for the rest.
+
+pub(crate) mod loans;
+
+use super::dataset::{Dataset, volume_parents};
+use super::failure::Failure;
+use super::keys::notes_dataset;
+use super::space::Space;
+use super::zfs::{DatasetAct, Datasets};
+use crate::model::names;
+use crate::ops::clock;
+
+const MIB: u64 = 1 << 20;
+
+/// The user property of a reserve with the bytes that it held before a loan. It is set only while the loan lasts.
+const LENT: &str = "lent";
+
+/// What the dataset with the keys of nodes reserves, in bytes. ZFS counts each block that is not yet on disk 24 times.
+pub(crate) const ROOM_FOR_KEYS: u64 = 64 * MIB;
+
+/// The dataset that holds the working reserve of a base.
+pub(crate) fn dataset_of(base: &str) -> String {
+    format!("{}/reserve", names::container(base))
+}
+
+/// The size of the working reserve in a pool or quota of `total` bytes. It grows with the pool, because the last writes can take a pool
+/// beyond its limit by 1/768 of its size.
+pub(crate) fn size_for(total: u64) -> u64 {
+    if total < 512 * MIB {
+        return 0;
+    }
+    let bytes = (total / 256).clamp(128 * MIB, 8192 * MIB);
+    bytes.min(total / 16) / MIB * MIB
+}
+
+/// The bytes that copies leave free for the served volumes of a base with this space.
+pub(crate) fn margin(space: &Space) -> u64 {
+    (space.used.saturating_add(space.available) / 32).clamp(8 * MIB, 16384 * MIB)
+}
+
+/// The bytes below a base that only seem free, because a working reserve has lent them.
+pub(crate) fn lent_bytes(host: &impl Datasets, base: &str) -> Result<u64, Failure> {
+    let reserves = reserves_of(host, base)?;
+    let owed = |it: &Reservation| Some(it.before_loan()?.saturating_sub(it.held()));
+    Ok(reserves
+        .iter()
+        .filter_map(owed)
+        .fold(0, u64::saturating_add))
+}
+
+/// Creates what a base needs once it is full, and raises its reservations as far as there is room. Its container must exist. Blocks.
+pub(crate) fn prepare(host: &impl Datasets, base: &str) -> Result<(), Failure> {
+    let is_pool = !base.contains('/');
+    let size = size_for(limit_of(host, base)?);
+    let mut needed = Vec::from(volume_parents(base));
+    needed.push(names::replica_parent(base));
+    needed.extend(is_pool.then(|| notes_dataset(base)));
+    needed.extend((size > 0).then(|| dataset_of(base)));
+    for dataset in needed {
+        if host.dataset(&dataset)?.is_none() {
+            host.act_on_dataset(&DatasetAct::CreateEmpty { dataset }, clock::now())?;
+        }
+    }
+    if is_pool && size > 0 {
+        raise(host, super::access::dataset_of(base), ROOM_FOR_KEYS)?;
+    }
+    raise(host, dataset_of(base), size)
+}
+
+/// The size of a pool, or the smallest quota of another base. That is 0 if it has none, because the pool's reserve then serves it.
+fn limit_of(host: &impl Datasets, base: &str) -> Result<u64, Failure> {
+    let mut limits = Vec::new();
+    for name in names::ancestors(&names::container(base)) {
+        let space = host.dataset(name)?.map(|it| it.space).unwrap_or_default();
+        if name.contains('/') {
+            limits.extend(space.quota);
+        } else if name == base {
+            limits.push(space.used.saturating_add(space.available));
+        }
+    }
+    Ok(limits.into_iter().min().unwrap_or(0))
+}
+
+/// Raises a reservation towards `size`. As much again stays free, so this never fills a pool.
+fn raise(host: &impl Datasets, name: String, size: u64) -> Result<(), Failure> {
+    let Some(found) = Reservation::read(host, name)? else {
+        return Ok(());
+    };
+    let possible = size.min(found.held() + found.free().saturating_sub(size));
+    // The size of a pool wavers, and each change is a write.
+    match found.before_loan().is_none() && possible > found.held() + size / 8 {
+        true => found.hold(host, possible),
+        false => Ok(()),
+    }
+}
+
+/// The reserve of the pool, and then that of the base, as far as they exist.
+fn reserves_of(host: &impl Datasets, base: &str) -> Result<Vec<Reservation>, Failure> {
+    let mut all = vec![dataset_of(names::pool_of(base)), dataset_of(base)];
+    all.dedup();
+    let read = |name| Reservation::read(host, name).transpose();
+    all.into_iter().filter_map(read).collect()
+}
+
+/// A dataset with a `refreservation`, as it was when it was read.
+struct Reservation {
+    name: String,
+    found: Dataset,
+}
+
+impl Reservation {
+    fn read(host: &impl Datasets, name: String) -> Result<Option<Self>, Failure> {
+        Ok(host.dataset(&name)?.map(|found| Self { name, found }))
+    }
+
+    fn held(&self) -> u64 {
+        self.found.space.refreservation
+    }
+
+    fn free(&self) -> u64 {
+        self.found.space.unreserved()
+    }
+
+    fn before_loan(&self) -> Option<u64> {
+        self.found.property(LENT)?.parse().ok()
+    }
+
+    fn hold(&self, host: &impl Datasets, bytes: u64) -> Result<(), Failure> {
+        self.set(host, "refreservation", &bytes.to_string())
+    }
+
+    fn set(&self, host: &impl Datasets, property: &str, value: &str) -> Result<(), Failure> {
+        let act = DatasetAct::Set {
+            dataset: self.name.clone(),
+            guid: self.found.guid,
+            property: property.to_owned(),
+            value: value.to_owned(),
+        };
+        host.act_on_dataset(&act, clock::now())
+    }
+}

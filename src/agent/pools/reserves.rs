@@ -1,0 +1,43 @@
+//! Looks after the working reserves of a pool, with each report.
+
+use crate::agent::host::failure::Failure;
+use crate::agent::host::properties::NAMESPACES;
+use crate::agent::host::{Host, reserve};
+use crate::agent::reconcile::Reconciler;
+use crate::model::names;
+use crate::model::storage_node::PoolStatus;
+use crate::store::Store;
+
+impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Deducts what is lent from the free space, so that it neither attracts new volumes nor lets healing restart the pods that have filled
+    /// the pool. Then takes back and raises the reserves.
+    pub(super) fn keep_reserves(&self, pool: &mut PoolStatus) {
+        let Some(_entered) = self.pool_gates.enter(&pool.name) else {
+            return;
+        };
+        let mut bases = vec![(&pool.name, &mut pool.available)];
+        let datasets = pool.datasets.iter_mut().flatten();
+        let in_use = datasets.filter(|dataset| dataset.used > 0);
+        bases.extend(in_use.map(|dataset| (&dataset.name, &mut dataset.available)));
+        for (base, available) in &mut bases {
+            let lent = reserve::lent_bytes(&self.host, base).unwrap_or(0);
+            **available = available.saturating_sub(lent);
+        }
+        for (base, _) in bases {
+            let prepare = || self.prepare_if_served(base);
+            if let Err(error) = self.reserve.take_back(&self.host, base, prepare) {
+                tracing::debug!(%error, base, "the working reserve is looked at again later");
+            }
+        }
+    }
+
+    /// A pool without a counter of its own may be the target of a `zfs receive`, which a new dataset would break.
+    fn prepare_if_served(&self, base: &str) -> Result<(), Failure> {
+        match self.host.dataset(&names::container(names::pool_of(base)))? {
+            Some(found) if found.property(NAMESPACES).is_some() => {
+                reserve::prepare(&self.host, base)
+            }
+            _ => Ok(()),
+        }
+    }
+}
