@@ -280,6 +280,11 @@ impl Zfs {
         self.read_dataset(dataset, props::received)
     }
 
+    /// Like [`Self::received_properties`], for the native properties.
+    pub fn received_native_properties(&self, dataset: &str) -> Result<Properties, Error> {
+        self.read_dataset(dataset, props::received_native)
+    }
+
     /// Opens a filesystem or volume, and calls `read` on it.
     pub(super) fn read_dataset<T: Send + 'static>(
         &self,

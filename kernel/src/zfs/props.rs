@@ -213,6 +213,13 @@ pub(super) fn received(dataset: &Dataset<'_>) -> Properties {
         .map_or_else(Properties::new, |all| user_properties(all, RECEIVED))
 }
 
+/// The received native properties of an open dataset.
+pub(super) fn received_native(dataset: &Dataset<'_>) -> Properties {
+    let all = dataset.properties().into_iter().flat_map(NvRef::lists);
+    let received = all.filter(|(_, entry)| entry.text("source").as_deref() == Some(RECEIVED));
+    texts(dataset, received)
+}
+
 /// The value of a user property, also when it is inherited or received.
 pub(super) fn effective_user_value(dataset: &Dataset<'_>, property: &str) -> Option<String> {
     dataset.properties()?.list(property)?.text("value")

@@ -2,6 +2,7 @@
 //! properties of its dataset. Only [`make_received_properties_local`] and [`claim_pools`] write to ZFS.
 
 mod copies;
+mod received;
 mod recorded;
 mod snapshots;
 #[cfg(test)]
@@ -22,19 +23,19 @@ use crate::agent::host::key_record::reference_in;
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::real::nfs;
 use crate::agent::host::real::zfs::bases::Bases;
-use crate::agent::host::real::zfs::write_user_properties;
 use crate::agent::host::site::Site;
 use crate::agent::host::snapshots::{Owner, owner};
 use crate::agent::volumes::existing;
 use crate::agent::volumes::plan::{preconditions, sharing};
 use crate::model::authentication;
-use crate::model::names::{self, PROPERTY_PREFIX};
+use crate::model::names;
 use crate::model::parameters::vol_block_size;
 use crate::model::volume::{
     Admission, AttachMode, Claim, FsType, Volume, VolumeMode, VolumeSpec, VolumeStatus,
 };
 
 pub use self::copies::{FoundCopy, find_copies};
+pub use self::received::make_received_properties_local;
 pub use self::snapshots::{FoundSnapshot, snapshots};
 pub use crate::agent::host::copy_record::{CopyRecord, Role};
 
@@ -51,7 +52,7 @@ pub struct BackingDataset {
     pub snapshots: Vec<zfs::Snapshot>,
     /// The Volume's uid that was written at the dataset's creation.
     pub uid: Option<String>,
-    /// The user properties that came with it from another pool (`zfs receive`). The agent ignores received properties
+    /// The properties that came with it from another pool (`zfs receive`). The agent ignores received properties
     /// until [`make_received_properties_local`] is called.
     pub received: Properties,
     /// The Volume as the agent of this host would serve it, or why it cannot be rebuilt.
@@ -188,20 +189,6 @@ fn find_in_pool(
     Ok(copy)
 }
 
-/// Turns the received properties of a replica and of its snapshots into local properties, so that the agent accepts them. Blocks.
-pub fn make_received_properties_local(backing: &BackingDataset) -> Result<(), Failure> {
-    let zfs = Zfs::load().map_err(Failure::kernel)?;
-    // Write the dataset's properties last. If we are interrupted, it is then still seen as a replica, and the next call starts over.
-    for snapshot in &backing.snapshots {
-        let properties = snapshot.user_properties.iter();
-        for (key, value) in properties.filter(|(key, _)| key.starts_with(PROPERTY_PREFIX)) {
-            let set = zfs.set_snapshot_property(&snapshot.name, key, value);
-            set.map_err(Failure::kernel)?;
-        }
-    }
-    write_user_properties(&zfs, &backing.dataset, backing.received.iter()).map_err(Failure::kernel)
-}
-
 /// Finds the pools of these datasets that belong to another cluster. Maps each pool to the host that claimed it, and when. Blocks.
 pub fn foreign_pools(
     datasets: &[BackingDataset],
@@ -287,13 +274,13 @@ fn inspect(
     let mut received = Properties::new();
     // A dataset without a handle may be a replica, whose record is in the properties that came with `zfs receive`.
     if !found.properties.contains_key(&property_name("handle")) {
-        received = zfs.received_properties(&name).map_err(Failure::kernel)?;
-        received.retain(|key, _| key.starts_with(PROPERTY_PREFIX));
-        // A backup that was sent from one of zvolt's replicas could never be served if it kept that role.
-        received.retain(|key, text| {
-            *key != property_name(COPY) || CopyRecord::parse(text).role == Role::Served
-        });
+        received = received::of_dataset(zfs, &name).map_err(Failure::kernel)?;
         found.properties.extend(received.clone());
+        // A backup of a replica must not be offered for a failover before it is adopted.
+        let settings = received.clone().into_iter();
+        found
+            .own
+            .extend(settings.filter(|(key, _)| *key != property_name(COPY)));
     }
     let snapshots = zfs.snapshots(&name).map_err(Failure::kernel)?;
     let mut snapshots: Vec<_> = snapshots.into_iter().map(|s| s.snapshot).collect();

@@ -32,6 +32,13 @@ pub(crate) fn other_pool_prefix(reference: &str) -> String {
     name(OTHER_POOL, reference) + "."
 }
 
+/// Whether the note of this name says that another pool or host may need a key.
+pub(crate) fn names_other_user(name: &str) -> bool {
+    [SHARED, OTHER_POOL]
+        .iter()
+        .any(|kind| name.starts_with(&property_name(kind)))
+}
+
 /// Uses a digest of `subject`, which may contain characters that are not allowed in property names.
 fn name(kind: &str, subject: &str) -> String {
     let digest = Uuid::new_v5(&Uuid::NAMESPACE_OID, subject.as_bytes());

@@ -196,6 +196,10 @@ async fn adopt_dataset<S: Store>(
         snapshot_states: BTreeMap::new(),
         volume: None,
     };
+    let gets_no_object = backing.is_deleted() || backing.copy.is_some();
+    if gets_no_object && adopter.may_write && adopter.may_use_replicas {
+        make_received_properties_local(&backing)?;
+    }
     if backing.is_deleted() {
         return Ok(report);
     }
@@ -227,8 +231,7 @@ async fn adopt_dataset<S: Store>(
         _ => report.notes.clone_from(&backing.notes),
     }
     report.volume = Some(volume);
-    if adopter.may_write && state != State::Refused && !backing.received.is_empty() {
-        // Make the replica's received properties local, so that the agent accepts them.
+    if adopter.may_write && state != State::Refused {
         make_received_properties_local(&backing)?;
     }
     Ok(report)
