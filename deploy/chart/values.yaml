@@ -169,6 +169,8 @@ agent:
   # The port for kubelet's readiness probe, on the loopback address of the host. 0 turns the probe off, so that an upgrade does not
   # wait until an agent has restored its exports (docs/upgrade.md).
   healthPort: 9814
+  # To how many percent of a pool the sizes of its volumes may add up, such as 150 (docs/space.md). 0 sets no limit.
+  overcommitLimit: 0
   # Additional options for `zvolt agent`.
   extraArgs: []
   # The CPU request decides the agent's share of a busy host (docs/kubernetes.md).

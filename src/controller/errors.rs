@@ -37,9 +37,9 @@ impl From<PlacementError> for Error {
             }
             PlacementError::Unusable(_) => ErrorKind::Unavailable,
             // Not OutOfRange: the size itself is valid, and may fit once a quota is raised or a pool grows.
-            PlacementError::TooLarge { .. } | PlacementError::Full { .. } => {
-                ErrorKind::ResourceExhausted
-            }
+            PlacementError::TooLarge { .. }
+            | PlacementError::Full { .. }
+            | PlacementError::Overcommitted { .. } => ErrorKind::ResourceExhausted,
             // CSI requires this code. The provisioner then lets the scheduler choose another node.
             PlacementError::OutOfReach { .. } => ErrorKind::ResourceExhausted,
         };

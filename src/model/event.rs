@@ -128,7 +128,7 @@ pub mod reason {
         /// Too many devices of a pool are missing.
         POOL_UNAVAILABLE = "PoolUnavail", on "StorageNode",
             remedy "check `zpool status`";
-        /// A pool has no space left: thin volumes cannot write to new blocks.
+        /// A pool has no space left: writes to its volumes fail.
         POOL_FULL = "PoolFull", on "StorageNode",
             remedy "free some space";
         /// A [pool with an address of its own](moving-pools.md) has left this host.
@@ -397,7 +397,7 @@ pub fn of_pools(before: Option<&[PoolStatus]>, after: &StorageNode) -> Vec<Event
         let is_full = |pool: &PoolStatus| pool.is_usable() && pool.available == 0;
         if is_full(pool) && was.is_some_and(|was| !is_full(was)) {
             let note = format!(
-                "pool {name} on {node} is full: writes to new blocks of thin volumes fail until space is freed"
+                "pool {name} on {node} is full: writes to its volumes fail until space is freed (see kubectl zvolt space)"
             );
             events.push(warning(reason::POOL_FULL, note));
         }

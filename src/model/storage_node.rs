@@ -172,6 +172,9 @@ pub const LOST: &str = "LOST";
 /// The health that is reported for a pool with volumes of another cluster.
 pub const FOREIGN: &str = "FOREIGN";
 
+/// A pool or a quota is nearly full when this many percent are used or reserved. The alert `ZvoltPoolNearlyFull` has the same figure.
+pub const NEARLY_FULL: u64 = 80;
+
 /// The most datasets that are reported for one pool.
 pub const DATASETS_MAX: usize = 128;
 
@@ -222,6 +225,12 @@ pub struct PoolStatus {
     pub available: u64,
     /// The bytes that are used below the parent dataset of the block volumes.
     pub used: u64,
+    /// The bytes that the pool can hold, or a smaller quota above the block volumes.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub size: u64,
+    /// The bytes to which the sizes of the pool's volumes may add up. Absent if the agent runs without `--overcommit-limit`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit_limit: Option<u64>,
     /// A counter in the pool that rises whenever the pool gets another host. It is 0 before the first volume. If two hosts report
     /// the same pool, the one with the higher number has it.
     #[serde(skip_serializing_if = "is_zero")]
@@ -266,9 +275,9 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl PoolStatus {
-    /// Used and available bytes together.
+    /// The size in bytes. If the agent is too old to report it, only the block volumes and the free space count.
     pub fn total(&self) -> u64 {
-        self.available.saturating_add(self.used)
+        self.size.max(self.available.saturating_add(self.used))
     }
 
     /// The dataset of this name, if it is reported.

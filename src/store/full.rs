@@ -357,6 +357,8 @@ pub fn storage_node(name: &str) -> StorageNode {
                 health: "DEGRADED".into(),
                 available: 1 << 50,
                 used: 1 << 40,
+                size: 1 << 51,
+                commit_limit: Some(1 << 52),
                 tenure: 7,
                 since: time::now(),
                 address: "10.0.0.50/24".into(),

@@ -208,6 +208,13 @@ spec:
                       format: int64
                       minimum: 0
                       type: integer
+                    commitLimit:
+                      description: >-
+                        The bytes to which the sizes of the pool's volumes may add up. Absent if the
+                        agent runs without `--overcommit-limit`.
+                      format: int64
+                      minimum: 0
+                      type: integer
                     costOfGib:
                       additionalProperties:
                         format: int64
@@ -263,6 +270,11 @@ spec:
                       description: Since when this host serves the pool.
                       format: date-time
                       type: string
+                    size:
+                      description: The bytes that the pool can hold, or a smaller quota above the block volumes.
+                      format: int64
+                      minimum: 0
+                      type: integer
                     tenure:
                       description: >-
                         A counter in the pool that rises whenever the pool gets another host. It is 0

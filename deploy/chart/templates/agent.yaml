@@ -78,6 +78,9 @@ spec:
             {{- if $set.reserveDisks }}
             - --reserve-disks
             {{- end }}
+            {{- with $.Values.agent.overcommitLimit }}
+            - --overcommit-limit={{ . }}
+            {{- end }}
             {{- with $set.networkDomain }}
             - --network-domain={{ . }}
             {{- end }}

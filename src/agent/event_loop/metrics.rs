@@ -170,6 +170,11 @@ impl Collector for Pools {
             "Space that volumes and their snapshots have of a pool, at most 30 s old while the pool changes",
         );
         encode_gauges(&mut encoder, used, bytes(|pool| pool.used))?;
+        let size = space(
+            "pool_size",
+            "Space that a pool has for all its data, or a smaller quota above its volumes",
+        );
+        encode_gauges(&mut encoder, size, bytes(PoolStatus::total))?;
         let health = (
             "pool_health",
             "1 for each pool, with the state that zpool reports",

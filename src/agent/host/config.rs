@@ -59,6 +59,8 @@ pub struct AgentConfig {
     /// How long start-up keeps the ports closed while an attached volume cannot be exported, because its pool is missing or a kernel call
     /// fails.
     pub await_pools: Duration,
+    /// To how many percent of its size the volumes of a pool may add up.
+    pub overcommit_limit: Option<u32>,
     /// The maximum number of namespaces in a node's pooled subsystem, 1 to 1,024. A node with more volumes gets several subsystems.
     pub namespaces: u32,
     /// The network domain from which the portals can be reached; `None` means from everywhere.

@@ -26,6 +26,8 @@ pub struct Site {
     pub has_node_secrets: bool,
     /// Whether a deleted snapshot leaves a bookmark, so that it can still be the base of a delta.
     pub keeps_bookmarks: bool,
+    /// To how many percent of its size the volumes of a pool may add up.
+    pub overcommit_limit: Option<u32>,
     /// Number of the target's port through which the agent itself connects (nvme-loop).
     pub loop_port: u16,
     /// The network domain that reaches the portals; `None` when every domain does.
@@ -56,6 +58,7 @@ impl Site {
                 })
                 .collect(),
             has_multipath: config.has_multipath,
+            overcommit_limit: config.overcommit_limit,
             has_node_secrets: config.node_secrets.is_some() || config.access.mode.is_some(),
             keeps_bookmarks: false,
             loop_port: host.loop_port(),

@@ -37,12 +37,16 @@ pub(crate) fn has_changed(old: &[PoolStatus], new: &[PoolStatus], fraction: u64)
             let without_space = |pool: &PoolStatus| PoolStatus {
                 available: 0,
                 used: 0,
+                size: 0,
+                commit_limit: None,
                 datasets: pool.datasets.as_ref().map(|_| Vec::new()),
                 ..pool.clone()
             };
             without_space(old) != without_space(new)
                 || differs(old.available, new.available)
                 || differs(old.used, new.used)
+                || differs(old.size, new.size)
+                || differs(old.commit_limit.unwrap_or(0), new.commit_limit.unwrap_or(0))
                 || datasets_differ(
                     old.datasets.as_deref().unwrap_or_default(),
                     new.datasets.as_deref().unwrap_or_default(),
@@ -107,6 +111,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 tracing::warn!(%error, pool = pool.name, "whose pool this is cannot be read or written");
             }
             if pool.is_usable() {
+                self.add_limits(pool);
                 self.keep_reserves(pool);
             }
         }
@@ -208,6 +213,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             let before = (!is_first).then(|| node.status.pools.clone());
             let mut wanted = StorageNode { status, ..node };
             let mut written = nodes.update_status(wanted.clone()).await;
+            if written.as_ref().is_err_and(store::Error::needs_newer_chart) {
+                for pool in &mut wanted.status.pools {
+                    pool.size = 0;
+                    pool.commit_limit = None;
+                }
+                written = nodes.update_status(wanted.clone()).await;
+            }
             if written.as_ref().is_err_and(store::Error::needs_newer_chart)
                 && !wanted.status.progress.is_empty()
             {

@@ -1,4 +1,4 @@
-//! Looks after the working reserves of a pool, with each report.
+//! Completes the space in the report of a pool, and looks after its working reserves.
 
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::NAMESPACES;
@@ -8,7 +8,15 @@ use crate::model::names;
 use crate::model::storage_node::PoolStatus;
 use crate::store::Store;
 
+/// Fewer free bytes count as none. A full pool often has a few, since its metadata comes and goes.
+const LEAST_REPORTED: u64 = 1 << 20;
+
 impl<S: Store, H: Host> Reconciler<S, H> {
+    pub(super) fn add_limits(&self, pool: &mut PoolStatus) {
+        pool.size = reserve::limit_of(&self.host, &names::block_parent(&pool.name)).unwrap_or(0);
+        pool.commit_limit = self.commit_limit(&pool.name).unwrap_or(None);
+    }
+
     /// Deducts what is lent from the free space, so that it neither attracts new volumes nor lets healing restart the pods that have filled
     /// the pool. Then takes back and raises the reserves.
     pub(super) fn keep_reserves(&self, pool: &mut PoolStatus) {
@@ -22,6 +30,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         for (base, available) in &mut bases {
             let lent = reserve::lent_bytes(&self.host, base).unwrap_or(0);
             **available = available.saturating_sub(lent);
+            if **available < LEAST_REPORTED {
+                **available = 0;
+            }
         }
         for (base, _) in bases {
             let prepare = || self.prepare_if_served(base);

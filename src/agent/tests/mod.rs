@@ -516,6 +516,7 @@ fn invalid_settings_are_refused() {
             roots: Roots::default(),
             parallel: 1,
             await_pools: Duration::ZERO,
+            overcommit_limit: None,
             namespaces: 1024,
             network_domain: None,
             nfs_state: PathBuf::new(),

@@ -9,6 +9,7 @@ mod observe;
 pub(crate) mod plan;
 pub(crate) mod restore;
 mod rollbacks;
+mod room;
 pub(crate) mod startup_pools;
 pub(crate) mod status;
 mod unheard_fences;
@@ -119,6 +120,7 @@ impl Reconciled for Volume {
         let mut seen = reconciler.observe_export(self, &mut pass.operation.timeline)?;
         for round in 0..MAX_OBSERVATIONS {
             let next = plan::plan(self, &seen, &reconciler.site)?;
+            pass.make_room_to_mount(self, &seen, &next);
             if round == 0
                 && let Some(work) = pass.follow_conversion(self, &next)?
             {
@@ -146,6 +148,7 @@ impl Reconciled for Volume {
                     return Ok(pass.answer_probe(self)?);
                 }
                 Plan::Run(operation, mut steps) => {
+                    reconciler.check_commitment(self, &seen, operation, &steps)?;
                     pass.track_unheard_fences(self, &mut steps)?;
                     let allowed = pass
                         .restore_flushes_before(steps, self, &seen)

@@ -19,7 +19,7 @@ const LONGEST_PAUSE: i64 = 6 * 3600;
 pub const FORGOTTEN_AFTER: i64 = 24 * 3600;
 /// The nodes of a shared volume report one outage within so many seconds. Their restarts count as one.
 const SAME_OUTAGE: i64 = 60;
-/// A thin volume in a pool with fewer free bytes would fail again at once.
+/// A thin volume in a pool with fewer free bytes would fail again at once. A thick one fails only if there are none.
 const LEAST_ROOM: u64 = 16 << 20;
 
 /// The inputs of the plan, other than the Volume and its users.
@@ -179,7 +179,8 @@ fn check_served(volume: &Volume, pool: Option<&PoolStatus>) -> Result<(), String
         return Err(format!("pool {name} on {host} is {}", pool.health));
     }
     let is_thin = volume.is_zvol() && volume.spec.tuning.provisioning == Provisioning::Thin;
-    if is_thin && pool.space_below(volume.spec.base()).0 < LEAST_ROOM {
+    let (free, _) = pool.space_below(volume.spec.base());
+    if (is_thin && free < LEAST_ROOM) || (volume.is_zvol() && free == 0) {
         return Err(format!("pool {name} on {host} is full: free some space"));
     }
     Ok(())

@@ -19,6 +19,7 @@ use crate::model::capability::Capability;
 use crate::model::capacity::Range;
 use crate::model::error::Error;
 use crate::model::parameters::{Changes, ReplicaChanges};
+use crate::model::placement::Commitment;
 use crate::model::volume::Volume;
 use crate::ops::Timeline;
 use crate::store::{Objects, Store};
@@ -124,7 +125,15 @@ impl<S: Store> Controller<S> {
         let Some(pool) = pool_in(&nodes, volume) else {
             return Ok(());
         };
-        check_fits_pool(volume, pool, target)
+        check_fits_pool(volume, pool, target)?;
+        if let Some(limit) = pool
+            .commit_limit
+            .filter(|_| target > volume.spec.capacity.max(size_of(volume)))
+        {
+            let (_, claims) = self.pools_and_claims(deadline).await?;
+            Commitment::check(volume, target, limit, claims)?;
+        }
+        Ok(())
     }
 
     async fn run_change(

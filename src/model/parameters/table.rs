@@ -155,8 +155,8 @@ pub const TABLE: [Known; 37] = [
         meaning: "whether all of the volume's space is reserved (refreservation)",
         given: Given::AtCreation,
         note: "A thin volume uses space as it is written. It may be larger than the free space, but not larger than \
-                the whole pool. When the pool is full, writes fail. A thick volume has all of its space reserved, \
-                including the overhead of the pool's layout (raidz padding).",
+                the whole pool. A thick volume has all of its space reserved, \
+                including the overhead of the pool's layout (raidz padding). When the pool is full, writes to both kinds fail.",
     },
     Known {
         key: RECLAIM_POLICY,

@@ -1,6 +1,6 @@
 //! The places that a demand allows, and how much space each has. A place is a base on one storage host: a pool, or a dataset in it.
 
-use super::{Claim, Demand};
+use super::{Claim, Commitment, Demand};
 use crate::model::names;
 use crate::model::storage_node::{DATASETS_MAX, PoolStatus, StorageNode};
 use crate::model::volume::Provisioning;
@@ -20,6 +20,8 @@ pub(super) struct Candidate<'a> {
     pub(super) total: u64,
     /// Bytes that no volume claims; negative if the base is overcommitted.
     pub(super) unclaimed: i128,
+    /// `None` if the pool has no limit on overcommitment.
+    pub(super) commitment: Option<Commitment>,
 }
 
 impl<'a> Candidate<'a> {
@@ -59,6 +61,9 @@ impl<'a> Candidate<'a> {
             free: pool.largest_zvol(left, demand.block),
             total: pool.largest_zvol(total, demand.block),
             unclaimed: i128::from(total) - claimed,
+            commitment: pool
+                .commit_limit
+                .map(|limit| Commitment::of(&host.spec.node_name, &pool.name, limit, claims)),
         }
     }
 
@@ -109,6 +114,12 @@ impl<'a> Candidate<'a> {
     /// Whether the host's agent can create volumes here. One that reports no datasets is too old to know of any base but the pool.
     pub(super) fn is_supported(&self) -> bool {
         self.base == self.pool.name || self.pool.datasets.is_some()
+    }
+
+    /// Size in bytes of the largest volume that the limit on overcommitment allows.
+    pub(super) fn allowed(&self, demand: &Demand<'_>) -> u64 {
+        let left = self.commitment.map(Commitment::left);
+        left.map_or(u64::MAX, |left| left - left % demand.block.max(1))
     }
 
     pub(super) fn can_take(&self, demand: &Demand<'_>) -> bool {

@@ -12,6 +12,7 @@
 //! A dataset that is named instead of a pool is treated like a pool of the size that its quota allows.
 
 mod candidate;
+mod commitment;
 mod copies;
 mod reach;
 
@@ -23,6 +24,7 @@ use super::names;
 use super::parameters::{DEFAULT_BLOCK, block_bytes};
 use super::storage_node::StorageNode;
 use super::volume::{Provisioning, State, Volume};
+pub use commitment::Commitment;
 pub use copies::{Origin, destinations, drained, is_drained};
 pub use reach::{ANYWHERE, Reach};
 
@@ -178,6 +180,17 @@ pub enum PlacementError {
         /// What each pool could hold if it were empty.
         totals: String,
     },
+    /// The sizes of the volumes would add up to more than the administrator allows.
+    #[error(
+        "a volume of {bytes} bytes would pass the limit on overcommitment: {pools}; request less, delete volumes, add disks, or raise the \
+         chart's agent.overcommitLimit (--overcommit-limit)"
+    )]
+    Overcommitted {
+        /// The volume's size.
+        bytes: u64,
+        /// What each pool allows.
+        pools: String,
+    },
     /// No pool has enough space left.
     #[error(
         "no pool has {bytes} bytes left: {free}; free some space, raise the quota if one is the limit (zfs get quota), or request less"
@@ -252,6 +265,14 @@ pub fn choose_pool(
             totals: with_problems(describe(&candidates, |c| format!("could hold {}", c.total))),
         });
     }
+    if candidates.iter().all(|c| demand.bytes > c.allowed(demand)) {
+        let state = |c: &Candidate<'_>| c.commitment.map(|it| it.to_string()).unwrap_or_default();
+        return Err(PlacementError::Overcommitted {
+            bytes: demand.bytes,
+            pools: with_problems(describe(&candidates, state)),
+        });
+    }
+    candidates.retain(|c| demand.bytes <= c.allowed(demand));
     // Prefer the best network domain, then the most unclaimed space. Names break ties.
     let chosen = candidates
         .iter()
@@ -284,7 +305,8 @@ pub fn supply(nodes: &[StorageNode], claims: &[Claim], demand: &Demand<'_>) -> S
     let mut candidates = Candidate::all(nodes, claims, demand);
     candidates.retain(|c| c.rank.is_some() && c.pool.is_usable() && c.may_exist());
     for places in candidates.chunk_by(|one, other| std::ptr::eq(one.pool, other.pool)) {
-        let space = shared_space(places, claims, demand);
+        let allowed = places.iter().map(|place| place.allowed(demand));
+        let space = allowed.fold(shared_space(places, claims, demand), u64::min);
         supply.available = supply.available.saturating_add(space);
     }
     for candidate in candidates {
@@ -293,7 +315,7 @@ pub fn supply(nodes: &[StorageNode], claims: &[Claim], demand: &Demand<'_>) -> S
             Provisioning::Thin if candidate.free > 0 => candidate.total,
             Provisioning::Thin => 0,
         };
-        supply.largest = supply.largest.max(largest);
+        supply.largest = supply.largest.max(largest.min(candidate.allowed(demand)));
     }
     supply
 }

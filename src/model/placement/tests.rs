@@ -425,3 +425,19 @@ fn volume_move_destinations_are_sorted_by_space_and_each_refusal_has_its_reason(
     });
     refused("not imported on a", 2, |h| h.status.pools[0].tenure = 2);
 }
+
+#[test]
+fn the_limit_on_overcommitment_counts_all_bases_of_a_pool() {
+    let limited = PoolStatus {
+        commit_limit: Some(15 * GIB),
+        ..pool("tank", 10 * GIB, 0)
+    };
+    let nodes = [node("storage0", vec![limited])];
+    let claims =
+        ["tank", "tank/k8s", "other"].map(|base| claim(base, base, 6 * GIB, Provisioning::Thin));
+    let left = supply(&nodes, &claims, &thin(0));
+    assert_eq!((left.available, left.largest), (3 * GIB, 3 * GIB));
+    assert!(choose_pool(&nodes, &claims, &thin(3 * GIB)).is_ok());
+    let refusal = choose_pool(&nodes, &claims, &thin(4 * GIB)).unwrap_err();
+    assert!(matches!(refusal, PlacementError::Overcommitted { .. }));
+}

@@ -355,6 +355,10 @@ pub struct Storage {
     /// need them. Otherwise they wait without a limit, because a node that is refused loses its mounts. With 0 they do not wait
     #[arg(long, value_name = "SECONDS", default_value_t = 60, env = "ZVOLT_AWAIT_POOLS", value_parser = clap::value_parser!(u32).range(0..=3600))]
     pub await_pools: u32,
+    /// Refuse new volumes and expansions with which the sizes of a pool's volumes would add up to more than this many percent of the
+    /// pool, such as 150. Default: no limit
+    #[arg(long, value_name = "PERCENT", env = "ZVOLT_OVERCOMMIT_LIMIT", value_parser = clap::value_parser!(u32).range(10..=10_000))]
+    pub overcommit_limit: Option<u32>,
     /// Maximum number of pooled volumes in one subsystem of a node; further volumes go into another subsystem, with its
     /// own connection. When a volume is added, the node's kernel scans all others of its subsystem, which takes longer
     /// the more there are
@@ -388,6 +392,7 @@ impl Storage {
             roots: agent::Roots::default(),
             parallel: self.parallel.into(),
             await_pools: Duration::from_secs(self.await_pools.into()),
+            overcommit_limit: self.overcommit_limit,
             namespaces: self.namespaces,
             network_domain: network.network_domain.clone(),
             nfs_state: self.nfs_state,

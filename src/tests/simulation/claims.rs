@@ -83,7 +83,6 @@ pub(super) struct State {
     pub has_passed_replica: bool,
     /// The UIDs of its Volumes that were removed before they were Ready.
     pub withdrawn: Vec<String>,
-    pub was_deleted_in_full_pool: bool,
     /// When its last move began to switch.
     pub switched_at: Duration,
     pub had_copies: bool,

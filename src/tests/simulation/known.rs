@@ -31,8 +31,6 @@ pub(super) enum Known {
     CopyOfEarlierHostIsLeft,
     /// A new volume that is given up, because its host has gone down, leaves a dataset there. That can block the next attempt.
     WithdrawnVolumeIsLeft,
-    /// A full pool cannot note the copy of a deleted volume, which then gets only one attempt.
-    FullPoolForgetsCopy,
     /// `--host-is-off` ends a pooled connection, also for the volumes that do not fail over.
     FailoverEndsNeighbours,
     /// A snapshot that was received just before a power cut lacks its properties. It then counts as foreign, and keeps its copy.

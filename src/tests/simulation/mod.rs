@@ -13,6 +13,7 @@ mod claims;
 mod cluster;
 mod disks;
 mod faults;
+mod full_pools;
 pub(crate) mod grpc;
 mod history;
 mod io;

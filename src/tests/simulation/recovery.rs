@@ -313,11 +313,6 @@ fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
                 Some(claim) if has_missed_last_host(&claim.state.locked()) => {
                     Some(Known::CopyOfEarlierHostIsLeft)
                 }
-                Some(claim)
-                    if source.is_some() && claim.state.locked().was_deleted_in_full_pool =>
-                {
-                    Some(Known::FullPoolForgetsCopy)
-                }
                 _ if disks
                     .snapshots_of(&name)
                     .iter()

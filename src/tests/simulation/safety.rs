@@ -179,13 +179,6 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
     follow_copies(&mut claim.state.locked(), old, new);
-    claim.state.locked().was_deleted_in_full_pool |= new.is_deleting()
-        && cluster
-            .faults
-            .locked()
-            .nearly_full
-            .keys()
-            .any(|host| POOLS[*host] == new.spec.pool);
     follow_failover(&cluster, &claim, old, new);
     let has_object = |guid: &String| {
         let mut wanted = cluster

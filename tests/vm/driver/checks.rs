@@ -23,10 +23,19 @@ fn leave(mebibytes: u32) -> String {
     )
 }
 
+/// The same, and uses up the working reserve. The agent refills that only in a pool with more room.
+fn leave_without_reserve(mebibytes: u32) -> String {
+    let leave = leave(mebibytes);
+    format!("{leave} && zfs set refreservation=none small/csi/reserve && {leave}")
+}
+
 /// A script that fills the pool. A reservation alone leaves a few bytes, and ZFS accepts a write as long as any are left.
 fn fill_pool() -> String {
     let write = "dd if=/dev/urandom of=/small/fill bs=128k count=64 oflag=append conv=notrunc 2> /dev/null || true; zpool sync small";
-    format!("{} && for round in 1 2; do {write}; done", leave(1))
+    format!(
+        "{} && for round in 1 2; do {write}; done",
+        leave_without_reserve(1)
+    )
 }
 
 /// A volume with confirmed data that is mounted on node0, in a pool of its own.
@@ -179,7 +188,7 @@ fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice
         volume.target()
     );
     fleet.vm("node0").ok(&fill).unwrap();
-    on_host(&volume, &leave(4));
+    on_host(&volume, &leave_without_reserve(4));
     record_error(&volume);
     volume.unmount_and_detach("node0");
     assert_recovers(&volume, &written);

@@ -490,7 +490,7 @@ impl PoolAccess {
 }
 
 /// The dataset that has a pool's record.
-pub(super) fn dataset_of(pool: &str) -> String {
+pub(crate) fn dataset_of(pool: &str) -> String {
     format!("{}/access", names::container(pool))
 }
 

@@ -66,7 +66,7 @@ impl WorkingReserve {
         let Some(reserve) = fullest(host, dataset)? else {
             return Ok(false);
         };
-        let floor = size_for(limit_of(host, names::base_of(&reserve.name))?) / 8;
+        let floor = size_for(limit_of(host, &reserve.name)?) / 8;
         let missing = needed.saturating_sub(reserve.free());
         let has_other = self.borrower(&reserve).is_some_and(|it| it != dataset);
         if has_other || missing == 0 || missing > reserve.held().saturating_sub(floor) {

@@ -54,7 +54,7 @@ pub(crate) fn lent_bytes(host: &impl Datasets, base: &str) -> Result<u64, Failur
 /// Creates what a base needs once it is full, and raises its reservations as far as there is room. Its container must exist. Blocks.
 pub(crate) fn prepare(host: &impl Datasets, base: &str) -> Result<(), Failure> {
     let is_pool = !base.contains('/');
-    let size = size_for(limit_of(host, base)?);
+    let size = size_for(limit_of(host, &names::container(base))?);
     let mut needed = Vec::from(volume_parents(base));
     needed.push(names::replica_parent(base));
     needed.extend(is_pool.then(|| notes_dataset(base)));
@@ -70,15 +70,27 @@ pub(crate) fn prepare(host: &impl Datasets, base: &str) -> Result<(), Failure> {
     raise(host, dataset_of(base), size)
 }
 
-/// The size of a pool, or the smallest quota of another base. That is 0 if it has none, because the pool's reserve then serves it.
-fn limit_of(host: &impl Datasets, base: &str) -> Result<u64, Failure> {
+/// The bytes that all datasets of a pool can have together.
+pub(crate) fn pool_size(host: &impl Datasets, pool: &str) -> Result<u64, Failure> {
+    let mut space = host.dataset(pool)?.map(|it| it.space).unwrap_or_default();
+    // A `refquota` lowers the `available` of its own dataset, but does not limit those below it.
+    if space.refquota.is_some()
+        && let Some(below) = host.dataset(&names::container(pool))?
+    {
+        space.available = below.space.available;
+    }
+    Ok(space.used.saturating_add(space.available))
+}
+
+/// The bytes that one of zvolt's datasets can have at most: the smallest quota above it, or the size of the pool if that is its base. It is
+/// 0 in another base without a quota, which needs no reserve of its own.
+pub(crate) fn limit_of(host: &impl Datasets, dataset: &str) -> Result<u64, Failure> {
     let mut limits = Vec::new();
-    for name in names::ancestors(&names::container(base)) {
-        let space = host.dataset(name)?.map(|it| it.space).unwrap_or_default();
+    for name in names::ancestors(dataset) {
         if name.contains('/') {
-            limits.extend(space.quota);
-        } else if name == base {
-            limits.push(space.used.saturating_add(space.available));
+            limits.extend(host.dataset(name)?.and_then(|it| it.space.quota));
+        } else if name == names::base_of(dataset) {
+            limits.push(pool_size(host, name)?);
         }
     }
     Ok(limits.into_iter().min().unwrap_or(0))

@@ -209,6 +209,7 @@ pub(crate) fn site() -> Site {
         ]),
         pool_addresses: Default::default(),
         has_multipath: false,
+        overcommit_limit: None,
         has_node_secrets: true,
         keeps_bookmarks: false,
         loop_port: LOOP_PORT,

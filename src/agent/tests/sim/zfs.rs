@@ -230,6 +230,7 @@ impl World {
 
     pub(super) fn describe_filesystem(&self, name: &str) -> Result<Dataset, Failure> {
         let mut properties = Properties::from([("guid".into(), "1".into())]);
+        properties.insert("available".into(), (100_u64 << 30).to_string());
         if self.locked.contains(name) {
             properties.insert("keystatus".into(), "unavailable".into());
             properties.insert("encryptionroot".into(), name.into());

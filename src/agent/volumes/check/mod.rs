@@ -13,6 +13,7 @@ mod tests;
 
 use std::time::Duration;
 
+pub(super) use self::plan::room_for;
 use self::plan::{Next, Verdict};
 use self::steps::Check;
 use super::plan::observed::ObservedVolume;

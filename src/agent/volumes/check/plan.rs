@@ -61,23 +61,22 @@ pub(super) fn needs_check(filesystem: &Superblock) -> bool {
     filesystem.has_errors || filesystem.needs_recovery
 }
 
-/// The free bytes with which a check is tried. It may need more, and is then undone.
-pub(super) fn room(filesystem: &Superblock) -> u64 {
-    (filesystem.size_bytes / 64).clamp(8 << 20, 64 << 20)
+/// The free bytes with which the check of a filesystem of this size is tried. It may need more, and is then undone.
+pub(crate) fn room_for(size: u64) -> u64 {
+    (size / 64).clamp(8 << 20, 64 << 20)
 }
 
 /// The snapshot of a thick zvol takes the space of its data once more. If the pool cannot spare that, this is the reservation with which
 /// zvol and snapshot together take as much as the zvol does now. It can spare little, because all volumes of a dead node are checked at once.
 pub(super) fn reduced_reservation(space: &Space) -> Option<u64> {
     let unused = space.unused_refreservation;
-    let unreserved = space.available.saturating_sub(unused);
-    (space.refreservation.saturating_sub(unused) > unreserved / 32).then_some(unused)
+    (space.refreservation.saturating_sub(unused) > space.unreserved() / 32).then_some(unused)
 }
 
 pub(super) fn next(seen: &Seen) -> Next {
     let filesystem = &seen.filesystem;
     let doubled = seen.too_little.unwrap_or(0).saturating_mul(2);
-    let needed = room(filesystem).max(doubled);
+    let needed = room_for(filesystem.size_bytes).max(doubled);
     let has_room = seen.space.available >= needed;
     let Some(snapshot) = &seen.snapshot else {
         if seen.is_used || !needs_check(filesystem) {

@@ -5,19 +5,19 @@ use zvolt_kernel::probe::{FsKind, Superblock};
 use zvolt_kernel::zfs::Destroy;
 
 use super::plan::{self, Next, Seen, Verdict};
-use super::{CHECKED, PAUSE_AFTER_FAILED_WRITES};
-use crate::agent::host::Host;
+use super::{CHECKED, PAUSE_AFTER_FAILED_WRITES, is_awaited};
 use crate::agent::host::checks::{self, Stage};
 use crate::agent::host::dataset::{Dataset, Reserved};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
+use crate::agent::host::{Host, reserve};
 use crate::agent::reconcile::filesystems::Known;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::{DEADLINE, operation};
-use crate::model::event;
 use crate::model::volume::{Provisioning, Volume, reason};
+use crate::model::{event, names};
 use crate::ops::Step as _;
 use crate::ops::clock;
 use crate::store::{Store, time};
@@ -80,9 +80,15 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         let restarts = self.volume.status.restarts.as_ref();
         let restarted =
             restarts.and_then(|restarts| u64::try_from(time::seconds(&restarts.last)?).ok());
+        let mut space = self.dataset.space;
+        // A check that nobody waits for must not use up what was lent to another volume.
+        if !is_awaited(self.volume) {
+            let lent = reserve::lent_bytes(&reconciler.host, names::base_of(&name))?;
+            space.available -= lent.min(space.unreserved());
+        }
         Ok(Some(Seen {
             filesystem,
-            space: self.dataset.space,
+            space,
             snapshot,
             can_roll_back,
             is_used: is_admitted || reconciler.host.is_held(&name)?,
@@ -254,7 +260,11 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         let is_owed = self.is_thick()
             && self.dataset.reserved != Reserved::All
             && self.volume.condition(CHECKED).is_some();
-        !is_owed || self.reserve("auto").is_ok()
+        let host = &self.pass.reconciler.host;
+        // It must not take what the working reserve has lent.
+        !is_owed
+            || (reserve::lent_bytes(host, self.volume.spec.base()) == Ok(0)
+                && self.reserve("auto").is_ok())
     }
 
     /// The message of the condition. It has no figure that changes, because each change is a write to the store.
@@ -279,7 +289,7 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
             Verdict::AwaitsRoom => format!(
                 "pool {pool} on {host}, or a quota in it, is full, and the ext4 on {dataset} needs a check before it is mounted: free \
                  at least {} MiB (zfs list -r -o space,quota {pool}), and the check starts by itself",
-                plan::room(&seen.filesystem).div_ceil(1 << 20)
+                plan::room_for(seen.filesystem.size_bytes).div_ceil(1 << 20)
             ),
             Verdict::BeyondRepair => format!(
                 "its ext4 has errors that e2fsck -p has not repaired: on {host}, run e2fsck -f /dev/zvol/{dataset}, and waiting pods \

@@ -15,7 +15,7 @@ use crate::controller::placement::plan::pool_in;
 use crate::model::event::reason::REPLICA_FAILING;
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::copies::{ArrivalKind, CopyState};
-use crate::model::volume::{Condition, Provisioning, State, Volume, reason};
+use crate::model::volume::{Condition, State, Volume, reason};
 use crate::model::write_cache;
 
 /// How bad a problem is.
@@ -126,7 +126,7 @@ fn add_pool_problems(volume: &Volume, nodes: &[StorageNode], problems: &mut Prob
     }
     let base = volume.spec.base_dataset.as_ref().unwrap_or(&pool.name);
     let (available, _) = pool.space_below(base);
-    if available == 0 && volume.spec.tuning.provisioning == Provisioning::Thin {
+    if available == 0 {
         let message = format!(
             "pool {base} on {owner} is full: writes to new blocks fail until some space is freed"
         );

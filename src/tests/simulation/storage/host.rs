@@ -52,6 +52,7 @@ pub(crate) fn config(machine: &str, mode: Option<AccessLevel>, rotation: &str) -
             nvmet: "/nonexistent".into(),
         },
         parallel: 8,
+        overcommit_limit: None,
         await_pools: Duration::from_secs(60),
         namespaces: 32,
         network_domain: None,

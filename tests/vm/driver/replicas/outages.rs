@@ -27,7 +27,10 @@ fn replica_that_is_away_or_full_holds_up_nothing_and_catches_up() {
     });
 
     hosts.scene("its pool is full");
-    hosts.ok(SECOND, "zfs set quota=8M depot");
+    hosts.ok(
+        SECOND,
+        "zfs set quota=$(($(zfs get -Hpo value used depot) + (1 << 20))) depot",
+    );
     hosts.vm(SECOND).restore_network().unwrap();
     volume.start_round();
     volume.wait("the status says why", |v| failure(v).contains("no space"));
