@@ -9,7 +9,7 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `event_loop` | starts the agent, queues reconciles, and schedules reports |
-//! | `adopt`, `inventory` | what commands read from a host without a running agent |
+//! | `adopt`, `inventory`, `usage` | what commands read from a host without a running agent |
 //! | `copies` | copies volumes to other pools, for replicas, moves and failovers |
 //! | `changed_blocks` | lists the allocated and changed blocks of snapshots, for backups |
 //! | `access` | hands keys to nodes, and takes them away |
@@ -37,6 +37,7 @@ mod reconcile;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+pub(crate) mod usage;
 mod volumes;
 
 pub use self::access::KeyServer;

@@ -23,6 +23,7 @@ mod pool;
 #[cfg(test)]
 mod reference;
 mod served;
+mod space;
 mod store_options;
 mod subject;
 mod trace;
@@ -227,6 +228,9 @@ Examples:
 On a storage host it also lists the volumes of its pools, and the nodes that may connect to them.
 STATE is the first problem that zvolt explain would report. Needs root.")]
     Volumes(volumes::Options),
+    /// Show what holds the space of this host's pools: volumes, reservations, snapshots, replicas, the trash and other data
+    #[command(after_help = space::HELP)]
+    Space(space::Options),
     /// Explain why a pod is waiting: check each link between the zvol and the pod that is visible from this machine
     #[command(after_help = "\
 Examples, on the node of the pod and on the storage host:
@@ -343,6 +347,7 @@ pub fn run() -> ExitCode {
         }
         Command::Man(options) => manuals::write_pages(&options).map(|()| Exit::Success),
         Command::Volumes(options) => volumes::run(&options),
+        Command::Space(options) => space::run(&options),
         Command::Explain(options) => explain::run(&options),
         Command::Holders(options) => holders::run(&options),
         Command::Attach(options) => by_hand::attach(&options),

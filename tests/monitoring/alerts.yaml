@@ -139,6 +139,35 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltPoolNearlyFull",alertstate="firing",instance="storage0",pool="tank",severity="warning"}', value: 1}
 
+  - name: other data has nearly filled a pool
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_pool_available_bytes{instance="storage0",pool="tank"}', values: 21x20 20x20}
+      - {series: 'zvolt_pool_used_bytes{instance="storage0",pool="tank"}', values: 1x40}
+      - {series: 'zvolt_pool_size_bytes{instance="storage0",pool="tank"}', values: 100x40}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 15m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 35m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltPoolNearlyFull",alertstate="firing",instance="storage0",pool="tank",severity="warning"}', value: 1}
+
+  - name: one pool fills up, and the others grow slowly, once, or not at all
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_pool_available_bytes{instance="storage0",pool="tank"}', values: 180000-60x130}
+      - {series: 'zvolt_pool_available_bytes{instance="storage0",pool="slow"}', values: 180000-6x130}
+      - {series: 'zvolt_pool_available_bytes{instance="storage0",pool="once"}', values: 180000x70 90000x60}
+      - {series: 'zvolt_pool_available_bytes{instance="storage0",pool="freed"}', values: 100+60x130}
+    alert_rule_test:
+      - alertname: ZvoltPoolFillsUp
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: {instance: storage0, pool: tank, severity: warning}
+            exp_annotations:
+              summary: Pool tank on storage0 will be full in 2d 0h 0m 0s at its present rate
+              runbook: kubectl zvolt space shows what holds the space. Stop what grows, move a volume, or add devices (zpool add).
+
   - name: most calls fail
     interval: 1m
     input_series:

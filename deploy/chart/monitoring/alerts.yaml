@@ -128,14 +128,26 @@ groups:
             zvolt pool list says which one. If nobody has moved the pool, its last host has failed: repair it, since no other host
             may be left that could take over.
       - alert: ZvoltPoolNearlyFull
-        expr: zvolt_pool_available_bytes / (zvolt_pool_available_bytes + zvolt_pool_used_bytes) < 0.1
+        # An older agent does not report the size.
+        expr: zvolt_pool_available_bytes / (zvolt_pool_size_bytes or zvolt_pool_available_bytes + zvolt_pool_used_bytes) <= 0.2
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Pool {{ $labels.pool }} on {{ $labels.instance }} has less than a tenth of its space left"
+          summary: "Pool {{ $labels.pool }} on {{ $labels.instance }} has only {{ $value | humanizePercentage }} of its space left"
           runbook: >-
-            When the pool is full, writes to thin volumes fail, even if the volumes themselves are not full. zfs list -o space
-            -r POOL shows what uses the space: delete snapshots or volumes, or add devices (zpool add).
+            When the pool is full, writes to its volumes fail, even if they are thick or not full themselves. kubectl zvolt space
+            shows what holds the space: trim, delete snapshots or volumes, or add devices (zpool add).
+      - alert: ZvoltPoolFillsUp
+        # The value is the time that is left at the rate of the last six hours. The last half hour must agree, so that one large write
+        # raises no alert.
+        expr: >-
+          (zvolt_pool_available_bytes > 0) / (-deriv(zvolt_pool_available_bytes[6h]) > 0) < 4 * 86400
+          and predict_linear(zvolt_pool_available_bytes[30m], 4 * 86400) < 0
+        for: 45m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pool {{ $labels.pool }} on {{ $labels.instance }} will be full in {{ $value | humanizeDuration }} at its present rate"
+          runbook: kubectl zvolt space shows what holds the space. Stop what grows, move a volume, or add devices (zpool add).
       - alert: ZvoltOperationsFail
         expr: >-
           sum by (instance, operation) (rate(zvolt_operation_duration_seconds_count{outcome="failed"}[10m]))

@@ -11,6 +11,7 @@ mod nfs;
 mod node;
 mod portals;
 mod report;
+mod space;
 mod storage;
 mod write_caches;
 

@@ -4,21 +4,16 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use zvolt_kernel::preflight::{Finding, Severity};
+use zvolt_kernel::preflight::Finding;
 use zvolt_kernel::zfs::{self, Pool, Version, Zfs, ZvolThreads, locked_by};
 use zvolt_kernel::{block, net, process, udev};
 
 use super::auto_assembled::LVM_FILTER;
 use super::machine::{Machine, read_settings};
-use super::nfs;
 use super::write_caches::exported_zvols;
+use super::{nfs, space};
 use crate::cli::bench::io::scratch;
 use crate::model::names;
-
-/// Pool usage, in percent, at which we report a warning.
-const NEARLY_FULL: u64 = 80;
-/// Pool usage, in percent, at which we report a fault.
-const FULL: u64 = 95;
 
 pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -27,11 +22,10 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
             let pools = &machine.pools;
             findings.extend(machine.zfs_version().as_ref().and_then(version_mismatch));
             findings.extend(pools.iter().flat_map(pool_findings));
-            let bases = || machine.bases.iter();
-            let locked: BTreeSet<_> = bases().filter_map(|base| locked_root(zfs, base)).collect();
+            let bases = machine.bases.iter();
+            let locked: BTreeSet<_> = bases.filter_map(|base| locked_root(zfs, base)).collect();
             findings.extend(locked.iter().map(|root| missing_key(root)));
-            let limiting: BTreeSet<_> = bases().flat_map(|base| names::ancestors(base)).collect();
-            findings.extend(limiting.iter().filter_map(|dataset| quota(zfs, dataset)));
+            findings.extend(space::findings(zfs, &machine.bases));
             findings.extend(pools.is_empty().then(no_pool));
             findings.extend(few_zvol_threads(machine));
             findings.extend(unlinked_zvols(machine));
@@ -172,7 +166,6 @@ fn pool_findings(pool: &Pool) -> Vec<Finding> {
             format!("zpool export {name} && zpool import {name}"),
         ));
     }
-    findings.extend(capacity(pool));
     findings
 }
 
@@ -191,47 +184,6 @@ fn missing_key(root: &str) -> Finding {
         "its volumes cannot be read; they come back by themselves when the key is loaded",
         format!("zfs load-key {root}"),
     )
-}
-
-/// How serious it is if this many percent of some space are in use.
-fn severity_of(percent: u64) -> Option<Severity> {
-    match percent {
-        FULL.. => Some(Severity::Fault),
-        NEARLY_FULL.. => Some(Severity::Warning),
-        _ => None,
-    }
-}
-
-/// Reports a dataset that has nearly reached its quota.
-fn quota(zfs: &Zfs, dataset: &str) -> Option<Finding> {
-    let properties = zfs.properties(dataset).ok()?;
-    let number = |key: &str| properties.get(key)?.parse::<u64>().ok();
-    let used = (number("used")?.saturating_mul(100)).checked_div(number("quota")?)?;
-    Some(Finding {
-        severity: severity_of(used)?,
-        ..Finding::fault(
-            "pool.quota",
-            format!("{used} % of the quota of {dataset} are in use"),
-            "when it is reached, writes to the thin volumes below it fail",
-            format!(
-                "zfs list -o space -r {dataset}  # then delete something\nzfs set quota=SIZE {dataset}"
-            ),
-        )
-    })
-}
-
-fn capacity(pool: &Pool) -> Option<Finding> {
-    let Pool { name, .. } = pool;
-    let used = (pool.allocated.saturating_mul(100)).checked_div(pool.size)?;
-    Some(Finding {
-        severity: severity_of(used)?,
-        ..Finding::fault(
-            "pool.capacity",
-            format!("{used} % of pool {name} are in use"),
-            "the pool gets slow, and when it is full, writes to thin volumes fail",
-            format!("zfs list -o space -r {name}  # then delete something\nzpool add {name} DISKS"),
-        )
-    })
 }
 
 /// Detects missing or broken ZFS udev rules: udevd has processed zvols, but has created no link in `/dev/zvol` for any of them.
@@ -328,8 +280,6 @@ mod tests {
         Pool {
             name: "tank".into(),
             health: "ONLINE".into(),
-            size: 1000,
-            allocated: 799,
             ..Pool::default()
         }
     }
@@ -346,12 +296,6 @@ mod tests {
         assert_eq!(changed(|p| p.health = "SUSPENDED".into()), ["pool.state"]);
         assert_eq!(changed(|p| p.has_errors = true), ["pool.errors"]);
         assert_eq!(changed(|p| p.is_read_only = true), ["pool.read-only"]);
-        assert_eq!(changed(|p| p.allocated = 800), ["pool.capacity"]);
-        assert_eq!(
-            changed(|p| p.size = 0),
-            Vec::<&str>::new(),
-            "a pool of unknown size"
-        );
     }
 
     #[test]

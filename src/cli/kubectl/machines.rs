@@ -19,6 +19,7 @@ use crate::cli::output::{Output, wrap};
 pub(super) enum Task<'a> {
     Version,
     Doctor,
+    Space,
     Volumes,
     Trace,
     /// With the handle of a volume.
@@ -30,6 +31,7 @@ impl Task<'_> {
     fn words(self, role: Role) -> Vec<String> {
         let words: &[&str] = match self {
             Self::Version => &["zvolt", "--version"],
+            Self::Space => &["zvolt", "space"],
             Self::Doctor => &["zvolt", "doctor", "--role", role.as_str()],
             Self::Volumes => &["zvolt", "volumes"],
             Self::Trace => &["zvolt", "trace"],

@@ -17,6 +17,7 @@ mod objects;
 mod problems;
 mod redact;
 mod show;
+mod space;
 mod subject;
 #[cfg(test)]
 mod tests;
@@ -89,6 +90,10 @@ Exit status: 0 nothing is wrong, 1 something is wrong or could not be read.")]
     /// List the pools of all storage hosts, with their health and free space
     #[command(alias = "pool")]
     Pools,
+    /// Show what holds the space of each pool: run zvolt space on all storage hosts, or on some
+    #[command(after_help = "\
+Exit status: 1 also when a host could not be asked, 4 there is no such host.")]
+    Space(space::Options),
     /// List the volumes, with their claims, sizes, pools and states
     #[command(
         alias = "volume",
@@ -178,6 +183,7 @@ pub(super) fn run() -> Exit {
         Command::Status => show::status(&common),
         Command::Hosts => show::hosts(&common),
         Command::Pools => show::pools(&common),
+        Command::Space(options) => space::run(&common, &options),
         Command::Volumes => show::volumes(&common),
         Command::Attachments => show::attachments(&common),
         Command::Snapshots => show::snapshots(&common),

@@ -12,7 +12,7 @@ use super::{lists, mounts};
 use crate::cli::output::wrap;
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::SnapshotState;
-use crate::model::storage_node::PoolStatus;
+use crate::model::storage_node::{NEARLY_FULL, PoolStatus};
 use crate::model::volume::copies::CopyState;
 use crate::model::volume::{State, Volume, reason};
 use crate::model::volume_import::ImportState;
@@ -20,8 +20,6 @@ use crate::model::{DRIVER_NAME, truncate, write_cache};
 
 /// For how many seconds something may be pending before that alone is a problem.
 const PATIENCE: u64 = 120;
-/// A pool is nearly full when less than one part in this many is free.
-const NEARLY_FULL: u64 = 10;
 /// The most bytes of a message that are shown as text.
 const MESSAGE_MAX: usize = 1000;
 
@@ -219,15 +217,15 @@ fn pool(host: &str, pool: &PoolStatus) -> Option<Problem> {
         let message = format!("the pool is {}", pool.health);
         fault("pool", &name, &pool.health_reason(), message).next(doctor(host))
     };
-    let next = "kubectl zvolt volumes -A".to_owned();
+    let next = format!("kubectl zvolt space {host}");
     Some(if !pool.is_usable() {
         unhealthy()
     } else if pool.available == 0 {
-        let message = "the pool is full: writes to thin volumes fail until some space is freed";
+        let message = "the pool is full: writes to its volumes fail until some space is freed";
         fault("pool", &name, "PoolFull", message).next(next)
     } else if pool.health != "ONLINE" {
         unhealthy().warning()
-    } else if pool.available < pool.total() / NEARLY_FULL {
+    } else if pool.available <= pool.total().saturating_mul(100 - NEARLY_FULL) / 100 {
         let (free, total) = (round_size(pool.available), round_size(pool.total()));
         let message = format!("only {free} of {total} are free");
         fault("pool", &name, "PoolNearlyFull", message)

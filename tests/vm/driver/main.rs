@@ -26,6 +26,7 @@ mod explain;
 mod faults;
 mod fences;
 mod fleet;
+mod full_pool;
 mod hung;
 #[path = "../../hung_pool/mod.rs"]
 mod hung_pool;

@@ -1,0 +1,154 @@
+//! The way out of a full pool: delete files and trim, or send it to larger disks.
+
+use serde_json::Value;
+use zvolt_lab::fleet::{REMOVE_EXPORTS, STORE, scrub};
+use zvolt_lab::orchestrator::Wanted;
+use zvolt_lab::wait::accept;
+
+use crate::copies::WAIT;
+use crate::fleet::{Fleet, lab};
+
+const MIB: u64 = 1 << 20;
+
+fn on_host(script: &str) -> String {
+    lab().vm("storage0").ok(script).unwrap()
+}
+
+fn bytes(property: &str, dataset: &str) -> u64 {
+    let text = on_host(&format!("zfs get -Hpo value {property} {dataset}"));
+    text.trim().parse().unwrap()
+}
+
+/// The pool `brim`, of 1 GiB.
+struct Pool;
+
+impl Pool {
+    fn create() -> Self {
+        on_host(
+            "truncate -s 1G /var/tmp/brim.img && zpool create -f -O compression=off brim /var/tmp/brim.img",
+        );
+        Self
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for machine in ["node0", "node1", "storage0"] {
+                drop(scrub(lab().vm(machine)));
+            }
+        }
+        let destroy = "udevadm settle; for _ in $(seq 20); do zpool destroy -f brim && break; sleep 0.5; done; rm -f /var/tmp/brim.*";
+        drop(lab().vm("storage0").run(destroy));
+    }
+}
+
+/// Fills a volume below `base` until its journal is aborted, and empties it again on another node. `reserve` is the one that has to help.
+fn fill_and_empty(fleet: &Fleet, base: &str, reserve: &str, while_full: impl Fn()) {
+    let wanted = Wanted::named("pvc-brim").size(128 << 20);
+    let volume = fleet.create(&wanted.parameter("pool", base));
+    let reserve = on_host(&format!("zfs list -Ho name -r brim | grep -x '{reserve}'"));
+    let held = || bytes("refreservation", reserve.trim());
+    let before = held();
+    assert!(before >= 32 * MIB, "{before}");
+    volume.attach_and_mount("node0");
+    let sum = volume.write("node0");
+    let target = volume.target();
+    let node = fleet.vm("node0");
+    let append = format!(
+        "cd {target} && dd if=/dev/zero of=fill bs=1M count=24 oflag=append conv=notrunc,fsync"
+    );
+    node.ok(&append).unwrap();
+    on_host(&format!(
+        "zpool sync brim && zfs create -o canmount=off -o reservation=$(($(zfs list -Hpo available {base}) - (4 << 20))) {base}/taken"
+    ));
+    WAIT.until("the journal is aborted", || {
+        node.run(&format!("{append}; sync -f .; touch x"))
+            .unwrap()
+            .status
+            != 0
+    });
+    volume.unmount_and_detach("node0");
+    while_full();
+
+    WAIT.until("the node is admitted", || volume.attach("node1"));
+    volume.attach_and_mount("node1");
+    assert!(held() < before);
+    assert_eq!(volume.read("node1"), sum);
+    let clean_up = format!("cd {target} && rm fill && sync -f . && fstrim .");
+    fleet.vm("node1").ok(&clean_up).unwrap();
+    WAIT.until("the space comes back", || {
+        accept(bytes("available", base) + held(), |all| {
+            *all > before + 16 * MIB
+        })
+    });
+    volume.unmount_and_detach("node1");
+    WAIT.until("the reserve is taken back", || held() == before);
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn fault_files_are_deleted_and_keys_are_written_in_a_full_pool() {
+    let fleet = Fleet::fresh();
+    let _pool = Pool::create();
+    fill_and_empty(&fleet, "brim", "brim/csi/reserve", || {
+        // The same calls as for the key of a new node.
+        on_host(
+            "unshare -m sh -c 'mount -t zfs brim/csi/access /mnt && cd /mnt && echo 1 > a && sync a && mv a b && sync .'",
+        );
+        let found: Value = serde_json::from_str(&on_host("zvolt space brim -o json")).unwrap();
+        let used = |kind: &str| found[0]["used"][kind].as_u64().unwrap() / MIB;
+        assert!((24..64).contains(&used("volumes")), "{found:#}");
+        assert!(used("unusedReservations") > 500, "{found:#}");
+        let findings = on_host("zvolt doctor -o json; [ $? = 2 ]");
+        assert!(
+            findings.contains("unused reservations: brim/taken"),
+            "{findings}"
+        );
+    });
+}
+
+#[test]
+fn fault_files_are_deleted_below_a_full_quota() {
+    let fleet = Fleet::fresh();
+    let _pool = Pool::create();
+    on_host("zfs create -o mountpoint=none -o quota=640M brim/k8s");
+    fill_and_empty(&fleet, "brim/k8s", "brim/k8s/csi-.*/reserve", || {
+        let findings = on_host("zvolt doctor; [ $? = 2 ]");
+        assert!(
+            findings.contains("zfs set quota=SIZE brim/k8s"),
+            "{findings}"
+        );
+    });
+}
+
+#[test]
+fn a_pool_that_was_sent_to_new_disks_is_adopted_and_serves_its_volumes() {
+    let fleet = Fleet::fresh();
+    let old = Pool::create();
+    let wanted = Wanted::named("pvc-sent").size(64 << 20);
+    let volume = fleet.create(&wanted.parameter("pool", "brim"));
+    volume.attach_and_mount("node0");
+    let sum = volume.write("node0");
+    volume.unmount_and_detach("node0");
+    fleet.storage.stop().unwrap();
+    on_host(REMOVE_EXPORTS);
+    on_host("zfs snapshot -r brim/csi@sent && zfs send -R brim/csi@sent > /var/tmp/sent");
+    drop(old);
+
+    let _new = Pool::create();
+    on_host(
+        "zfs receive -u brim/csi < /var/tmp/sent && rm /var/tmp/sent && zfs destroy -r brim/csi@sent",
+    );
+    on_host(&format!(
+        "zvolt adopt brim --node-id storage0 --store {STORE} --replica --yes"
+    ));
+    fleet.storage.start().unwrap();
+    WAIT.until("the node is admitted", || volume.attach("node1"));
+    volume.attach_and_mount("node1");
+    assert_eq!(volume.read("node1"), sum);
+    volume.unmount_and_detach("node1");
+    volume.delete();
+    fleet.assert_clean();
+}
