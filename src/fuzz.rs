@@ -133,6 +133,7 @@ pub fn objects(data: &[u8]) {
     if let Some(volume) = read::<Volume>(data) {
         let (admissions, local) = (volume.admissions(), volume.local_admission());
         assert!(admissions.len() >= volume.status.admissions.len() && local.nsid == 1);
+        let _ = (volume.metadata.deletions(), volume.forgotten_copies());
         event::of_volume(&volume, &volume);
         persistent_volume(&volume, "class");
         place(&[], &[Claim::of(&volume)]);

@@ -1,4 +1,4 @@
-//! `zvolt host`: drains a storage host, and prints the key by which its peers know it.
+//! `zvolt host`: drains or forgets a storage host, and prints the key by which its peers know it.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use super::options::{parse_directory, parse_node_id};
 use super::output::print;
 use super::store_options::{StoreOptions, with_store};
 use super::volume::drain;
-use super::{Exit, current_thread_runtime};
+use super::{Exit, current_thread_runtime, forget};
 use crate::controller::intents::uncordon;
 use crate::serve::key_server::key_in;
 use crate::store::dir::{DirStore, MemberFolder};
@@ -42,6 +42,20 @@ Exit status: 1 if something cannot leave. A volume that waits for its next detac
         #[command(flatten)]
         store: StoreOptions,
     },
+    /// Forget a storage host that is gone for good, so that its claims, snapshots and pods can be deleted
+    #[command(after_help = "\
+Example:
+    zvolt host forget storage0 --namespace zvolt-system --yes
+
+No data and no key is deleted. If the host returns, its pools are not served until you run zvolt adopt
+there. If the command is interrupted, run it again.")]
+    Forget {
+        /// CSI node ID of the storage host
+        #[arg(value_parser = parse_node_id)]
+        host: String,
+        #[command(flatten)]
+        options: forget::Options,
+    },
     /// Print the public key of this standalone host, for the option --peer of another one
     Identity {
         /// Directory of the embedded store
@@ -59,6 +73,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
                 with_store!(store, uncordon(&*store, host).await?);
                 print(&format!("{host} gets new volumes and replicas again.\n"))?;
             }
+            Command::Forget { host, options } => forget::host(host, options).await?,
             Command::Identity { store } => {
                 // Peers exchange their keys before their first start, so the store may have to be created.
                 DirStore::open(store).context("open the store")?;

@@ -9,6 +9,7 @@ mod context;
 mod doctor;
 mod driver;
 mod explain;
+mod forget;
 mod holders;
 mod host;
 mod import;

@@ -1,4 +1,4 @@
-//! `zvolt pool`: shows which storage host has which pool, moves a pool to another host, and declares a pool's caches lost.
+//! `zvolt pool`: shows which storage host has which pool, moves a pool to another host, and declares a pool or its caches lost.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::options::parse_node_id;
 use super::output::{Output, print, print_json, table};
 use super::store_options::{OpenStore, StoreOptions};
-use super::{Exit, current_thread_runtime};
+use super::{Exit, current_thread_runtime, forget};
+use crate::model::forgotten::Forgettable as _;
 use crate::model::names;
 use crate::model::pool::Pool;
 use crate::model::storage_node::StorageNode;
@@ -45,6 +46,19 @@ Example:
 
 Run it before you import the pool, because nodes go on writing as soon as the pool is back.")]
     CachesLost(CachesLost),
+    /// Forget a pool that is gone for good, so that its claims, snapshots and pods can be deleted
+    #[command(after_help = "\
+Example:
+    zvolt pool forget tank --namespace zvolt-system --yes
+
+No data and no key is deleted. If the pool returns, it is not served until you run zvolt adopt on its
+host. If the command is interrupted, run it again.")]
+    Forget {
+        /// Name or GUID of the pool
+        pool: String,
+        #[command(flatten)]
+        options: forget::Options,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -92,6 +106,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
                 OpenStore::Cluster(store) => declare_caches_lost(&*store, lost).await,
                 OpenStore::Embedded(store) => declare_caches_lost(&*store, lost).await,
             },
+            Command::Forget { pool, options } => forget::pool(pool, options).await,
             Command::Move(wanted) => match wanted.store.open().await? {
                 OpenStore::Cluster(store) => {
                     check_agent_runs(&store, &wanted.to).await?;
@@ -116,6 +131,9 @@ async fn print_pools(store: &impl Store, output: Output) -> Result<()> {
     };
     let rows = pools.iter().map(|pool| {
         let (status, wanted) = (&pool.status, &pool.spec.owner_node);
+        if pool.is_forgotten() {
+            return [status.name.as_str(), "", "", "FORGOTTEN", "", ""].map(or_dash);
+        }
         let moves_to = if *wanted == status.node { "" } else { wanted };
         [
             status.name.as_str(),
@@ -237,6 +255,10 @@ async fn check_agent_runs(store: &KubeStore, node: &str) -> Result<()> {
 fn find(pools: Vec<Pool>, wanted: &str) -> Result<Pool> {
     let is_wanted = |pool: &Pool| pool.status.name == wanted || pool.spec.pool_guid == wanted;
     let mut found: Vec<Pool> = pools.into_iter().filter(is_wanted).collect();
+    // A pool that has replaced a forgotten one often has its name.
+    if !found.iter().all(Pool::is_forgotten) {
+        found.retain(|pool| !pool.is_forgotten());
+    }
     match found.len() {
         0 => bail!("no pool {wanted} has volumes: see zvolt pool list"),
         1 => Ok(found.remove(0)),

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::attach_limit::AttachLimit;
 use super::holders;
-use super::pending::{Reservations, UnansweredVolumes};
+use super::pending::Reservations;
 use super::wait::{within, write};
 use crate::model::error::Error;
 use crate::model::placement::{ANYWHERE, Reach};
@@ -23,7 +23,8 @@ pub struct Controller<S> {
     pub(super) reservations: Reservations,
     /// Held while a volume joins a replica group.
     pub(super) grouping: tokio::sync::Mutex<()>,
-    pub unanswered: UnansweredVolumes,
+    /// Whether backup tools can ask for the blocks that have changed since a snapshot.
+    pub lists_changed_blocks: bool,
     /// The volume limit of the node that this process serves.
     pub(super) attach_limit: Option<Arc<AttachLimit>>,
     pub journal: Journal,
@@ -72,7 +73,7 @@ impl<S: Store> Controller<S> {
             config,
             reservations: Reservations::default(),
             grouping: tokio::sync::Mutex::default(),
-            unanswered: UnansweredVolumes::default(),
+            lists_changed_blocks: false,
             attach_limit,
             journal,
         }

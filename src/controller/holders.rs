@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::Capability;
 use crate::model::error::{Error, ErrorKind};
+use crate::model::forgotten::Forgettable as _;
 use crate::model::names::{self, node_of};
 use crate::model::publish::{Content, SharedTarget, Target, with_arrival};
 use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
@@ -229,7 +230,15 @@ pub fn published_nodes(volume: &Volume) -> Vec<String> {
         // Prefer the name in the mapping, because a long node name does not fit into a host NQN.
         mapped.map_or_else(|| node_of(host).to_owned(), |m| m.node_name.clone())
     };
-    status.published_initiators.iter().map(name).collect()
+    unfenced(volume).iter().map(name).collect()
+}
+
+/// The host NQNs whose fences a call has to wait for. A forgotten pool serves nobody, and no agent is left to say so.
+fn unfenced(volume: &Volume) -> &[String] {
+    match volume.is_forgotten() {
+        true => &[],
+        false => &volume.status.published_initiators,
+    }
 }
 
 fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
@@ -247,7 +256,7 @@ pub fn matches_host(
 ) -> bool {
     let status = &volume.status;
     let mapped = status.mapped_initiators.iter().map(|m| &m.initiator_id);
-    let mut all = mapped.chain(&status.published_initiators);
+    let mut all = mapped.chain(unfenced(volume));
     all.any(|found| host.is_none_or(|host| host == found) && predicate(volume, found))
 }
 

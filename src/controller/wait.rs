@@ -270,6 +270,7 @@ pub fn kind_of_reason(reason: &str) -> ErrorKind {
         volume::reason::NO_SPACE => ErrorKind::ResourceExhausted,
         volume::reason::SOURCE_MISSING => ErrorKind::NotFound,
         volume::reason::POOL_REPLACED
+        | volume::reason::POOL_FORGOTTEN
         | volume::reason::DATASET_MISSING
         | volume::reason::DATASET_FOREIGN
         | volume::reason::FOREIGN_DATA

@@ -382,8 +382,8 @@ pub fn of_pools(before: Option<&[PoolStatus]>, after: &StorageNode) -> Vec<Event
             events.push(warning(&pool.health_reason(), note));
         } else if has_changed && pool.health == super::storage_node::FOREIGN {
             let note = format!(
-                "pool {name} on {node} has volumes of another cluster, and is left alone: if that cluster is gone, run zvolt adopt \
-                 --yes {name} on {node}, with this cluster's --namespace"
+                "pool {name} on {node} was forgotten, or has volumes of another cluster, and is left alone: if no other cluster needs \
+                 it, run zvolt adopt --yes {name} on {node}, with this cluster's --namespace"
             );
             events.push(warning(&pool.health_reason(), note));
         } else if has_changed {

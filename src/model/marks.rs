@@ -4,6 +4,7 @@
 //! can be deleted with its namespace or its definition, although its claim still exists. The marks are not fields of the spec, because an
 //! older program would drop those, and an older definition would refuse them.
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::object::Metadata;
@@ -29,6 +30,30 @@ pub struct Annotations {
         skip_serializing_if = "Option::is_none"
     )]
     pub destroy_data: Option<String>,
+    /// When CreateVolume has asked for this Volume. An object that is restored or adopted later has no such time near its creation.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/requested-at",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub requested_at: Option<String>,
+    /// Says that the pool is gone for good. See [`super::forgotten`].
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/forgotten",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub forgotten: Option<String>,
+    /// The copies that a Volume had in forgotten pools, as JSON.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/forgotten-copies",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub forgotten_copies: Option<String>,
+    /// The records of [`super::deletions`], as JSON.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/deletions",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub deletions: Option<String>,
 }
 
 /// The labels that zvolt knows. It writes none.
@@ -41,6 +66,13 @@ pub struct Labels {
         skip_serializing_if = "Option::is_none"
     )]
     pub velero_restore: Option<String>,
+}
+
+/// The entries of an annotation that is a list in JSON. One that cannot be parsed has none.
+pub(super) fn entries_in<T: DeserializeOwned>(annotation: Option<&str>) -> Vec<T> {
+    annotation
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default()
 }
 
 impl Metadata {

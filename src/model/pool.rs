@@ -37,6 +37,14 @@ impl Pool {
         }
     }
 
+    /// The host that has the pool, or was the last to have it.
+    pub fn last_host(&self) -> &str {
+        match self.status.node.as_str() {
+            "" => &self.spec.owner_node,
+            node => node,
+        }
+    }
+
     /// Whether the spec names this host, either as `ownerNode` or in the administrator's list `hosts`.
     pub fn names(&self, node: &str) -> bool {
         self.spec.owner_node == node || self.spec.hosts.iter().any(|host| host == node)

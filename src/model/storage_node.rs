@@ -169,7 +169,7 @@ pub struct CopyEndpoint {
 /// The health that is reported for a pool that is still imported, though another host has taken it over.
 pub const LOST: &str = "LOST";
 
-/// The health that is reported for a pool with volumes of another cluster.
+/// The health that is reported for a pool with volumes of another cluster, and for one that was forgotten.
 pub const FOREIGN: &str = "FOREIGN";
 
 /// A pool or a quota is nearly full when this many percent are used or reserved. The alert `ZvoltPoolNearlyFull` has the same figure.
@@ -299,7 +299,7 @@ impl PoolStatus {
     /// The pool's health in words that follow its name. `zpool status` shows a foreign or lost pool as ONLINE, so it is no help for those.
     pub fn describe_health(&self) -> String {
         match self.health.as_str() {
-            FOREIGN => "has volumes of another cluster, which `zvolt adopt` can take over".into(),
+            FOREIGN => "was forgotten, or has volumes of another cluster, which `zvolt adopt` can take over".into(),
             LOST => "was taken over by another host (see `zvolt pool list`)".into(),
             health => format!("is {health} (see `zpool status {}`)", self.name),
         }

@@ -72,7 +72,7 @@ pub trait Cluster: Store {
         hosts: &Sender<Mirrored<Option<StorageNode>>>,
         pools: &Sender<Mirrored<Option<Pool>>>,
     ) -> impl Future<Output = ()> + Send;
-    /// Mirrors what `extract` takes from each Volume that moves, has moved or has failed over. Other Volumes get the default value.
+    /// Mirrors what `extract` takes from each Volume that moves, has moved, has failed over or is forgotten. Others get the default value.
     fn mirror_moved_volumes<T: Default + PartialEq + Send + Sync>(
         &self,
         extract: fn(&Volume) -> T,

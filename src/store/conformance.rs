@@ -78,7 +78,10 @@ async fn creates_once<S: Objects<Volume>>(one: &S, other: &S) {
 }
 
 async fn annotations_outlive_other_writes<S: Objects<Volume>>(one: &S) {
-    let mut wanted = one.create(volume("annotated")).await.unwrap();
+    let mut new = volume("annotated");
+    new.metadata.annotations.requested_at = Some("now".into());
+    let mut wanted = one.create(new.clone()).await.unwrap();
+    assert_eq!(wanted.metadata.annotations, new.metadata.annotations);
     wanted.metadata.annotations.had_data = Some("yes".into());
     let mut written = one.annotate(wanted.clone()).await.unwrap();
     assert_eq!(written.metadata.generation, 1);

@@ -20,7 +20,7 @@ groups:
           summary: "The agent of storage host {{ $labels.host }} is down: its volumes cannot be attached, detached or changed"
           runbook: >-
             Is the host up, does its agent run, and does that reach the API server? If only the agent is down, I/O goes on. New
-            volumes go to other hosts. If the host is gone for good, delete its StorageNode and its Lease (zvolt-agent-NAME).
+            volumes go to other hosts. If the host is gone for good, run zvolt host forget.
       - alert: ZvoltNodeWithoutController
         expr: zvolt_channel_connected == 0
         for: 5m

@@ -204,6 +204,22 @@ pub fn foreign_pools(
     Ok(foreign)
 }
 
+/// The GUIDs of `pools`, or of all imported pools if `pools` is empty. Blocks.
+pub fn pool_guids(pools: &[String]) -> Result<Vec<u64>, Failure> {
+    let zfs = Zfs::load().map_err(Failure::kernel)?;
+    let mut guids = Vec::new();
+    for name in imported_pools(&zfs)? {
+        if pools.is_empty() || pools.contains(&name) {
+            guids.extend(
+                zfs.pool_state(&name)
+                    .map_err(Failure::kernel)?
+                    .map(|pool| pool.guid),
+            );
+        }
+    }
+    Ok(guids)
+}
+
 /// Claims the pools of these datasets for this store and this host. Blocks.
 pub fn claim_pools(datasets: &[BackingDataset], store: &str, node: &str) -> Result<(), Failure> {
     let zfs = Zfs::load().map_err(Failure::kernel)?;

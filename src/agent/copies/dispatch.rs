@@ -89,7 +89,7 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
     }
 }
 
-/// A pool that is imported late may have notes about the copies of deleted volumes.
+/// A pool that is imported late may have notes about the copies of deleted volumes, and this host may have missed deletions.
 fn note_own_pools<S: Store, H: CopyHost>(
     copies: &Copies<S, H>,
     known: &mut Vec<String>,
@@ -99,11 +99,10 @@ fn note_own_pools<S: Store, H: CopyHost>(
         && host.spec.node_name == copies.node()
     {
         let usable = host.status.pools.iter().filter(|pool| pool.is_usable());
-        let guids = Vec::from_iter(usable.map(|pool| pool.guid.clone()));
-        copies
-            .has_notes
-            .fetch_or(guids != *known, Ordering::Relaxed);
-        *known = guids;
+        let mut news = Vec::from_iter(usable.map(|pool| pool.guid.clone()));
+        news.extend(host.metadata.annotations.deletions.clone());
+        copies.has_notes.fetch_or(news != *known, Ordering::Relaxed);
+        *known = news;
     }
 }
 
@@ -136,6 +135,7 @@ fn concerns(volume: &Volume, node: &str) -> bool {
     let mut places =
         plan::destinations(volume).chain(volume.status.copies.iter().map(|copy| &copy.place));
     match volume.spec.owner_node == node {
+        _ if volume.forgotten_place_on(node).is_some() => true,
         true => {
             places.next().is_some()
                 || volume.spec.has_relocated()

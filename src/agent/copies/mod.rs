@@ -10,11 +10,13 @@
 //! | `holder` | what an agent does with a copy in one of its pools |
 //! | `peers`, `protocol` | how agents find each other, and what they say |
 //! | `key_search` | asks other agents for the users of a key |
+//! | `leftovers` | removes what the records of deletions name |
 //! | `plan` | what to send, and what to keep; pure |
 
 mod dispatch;
 mod holder;
 mod key_search;
+mod leftovers;
 mod owner;
 mod peers;
 mod plan;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::copies::{CopyState, DEFAULT_INTERVAL};
 use crate::model::volume::{Relocation, Volume};
 use crate::ops::backoff::Backoff;
@@ -125,6 +126,7 @@ impl Schedule {
             (
                 v.metadata.uid.clone(),
                 v.is_deleting(),
+                v.is_forgotten(),
                 v.place(),
                 v.spec.replica.clone(),
                 v.relocation().moves_to().cloned(),
@@ -149,6 +151,9 @@ impl Schedule {
         if is_outdated || stage(old) != stage(new) {
             entry.failures.clear();
             entry.due.extend(all);
+        }
+        if old.metadata.annotations.deletions != new.metadata.annotations.deletions {
+            entry.due.insert(Task::Settle, now);
         }
         if old.status.published_initiators != new.status.published_initiators {
             entry.due.insert(Task::Move, now);
@@ -188,6 +193,7 @@ impl Schedule {
     fn applies(&self, task: Task, volume: &Volume) -> bool {
         let is_usable = volume.spec.owner_node == self.node
             && volume.status.was_ready
+            && !volume.is_forgotten()
             && !volume.is_deleting()
             && !volume.is_changing_pools();
         match task {

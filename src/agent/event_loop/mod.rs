@@ -4,6 +4,7 @@ pub(super) mod agent;
 mod collected_pools;
 mod connections;
 mod controller_range;
+mod forgotten_pools;
 mod key_wait;
 pub(super) mod metrics;
 mod movable_pools;
@@ -112,6 +113,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             }
             event = self.imports.next_event() => drop(self.imports.handle(event)?),
             Some(change) = self.pool_watch.next() => {
+                self.note_forgotten_pool(&change);
                 self.movable.known.on_pool(change, Instant::now());
                 self.look_at_pools();
             }

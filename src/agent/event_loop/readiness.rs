@@ -6,6 +6,7 @@
 
 use super::AgentLoop;
 use crate::agent::host::Host;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::readiness::Readiness;
 use crate::model::volume::Volume;
 use crate::store::Store;
@@ -48,7 +49,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
 
 /// Whether a node uses the volume. The others do not count, so that they block no upgrade.
 fn is_needed(volume: &Volume) -> bool {
-    !volume.status.published_initiators.is_empty() && !volume.is_deleting()
+    !volume.status.published_initiators.is_empty()
+        && !volume.is_deleting()
+        && !volume.is_forgotten()
 }
 
 /// Why a volume that a node uses is not exported.

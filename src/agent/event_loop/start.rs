@@ -25,6 +25,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
     /// Creates the ports, restores every export, reconciles every volume once, and sends the first report.
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         let listed = list_when_reachable(self.reconciler.store.volumes()).await?;
+        self.list_forgotten_pools().await;
         let node = &self.reconciler.site.node;
         // The volumes of a pool that has just moved here may still name the previous host.
         let may_be_here = |v: &Volume| v.spec.owner_node == *node || self.movable.has(&v.spec.pool);

@@ -2,7 +2,7 @@
 //! storage host that serves the pool. The claim also has a counter that rises with each new owner. This keeps two clusters from working on
 //! the same volumes. If two hosts report the same pool, the higher counter identifies the current owner.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 
 use super::failure::Failure;
@@ -66,29 +66,41 @@ pub trait ClaimedPools {
     fn write_claim(&self, pool: &str, claim: &str) -> Result<(), Failure>;
 }
 
-/// A cache of this host's claims, by pool GUID.
+/// Which pools this host may write to, by their GUIDs.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(Mutex<HashMap<u64, Claim>>);
+pub(crate) struct Claims {
+    /// A cache of this host's claims.
+    own: Mutex<HashMap<u64, Claim>>,
+    /// The pools that the administrator has declared gone for good.
+    pub(crate) forgotten: Mutex<HashSet<u64>>,
+}
 
 impl Claims {
     /// Clears the cache, because a pool may have been on another host in the meantime.
     pub(crate) fn forget(&self) {
-        self.0.locked().clear();
+        self.own.locked().clear();
     }
 
     /// This host's claim on a pool, if it has read or written one since the pools last changed.
     pub(crate) fn known(&self, guid: u64) -> Option<Claim> {
-        self.0.locked().get(&guid).cloned()
+        self.own.locked().get(&guid).cloned()
     }
 
-    /// Fails if the pool contains volumes of another store. Writes nothing.
+    /// Fails if the pool contains volumes of another store, or was forgotten. Writes nothing.
     pub(crate) fn check(
         &self,
         host: &impl ClaimedPools,
         store: &str,
         (pool, guid): (&str, u64),
     ) -> Result<(), Failure> {
-        if self.0.locked().contains_key(&guid) {
+        if self.forgotten.locked().contains(&guid) {
+            let message = format!(
+                "pool {pool} was declared gone for good, so it is not served: run zvolt adopt --yes {pool} on this host, and on \
+                 Kubernetes add the driver's --namespace"
+            );
+            return Err(Failure::permanent(reason::POOL_FORGOTTEN, message));
+        }
+        if self.own.locked().contains_key(&guid) {
             return Ok(());
         }
         let Some(foreign) = foreign_claim(host, store, pool)? else {
@@ -119,7 +131,7 @@ impl Claims {
             return Ok(None);
         }
         let claim = take(host, (store, node), pool)?;
-        self.0.locked().insert(guid, claim.clone());
+        self.own.locked().insert(guid, claim.clone());
         Ok(Some(claim))
     }
 }

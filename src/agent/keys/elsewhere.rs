@@ -11,10 +11,14 @@ use super::keeper::KeyKeeper;
 use super::notes;
 use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
-use crate::agent::host::copy_record::is_served;
+use crate::agent::host::copy_record::{CopyRecord, is_served};
+use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
+use crate::model::deletions::Deleted;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::storage_node::FOREIGN;
-use crate::store::Store;
+use crate::model::{names, pool};
+use crate::store::{Objects as _, Store};
 
 /// How the reason for keeping a key begins if the search has failed.
 pub(super) const UNSEARCHED: &str =
@@ -54,6 +58,25 @@ pub(crate) trait OtherHosts: Send + Sync {
 }
 
 impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
+    /// The deletions that this host may have missed, read from the store.
+    pub(crate) fn recorded_deletions(&self) -> Result<Vec<Deleted>, Failure> {
+        let name = names::handle_of(self.node);
+        let own = self
+            .runtime
+            .block_on(self.store.storage_nodes().get(&name))
+            .map_err(Failure::kernel)?;
+        Ok(own.map(|own| own.metadata.deletions()).unwrap_or_default())
+    }
+
+    /// Whether the controller has recorded that the volume of which this is a copy was deleted with its data.
+    pub(crate) fn is_recorded_as_deleted(&self, copy: &Dataset) -> Result<bool, Failure> {
+        let Some(record) = CopyRecord::of(copy) else {
+            return Ok(false);
+        };
+        let uid = copy.uid.clone().unwrap_or(record.lineage);
+        Ok(self.recorded_deletions()?.contains(&Deleted::Volume(uid)))
+    }
+
     /// Searches the pools of this host, apart from `except`.
     pub(crate) fn search_here(
         &self,
@@ -77,9 +100,13 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             }
             let mut users = Vec::new();
             for user in self.host.key_users(&pool.name, reference)? {
-                let found = self.host.dataset(&user.dataset)?;
+                // A host that has missed a failover still takes its copy for the volume.
+                let is_copy = match self.host.dataset(&user.dataset)?.filter(is_served) {
+                    Some(served) => self.is_recorded_as_deleted(&served)?,
+                    None => true,
+                };
                 users.push(FoundUser {
-                    is_copy: !found.as_ref().is_some_and(is_served),
+                    is_copy,
                     dataset: user.dataset,
                 });
             }
@@ -175,6 +202,17 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             noted.extend_from_slice(&other.noted);
         }
         noted.retain(|guid| *guid != own);
+        for guid in &noted {
+            let name = pool::name_of(guid);
+            if searched.iter().flatten().all(|other| other.guid != *guid)
+                && let Ok(Some(other)) = self.runtime.block_on(self.store.pools().get(&name))
+                && other.is_forgotten()
+            {
+                return Ok(Verdict::Keep(format!(
+                    "the forgotten pool with GUID {guid} has had a volume with it"
+                )));
+            }
+        }
         Ok(match searched {
             Ok(searched) => verdict::from_other_pools(&searched, &noted, referrers),
             Err(error) => Verdict::Later(format!("{UNSEARCHED}: {error}")),

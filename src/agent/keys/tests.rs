@@ -165,10 +165,12 @@ fn rule_15_objects_of_other_pools_and_unreadable_ones_keep_a_key() {
     let mut elsewhere = encrypted("b");
     elsewhere.spec.owner_node = "storage1".into();
     elsewhere.metadata.deletion_timestamp = Some(String::new());
-    let referrers = KeyReferrers {
+    let mut referrers = KeyReferrers {
         volumes: vec![elsewhere],
         ..KeyReferrers::default()
     };
+    assert!(matches!(referrers.verdict(here), Verdict::Later(_)));
+    referrers.volumes[0].metadata.deletion_timestamp = None;
     assert!(matches!(referrers.verdict(here), Verdict::Keep(_)));
     assert!(referrers.reason_to_keep_old_versions(here).is_some());
     let mut taken = snapshot("s", &[&encrypted("a")]);

@@ -59,7 +59,7 @@ pub(crate) fn from_other_pools(
     let is_missing = |guid: &&String| searched.iter().all(|pool| pool.guid != **guid);
     match noted.iter().find(is_missing) {
         Some(guid) => Verdict::Later(format!(
-            "the pool with GUID {guid} has had a volume with it, and no storage host has imported that pool; if it is gone for good, remove the properties `key-in-pool.*.{guid}` of POOL/csi/keys in all pools"
+            "the pool with GUID {guid} has had a volume with it, and no storage host has imported that pool; if it is gone for good, run zvolt pool forget {guid}"
         )),
         None => verdict,
     }
@@ -80,10 +80,16 @@ pub(crate) type PoolLocation<'a> = (&'a str, &'a str);
 impl KeyReferrers {
     /// The verdict on a key that no dataset in the pool uses.
     pub(crate) fn verdict(&self, location: PoolLocation<'_>) -> Verdict {
-        if let Some(other) = self.first_in_another_pool(location) {
-            return Verdict::Keep(format!("{other} of another pool names it"));
-        }
         let keeps_its_data = |v: &&Volume| !v.is_deleting() || v.keeps_data();
+        if let Some(other) = self.first_in_another_pool(location) {
+            let why = format!("{other} of another pool names it");
+            // Only a volume that stays is sure to take the key with it later. One that is being deleted may be leaving it to us, and a
+            // snapshot may be on a former copy, which is destroyed without its key.
+            return match self.volumes.iter().find(keeps_its_data) {
+                Some(_) => Verdict::Keep(why),
+                None => Verdict::Later(why),
+            };
+        }
         let volumes = self.volumes.iter().filter(keeps_its_data);
         let snapshots = self.snapshots.iter().filter(|s| !Object::is_deleting(*s));
         let remaining: Vec<(String, bool)> = volumes

@@ -14,6 +14,7 @@ use crate::agent::reconcile::object::{Planned, Reconciled};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::pass::Pass;
 use crate::model::event::{self, Event};
+use crate::model::forgotten::Forgettable as _;
 use crate::model::names;
 use crate::model::object::Object as _;
 use crate::model::snapshot::{FINALIZER, MemberSpec, Snapshot, SnapshotStatus};
@@ -84,6 +85,9 @@ impl Reconciled for Snapshot {
         &self,
         pass: &mut Pass<'_, S, H>,
     ) -> Result<Planned<Self>, ReconcileError> {
+        if self.is_forgotten() {
+            return Ok(None);
+        }
         let seen = pass.observe_members(self)?;
         Ok(plan::plan(self, &seen, &pass.reconciler.site)?)
     }

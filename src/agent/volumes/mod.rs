@@ -23,6 +23,7 @@ use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeAct, Work};
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::event::{self, Event};
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{FINALIZER, Volume, VolumeMode, VolumeStatus};
 use crate::ops::Locked as _;
 use crate::store::{Objects, Store};
@@ -107,6 +108,9 @@ impl Reconciled for Volume {
         &self,
         pass: &mut Pass<'_, S, H>,
     ) -> Result<Planned<Self>, ReconcileError> {
+        if self.is_forgotten() {
+            return Ok(None);
+        }
         let reconciler = pass.reconciler;
         reconciler.note_volume_io(self);
         // `agent::copies` has the volume meanwhile.

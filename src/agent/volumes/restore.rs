@@ -17,6 +17,7 @@ use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::running_operation::RunningOperation;
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::{DEADLINE, Reconciler, operation};
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked as _;
 use crate::ops::clock;
@@ -153,7 +154,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         pools: &StartupPools,
     ) -> Result<Option<Vec<NvmeAct>>, ReconcileError> {
         let reconciler = self.reconciler;
-        if volume.pending_arrival().is_some() {
+        if volume.pending_arrival().is_some() || volume.is_forgotten() {
             return Ok(None);
         }
         let mut seen = reconciler.observe_export(volume, &mut self.operation.timeline)?;

@@ -16,14 +16,16 @@ use super::options::{
     split_namespaced,
 };
 use super::output::{print, print_json};
-use super::store_options::{OpenStore, StoreOptions};
+use super::store_options::{StoreOptions, with_store};
 use super::{Exit, current_thread_runtime};
 use crate::agent::adopt::{
     BackingDataset, FoundSnapshot, claim_pools, find_volume_datasets, foreign_pools, is_served,
-    make_received_properties_local, snapshots,
+    make_received_properties_local, pool_guids, snapshots,
 };
-use crate::model::names;
+use crate::controller::forget;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{Volume, VolumeSpec};
+use crate::model::{names, pool};
 use crate::store::{Objects, Store};
 use objects::{Adopter, Outcome};
 
@@ -123,10 +125,11 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     };
     let reports = current_thread_runtime()?.block_on(async {
         let node = &options.node_id;
-        match options.store.open().await? {
-            OpenStore::Cluster(store) => adopt_all(&*store, datasets, adopter, node).await,
-            OpenStore::Embedded(store) => adopt_all(&*store, datasets, adopter, node).await,
-        }
+        let store = options.store.open().await?;
+        with_store!(store, {
+            take_back_forgotten(&*store, options).await?;
+            adopt_all(&*store, datasets, adopter, node).await
+        })
     })?;
     match options.output {
         Output::Table => print(&output::table(&reports, options.yes))?,
@@ -143,6 +146,23 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     }
     let is_any_refused = reports.iter().any(|report| report.state == State::Refused);
     Ok(Exit::success_if(!is_any_refused))
+}
+
+async fn take_back_forgotten(store: &impl Store, options: &Options) -> Result<()> {
+    for guid in pool_guids(&options.pools)? {
+        let found = store.pools().get(&pool::name_of(&guid.to_string())).await?;
+        let Some(pool) = found.filter(pool::Pool::is_forgotten) else {
+            continue;
+        };
+        let name = &pool.status.name;
+        if options.yes {
+            forget::take_back(store, &pool, &options.node_id).await?;
+            eprintln!("zvolt: pool {name} was forgotten, and is served again");
+        } else {
+            eprintln!("zvolt: pool {name} was forgotten: with --yes, it is served again");
+        }
+    }
+    Ok(())
 }
 
 async fn adopt_all<S: Store>(

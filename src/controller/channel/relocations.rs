@@ -1,4 +1,4 @@
-//! Decides what each node is told about its volumes that move, have moved or have failed over. Pure.
+//! Decides what each node is told about its volumes that move, have moved, have failed over or are forgotten. Pure.
 //!
 //! The hosts come from a Volume's spec, so that no agent can make itself a path to another host's volume.
 
@@ -9,6 +9,7 @@ use zvolt_proto::access::Relocation;
 use super::super::holders::{Consumer, publish_context};
 use crate::channel::messages::encode_export;
 use crate::model::capability::Capability;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::copies::ArrivalKind;
 use crate::model::volume::{NamespaceAdmission, Volume};
 
@@ -56,6 +57,20 @@ pub(super) fn of_volume(volume: &Volume) -> ByNode {
             message.arrival = arrival.number;
             message.lost = Some(encode_export(admission));
             message.hosts_off.clone_from(&arrival.hosts_off);
+        }
+    }
+    if volume.is_forgotten() {
+        for admission in volume
+            .admissions()
+            .into_iter()
+            .map(NamespaceAdmission::from)
+        {
+            let message = Relocation {
+                lost: Some(encode_export(&admission)),
+                hosts_off: vec![spec.owner_node.clone()],
+                ..Relocation::default()
+            };
+            all.insert(admission.initiator_id, message);
         }
     }
     for message in all.values_mut() {

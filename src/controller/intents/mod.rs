@@ -12,6 +12,7 @@ use super::failovers::Failovers;
 pub use super::failovers::PodDeleter;
 #[cfg(test)]
 pub use super::failovers::request as request_failover;
+use super::forget;
 use super::moves::{self, Listener};
 use super::requests::{Destination, Observed, Result, Setting, require, title, write};
 use crate::model::storage_node::StorageNode;
@@ -63,6 +64,7 @@ pub async fn carry_out<S: Store>(store: Arc<S>, mode: Mode) {
         biased;
         () = Box::pin(moves::follow(&*store, &peers, &tasks)) => {}
         () = Box::pin(tasks.failovers.run(&*store, pods.as_ref())) => {}
+        () = Box::pin(forget::finalize_snapshots(&*store)) => {}
         () = Box::pin(tasks.drains.run(&*store, setting)) => {}
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyState, parse_moment};
 use crate::ops::Locked as _;
@@ -36,7 +37,8 @@ impl Replicas {
             status,
         } = volume;
         let is_wanted = spec.replica.is_some() || !spec.tuning.replica_pool.is_empty();
-        if volume.is_deleting() || (!is_wanted && status.copies.is_empty()) {
+        if volume.is_deleting() || volume.is_forgotten() || (!is_wanted && status.copies.is_empty())
+        {
             return self.forget(&metadata.name);
         }
         let claim = spec

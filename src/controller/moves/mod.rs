@@ -17,8 +17,8 @@ use super::owners::write_all;
 use super::placement::replica::ReplicaChoice;
 use crate::model::names;
 use crate::model::storage_node::StorageNode;
-use crate::model::volume::Volume;
 use crate::model::volume::copies::ArrivalKind;
+use crate::model::volume::{FINALIZER, Volume};
 use crate::store::{self, Change, Objects, Store};
 
 /// The pause before a failed request to the store is tried again.
@@ -130,10 +130,11 @@ pub async fn advance<S: Store>(
             take_snapshots_along(store, &volume).await?;
             volume.end_arrival();
         }
+        Some(Step::Finalize) => volume.metadata.finalizers.retain(|f| f != FINALIZER),
         Some(Step::ChooseReplica) => {
             let (tuning, claim) = (&volume.spec.tuning, volume.spec.claim.as_ref());
             let choice = ReplicaChoice::read(store, peers, name, tuning, claim).await?;
-            let Ok(replica) = choice.for_existing(&volume) else {
+            let Ok(replica) = choice.for_unplaced(&volume) else {
                 return Ok(Outcome::AwaitsHost);
             };
             volume.spec.replica = replica;

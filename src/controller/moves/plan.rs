@@ -3,11 +3,12 @@
 use crate::controller::requests::{
     Destination, Error, Observed, Result, diverged, refuse, require,
 };
+use crate::model::forgotten::Forgettable as _;
 use crate::model::names;
 use crate::model::placement::destinations;
 use crate::model::snapshot::{Snapshot, SnapshotKind};
 use crate::model::volume::copies::{ArrivalKind, CopyState, Place};
-use crate::model::volume::{Relocation, Volume};
+use crate::model::volume::{FINALIZER, Relocation, Volume};
 
 /// Chooses the destination. If an earlier run has begun or finished this move, the result is the same as it was then.
 pub fn destination(seen: &Observed, volume: &Volume, wanted: &Destination) -> Result<Place> {
@@ -123,11 +124,17 @@ pub(super) enum Step {
     TakeSnapshotsAlong,
     Relocate(Place),
     ChooseReplica,
+    /// Completes the deletion of a forgotten volume, in place of its agent.
+    Finalize,
 }
 
 pub(super) fn next_step(volume: &Volume) -> Option<Step> {
     let spec = &volume.spec;
     match volume.relocation() {
+        _ if volume.is_forgotten() => {
+            let is_kept = volume.metadata.finalizers.iter().any(|f| f == FINALIZER);
+            return (volume.is_deleting() && is_kept).then_some(Step::Finalize);
+        }
         _ if volume.is_imported() => return None,
         Relocation::Arriving(_) => return None,
         // This comes first, because the next move replaces the arrival that says where the Snapshots were.
@@ -145,11 +152,19 @@ pub(super) fn next_step(volume: &Volume) -> Option<Step> {
 
 /// The Snapshot as it is in the volume's new pool; `None` if it has not come along, or names that pool already.
 pub(super) fn repointed(mut snapshot: Snapshot, volume: &Volume) -> Option<Snapshot> {
-    let (spec, guid) = (&mut snapshot.spec, &snapshot.status.members.first()?.guid);
+    let is_there = match snapshot.status.members.first() {
+        Some(taken) => volume.status.arrival.snapshots.contains(&taken.guid),
+        // It may have been sent before its status was written. The new host finds it, or else takes it.
+        None => {
+            !snapshot.is_restored()
+                && snapshot.spec.members.first()?.volume_uid == volume.metadata.uid
+        }
+    };
+    let spec = &mut snapshot.spec;
     let mut from = volume.former_places().iter();
     let has_come = spec.kind == SnapshotKind::Single
         && from.any(|place| place.node == spec.owner_node && place.pool() == spec.pool)
-        && volume.status.arrival.snapshots.contains(guid);
+        && is_there;
     let path = &mut spec.members.first_mut().filter(|_| has_come)?.dataset_path;
     let old = names::container(names::base_of(path));
     *path = names::container(volume.spec.base()) + path.strip_prefix(old.as_str())?;

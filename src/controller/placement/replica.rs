@@ -195,6 +195,24 @@ impl ReplicaChoice {
         }
     }
 
+    /// The replica of a volume that was adopted, or whose replica was in a forgotten pool. If the volume is where its class wants the
+    /// replica, that goes to a pool like the one that the volume has come from.
+    pub fn for_unplaced(mut self, volume: &Volume) -> Result<Option<Place>, Error> {
+        // The others of its group may still name the forgotten pool.
+        let forgotten = volume.forgotten_copies();
+        for member in &mut self.members {
+            member
+                .spec
+                .replica
+                .take_if(|place| forgotten.iter().any(|copy| copy.place == *place));
+        }
+        let former = volume
+            .former_places()
+            .iter()
+            .map(|place| place.base.clone());
+        self.for_new(&Origin::of(volume), &Vec::from_iter(former))
+    }
+
     /// Whether this place is in a pool in which the class wants the replica.
     fn is_wished(&self, place: &Place) -> bool {
         let (base, host) = wish(&self.tuning);

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use super::plan::check_members;
 use crate::controller::context::{Controller, finish};
+use crate::controller::deletions;
 use crate::controller::wait::{delete_and_wait, within};
 use crate::model::error::Error;
 use crate::model::names::is_handle;
@@ -92,6 +93,11 @@ impl<S: Store> Controller<S> {
         if !is_wanted(&snapshot)? {
             return Ok(());
         }
+        within(
+            deadline,
+            deletions::record_snapshot(&*self.store, &snapshot),
+        )
+        .await?;
         let delete = delete_and_wait(snapshots, &mut watch, snapshot, |_| Ok(()), deadline);
         timeline.wait("snapshot.delete", delete).await
     }

@@ -15,7 +15,7 @@ use crate::model::storage_node::StorageNode;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{State, Volume, reason};
 use crate::ops::Timeline;
-use crate::store::{Objects, Store};
+use crate::store::{Objects, Store, time};
 
 impl<S: Store> Controller<S> {
     /// Creates the volume, or returns the existing one if it matches the request.
@@ -56,11 +56,10 @@ impl<S: Store> Controller<S> {
                 let (layout, reservation) = timeline
                     .wait("volume.place", self.place(wanted, deadline))
                     .await?;
-                let volume = wanted.to_object(&layout, &reservation);
+                let mut volume = wanted.to_object(&layout, &reservation);
+                volume.metadata.annotations.requested_at = Some(time::now());
                 let create = create_or_get(self.store.volumes(), volume, deadline);
-                let created = timeline.wait("volume.create", create).await?;
-                self.unanswered.add(&created);
-                created
+                timeline.wait("volume.create", create).await?
             }
         };
         if written.is_deleting() {
@@ -89,7 +88,6 @@ impl<S: Store> Controller<S> {
                 wait_until(watch, Some(written), deadline, "is not ready", result),
             )
             .await?;
-        self.unanswered.remove(&wanted.handle);
         if ended.status.state != State::Error {
             return Ok(ended);
         }

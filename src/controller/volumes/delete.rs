@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use crate::controller::context::{Controller, finish};
+use crate::controller::deletions;
 use crate::controller::holders::{check_unpublished, holders};
 use crate::controller::wait::{delete_and_wait, wait_until, within};
 use crate::model::error::Error;
@@ -41,6 +42,9 @@ impl<S: Store> Controller<S> {
         let Some(volume) = found else {
             return Ok(());
         };
+        if volume.is_deleting() || holders(&volume).is_empty() {
+            within(deadline, deletions::record_volume(&*self.store, &volume)).await?;
+        }
         let delete = delete_and_wait(volumes, &mut watch, volume, check_unpublished, deadline);
         timeline.wait("volume.delete", delete).await
     }

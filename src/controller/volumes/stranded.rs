@@ -1,24 +1,42 @@
 //! Withdraws a stranded volume, which is a new volume whose storage host is down, so that it can be created on another host.
 //!
 //! That must never happen to a volume with data (rule 2). A status that was never Ready does not prove that the volume is empty, because
-//! the object may have been adopted or restored from a backup. So a controller withdraws only objects that it created itself, and the
+//! the object may have been adopted or restored from a backup. So a controller withdraws only objects that CreateVolume has made, and the
 //! deletion fails if the agent has updated the object in the meantime. An object that is being deleted never becomes Ready.
 
 use std::time::Instant;
 
 use super::plan::wanted::WantedVolume;
 use crate::controller::context::Controller;
+use crate::controller::deletions;
 use crate::controller::placement::plan::reported_pool;
 use crate::controller::wait::{within, write};
 use crate::model::error::Error;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{FINALIZER, State, Volume};
-use crate::store::{self, Objects, Store};
+use crate::store::{self, Objects, Store, time};
+
+/// By how many seconds the clocks of a controller and the store may differ.
+const CLOCK_SKEW: u64 = 300;
+
+/// Whether this is the very object that CreateVolume has written. A backup tool keeps its annotations, but creates it later.
+fn is_as_requested(volume: &Volume) -> bool {
+    let metadata = &volume.metadata;
+    let requested = metadata
+        .annotations
+        .requested_at
+        .as_deref()
+        .and_then(time::seconds);
+    let times = requested.zip(time::seconds(&metadata.creation_timestamp));
+    times.is_some_and(|(requested, created)| requested.abs_diff(created) <= CLOCK_SKEW)
+}
 
 /// Whether the volume was never Ready, and can be placed in another pool. A copy has to stay with its source.
 fn is_empty_and_movable(volume: &Volume) -> bool {
     let spec = &volume.spec;
     !volume.status.was_ready
         && !volume.is_restored()
+        && !volume.is_forgotten()
         && !volume.is_imported()
         && spec.source_snapshot_id.is_none()
         && spec.source_volume_id.is_none()
@@ -28,7 +46,7 @@ impl<S: Store> Controller<S> {
     /// Whether the volume is waiting for a host that is down, and may be withdrawn. If it is already being deleted, any controller may
     /// finish the withdrawal.
     pub fn is_stranded(&self, volume: &Volume) -> bool {
-        let is_waiting = volume.status.state == State::Pending && self.unanswered.has(volume);
+        let is_waiting = volume.status.state == State::Pending && is_as_requested(volume);
         is_empty_and_movable(volume)
             && (is_waiting || volume.is_deleting())
             && self.agents().is_down(&volume.spec.owner_node)
@@ -57,11 +75,12 @@ impl<S: Store> Controller<S> {
             // The object is gone, or the agent has answered just in time.
             other => return Ok(other),
         };
+        within(deadline, deletions::record_withdrawal(&*self.store, &found)).await?;
         tracing::warn!(
             volume = name,
             node = found.spec.owner_node,
             pool = found.spec.pool,
-            "the volume is placed again, because its storage host is down: if that had begun to create it, an empty dataset stays there"
+            "the volume is placed again, because its storage host is down"
         );
         found.metadata.finalizers.retain(|f| f != FINALIZER);
         let release = async { unless_gone(volumes.update_spec(found).await.map(drop)) };

@@ -19,6 +19,9 @@ reasons! {
     /// The pool has volumes that belong to another cluster.
     POOL_FOREIGN = "PoolForeign", on "Volume, claim",
         remedy "if that cluster is gone, run [`zvolt adopt POOL --namespace NAMESPACE --yes`](recovery.md) on the storage host";
+    /// The pool was declared gone for good, by `zvolt host forget` or `zvolt pool forget`.
+    POOL_FORGOTTEN = "PoolForgotten", on "Volume, claim",
+        remedy "delete the claim; if the pool is back, [adopt it](recovery.md#a-forgotten-pool-returns)";
     /// The dataset that the parameter `pool` names does not exist, so the volume cannot be created.
     BASE_MISSING = "BaseDatasetMissing", on "Volume",
         remedy "correct the parameter, or [create the dataset](datasets.md)";

@@ -29,6 +29,15 @@ impl KubeStore {
         self.renew_with(node, None, &query).await.map(drop)
     }
 
+    /// Deletes the Lease of an agent, if it has one.
+    pub async fn delete_lease(&self, node: &str) -> Result<(), Error> {
+        let target = format!("{}/{}", self.leases_path(), lease_name(node));
+        match send::<Value>(&self.client, Method::DELETE, &target, None).await {
+            Err(Error::Refused { code: 404, .. }) => Ok(()),
+            deleted => deleted.map(drop),
+        }
+    }
+
     /// Renews or creates the Lease, and returns its new state. A renewal includes the report of `findings`.
     pub(super) async fn renew_with(
         &self,

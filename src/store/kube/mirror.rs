@@ -89,7 +89,9 @@ impl KubeStore {
 }
 
 fn moved_volume(item: &Value) -> Option<Volume> {
-    if item["spec"]["moveTo"].is_null() && item["spec"]["arrival"].is_null() {
+    let forgotten = &item["metadata"]["annotations"]["zfs.csi.randomvariable.co.uk/forgotten"];
+    if forgotten.is_null() && item["spec"]["moveTo"].is_null() && item["spec"]["arrival"].is_null()
+    {
         return None;
     }
     Volume::deserialize(item).ok()

@@ -47,6 +47,7 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
             "kind": T::API_KIND,
             "metadata": {
                 "name": metadata.name, "namespace": endpoint.namespace, "finalizers": metadata.finalizers,
+                "annotations": metadata.annotations,
             },
             "spec": endpoint.serialize_part(&object, "spec")?,
         });

@@ -58,6 +58,8 @@ pub(super) struct Claim {
 #[derive(Default)]
 pub(super) struct State {
     pub is_deleted: bool,
+    /// Its class names all pools.
+    pub may_go_anywhere: bool,
     pub pods: Vec<Arc<Pod>>,
     pub pods_made: usize,
     /// Their IDs, each with the writes that it must have.
@@ -74,9 +76,6 @@ pub(super) struct State {
     pub has_failed_over: bool,
     /// The nodes that had its pods when a failover began.
     pub nodes_at_failover: Vec<usize>,
-    /// It has arrived in a pool with a snapshot whose object was deleted.
-    pub has_brought_orphan: bool,
-    pub last_host: String,
     /// The hosts of the copies that its Volume listed when it was deleted.
     pub last_copies: Vec<String>,
     /// It has moved or failed over to a third pool, past its replica.
@@ -85,7 +84,6 @@ pub(super) struct State {
     pub withdrawn: Vec<String>,
     /// When its last move began to switch.
     pub switched_at: Duration,
-    pub had_copies: bool,
     pub was_resynced: bool,
     /// The store was restored to before its last arrival, and nobody has asked for a failover since. So none may lose anything.
     pub is_rewound: bool,
@@ -198,6 +196,7 @@ impl Claim {
     /// Binds the claim.
     pub(super) async fn create(&self, cluster: &Cluster, source: Option<Source>) {
         let (pools, size) = match source {
+            None if self.state.locked().may_go_anywhere => (POOLS.join(","), SIZE),
             None => (POOLS[self.class.host].to_owned(), SIZE),
             Some(_) => (POOLS.join(","), 2 * SIZE),
         };

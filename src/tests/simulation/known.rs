@@ -27,29 +27,19 @@ pub(super) enum Known {
     ForeignSnapshotStopsReplica,
     /// A replica that was behind when its volume went to a third pool needs a resync.
     PassedReplicaDiverges,
-    /// A deletion leaves a copy that last heard of the volume from an earlier host.
-    CopyOfEarlierHostIsLeft,
-    /// A new volume that is given up, because its host has gone down, leaves a dataset there. That can block the next attempt.
-    WithdrawnVolumeIsLeft,
     /// `--host-is-off` ends a pooled connection, also for the volumes that do not fail over.
     FailoverEndsNeighbours,
     /// A snapshot that was received just before a power cut lacks its properties. It then counts as foreign, and keeps its copy.
     BareSnapshotKeepsCopy,
-    /// A key is kept for its user in another pool, and is not looked at again when that has gone too.
-    KeyOfSeveralPoolsIsKept,
-    /// A move or failover leaves a snapshot without an object, such as one that was just deleted. It keeps its dataset for good.
-    DeletedSnapshotReturns,
     /// After a failover, a pod waits for the NFS server of the old host, which has rebooted and starts none.
     NfsPodHangsAfterFailover,
 }
 
 impl Known {
     /// Those that the short run must find. The others are too rare.
-    pub(super) const COMMON: [Self; 8] = [
+    pub(super) const COMMON: [Self; 6] = [
         Self::ForeignSnapshotStopsReplica,
         Self::NfsPodHangsAfterFailover,
-        Self::CopyOfEarlierHostIsLeft,
-        Self::DeletedSnapshotReturns,
         Self::CopiesFillPool,
         Self::ForeignSnapshotBlocksMove,
         Self::ForeignSnapshotBlocksDeletion,

@@ -3,7 +3,7 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `history`, `scenarios`, `run` | turn a seed into operations and faults, and run them |
-//! | `recipes` | histories that are written by hand |
+//! | `recipes`, `leftovers` | histories that are written by hand |
 //! | `safety`, `recovery`, `ledger`, `known`, `steps` | judge a history |
 //! | `operations`, `faults`, `restores`, `claims`, `pods` | play users, accidents and Kubernetes |
 //! | `cluster` | starts and kills the product's processes |
@@ -19,6 +19,7 @@ mod history;
 mod io;
 mod known;
 mod ledger;
+mod leftovers;
 mod network;
 mod node;
 mod operations;

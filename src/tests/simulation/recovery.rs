@@ -7,16 +7,13 @@ use std::time::Duration;
 use tokio::sim;
 use tokio::task::JoinHandle;
 
-use super::claims::{Claim, State};
+use super::claims::Claim;
 use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind, Operation};
 use super::known::Known;
 use super::ledger::moment;
 use super::network::{HOSTS, NODES};
-use super::{faults, operations, restores};
-use crate::agent::host::copy_record::{COPY, CopyRecord};
-use crate::agent::host::dataset::is_deleted;
-use crate::agent::host::properties::property_name;
+use super::{faults, leftovers, operations, restores};
 use crate::model::names;
 use crate::model::volume::Relocation;
 use crate::model::volume::copies::{CopyState, parse_moment};
@@ -45,9 +42,6 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         for_all(Operation::RunOn(0));
         return sim::delay(Duration::from_secs(20)).await;
     }
-    claims
-        .iter()
-        .for_each(|claim| destroy_withdrawn(cluster, claim));
     let find_problem = |since, operations: &[JoinHandle<()>]| {
         let problem = claims.iter().find_map(|claim| {
             Some(format!(
@@ -104,7 +98,7 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         .filter_map(|(_, known)| known)
         .for_each(|known| known.found(cluster));
     if datasets(cluster).is_empty() {
-        check_keys(cluster, &claims).await;
+        check_keys(cluster).await;
     }
 }
 
@@ -215,19 +209,26 @@ fn check_snapshots(cluster: &Cluster, claim: &Claim) {
 }
 
 /// Checks that the keys have gone with the last dataset.
-async fn check_keys(cluster: &Cluster, claims: &[Arc<Claim>]) {
-    wait(PRUNED_AFTER, || cluster.keys.references().pop()).await;
-    for key in cluster.keys.references() {
-        let is_user =
-            |claim: &&Arc<Claim>| key.contains(&format!(".pvc-{}-", claim.family.last().unwrap()));
-        match claims
-            .iter()
-            .filter(is_user)
-            .any(|claim| claim.state.locked().had_copies)
-        {
-            true => Known::KeyOfSeveralPoolsIsKept.found(cluster),
-            false => sim::violate("clean-up", format_args!("the key {key} is left")),
-        }
+async fn check_keys(cluster: &Cluster) {
+    let is_in_trash = |key: &String| {
+        cluster.hosts.iter().any(|host| {
+            let mut locations = host
+                .disks
+                .datasets()
+                .into_iter()
+                .filter_map(|name| host.disks.property(&name, "keylocation"));
+            locations.any(|location| location.contains(key))
+        })
+    };
+    let find = || {
+        cluster
+            .keys
+            .references()
+            .into_iter()
+            .find(|key| !is_in_trash(key))
+    };
+    if let Some(key) = wait(PRUNED_AFTER, find).await {
+        sim::violate("clean-up", format_args!("the key {key} is left"));
     }
 }
 
@@ -247,23 +248,6 @@ fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim, since: i64) {
                 Fault::PowerCut(NODES[pod.node], Duration::ZERO),
                 Duration::from_secs(5),
             );
-        }
-    }
-}
-
-fn destroy_withdrawn(cluster: &Cluster, claim: &Claim) {
-    let uids = claim.state.locked().withdrawn.clone();
-    for disks in cluster.hosts.iter().map(|host| &host.disks) {
-        for name in disks.datasets() {
-            let is_unfinished =
-                !uids.is_empty() && name.ends_with(&claim.name) && !name.contains("/replicas/");
-            if disks
-                .property(&name, &property_name("uid"))
-                .map_or(is_unfinished, |uid| uids.contains(&uid))
-            {
-                Known::WithdrawnVolumeIsLeft.found(cluster);
-                disks.destroy_by_hand(&name);
-            }
         }
     }
 }
@@ -289,48 +273,16 @@ fn note_blocked(cluster: &Cluster) {
 
 /// The datasets of volumes, each with the expected failure that would keep it.
 fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
-    let has_orphan = cluster.claims.locked().iter().any(|claim| {
-        let state = claim.state.locked();
-        state.has_brought_orphan || state.has_failed_over
-    });
     let mut found = Vec::new();
     for disks in cluster.hosts.iter().map(|host| &host.disks) {
-        for name in disks
-            .datasets()
-            .into_iter()
-            .filter(|name| name.contains("pvc-"))
-        {
-            let source = disks
-                .property(&name, &property_name(COPY))
-                .and_then(|record| CopyRecord::parse(&record).source);
-            let has_missed_last_host = |state: &State| {
-                state.last_copies.contains(&disks.machine)
-                    && source
-                        .as_ref()
-                        .is_none_or(|source| source.node != state.last_host)
-            };
-            let known = match cluster.claim(name.rsplit('/').next().unwrap()) {
-                Some(claim) if has_missed_last_host(&claim.state.locked()) => {
-                    Some(Known::CopyOfEarlierHostIsLeft)
-                }
-                _ if disks
-                    .snapshots_of(&name)
-                    .iter()
-                    .any(|name| name.contains("@snapshot-") && disks.is_bare(name)) =>
-                {
-                    Some(Known::BareSnapshotKeepsCopy)
-                }
-                _ if has_orphan
-                    && is_deleted(&name)
-                    && disks
-                        .snapshots_of(&name)
-                        .iter()
-                        .any(|name| name.contains("snapshot-")) =>
-                {
-                    Some(Known::DeletedSnapshotReturns)
-                }
-                _ => None,
-            };
+        for name in disks.datasets().into_iter().filter(|name| {
+            name.contains("pvc-") && !leftovers::is_withdrawn_in_trash(cluster, disks, name)
+        }) {
+            let known = disks
+                .snapshots_of(&name)
+                .iter()
+                .any(|name| name.contains("@snapshot-") && disks.is_bare(name))
+                .then_some(Known::BareSnapshotKeepsCopy);
             found.push((name, known));
         }
     }
@@ -338,10 +290,6 @@ fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
 }
 
 fn find_leftover(cluster: &Cluster) -> Option<String> {
-    // A copy that is left keeps the paths of an unfinished move.
-    let has_copy = datasets(cluster)
-        .iter()
-        .any(|(_, known)| *known == Some(Known::CopyOfEarlierHostIsLeft));
     let datasets = datasets(cluster)
         .into_iter()
         .filter_map(|(name, known)| known.is_none().then_some(name));
@@ -360,12 +308,6 @@ fn find_leftover(cluster: &Cluster) -> Option<String> {
                 .into_iter()
                 .map(|snapshot| snapshot.metadata.name.clone()),
         )
-        .chain(
-            cluster
-                .nodes
-                .iter()
-                .flat_map(|node| node.leftovers())
-                .filter(|left| !(has_copy && left.starts_with("disk"))),
-        );
+        .chain(cluster.nodes.iter().flat_map(|node| node.leftovers()));
     Some(format!("{} is left", all.next()?))
 }

@@ -180,21 +180,6 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     let claim = cluster.claim(&new.metadata.name).unwrap();
     follow_copies(&mut claim.state.locked(), old, new);
     follow_failover(&cluster, &claim, old, new);
-    let has_object = |guid: &String| {
-        let mut wanted = cluster
-            .api
-            .snapshots()
-            .into_iter()
-            .filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none());
-        wanted.any(|snapshot| {
-            snapshot
-                .status
-                .members
-                .iter()
-                .any(|member| member.guid == *guid)
-        })
-    };
-    claim.state.locked().has_brought_orphan |= !new.status.arrival.snapshots.iter().all(has_object);
     if let Some(why) = new
         .why_not_ready()
         .filter(|why| old.why_not_ready() != Some(why))
@@ -218,8 +203,6 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
 }
 
 fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
-    state.last_host.clone_from(&new.spec.owner_node);
-    state.had_copies |= !new.status.copies.is_empty();
     if old.switch().is_none() && new.switch().is_some() {
         state.switched_at = sim::elapsed();
     }

@@ -9,6 +9,7 @@ mod durability;
 mod events;
 mod external_host;
 mod fixture;
+mod forget;
 mod hosts;
 mod imports;
 mod life;

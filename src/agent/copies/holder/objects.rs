@@ -17,7 +17,7 @@ use crate::store::{self, Objects, Store};
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
     /// The Snapshot object that needs this ZFS snapshot in its present pool.
-    pub(super) fn snapshot_object(
+    pub(in crate::agent::copies) fn snapshot_object(
         &self,
         snapshot: &zfs::Snapshot,
     ) -> Result<Option<Snapshot>, Failure> {

@@ -30,7 +30,14 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
                 .as_ref()
                 .is_some_and(|source| source.node == self.subject.source.node);
         match plan::is_superseded(record, self.subject)
-            && (self.volume.is_some() || self.is_from_foreign_peer() || has_followed)
+            && (self.volume.is_some()
+                || self.is_from_foreign_peer()
+                || has_followed
+                || self
+                    .copies
+                    .reconciler
+                    .keys()
+                    .is_recorded_as_deleted(&copy.dataset)?)
         {
             true => Ok(()),
             false => Err(foreign(format!(

@@ -10,6 +10,7 @@ use crate::agent::host::copies::CopyHost;
 use crate::agent::host::copy_record::{Role, label};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::property_name;
+use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
@@ -20,9 +21,15 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Empties the list of copies, for which the deletion of the volume waits.
     pub(super) fn leave_copies(&self, volume: &mut Volume) -> Result<(), Failure> {
         let is_retained = volume.keeps_data();
+        // The Snapshots that came along can follow only while the Volume exists. Their data would otherwise stay here for good.
+        if volume.awaits_snapshots() {
+            return Ok(());
+        }
         match self.observe_source(volume) {
             Ok(mut source) => {
                 self.tidy(&volume.metadata.name, &mut source, &[])?;
+                self.copies
+                    .remove_deleted_snapshots(volume, &source.snapshots)?;
                 for copy in volume
                     .status
                     .copies
@@ -60,9 +67,22 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     }
 
     fn discard_noted_in(&self, pool: &str) -> Result<(), Failure> {
-        let (host, mut outcome) = (self.copies.host(), Ok(()));
+        let host = self.copies.host();
         let Some(_entered) = self.copies.reconciler.pool_gates.enter(pool) else {
             return Ok(());
+        };
+        let place = Place {
+            node: self.copies.node().to_owned(),
+            base: pool.to_owned(),
+        };
+        let mut outcome = match self.copies.usable_pool(&place) {
+            // This is run again when the pool is adopted.
+            Err(failure)
+                if [reason::POOL_FOREIGN, reason::POOL_FORGOTTEN].contains(&failure.reason) =>
+            {
+                return Ok(());
+            }
+            found => self.copies.remove_withdrawn(&found?),
         };
         for (name, text) in host
             .key_notes(pool)?
@@ -75,7 +95,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             match self.tell(&subject, Action::Discard) {
                 Err(failure)
                     if failure.reason != reason::DATASET_FOREIGN
-                        && !self.is_removed(&subject.place.node)? =>
+                        && !self.is_gone(&subject.place, &failure)? =>
                 {
                     outcome = Err(failure)
                 }
@@ -91,7 +111,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     }
 }
 
-/// Does what the notes of all pools ask for. Blocks.
+/// Does what the notes of all pools and the records of withdrawn volumes ask for. Blocks.
 pub(in crate::agent::copies) fn discard_noted<S: Store, H: CopyHost>(copies: &Copies<S, H>) {
     let job = Job::new(copies, "");
     let outcomes = copies

@@ -28,6 +28,7 @@ use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::running_operation::RunningOperation;
 use crate::channel::peers::Pace;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyStatus, Place};
 use crate::model::{event, truncate};
@@ -87,6 +88,11 @@ impl<'a, S: Store, H: CopyHost> Job<'a, S, H> {
         let mut volumes = Vec::new();
         for handle in &order.handles {
             match self.read(handle)? {
+                Some(volume)
+                    if volume.is_forgotten() && volume.spec.owner_node == self.copies.node() =>
+                {
+                    self.cut_off_if_forgotten(&volume)?
+                }
                 Some(volume) if volume.spec.owner_node == self.copies.node() => {
                     volumes.push(volume)
                 }

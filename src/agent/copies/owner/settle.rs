@@ -3,12 +3,14 @@
 use super::Job;
 use super::source::Source;
 use crate::agent::copies::protocol::{Action, Subject};
-use crate::agent::copies::{busy, plan};
+use crate::agent::copies::{busy, deadline, plan};
 use crate::agent::export::nvme::namespaces::namespace_key;
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::volumes::plan::preconditions;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::names;
+use crate::model::pool::Pool;
 use crate::model::volume::copies::{CopyState, CopyStatus, Place};
 use crate::model::volume::{Admission, Relocation, Volume, reason};
 use crate::store::{Objects, Store};
@@ -60,6 +62,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let places: Vec<&Place> = plan::destinations(volume).collect();
         let recorded = self.record_arrival(volume, &source);
         let mut outcome = recorded.and(self.tidy(&volume.metadata.name, &mut source, &places));
+        outcome = outcome.and(
+            self.copies
+                .remove_deleted_snapshots(volume, &source.snapshots),
+        );
         for copy in volume.status.copies.clone() {
             let settled = self.settle_copy(volume, &source, &copy);
             outcome = outcome.and(
@@ -146,17 +152,36 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         };
         let Place { node, base } = &subject.place;
         let has_pool_moved = failure.reason == reason::POOL_NOT_FOUND
-            && plan::destinations(volume).any(|to| to.base == *base && to.node != *node);
-        if failure.reason == reason::DATASET_FOREIGN || has_pool_moved || self.is_removed(node)? {
+            && plan::destinations(volume).any(|to| to.base == *base && to.node != *node)
+            && self.pools_last_at(&subject.place)?.is_empty();
+        if failure.reason == reason::DATASET_FOREIGN
+            || has_pool_moved
+            || self.is_gone(&subject.place, &failure)?
+        {
             tracing::warn!(%failure, volume = subject.handle, "its copy in {} is left as it is", subject.place);
             return Ok(());
         }
         Err(failure)
     }
 
-    /// Whether the administrator has removed a storage host.
-    pub(super) fn is_removed(&self, node: &str) -> Result<bool, Failure> {
+    /// The pools that were last seen in this place. One that has gone to another host is not among them.
+    fn pools_last_at(&self, place: &Place) -> Result<Vec<Pool>, Failure> {
+        let mut pools = self
+            .copies
+            .stored(self.copies.store().pools().list())?
+            .objects;
+        pools.retain(|pool| pool.last_host() == place.node && pool.status.name == place.pool());
+        Ok(pools)
+    }
+
+    /// Whether a request has failed because of a host or a pool that the administrator has forgotten.
+    pub(super) fn is_gone(&self, place: &Place, failure: &Failure) -> Result<bool, Failure> {
+        if failure.reason == reason::POOL_NOT_FOUND {
+            let pools = self.pools_last_at(place)?;
+            return Ok(!pools.is_empty() && pools.iter().all(Pool::is_forgotten));
+        }
         let copies = self.copies;
+        let node = &place.node;
         Ok(copies.peers.find(node).is_none()
             && copies
                 .stored(copies.store().storage_nodes().get(&names::handle_of(node)))?
@@ -174,6 +199,21 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 copies.step_down(&Subject::new(volume, &record, &copy.place), volume)?;
             }
         }
-        Ok(())
+        self.cut_off_if_forgotten(volume)
+    }
+
+    /// Removes the exports that this host still has of a volume, although their pool was declared gone.
+    pub(super) fn cut_off_if_forgotten(&self, volume: &Volume) -> Result<(), Failure> {
+        let copies = self.copies;
+        let handle = &volume.metadata.name;
+        if volume.forgotten_place_on(copies.node()).is_none() {
+            return Ok(());
+        }
+        let _volume = copies.reconciler.lock_volume(handle, deadline())?;
+        // The pool may have been adopted during the wait for the lock.
+        let place = self
+            .read(handle)?
+            .and_then(|now| now.forgotten_place_on(copies.node()));
+        place.map_or(Ok(()), |place| copies.cut_off(volume, &place))
     }
 }

@@ -80,7 +80,6 @@ async fn a_volume_that_waits_for_a_host_that_is_down_is_made_on_another() {
         if was_deleted {
             let volumes = cluster.controller.store.volumes();
             volumes.delete(&first).await.unwrap();
-            cluster.controller.unanswered.remove("pvc-1");
         }
         cluster.lose_storage0();
         cluster.write_unanswered().await;
@@ -121,10 +120,11 @@ async fn rule_02_a_volume_that_may_have_data_is_not_made_again_on_another_host()
     // The volume's object was restored from a backup, without a status.
     let cluster = Cluster::of_two_hosts().await;
     cluster.set_agent(Agent::Silent);
-    let restored = Volume {
+    let mut restored = Volume {
         spec: seen.spec,
         ..conformance::volume("pvc-1")
     };
+    restored.metadata.annotations.requested_at = Some("2020-01-01T00:00:00Z".into());
     let volumes = cluster.controller.store.volumes();
     volumes.create(restored).await.unwrap();
     cluster.lose_storage0();

@@ -198,12 +198,6 @@ impl Disks {
         }
     }
 
-    pub(crate) fn destroy_by_hand(&self, dataset: &str) {
-        self.state()
-            .apply(&Change::Destroy(dataset.into()))
-            .unwrap();
-    }
-
     /// Reads a file in the pool's container. Blocks while the pool hangs.
     pub(crate) fn read_file(&self, name: &str) -> Result<Option<Vec<u8>>, Failure> {
         Ok(self

@@ -11,6 +11,7 @@ use super::ApiServer;
 use super::link::Link;
 use super::table::Table;
 use crate::model::event::Event;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::pool::Pool;
 use crate::model::snapshot::Snapshot;
 use crate::model::storage_node::StorageNode;
@@ -204,7 +205,7 @@ impl Cluster for SimStore {
         copy: &Sender<Mirrored<T>>,
     ) {
         let of_moved = |volume: &Volume| match (&volume.spec.move_to, &volume.spec.arrival) {
-            (None, None) => T::default(),
+            (None, None) if !volume.is_forgotten() => T::default(),
             _ => extract(volume),
         };
         self.mirror(&self.link.server.volumes, of_moved, copy).await;

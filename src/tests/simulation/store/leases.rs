@@ -34,6 +34,10 @@ impl ApiServer {
         seen
     }
 
+    pub(crate) fn delete_lease(&self, node: &str) {
+        self.leases.lock().unwrap().remove(node);
+    }
+
     pub(super) fn renewals(&self) -> BTreeMap<String, Renewal> {
         let leases = self.leases.lock().unwrap();
         leases

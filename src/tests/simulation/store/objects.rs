@@ -16,7 +16,10 @@ use crate::store::{Change, Error, ObjectList, Objects, Watch, check_name, time};
 impl<T: Kind> Objects<T> for SimStore {
     async fn create(&self, mut object: T) -> Result<T, Error> {
         let Metadata {
-            name, finalizers, ..
+            name,
+            finalizers,
+            annotations,
+            ..
         } = std::mem::take(object.metadata_mut());
         check_name(&name)?;
         let create = |server: &ApiServer| {
@@ -31,6 +34,7 @@ impl<T: Kind> Objects<T> for SimStore {
                 generation: 1,
                 creation_timestamp: time::now(),
                 finalizers,
+                annotations,
                 ..Metadata::default()
             };
             sim::note(format_args!("store: {} {name} is created", T::KIND));
