@@ -136,7 +136,8 @@ pub async fn serve<S: Store>(
             if let Some(limit) = &attach_limit {
                 tokio::spawn(limit.clone().follow(side.store.clone()));
             }
-            let controller = Controller::new(side.store, config, attach_limit, journal);
+            let mut controller = Controller::new(side.store, config, attach_limit, journal);
+            controller.lists_changed_blocks = side.changed_blocks.is_some();
             let service = Arc::new(ControllerService::new(Arc::new(controller), calls()));
             (
                 ControllerServer::from_arc(service.clone()),

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use uuid::Uuid;
+use uuid::fmt::Hyphenated;
+
 use crate::model::error::Error;
 use crate::model::object::{Metadata, Object};
 use crate::model::snapshot::{
@@ -9,7 +12,7 @@ use crate::model::snapshot::{
     SnapshotStatus, check_parameters,
 };
 use crate::model::volume::Volume;
-use crate::model::{names, quote};
+use crate::model::{names, quote, random_uuid};
 use crate::store::time;
 
 /// A checked CreateSnapshot or CreateVolumeGroupSnapshot request.
@@ -58,6 +61,27 @@ impl WantedSnapshot {
             kind: SnapshotKind::Group,
             volumes,
         })
+    }
+
+    /// Whether the name ends in a UUID, as those of Kubernetes do. Such a name is never used again.
+    pub(super) fn has_unique_name(&self) -> bool {
+        let end = self
+            .name
+            .get(self.name.len().saturating_sub(Hyphenated::LENGTH)..);
+        end.is_some_and(|end| Uuid::try_parse(end).is_ok())
+    }
+
+    /// The request for the object that has this name now, or else for one that no earlier snapshot has had. The ID names the object, and
+    /// a delta from the wrong one of two snapshots with the same ID would lack blocks.
+    pub(super) fn with_unique_object(&self, existing: &[Snapshot]) -> Self {
+        let same = existing
+            .iter()
+            .find(|s| s.spec.kind == self.kind && s.spec.snap_name == self.name);
+        let new = || names::handle_of(&format!("{}/{}", self.object, random_uuid()));
+        Self {
+            object: same.map_or_else(new, |same| same.metadata.name.clone()),
+            ..self.clone()
+        }
     }
 
     /// Checks that the existing snapshot with this name has the requested kind and source volumes.

@@ -283,3 +283,31 @@ async fn a_group_can_only_be_deleted_as_a_whole() {
     );
     assert_eq!(cluster.objects().await.len(), 1);
 }
+
+#[tokio::test]
+async fn a_name_that_is_used_again_gets_another_id_if_it_can_be_the_base_of_a_delta() {
+    let mut cluster = Cluster::new(Agent::Succeeds);
+    cluster.create_default().await;
+    let take = async |cluster: &Cluster, name: &str| {
+        cluster.snapshot(name, "pvc-1").await.unwrap().snapshot_id
+    };
+    let mut id = take(&cluster, "nightly").await;
+    Arc::get_mut(&mut cluster.controller)
+        .unwrap()
+        .lists_changed_blocks = true;
+    let mut earlier = Vec::new();
+    for _ in 0..2 {
+        assert_eq!(take(&cluster, "nightly").await, id);
+        let parts = crate::model::snapshot::parse_id(&id).unwrap();
+        cluster
+            .controller
+            .delete_snapshot(parts, deadline())
+            .await
+            .unwrap();
+        earlier.push(id);
+        id = take(&cluster, "nightly").await;
+        assert!(!earlier.contains(&id));
+    }
+    let name = "snapshot-0b1f6c1e-52a4-4d5c-9a57-3f0c2f6f4e11";
+    assert_eq!(take(&cluster, name).await, format!("pvc-1@{name}"));
+}

@@ -176,6 +176,25 @@ fn slow_changed_blocks_base_plus_delta_is_the_target_in_long_chains() {
 }
 
 #[test]
+fn changed_blocks_start_from_the_right_one_of_two_snapshots_with_one_name() {
+    let fleet = start();
+    let volume = Raw::make(&fleet, "pvc-source");
+    let earlier = take(&fleet, &volume.id, 0);
+    fleet.controller.delete_snapshot(&earlier).unwrap();
+    let [later, target] = [0, 1].map(|number| {
+        write_mebibyte(&volume.id, number);
+        take(&fleet, &volume.id, number)
+    });
+    assert_eq!(list(&fleet, Some(&earlier), &target)[0].0, 0);
+    assert_eq!(list(&fleet, Some(&later), &target), [(MIB, 2 * MIB)]);
+    for snapshot in [later, target] {
+        fleet.controller.delete_snapshot(&snapshot).unwrap();
+    }
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
 fn changed_blocks_outlive_promotion_and_deletion() {
     let fleet = start();
     let (controller, volume) = (&fleet.controller, Raw::make(&fleet, "pvc-source"));
