@@ -73,6 +73,84 @@ spec:
                 required:
                 - uid
                 type: object
+              failoverChecks:
+                description: >-
+                  The failovers to this host that its agent is asked to check. Whoever has asked
+                  removes the entry.
+                items:
+                  description: Asks whether volumes could fail over to this host now. It changes none of them.
+                  properties:
+                    id:
+                      description: Its result has the same ID.
+                      maxLength: 64
+                      type: string
+                    isDryRun:
+                      description: Whether no failover follows.
+                      type: boolean
+                    requestedAt:
+                      description: When it was asked for.
+                      maxLength: 64
+                      type: string
+                    volumes:
+                      description: The volumes.
+                      items:
+                        description: A volume, and the `spec.arrival` that its failover would give it.
+                        properties:
+                          arrival:
+                            description: The number of the arrival.
+                            format: int64
+                            minimum: 0
+                            type: integer
+                          asOf:
+                            description: The moment of its group.
+                            format: date-time
+                            type: string
+                          from:
+                            description: The places that must stop serving it.
+                            items:
+                              description: A pool of a storage host, or a dataset in it.
+                              properties:
+                                node:
+                                  description: The CSI node ID of the storage host.
+                                  maxLength: 256
+                                  minLength: 1
+                                  type: string
+                                pool:
+                                  description: The pool or the dataset, as in the parameter `pool`.
+                                  maxLength: 80
+                                  minLength: 1
+                                  type: string
+                              required:
+                              - node
+                              - pool
+                              type: object
+                            maxItems: 16
+                            type: array
+                          hostsOff:
+                            description: The hosts that are declared to be off.
+                            items:
+                              maxLength: 256
+                              type: string
+                            maxItems: 256
+                            type: array
+                          name:
+                            description: The name of its Volume.
+                            maxLength: 63
+                            type: string
+                          pool:
+                            description: The pool or dataset with the copy.
+                            maxLength: 255
+                            type: string
+                          rebuilt:
+                            description: The Volume in JSON, if the store has none.
+                            maxLength: 65536
+                            type: string
+                        type: object
+                      maxItems: 256
+                      type: array
+                  type: object
+                maxItems: 16
+                type: array
               nodeName:
                 description: The CSI node ID of the host, as in a Volume's `ownerNode`.
                 maxLength: 256
@@ -182,6 +260,78 @@ spec:
                 required:
                 - key
                 - addresses
+                type: object
+              failovers:
+                description: "What the agent reports for failovers. Absent if it checks none: it is too old, or runs without `--copy-port`."
+                properties:
+                  boot:
+                    description: The ID of the present boot, on a standalone host with peers.
+                    maxLength: 64
+                    type: string
+                  forgotten:
+                    description: >-
+                      The volumes that have come to this host, which a restored store has forgotten.
+                      Their former hosts do not serve them again.
+                    items:
+                      description: A volume that this host has, although the store names another.
+                      properties:
+                        arrival:
+                          description: >-
+                            The number in `spec.arrival` that the store has gone back to. The entry is void
+                            once that changes.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        name:
+                          description: The name of its Volume.
+                          maxLength: 63
+                          type: string
+                        pool:
+                          description: The pool or dataset that has it.
+                          maxLength: 255
+                          type: string
+                        uid:
+                          description: The UID of its Volume.
+                          maxLength: 64
+                          type: string
+                      type: object
+                    maxItems: 8192
+                    type: array
+                  results:
+                    description: The results of `spec.failoverChecks`.
+                    items:
+                      description: What a check has found.
+                      properties:
+                        id:
+                          description: The ID of the check.
+                          maxLength: 64
+                          type: string
+                        obstacles:
+                          description: The volumes that cannot fail over.
+                          items:
+                            description: Why a volume cannot fail over.
+                            properties:
+                              message:
+                                description: What is missing, and what to do.
+                                maxLength: 2048
+                                type: string
+                              name:
+                                description: The name of its Volume.
+                                maxLength: 63
+                                type: string
+                            type: object
+                          maxItems: 256
+                          type: array
+                      type: object
+                    maxItems: 16
+                    type: array
+                  unconfirmed:
+                    description: The UIDs of the volumes whose replicas have not answered since that boot.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 8192
+                    type: array
                 type: object
               networkDomain:
                 description: The network domain that reaches the host. If absent, every node does.

@@ -92,6 +92,9 @@ pub mod reason {
         /// The volume's [replica](replicas.md) cannot be updated. The volume keeps working, and the agent tries again.
         REPLICA_FAILING = "ReplicaFailing", on "Volume, claim",
             remedy "read the message";
+        /// The host of the volume's replica [could not serve it](replicas.md#what-is-checked), so a failover would be refused.
+        REPLICA_UNUSABLE = "ReplicaUnusable", on "Volume, claim",
+            remedy "read the message";
         /// A copy may have data that the volume lacks, so it is kept and receives nothing.
         COPY_DIVERGED = "CopyDiverged", on "Volume, claim",
             remedy "save what you need from it, then run `zvolt volume resync`";

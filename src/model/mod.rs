@@ -14,6 +14,7 @@ mod earlier_formats;
 pub mod encryption;
 pub(crate) mod error;
 pub mod event;
+pub mod failover_check;
 pub mod forgotten;
 pub mod healing;
 pub mod host_access;

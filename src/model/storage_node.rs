@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use super::failover_check::{Check, FailoverReport};
 use super::host_access::AccessStatus;
 use super::names;
 use super::object::{Metadata, Object, object_parts};
@@ -37,6 +38,7 @@ impl StorageNode {
                 node_name: node_name.to_owned(),
                 unschedulable: false,
                 drain: None,
+                failover_checks: Vec::new(),
             },
             status: StorageNodeStatus::default(),
         }
@@ -68,6 +70,10 @@ pub struct StorageNodeSpec {
     /// The drain that `zvolt host drain` has asked for. It counts only while the host is unschedulable, and is removed when it is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainIntent>,
+    /// The failovers to this host that its agent is asked to check. Whoever has asked removes the entry.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(length(max = Check::MOST)))]
+    pub failover_checks: Vec<Check>,
 }
 
 /// A request to move all volumes and replicas away from a host.
@@ -127,6 +133,9 @@ pub struct StorageNodeStatus {
     /// How the controllers reach this agent to list the blocks of snapshots. Absent if it is standalone, or runs without `--changed-blocks`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changed_blocks: Option<CopyEndpoint>,
+    /// What the agent reports for failovers. Absent if it checks none: it is too old, or runs without `--copy-port`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failovers: Option<FailoverReport>,
     /// When the agent last observed the host. Absent before its first report.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::time;
 use crate::model::access::AccessMode;
 use crate::model::authentication::{Authentication, Guest, Method};
+use crate::model::failover_check;
 use crate::model::healing::{Cause, MountFault, Restarts};
 use crate::model::host_access::{AccessLevel, AccessStatus, Gap, gap};
 use crate::model::io_limits::IoLimits;
@@ -224,6 +225,7 @@ pub fn volume(name: &str) -> Volume {
                 sent_bytes: 1 << 41,
                 key_version: Some(4),
                 has_paths: true,
+                obstacle: "the key is not loaded".into(),
                 message: "the pool is full".into(),
             }],
             moving: Some(MoveStatus {
@@ -343,6 +345,20 @@ pub fn storage_node(name: &str) -> StorageNode {
         metadata: metadata(name, None),
         spec: StorageNodeSpec {
             node_name: "Storage_0.example".into(),
+            failover_checks: vec![failover_check::Check {
+                id: "1".into(),
+                requested_at: time::now(),
+                is_dry_run: true,
+                volumes: vec![failover_check::Candidate {
+                    name: "v".into(),
+                    pool: "tank".into(),
+                    arrival: 2,
+                    from: vec![place("storage1")],
+                    hosts_off: vec!["storage1".into()],
+                    as_of: Some(time::now()),
+                    rebuilt: "{}".into(),
+                }],
+            }],
             unschedulable: true,
             drain: Some(DrainIntent {
                 uid: "uid-of-a-host".into(),
@@ -371,6 +387,23 @@ pub fn storage_node(name: &str) -> StorageNode {
             }],
             network_domain: Some("Rack_1.a".into()),
             controller_range: Some(15),
+            failovers: Some(failover_check::FailoverReport {
+                results: vec![failover_check::CheckResult {
+                    id: "1".into(),
+                    obstacles: vec![failover_check::Obstacle {
+                        name: "v".into(),
+                        message: "the pool is full".into(),
+                    }],
+                }],
+                forgotten: vec![failover_check::Forgotten {
+                    name: "v".into(),
+                    uid: "uid-of-a-volume".into(),
+                    pool: "tank".into(),
+                    arrival: 1,
+                }],
+                boot: "id-of-a-boot".into(),
+                unconfirmed: vec!["uid-of-a-volume".into()],
+            }),
             portals: vec!["[fd00::1]:4420".into()],
             standby: vec![u64::MAX.to_string()],
             access: Some(AccessStatus {
@@ -414,6 +447,7 @@ fn failover(name: &str) -> FailoverIntent {
         }],
         hosts_off: vec!["storage0".into()],
         last_reports: vec![time::now()],
+        is_forced: true,
         is_reassigned: true,
         pods: vec![PodRestart {
             pod: PodRef {

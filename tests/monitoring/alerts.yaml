@@ -214,6 +214,8 @@ tests:
       - {series: 'zvolt_replica_age_seconds{instance="c",volume="w"}', values: 0+60x70}
       - {series: 'zvolt_replica_interval_seconds{instance="c",volume="w"}', values: 86400x70}
       - {series: 'zvolt_diverged_copies{instance="c",volume="w"}', values: 1x70}
+      - {series: 'zvolt_replica_unusable{instance="c",volume="w"}', values: 0x70}
+      - {series: 'zvolt_replica_unusable{instance="c",volume="x"}', values: 1x70}
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
       - expr: ALERTS{alertstate="firing"}
@@ -221,3 +223,4 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltReplicaBehind",alertstate="firing",volume="v",claim="shop/db",severity="warning"}', value: 1}
           - {labels: 'ALERTS{alertname="ZvoltCopyDiverged",alertstate="firing",volume="w",severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltReplicaUnusable",alertstate="firing",volume="x",severity="warning"}', value: 1}

@@ -259,6 +259,9 @@ spec:
                         type: string
                       maxItems: 256
                       type: array
+                    isForced:
+                      description: Whether it goes ahead without a check by the agents of the new places.
+                      type: boolean
                     isReassigned:
                       description: Whether the volumes have got their new owners, so that only the pods are left.
                       type: boolean
@@ -394,8 +397,8 @@ spec:
                       type: array
                     requestedAt:
                       description: >-
-                        When it was asked for. A failover that has not begun 15 minutes later is
-                        dropped.
+                        When it was asked for. A failover that has not begun 2 minutes later is
+                        dropped, or 15 minutes later if its old hosts are off.
                       format: date-time
                       type: string
                   required:
@@ -979,6 +982,10 @@ spec:
                       description: The CSI node ID of the storage host.
                       maxLength: 256
                       minLength: 1
+                      type: string
+                    obstacle:
+                      description: Why the host of a replica could not serve it, as of the last round.
+                      maxLength: 2048
                       type: string
                     pool:
                       description: The pool or the dataset, as in the parameter `pool`.

@@ -179,6 +179,15 @@ groups:
           runbook: >-
             zvolt volume copies VOLUME shows how far the transfer has come, or why it fails. The first copy of a large volume may
             just need more time. Otherwise: are both hosts up, has the replica's pool space, is --copy-bandwidth enough?
+      - alert: ZvoltReplicaUnusable
+        expr: max by (volume, claim) (zvolt_replica_unusable) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica of {{ $labels.volume }} ({{ $labels.claim }}) could not take over: a failover would be refused"
+          runbook: >-
+            zvolt volume copies VOLUME says what the replica's host lacks, such as the key, space, or the NFS server. zvolt volume
+            failover VOLUME, without --yes, checks again at once.
       - alert: ZvoltCopyDiverged
         expr: max by (volume, claim) (zvolt_diverged_copies) > 0
         for: 1h

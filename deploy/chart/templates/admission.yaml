@@ -41,7 +41,7 @@ spec:
         request.operation != "CREATE" || !(has(object.spec.replica) || has(object.spec.moveTo) || has(object.spec.arrival))
       message: an agent may not create a Volume that has copies in other pools
       reason: Forbidden
-    - expression: request.operation != "CREATE" || !(has(object.spec.failovers) || has(object.spec.drain))
+    - expression: request.operation != "CREATE" || !(has(object.spec.failovers) || has(object.spec.failoverChecks) || has(object.spec.drain))
       message: an agent may not ask for a failover or a drain
       reason: Forbidden
     - expression: request.operation == "CREATE" || object.spec == oldObject.spec

@@ -115,6 +115,7 @@ fn note<S: Store, H: CopyHost>(
     if matches!(&change, Change::Stored(volume) if awaits_admission(volume, copies.node())) {
         copies.peers.make_way();
     }
+    copies.note_if_forgotten(&change);
     let handle = match change {
         Change::Stored(volume) if concerns(&volume, copies.node()) => {
             copies
@@ -141,7 +142,13 @@ fn concerns(volume: &Volume, node: &str) -> bool {
                 || volume.spec.has_relocated()
                 || volume.relocation().move_status().is_some()
         }
-        false => places.any(|place| place.node == node),
+        false => {
+            let leaving = volume
+                .pending_arrival()
+                .into_iter()
+                .flat_map(|arrival| &arrival.from);
+            places.chain(leaving).any(|place| place.node == node)
+        }
     }
 }
 

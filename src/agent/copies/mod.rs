@@ -9,11 +9,13 @@
 //! | `owner` | the jobs: rounds of increments, moves, arrivals, and the removal of copies |
 //! | `holder` | what an agent does with a copy in one of its pools |
 //! | `peers`, `protocol` | how agents find each other, and what they say |
+//! | `failovers` | checks a failover before it begins, and reports what a restored store has forgotten |
 //! | `key_search` | asks other agents for the users of a key |
 //! | `leftovers` | removes what the records of deletions name |
 //! | `plan` | what to send, and what to keep; pure |
 
 mod dispatch;
+mod failovers;
 mod holder;
 mod key_search;
 mod leftovers;
@@ -25,14 +27,16 @@ mod schedule;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 
+use self::holder::RecentChecks;
 use self::holder::RequestOrder;
 use self::peers::Peers;
 use super::host::copies::{CopyHost, ZfsCalls};
@@ -46,6 +50,7 @@ use super::reconcile::steps::VolumeAct;
 use super::reconcile::{DEADLINE, Effects, Reconciler};
 use crate::channel::messages::texts_of;
 use crate::channel::peers::{LinkSettings, Peer};
+use crate::model::failover_check::Forgotten;
 use crate::model::storage_node::CopyEndpoint;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, reason};
@@ -59,6 +64,8 @@ pub struct CopySettings {
     pub links: LinkSettings,
     /// The standalone hosts that it trusts. Each has a store of its own.
     pub peers: Vec<Peer>,
+    /// Whether a volume is served after a boot only once the peer with its replica has answered.
+    pub awaits_peers: bool,
 }
 
 impl CopySettings {
@@ -81,6 +88,11 @@ struct Copies<S, H> {
     /// A copy is locked while it or its record changes. Take this lock before that of the volume.
     locks: PoolLocks,
     order: RequestOrder,
+    recent_checks: RecentChecks,
+    /// The volumes that have come here although a restored store says otherwise, by handle.
+    forgotten: Mutex<BTreeMap<String, Forgotten>>,
+    /// Notified when those have changed.
+    has_news: Notify,
     /// The snapshots that are kept only until they are sent.
     unsent: Mutex<BTreeSet<String>>,
     /// The datasets whose intent logs this agent has had replayed.
@@ -110,6 +122,9 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             volumes: Mutex::default(),
             locks: PoolLocks::default(),
             order: RequestOrder::default(),
+            recent_checks: RecentChecks::default(),
+            forgotten: Mutex::default(),
+            has_news: Notify::new(),
             unsent: Mutex::default(),
             replayed: Mutex::default(),
             syncs: Mutex::default(),
@@ -121,6 +136,7 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
         if let Err(error) = copies.peers.serve(copies.clone()) {
             tracing::error!(%error, "this host receives no copies");
         }
+        copies.load_reports().await?;
         if copies.peers.has_foreign() {
             let (this, listed) = (
                 copies.clone(),
@@ -130,7 +146,9 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
         }
         let start: Start = Box::new(move || {
             copies.is_started.store(true, Ordering::Release);
-            JoinSet::from_iter([dispatch::run(copies)])
+            let mut tasks = JoinSet::from_iter([dispatch::run(copies.clone())]);
+            tasks.spawn(failovers::run(copies));
+            tasks
         });
         Ok(start)
     })
@@ -170,9 +188,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     }
 
     fn lock_copy(&self, handle: &str, place: &Place) -> Result<PoolLock, Failure> {
-        let lock = self
-            .locks
-            .lock(&format!("{} {handle}", place.base), deadline());
+        let lock = self.locks.lock(&lock_name(handle, place), deadline());
         lock.map_err(|_| {
             busy(format!(
                 "earlier work on the copy in {place} has not ended yet"
@@ -180,11 +196,21 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         })
     }
 
+    fn try_lock_copy(&self, handle: &str, place: &Place) -> Option<PoolLock> {
+        self.locks
+            .lock(&lock_name(handle, place), clock::now())
+            .ok()
+    }
+
     fn write_record(&self, dataset: &str, record: &CopyRecord) -> Result<(), Failure> {
         self.zfs()
             .set_property(dataset, &property_name(COPY), &record.to_text())
             .map_err(zfs_failure)
     }
+}
+
+fn lock_name(handle: &str, place: &Place) -> String {
+    format!("{} {handle}", place.base)
 }
 
 /// The deadline of a step that begins now.

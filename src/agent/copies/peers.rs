@@ -1,6 +1,6 @@
 //! The other agents: those that have a StorageNode in our store, and standalone hosts with stores of their own, which we call *foreign*.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -28,6 +28,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3);
 pub(super) struct Peers {
     links: Option<Box<dyn Transport>>,
     foreign: Vec<Peer>,
+    awaits_foreign: bool,
     /// By the name of their StorageNodes.
     listed: Mutex<HashMap<String, Peer>>,
     failures: Mutex<HashMap<String, (Instant, Failure)>>,
@@ -35,12 +36,18 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(settings: Option<CopySettings>) -> Result<Self, Failure> {
-        let Some(CopySettings { links, peers }) = settings else {
+        let Some(CopySettings {
+            links,
+            peers,
+            awaits_peers,
+        }) = settings
+        else {
             return Ok(Self::default());
         };
         Ok(Self {
             links: Some(peers::start(links).map_err(Failure::kernel)?),
             foreign: peers,
+            awaits_foreign: awaits_peers,
             ..Self::default()
         })
     }
@@ -65,6 +72,20 @@ impl Peers {
 
     pub(super) fn is_foreign(&self, node: &str) -> bool {
         self.foreign.iter().any(|peer| peer.name == node)
+    }
+
+    /// Whether the volumes with a replica on this host wait for it after a boot.
+    pub(super) fn is_awaited(&self, node: &str) -> bool {
+        self.awaits_foreign && self.is_foreign(node)
+    }
+
+    pub(super) fn names(&self) -> BTreeSet<String> {
+        let listed = self.listed.locked();
+        listed
+            .values()
+            .chain(&self.foreign)
+            .map(|peer| peer.name.clone())
+            .collect()
     }
 
     pub(super) fn find(&self, node: &str) -> Option<Peer> {
@@ -112,6 +133,22 @@ impl Peers {
         request: &impl Serialize,
         upload: Option<Upload>,
     ) -> Result<Call, Failure> {
+        if let Some((at, failure)) = self.failures.locked().get(node)
+            && clock::since(*at) < PAUSE_AFTER_FAILURE
+        {
+            return Err(failure.clone());
+        }
+        self.send_now(own, node, request, upload)
+    }
+
+    /// Like [`Self::send`], even if the last call has failed a moment ago.
+    pub(super) fn send_now(
+        &self,
+        own: &str,
+        node: &str,
+        request: &impl Serialize,
+        upload: Option<Upload>,
+    ) -> Result<Call, Failure> {
         let missing = |message: String| Failure::transient(reason::PEER, message);
         let links = self
             .links
@@ -120,11 +157,6 @@ impl Peers {
         let peer = self.find(node).ok_or_else(|| {
             missing(format!("storage host {node} is not known: start its agent with --copy-port, or name it with --peer if it is standalone"))
         })?;
-        if let Some((at, failure)) = self.failures.locked().get(node)
-            && clock::since(*at) < PAUSE_AFTER_FAILURE
-        {
-            return Err(failure.clone());
-        }
         let request = serde_json::to_vec(request);
         Ok(links.call(&peer, request.map_err(Failure::kernel)?, upload))
     }

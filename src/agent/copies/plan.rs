@@ -78,9 +78,11 @@ pub(super) fn check_not_repeated(
     let Place { node, base } = served;
     let message = format!(
         "the store is older than the pools, and {} since: run zvolt volume failover {} --to {base} --host {node}; if that host is lost, \
-         repeat the failover with --host-is-off {node}",
+         repeat the failover with --host-is-off {node} --to {} --host {}",
         gone_to(served),
-        volume.metadata.name
+        volume.metadata.name,
+        volume.spec.base(),
+        volume.spec.owner_node
     );
     Err(Failure::permanent(reason::NOT_SERVED, message))
 }

@@ -62,8 +62,10 @@ pub(super) enum Action {
         keep: BTreeSet<u64>,
         as_of: Option<i64>,
     },
-    /// Checks that the copy could be served.
+    /// Checks that the copy could be served, loads its key, and reserves its space.
     Check(Box<VolumeSpec>),
+    /// Answers why a replica could not be served, if that is so.
+    Examine(Examination),
     /// Gives the volume's nodes a paused path to the copy. Answers with their admissions.
     AddPaths,
     /// Undoes `AddPaths`, or removes the paths to a copy that the volume has moved away from.
@@ -79,6 +81,19 @@ pub(super) enum Action {
     Follow,
     /// Destroys the copy.
     Discard,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Examination {
+    pub spec: Box<VolumeSpec>,
+    pub image: Image,
+}
+
+/// Whether a node had the raw device of a volume during a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Image {
+    Open,
+    Closed,
 }
 
 /// A snapshot that is being sent.
@@ -271,6 +286,7 @@ pub(crate) fn fuzz(text: &str) {
     if let Ok(searched) = serde_json::from_str::<Vec<_>>(text) {
         crate::agent::keys::verdict::from_other_pools(&searched, &[], &Default::default());
     }
+    super::failovers::inquiry::fuzz(text);
     let record = CopyRecord::parse(text);
     assert_eq!(CopyRecord::parse(&record.to_text()), record);
     let _ = crate::agent::host::copy_record::parse_snapshot(text);

@@ -8,6 +8,7 @@ use zvolt_kernel::zfs::{Bookmark, Error, Properties, ResumePoint};
 use super::Host;
 use super::access::Access;
 use super::failure::Failure;
+use crate::model::volume::Volume;
 
 /// A storage host that sends and holds copies.
 pub(crate) trait CopyHost: Host + CopyDatasets {
@@ -15,6 +16,10 @@ pub(crate) trait CopyHost: Host + CopyDatasets {
     fn access(&self) -> &Arc<Access>;
     /// Whether its kernel can pause a namespace.
     fn can_pause(&self) -> bool;
+    /// Fails if its NFS server could not serve this filesystem volume. Starts no server.
+    fn check_nfs(&self, volume: &Volume) -> Result<(), Failure>;
+    /// The `refreservation` of a thick zvol with this size and block size, all in bytes.
+    fn reservation_of_zvol(&self, pool: &str, size: u64, block: u64) -> Result<u64, Failure>;
 }
 
 /// The datasets of copies. All calls block.

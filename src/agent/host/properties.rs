@@ -18,6 +18,9 @@ pub(crate) const ARRIVAL: &str = "arrival";
 /// The user property of a pool's container with the lowest namespace ID that was never given out.
 pub(crate) const NAMESPACES: &str = "namespaces";
 
+/// The user property of a raw volume that has failed over to a time when a node had it. Such a volume is not converted.
+pub(crate) const PARTIAL_IMAGE: &str = "partial-image";
+
 /// The full name of the user property `key` of zvolt.
 pub fn property_name(key: &str) -> String {
     format!("{PROPERTY_PREFIX}:{key}")

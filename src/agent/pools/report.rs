@@ -73,6 +73,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             access: self.access_status.borrow().clone(),
             copies: self.copy_endpoint.clone(),
             changed_blocks: self.changed_blocks_endpoint.clone(),
+            failovers: None,
             pools,
             network_domain: self.site.network_domain.clone(),
             controller_range: Some(self.site.controller_range),
@@ -197,6 +198,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             }
         };
         status.progress = progress::merge(&node.status.progress, status.progress);
+        // `agent::copies` writes this field.
+        status.failovers = status.copies.as_ref().and(node.status.failovers.clone());
         let is_first = !node.has_reported();
         let has_new_settings = node.status.network_domain != status.network_domain
             || node.status.controller_range != status.controller_range

@@ -15,6 +15,7 @@ mod scans;
 mod snapshot_moves;
 mod stale_mounts;
 pub(crate) mod steps;
+mod withheld;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +36,7 @@ use self::scans::Scans;
 use self::snapshot_moves::SnapshotMoves;
 use self::stale_mounts::StaleMounts;
 use self::steps::VolumeAct;
+use self::withheld::Withheld;
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::access::Access;
 use crate::agent::host::claim::Claims;
@@ -121,6 +123,7 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) claims: Claims,
     pub(crate) progress: Progress,
     pub(crate) stale_mounts: StaleMounts,
+    pub(crate) withheld: Withheld,
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
     pub(crate) store_identity: OnceLock<String>,
     pub(crate) snapshot_moves: SnapshotMoves,
@@ -164,6 +167,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             claims: Claims::default(),
             progress: Progress::default(),
             stale_mounts: StaleMounts::default(),
+            withheld: Withheld::default(),
             store_identity: OnceLock::new(),
             snapshot_moves: SnapshotMoves::default(),
             namespaces,

@@ -10,6 +10,7 @@ use super::status;
 use crate::agent::host::Host;
 use crate::agent::host::dataset::Format;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::properties::{PARTIAL_IMAGE, property_name};
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::object::Planned;
 use crate::agent::reconcile::operation;
@@ -139,9 +140,19 @@ fn read_probe(host: &impl Host, volume: &Volume) -> Result<Probe, Failure> {
         generation: volume.metadata.generation,
         ..Probe::default()
     };
+    let is_partial = host
+        .dataset(&dataset)?
+        .is_some_and(|found| found.property(PARTIAL_IMAGE).is_some());
     match probe::superblock(&file, &zvol.device)? {
         Content::Zeros => answer.other_content = "only zeros at its start".into(),
         Content::Foreign(what) => answer.other_content = what,
+        Content::Filesystem(_) if is_partial => {
+            answer.other_content = format!(
+                "what may be only a part of an image, because it has failed over to a time when a node had it (once you know that the \
+                 image is complete, run zfs inherit {} {dataset})",
+                property_name(PARTIAL_IMAGE)
+            );
+        }
         // No node would mount it, and after a conversion the agent would repair it without being asked.
         Content::Filesystem(found) if found.has_errors => {
             answer.other_content = "an ext4 that has errors, and needs e2fsck".into();

@@ -50,6 +50,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         // A volume without the `Durable` condition comes from an older release, in which `sync` was inherited from the pool.
         seen.must_check_write_cache =
             is_unchecked || volume.condition(write_cache::CONDITION).is_none();
+        // This makes the plan ask for the storage, which a withheld volume does not get.
+        seen.must_check_write_cache |= self.withheld.check(volume, &self.site).is_err();
         self.observe_stale_mounts(volume, &mut seen);
         seen.now = time::now();
         Ok(seen)
@@ -84,6 +86,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         pools: &StartupPools,
         timeline: &mut Timeline,
     ) -> Result<ObservedVolume, Failure> {
+        self.withheld.check(volume, &self.site)?;
         let dataset = volume.dataset();
         let storage = timeline.step("zfs.observe", || {
             let storage = match pools.storage(&self.host, &dataset) {

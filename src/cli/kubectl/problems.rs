@@ -310,6 +310,9 @@ fn copies(volume: &Volume) -> Vec<Problem> {
             ),
             (_, Some(m)) if volume.awaits_detach() => ("MoveAwaitsDetach", m.message.as_str()),
             (_, Some(m)) => ("MoveDelayed", m.message.as_str()),
+            _ if copy.message.is_empty() && !copy.obstacle.is_empty() => {
+                ("ReplicaUnusable", copy.obstacle.as_str())
+            }
             _ if copy.message.is_empty() => continue,
             _ => ("CopyFailed", copy.message.as_str()),
         };

@@ -142,6 +142,15 @@ fn print_table(rows: &[Row]) -> Result<()> {
         ],
         rows.iter().map(cells),
     ))?;
+    for Row { volume, copy, .. } in rows.iter().filter(|row| !row.copy.obstacle.is_empty()) {
+        say(
+            Output::Table,
+            &format!(
+                "! {volume}, {}: it could not take over: {}",
+                copy.place, copy.obstacle
+            ),
+        )?;
+    }
     for Row { volume, copy, .. } in rows.iter().filter(|row| !row.copy.message.is_empty()) {
         say(
             Output::Table,

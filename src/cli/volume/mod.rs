@@ -47,6 +47,7 @@ Examples:
     zvolt volume failover shop/db --namespace zvolt-system
     zvolt volume failover --all-of storage0 --host-is-off storage0 --yes --namespace zvolt-system
 
+The replica's agent checks first that it could serve the volume. If not, nothing is changed.
 The volumes of a replicaGroup fail over together. Their pods are deleted, so that they start again.
 If you interrupt the command, the controller goes on, but deletes pods only if healing or the failover
 policy is on. Run the command again to watch, and to delete them. With zvolt standalone, or if the

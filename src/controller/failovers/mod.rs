@@ -1,18 +1,23 @@
 //! Fails volumes over to their copies.
 //!
+//! The agents of the new places check a request first. The point of no return is the first change of an owner.
+//!
 //! A request writes its intent into one of the volumes, the holder. Any controller, and the command itself, then gives each volume its new
 //! owner. All write in the same order and read again at the first conflict, so they need no leader. The holder comes last, because a
 //! controller of an older release drops the intent when it writes that volume after its arrival.
 
+mod cancel;
+pub mod check;
 pub mod plan;
 mod steps;
 mod task;
 #[cfg(test)]
 mod tests;
 
+pub use self::cancel::cancel;
 use self::plan::{Plan, Request};
 use self::steps::Situation;
-pub use self::steps::turn_of;
+pub use self::steps::{POD_PATIENCE, may_lose_writes, turn_of};
 pub(super) use self::task::Failovers;
 pub use self::task::PodDeleter;
 use super::requests::{Observed, Result, is_stored, refuse, write};
@@ -72,6 +77,7 @@ pub async fn record(
         hosts_off: request.host_is_off.clone(),
         last_reports: request.host_is_off.iter().map(last_report).collect(),
         pods: pods.to_vec(),
+        is_forced: request.is_forced,
         ..FailoverIntent::default()
     };
     let mut holder = None;
@@ -113,7 +119,7 @@ impl Requested {
     /// volumes that are left out, because they have changed since the request.
     pub async fn reassign(&self, store: &impl Store) -> Result<Vec<String>, store::Error> {
         // The administrator has only just said which hosts are off, so their reports are not consulted.
-        let volumes = reassign(store, &self.intent, &[]).await?;
+        let volumes = reassign(store, &self.intent, &[], None).await?;
         self.forget_pods(store, &[]).await?;
         Ok(Situation {
             intent: &self.intent,
@@ -137,21 +143,31 @@ impl Requested {
     }
 }
 
-/// Writes the new owners. Returns all volumes as they are afterwards.
+/// Writes the new owners. Returns all volumes as they are afterwards. Nothing begins once the `holder` has lost the intent.
 async fn reassign(
     store: &impl Store,
     intent: &FailoverIntent,
     hosts: &[StorageNode],
+    holder: Option<&str>,
 ) -> Result<Vec<Volume>, store::Error> {
     loop {
         let listed = store.volumes().list().await?;
-        let mut changed = Situation {
+        let seen = Situation {
             intent,
             volumes: &listed.objects,
             hosts,
             now: &time::now(),
-        }
-        .reassignments();
+        };
+        let is_held = holder.is_none_or(|name| {
+            let holder = listed.objects.iter().filter(|v| v.metadata.name == name);
+            holder
+                .flat_map(|v| &v.spec.failovers)
+                .any(|held| held.requested_at == intent.requested_at && !held.is_reassigned)
+        });
+        let mut changed = match is_held || seen.has_begun() {
+            true => seen.reassignments(),
+            false => Vec::new(),
+        };
         changed.retain(|volume| !listed.unreadable.contains(&volume.metadata.name));
         if changed.is_empty() {
             return Ok(listed.objects);

@@ -1,5 +1,7 @@
 //! Decides which volumes fail over, where to, and what they lose. This module does no I/O.
 
+use std::collections::BTreeMap;
+
 use crate::controller::requests::{
     Destination, Observed, Result, claim_of, diverged, have_same_group, is_stored, refuse, require,
     title,
@@ -18,6 +20,10 @@ pub struct Request {
     pub destination: Destination,
     /// The hosts that are declared to be off.
     pub host_is_off: Vec<String>,
+    /// Whether it goes ahead without a check.
+    pub is_forced: bool,
+    /// The volumes that have not passed their check, and why.
+    pub obstacles: BTreeMap<String, String>,
 }
 
 impl Request {
@@ -46,26 +52,28 @@ impl Request {
         self.destination.to.is_some() && self.destination.host.is_some()
     }
 
-    /// Whether this asks anew for an arrival that the agent has refused as outdated: it names that place, or the newer one is lost.
+    /// Whether this asks anew for an arrival that the agent has refused as outdated: it names that place, or all others are lost.
     fn insists(&self, volume: &Volume) -> bool {
-        let Some(why) = why_gone(volume).filter(|_| volume.pending_arrival().is_some()) else {
+        let Some(arrival) = why_gone(volume).and(volume.pending_arrival()) else {
             return false;
         };
         let is_named = self
             .volume
             .as_ref()
             .is_some_and(|name| *name == volume.metadata.name || self.volume == claim_of(volume));
-        let is_lost = |host: &String| why.ends_with(&format!("--host-is-off {host}"));
+        let is_lost = |place: &Place| self.host_is_off.contains(&place.node);
         self.destination.allows(&volume.place())
-            && ((is_named && self.names_place()) || self.host_is_off.iter().any(is_lost))
+            && ((is_named && self.names_place()) || arrival.from.iter().all(is_lost))
     }
 
     /// Whether this only tells a restored store where the volume has gone. It loses nothing then, so its group need not go back with it.
-    fn corrects_store(&self, volume: &Volume) -> bool {
+    fn corrects_store(&self, seen: &Observed, volume: &Volume) -> bool {
         let names_replica = volume
             .replica()
             .is_some_and(|replica| self.destination.allows(&replica.place));
-        self.names_place() && is_outdated(volume) && (why_gone(volume).is_some() || !names_replica)
+        self.names_place()
+            && is_outdated(seen, volume)
+            && (why_gone(volume).is_some() || !names_replica)
     }
 
     fn subject<'a>(&self, volume: &'a Volume) -> Subject<'a> {
@@ -133,7 +141,7 @@ pub fn plan(seen: &Observed, request: &Request) -> Result<Plan> {
         .map(|name| seen.find(name))
         .transpose()?;
     let is_selected = |volume: &&Volume| match named {
-        Some(named) if request.corrects_store(named) && !is_outdated(volume) => false,
+        Some(named) if request.corrects_store(seen, named) && !is_outdated(seen, volume) => false,
         Some(named) => request.subject(named).goes_with(request.subject(volume)),
         None => {
             !volume.is_deleting()
@@ -209,14 +217,13 @@ pub(super) fn assign(chosen: &[(Subject<'_>, Place)], hosts_off: &[String]) -> V
                 }
             }
         };
-        if volume.pending_arrival().is_some() {
-            arrival.hosts_off.extend(hosts_off.iter().cloned());
-            arrival
-                .hosts_off
-                .retain(|host| arrival.from.iter().any(|from| from.node == *host));
-            arrival.hosts_off.sort();
-            arrival.hosts_off.dedup();
-        }
+        // This counts after the arrival too, because it makes nodes give up their connections to those hosts.
+        arrival.hosts_off.extend(hosts_off.iter().cloned());
+        arrival
+            .hosts_off
+            .retain(|host| arrival.from.iter().any(|from| from.node == *host));
+        arrival.hosts_off.sort();
+        arrival.hosts_off.dedup();
         volume.spec.arrival = Some(arrival.clone());
         failovers.push(Failover {
             from: subject.origins().into_iter().next().unwrap_or_default(),
@@ -248,15 +255,22 @@ fn group_moment(volume: &Volume, to: &Place) -> Option<String> {
 }
 
 /// Whether its pool does not serve it. A store that was restored from a backup may not know the copy that is served.
-fn is_outdated(volume: &Volume) -> bool {
+fn is_outdated(seen: &Observed, volume: &Volume) -> bool {
     let reasons = [
         reason::NOT_SERVED,
         reason::DATASET_MISSING,
         reason::DATASET_FOREIGN,
     ];
-    volume
-        .condition("Ready")
-        .is_some_and(|ready| reasons.contains(&ready.reason.as_str()))
+    let reports = seen
+        .hosts
+        .iter()
+        .filter_map(|host| host.status.failovers.as_ref());
+    reports
+        .flat_map(|report| &report.forgotten)
+        .any(|entry| entry.applies_to(volume))
+        || volume
+            .condition("Ready")
+            .is_some_and(|ready| reasons.contains(&ready.reason.as_str()))
 }
 
 /// What its agent says, if it has found that another copy is served.
@@ -267,6 +281,9 @@ fn why_gone(volume: &Volume) -> Option<&str> {
 
 fn choose(seen: &Observed, volume: &Volume, request: &Request) -> Result<Place> {
     require!(!volume.is_deleting(), "it is being deleted");
+    if let Some(why) = request.obstacles.get(&volume.metadata.name) {
+        refuse!("{why}");
+    }
     let to = match request.begun(volume) {
         Some(_) => volume.place(),
         None if request.insists(volume) => volume.place(),
@@ -352,7 +369,7 @@ fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Pl
         }
         (Some(place), ..) => Ok(place.clone()),
         (None, Some(base), Some(node))
-            if is_outdated(volume) && !wanted.allows(&volume.place()) =>
+            if is_outdated(seen, volume) && !wanted.allows(&volume.place()) =>
         {
             Ok(Place {
                 node: node.clone(),

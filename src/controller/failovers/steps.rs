@@ -15,6 +15,12 @@ use crate::store::time;
 
 /// For how many seconds an intent holds. Kubernetes takes about six minutes to replace a controller that ran on the dead host.
 const LIFETIME: u64 = 15 * 60;
+/// The same while an old host is on, and its pods go on writing.
+const LIFETIME_IN_USE: u64 = 120;
+/// For how many seconds the command's check holds.
+const CHECK_LIFETIME: u64 = 10;
+/// For how many seconds pods may go on writing to a host that has not confirmed that it has stopped.
+pub const POD_PATIENCE: u64 = 15;
 
 /// The entry of a volume that was `before` when its failover was planned.
 pub(super) fn member(before: &Volume, failover: &Failover) -> Member {
@@ -65,7 +71,13 @@ pub fn turn_of(
 ) -> Option<Turn> {
     let is_off = arrival.hosts_off.contains(&pod.node) && pod.node != volume.spec.owner_node;
     let is_pending = volume.pending_arrival().is_some();
-    if is_off && (is_pending || off.contains(&pod.node)) {
+    // A host that has stepped down had no pod with the old copy left.
+    let has_stepped_down = volume
+        .status
+        .copies
+        .iter()
+        .any(|copy| copy.place.node == pod.node && copy.state == CopyState::Diverged);
+    if is_off && (is_pending || (off.contains(&pod.node) && !has_stepped_down)) {
         return Some(Turn::Forced);
     }
     if !is_pending {
@@ -78,6 +90,20 @@ pub fn turn_of(
     } else {
         Turn::Afterwards
     })
+}
+
+/// Whether pods may still be writing to the copy that a failover gives up. Their successors wait for the new one.
+pub fn may_lose_writes(volume: &Volume) -> bool {
+    let is_refused = volume
+        .condition("Ready")
+        .is_some_and(|ready| ready.reason == reason::NOT_SERVED);
+    !is_refused
+        && volume.pending_arrival().is_some_and(|arrival| {
+            arrival
+                .from
+                .iter()
+                .any(|from| !arrival.hosts_off.contains(&from.node))
+        })
 }
 
 fn older_data(volume: &Volume) -> Option<&Condition> {
@@ -127,7 +153,7 @@ impl Situation<'_> {
     }
 
     /// A member that had failed over before the request counts only if a part of its group has yet to follow.
-    fn has_begun(&self) -> bool {
+    pub(super) fn has_begun(&self) -> bool {
         let members = &self.intent.members;
         let due: Vec<&Volume> = members
             .iter()
@@ -141,8 +167,26 @@ impl Situation<'_> {
     }
 
     fn is_late(&self) -> bool {
+        self.is_older_than(LIFETIME)
+    }
+
+    /// Whether it is too late to begin.
+    fn has_expired(&self) -> bool {
+        let off = self.hosts_off();
+        let is_in_use =
+            |member: &Member| member.from != member.to && !off.contains(&member.from.node);
+        self.is_late()
+            || (self.is_older_than(LIFETIME_IN_USE) && self.intent.members.iter().any(is_in_use))
+    }
+
+    /// Whether the agents must check it again before it begins.
+    pub(super) fn needs_check(&self) -> bool {
+        !self.intent.is_forced && self.is_older_than(CHECK_LIFETIME) && !self.has_begun()
+    }
+
+    pub(super) fn is_older_than(&self, seconds: u64) -> bool {
         let times = time::seconds(self.now).zip(time::seconds(&self.intent.requested_at));
-        times.is_none_or(|(now, then)| now.abs_diff(then) > LIFETIME)
+        times.is_none_or(|(now, then)| now.abs_diff(then) > seconds)
     }
 
     /// The hosts that were declared to be off, and have not reported since. One that is back may serve again, and must confirm (rule 16).
@@ -164,9 +208,14 @@ impl Situation<'_> {
 
     /// The volumes to write, in order.
     pub(super) fn reassignments(&self) -> Vec<Volume> {
+        self.failovers().into_iter().map(|f| f.volume).collect()
+    }
+
+    /// The failovers that are yet to be written.
+    pub(super) fn failovers(&self) -> Vec<Failover> {
         let members = &self.intent.members;
         let is_late = self.is_late();
-        if self.intent.is_reassigned || is_late && !self.has_begun() {
+        if self.intent.is_reassigned || self.has_expired() && !self.has_begun() {
             return Vec::new();
         }
         let hosts_off = self.hosts_off();
@@ -191,10 +240,7 @@ impl Situation<'_> {
             }
         }
         let failovers = assign(&chosen, &hosts_off).into_iter();
-        failovers
-            .filter(|f| f.needs_write)
-            .map(|f| f.volume)
-            .collect()
+        failovers.filter(|f| f.needs_write).collect()
     }
 
     /// Ask this only when no volume is left to write.
@@ -210,9 +256,11 @@ impl Situation<'_> {
             !self.is_late() || v.pending_arrival().is_some() || older_data(v).is_some()
         };
         let is_served = |v: &&Volume| v.pending_arrival().is_none() && v.why_not_ready().is_none();
+        let is_overdue =
+            self.is_older_than(POD_PATIENCE) && volumes.iter().any(|v| may_lose_writes(v));
         match restart.turn {
             _ if !volumes.iter().any(is_affected) => PodStep::Forget,
-            Turn::Afterwards if !volumes.iter().all(is_served) => PodStep::Wait,
+            Turn::Afterwards if !is_overdue && !volumes.iter().all(is_served) => PodStep::Wait,
             Turn::Forced if !self.is_late() && self.hosts_off() == self.intent.hosts_off => {
                 PodStep::Delete(Deletion::Forced)
             }

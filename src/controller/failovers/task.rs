@@ -9,12 +9,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::steps::{PodStep, Situation};
+use super::check::{Purpose, check};
+use super::steps::{POD_PATIENCE, PodStep, Situation};
 use super::{note_progress, reassign};
 use crate::controller::healing::plan::may_delete;
 use crate::model::event;
 use crate::model::healing::Owners;
+use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
+use crate::model::volume::failover::FailoverIntent;
 use crate::model::workload::{Deletion, PodRef};
 use crate::store::{Cluster, Error, Objects, Store, time};
 
@@ -74,8 +77,11 @@ impl Failovers {
         while changes.changed().await.is_ok() {
             let holders = Vec::from_iter(changes.borrow_and_update().keys().cloned());
             for holder in &holders {
-                if let Err(error) = advance(store, holder, pods).await {
+                let next = advance(store, holder, pods).await.unwrap_or_else(|error| {
                     tracing::warn!(volume = holder, %error, "a failover is not finished: this is tried again");
+                    NextLook::Soon
+                });
+                if next == NextLook::Soon {
                     changes.mark_changed();
                 }
             }
@@ -86,19 +92,55 @@ impl Failovers {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextLook {
+    Soon,
+    AfterChange,
+}
+
+/// The intent without the members that could not fail over any more.
+async fn check_again(
+    store: &impl Store,
+    intent: &FailoverIntent,
+    hosts: &[StorageNode],
+) -> Result<FailoverIntent, Error> {
+    let mut checked = intent.clone();
+    if intent.is_reassigned {
+        return Ok(checked);
+    }
+    let volumes = &store.volumes().list().await?.objects;
+    let seen = Situation {
+        intent,
+        volumes,
+        hosts,
+        now: &time::now(),
+    };
+    if seen.needs_check() {
+        for (volume, why) in check(store, &seen.failovers(), &[], Purpose::Failover)
+            .await?
+            .obstacles
+        {
+            tracing::warn!(volume, why, "it cannot fail over");
+            checked.members.retain(|member| member.name != volume);
+        }
+    }
+    Ok(checked)
+}
+
 /// Does what can be done now for the intents that this Volume holds.
 pub(super) async fn advance(
     store: &impl Store,
     name: &str,
     pods: Option<&PodDeleter>,
-) -> Result<(), Error> {
+) -> Result<NextLook, Error> {
     let Some(holder) = store.volumes().get(name).await? else {
-        return Ok(());
+        return Ok(NextLook::AfterChange);
     };
     // An agent may create the Volume of an import, and a backup tool any. Neither speaks for the administrator, and neither can know
     // the UID that the Volume will get.
     let is_trusted = !holder.is_imported() && !holder.is_restored();
     let mut outcome = Ok(());
+    let mut next = NextLook::AfterChange;
     // If two name the same volume, the later word counts.
     for intent in holder.spec.failovers.iter().rev() {
         let hosts = store.storage_nodes().list().await?.objects;
@@ -107,7 +149,10 @@ pub(super) async fn advance(
             .iter()
             .any(|member| member.uid == holder.metadata.uid);
         let volumes = match is_trusted || is_own {
-            true => reassign(store, intent, &hosts).await?,
+            true => {
+                let checked = check_again(store, intent, &hosts).await?;
+                reassign(store, &checked, &hosts, Some(name)).await?
+            }
             false => Vec::new(),
         };
         let seen = Situation {
@@ -135,7 +180,12 @@ pub(super) async fn advance(
                     tracing::warn!(pod = %restart.pod, "unless healing is on, delete this pod once its volume has failed over");
                     Ok(())
                 }
-                (_, PodStep::Wait) => continue,
+                (_, PodStep::Wait) => {
+                    if !seen.is_older_than(POD_PATIENCE) {
+                        next = NextLook::Soon;
+                    }
+                    continue;
+                }
                 (Some(pods), PodStep::Delete(deletion)) => {
                     pods.0(restart.pod.clone(), deletion).await
                 }
@@ -145,5 +195,5 @@ pub(super) async fn advance(
         }
         note_progress(store, name, intent, &done).await?;
     }
-    outcome
+    outcome.map(|()| next)
 }

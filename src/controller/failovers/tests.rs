@@ -344,3 +344,30 @@ fn rule_16_only_the_refused_place_gets_a_number_that_no_copy_knows() {
     volume.relocate(&place(2), ArrivalKind::Failover);
     assert_eq!(volume.pending_arrival().unwrap().number, 2);
 }
+
+#[tokio::test]
+async fn an_agent_that_knows_no_checks_is_not_asked() {
+    let store = Interrupted::with(volumes()).await;
+    let planned = plan::plan(&store.seen().await, &all_of()).unwrap();
+    store.allow(0);
+    let found = check::check(&store, &planned.failovers, &[], check::Purpose::Failover)
+        .await
+        .unwrap();
+    assert!(found.obstacles.is_empty());
+    assert_eq!(found.unchecked, ["storage1"]);
+}
+
+#[tokio::test]
+async fn a_failover_cannot_be_cancelled_once_a_volume_has_its_new_owner() {
+    let store = Interrupted::with(volumes()).await;
+    let requested = ask(&store, &[]).await;
+    store.allow(1);
+    requested.reassign(&store).await.unwrap_err();
+    store.allow(usize::MAX);
+    let refusal = cancel(&store, &Setting::default(), &all_of())
+        .await
+        .unwrap_err();
+    assert!(refusal.to_string().contains("too late"), "{refusal}");
+    advance(&store, "c", None).await.unwrap();
+    assert_failed_over_once(&store).await;
+}

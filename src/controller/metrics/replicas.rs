@@ -27,6 +27,7 @@ struct Figures {
     interval: Option<i64>,
     sent_bytes: Option<u64>,
     diverged: i64,
+    unusable: Option<i64>,
 }
 
 impl Replicas {
@@ -60,6 +61,9 @@ impl Replicas {
                 .map(|millis| millis / 1000),
             interval: is_wanted.then(|| spec.tuning.interval().as_secs().cast_signed()),
             sent_bytes: volume.replica().map(|replica| replica.sent_bytes),
+            unusable: volume.replica().map(|replica| {
+                i64::from(replica.state == CopyState::Following && !replica.obstacle.is_empty())
+            }),
             diverged: status
                 .copies
                 .iter()
@@ -96,6 +100,11 @@ impl Replicas {
             "diverged_copies",
             "From a controller: the copies of a volume that are kept until a resync",
             &|f| Some(f.diverged),
+        )?;
+        gauge(
+            "replica_unusable",
+            "From a controller: 1 if the host of a replica could not serve it",
+            &|f| f.unusable,
         )?;
         let help = "From a controller: the bytes that were sent to a replica";
         let mut family =

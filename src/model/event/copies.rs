@@ -28,6 +28,14 @@ pub(super) fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
         let was_failing = was.is_some_and(|was| !was.message.is_empty());
         let is_replica =
             copy.state == CopyState::Following && after.spec.replica.as_ref() == Some(place);
+        if is_replica && !copy.obstacle.is_empty() && was.is_none_or(|was| was.obstacle.is_empty())
+        {
+            let note = format!(
+                "the replica in {place} could not take over: {}",
+                copy.obstacle
+            );
+            events.push(warning(reason::REPLICA_UNUSABLE, note));
+        }
         if copy.state == CopyState::Diverged && was.is_none() {
             let note = format!(
                 "the copy in {place} may have data that the volume lacks: save what you need, then run zvolt volume resync {name}"

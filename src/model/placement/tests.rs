@@ -28,10 +28,12 @@ fn node(name: &str, pools: Vec<PoolStatus>) -> StorageNode {
             node_name: name.into(),
             unschedulable: false,
             drain: None,
+            failover_checks: Vec::new(),
         },
         status: StorageNodeStatus {
             access: None,
             changed_blocks: None,
+            failovers: None,
             copies: None,
             pools,
             network_domain: None,

@@ -178,6 +178,10 @@ pub struct CopyStatus {
     /// Whether nodes may have an inaccessible NVMe path to it, because of a move in use.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_paths: bool,
+    /// Why the host of a replica could not serve it, as of the last round.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 2048)))]
+    pub obstacle: String,
     /// Why the last attempt to update or to destroy it has failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 2048)))]
@@ -195,7 +199,8 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
-/// How a message of the reason `NotServed` names the place that serves the volume. A failover looks for these words.
+/// How a message of the reason `NotServed` names the place that serves the volume. A failover looks for these words, because older
+/// agents say it in no other way.
 pub fn gone_to(place: impl fmt::Display) -> String {
     format!("the volume has gone to {place}")
 }

@@ -14,7 +14,7 @@ use crate::model::workload::PodRef;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct FailoverIntent {
-    /// When it was asked for. A failover that has not begun 15 minutes later is dropped.
+    /// When it was asked for. A failover that has not begun 2 minutes later is dropped, or 15 minutes later if its old hosts are off.
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     pub requested_at: String,
     /// The volumes, in the order in which they get their new owners.
@@ -28,6 +28,9 @@ pub struct FailoverIntent {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(length(max = 256), inner(length(max = 64))))]
     pub last_reports: Vec<String>,
+    /// Whether it goes ahead without a check by the agents of the new places.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_forced: bool,
     /// Whether the volumes have got their new owners, so that only the pods are left.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_reassigned: bool,

@@ -29,6 +29,10 @@ pub struct CopyOptions {
     /// change it. Requests always use TLS
     #[arg(long, value_name = "BOOL", default_value_t = true, env = "ZVOLT_COPY_TLS", action = ArgAction::Set, value_parser = parse_switch)]
     copy_tls: bool,
+    /// With zvolt standalone: after a boot, serve a replicated volume only once its --peer has said that it has not taken over. If this
+    /// is false and the peer does not answer, both hosts may serve the volume
+    #[arg(long, value_name = "BOOL", default_value_t = true, env = "ZVOLT_AWAIT_PEERS", action = ArgAction::Set, value_parser = parse_switch)]
+    await_peers: bool,
 }
 
 impl CopyOptions {
@@ -66,7 +70,11 @@ impl CopyOptions {
             peers.iter().all(|peer| peer.key != *links.key.public()),
             "a --peer has the key of this host: use what zvolt host identity prints on the other host"
         );
-        Ok(Some(CopySettings { links, peers }))
+        Ok(Some(CopySettings {
+            links,
+            peers,
+            awaits_peers: self.await_peers,
+        }))
     }
 }
 
@@ -214,7 +222,7 @@ mod tests {
         assert!(settings("").unwrap().is_none() && settings("--copy-port 0").unwrap().is_none());
         assert!(settings("--copy-port 5000").unwrap().unwrap().links.has_tls);
         let options = "--peer b=THEIRS@10.0.0.2:5000,b=THEIRS@[fd00::2] --copy-bandwidth 1.5Gi --copy-tls false";
-        let CopySettings { links, peers } = settings(options).unwrap().unwrap();
+        let CopySettings { links, peers, .. } = settings(options).unwrap().unwrap();
         assert_eq!(
             (links.bandwidth, links.has_tls, peers.len()),
             (Some(3 << 29), false, 1)

@@ -70,7 +70,6 @@ impl Cluster {
                 Features {
                     has_tls: is_new,
                     can_pause: is_new,
-                    has_nfs: true,
                 },
             )
         };
@@ -193,6 +192,7 @@ impl Cluster {
             .with_copies(Some(CopySettings {
                 links,
                 peers: Vec::new(),
+                awaits_peers: true,
             }));
         let (_stop, stopped) = watch::channel(false);
         Ok(agent.run(oneshot::channel().0, stopped).await?)

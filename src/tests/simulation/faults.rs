@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sim;
@@ -9,7 +10,6 @@ use tokio::sim;
 use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind};
 use super::io::BLOCK;
-use super::known::Known;
 use super::network::{self, CONTROLLERS, HOSTS, NODES};
 use super::{restores, safety};
 use crate::model::volume::Volume;
@@ -86,6 +86,7 @@ pub(super) fn begin(cluster: &Arc<Cluster>, fault: Fault, lasts: Duration) {
             return cluster.hosts[host].disks.snapshot_recursively("hourly");
         }
         Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], true),
+        Fault::NfsTaken(host) => cluster.hosts[host].is_nfs_taken.store(true, Relaxed),
     }
     later(cluster, lasts, move |cluster| end(cluster, fault));
 }
@@ -105,6 +106,7 @@ fn end(cluster: &Arc<Cluster>, fault: Fault) {
         }
         Fault::Hung(host) => cluster.hosts[host].disks.set_hung(false),
         Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], false),
+        Fault::NfsTaken(host) => cluster.hosts[host].is_nfs_taken.store(false, Relaxed),
         _ => {}
     }
 }
@@ -169,18 +171,13 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
             .filter(|volume| is_served_by(volume, machine))
         {
             let claim = cluster.claim(&volume.metadata.name).unwrap();
-            match volume
-                .switch()
-                .filter(|switch| !switch.admissions.is_empty())
-                .map(|switch| switch.to.node == machine)
+            // Portals do not wait for the pool of a volume that is only on its way there. Rule 17 leaves that to healing.
+            if !lateness.is_zero()
+                && volume
+                    .as_incoming()
+                    .is_some_and(|v| v.spec.owner_node == machine)
             {
-                Some(true) if !lateness.is_zero() => {
-                    Known::RebootInSwitch.may_end(cluster, &claim.name, &["rule 17"])
-                }
-                Some(false) if claim.class.is_write_back => {
-                    Known::RebootInSwitch.may_end(cluster, &claim.name, &["recovery"])
-                }
-                _ => {}
+                claim.allow_failure(lateness);
             }
             if is_too_late || (claim.class.is_write_back && claim.class.kind != Kind::Nfs) {
                 claim.allow_failure(lateness);

@@ -69,6 +69,9 @@ pub(super) enum Operation {
     Move(usize),
     CancelMove,
     FailOver,
+    /// Fails over with `--host-is-off` for this host, whether that is true or not.
+    DeclareOff(usize),
+    CancelFailover,
     Resync,
     /// Drains its host to the next one, and uncordons it after half a minute.
     Drain,
@@ -97,6 +100,8 @@ pub(super) enum Fault {
     Hung(usize),
     ForeignSnapshots(usize),
     KeyMissing(usize),
+    /// Another program has the NFS server of this host.
+    NfsTaken(usize),
 }
 
 #[derive(Debug, Clone, Copy)]

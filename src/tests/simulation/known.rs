@@ -8,11 +8,8 @@ use crate::ops::Locked as _;
 /// An expected failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Known {
-    /// A restored store has forgotten where a volume has gone, and a second copy is served: by a host that has missed the failover, after
-    /// a failover to another copy, or because the volume is created again.
+    /// A store goes back to the time before a volume was Ready, which has moved since. Its first host creates it again.
     ForgottenArrival,
-    /// A pod loses its disk or hangs, because the destination of its move comes back without its pool, or the source without its cache.
-    RebootInSwitch,
     /// A node stages a volume anew just before its move switches. It has only the old path then, and its pod needs healing.
     RestageInSwitch,
     /// Copies take the last space of a pool.
@@ -21,8 +18,6 @@ pub(super) enum Known {
     ForeignSnapshotBlocksMove,
     /// A foreign snapshot keeps a volume or a replica from being destroyed.
     ForeignSnapshotBlocksDeletion,
-    /// A failover that lacks its key, or cannot reach a host or a pool, lets the pod write on, and later ends by itself without those writes.
-    FailoverEndsLate,
     /// A foreign snapshot of a replica makes it count as diverged.
     ForeignSnapshotStopsReplica,
     /// A replica that was behind when its volume went to a third pool needs a resync.
@@ -37,13 +32,12 @@ pub(super) enum Known {
 
 impl Known {
     /// Those that the short run must find. The others are too rare.
-    pub(super) const COMMON: [Self; 6] = [
+    pub(super) const COMMON: [Self; 5] = [
         Self::ForeignSnapshotStopsReplica,
         Self::NfsPodHangsAfterFailover,
         Self::CopiesFillPool,
         Self::ForeignSnapshotBlocksMove,
         Self::ForeignSnapshotBlocksDeletion,
-        Self::FailoverEndsLate,
     ];
 
     /// Notes that its cause has occurred. If the history ends with a violation of one of these rules by this claim, that is this failure.

@@ -12,6 +12,7 @@
 mod claims;
 mod cluster;
 mod disks;
+mod failovers;
 mod faults;
 mod full_pools;
 pub(crate) mod grpc;

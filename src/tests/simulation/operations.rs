@@ -12,9 +12,11 @@ use super::cluster::{Cluster, POOLS, number_in};
 use super::history::{Class, Operation};
 use super::ledger::moment;
 use super::network::{self, HOSTS};
-use super::{pods, restores};
+use super::node::Attach;
+use super::pods;
+use crate::controller::failovers::check::{Purpose, check};
 use crate::controller::failovers::plan::{Request, plan};
-use crate::controller::failovers::turn_of;
+use crate::controller::failovers::{POD_PATIENCE, cancel, may_lose_writes, turn_of};
 use crate::controller::intents;
 use crate::controller::requests::{self, Destination, Observed, Setting};
 use crate::model::volume::failover::PodRestart;
@@ -133,10 +135,19 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
         }
         Operation::CancelMove => drop(intents::cancel_move(store, setting, name).await?),
         Operation::Resync => drop(intents::request_resync(store, setting, name).await?),
-        Operation::FailOver => {
+        Operation::CancelFailover => {
+            let request = Request {
+                volume: Some(name.into()),
+                ..Request::default()
+            };
+            cancel(store, setting, &request).await?;
+        }
+        Operation::FailOver | Operation::DeclareOff(_) => {
+            let is_declared =
+                |host| matches!(operation, Operation::DeclareOff(off) if HOSTS[off] == host);
             let off = HOSTS
                 .into_iter()
-                .filter(|host| !network::has_power(host))
+                .filter(|host| !network::has_power(host) || is_declared(*host))
                 .map(str::to_owned);
             let request = Request {
                 volume: Some(name.into()),
@@ -148,7 +159,10 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
                 .locked()
                 .iter()
                 .for_each(|claim| claim.state.locked().is_rewound = false);
-            fail_over(cluster, &request).await?;
+            let restarts = fail_over(cluster, &request).await?;
+            if cluster.modes.attach == Attach::Attacher {
+                delete_overdue_pods(cluster, &restarts).await;
+            }
         }
         Operation::Drain => {
             intents::request_drain(store, HOSTS[host], &further(1)).await?;
@@ -161,15 +175,29 @@ async fn command(cluster: &Arc<Cluster>, name: &str, operation: Operation) -> re
     Ok(())
 }
 
-/// Records a failover with its pods, as the command does.
-pub(super) async fn fail_over(cluster: &Cluster, request: &Request) -> requests::Result<()> {
+/// Has a failover checked, and records it with its pods, as the command does.
+pub(super) async fn fail_over(
+    cluster: &Cluster,
+    request: &Request,
+) -> requests::Result<Vec<PodRestart>> {
     let store = &*cluster.api.client("");
     let setting = &Setting::default();
     cluster.faults.locked().has_declared_off |= !request.host_is_off.is_empty();
+    let draft = plan(&Observed::read(store, setting).await?, request)?;
+    let found = check(
+        store,
+        &draft.failovers,
+        &request.host_is_off,
+        Purpose::Failover,
+    )
+    .await?;
+    let request = &Request {
+        obstacles: found.obstacles,
+        ..request.clone()
+    };
     let mut restarts = Vec::new();
     for failover in plan(&Observed::read(store, setting).await?, request)?.failovers {
         let claim = cluster.claim(&failover.volume.metadata.name).unwrap();
-        restores::note_failover(cluster, &claim, &failover);
         restarts.extend(claim.state.locked().pods.iter().filter_map(|pod| {
             let pod = cluster.api.pod(&pod.name)?;
             Some(PodRestart {
@@ -179,7 +207,20 @@ pub(super) async fn fail_over(cluster: &Cluster, request: &Request) -> requests:
             })
         }));
     }
-    intents::request_failover(store, setting, request, &restarts)
-        .await
-        .map(drop)
+    intents::request_failover(store, setting, request, &restarts).await?;
+    Ok(restarts)
+}
+
+/// Does what the running command does for a slow failover, in place of a controller that may not delete pods.
+async fn delete_overdue_pods(cluster: &Cluster, restarts: &[PodRestart]) {
+    sim::delay(Duration::from_secs(POD_PATIENCE)).await;
+    for restart in restarts {
+        if cluster
+            .api
+            .volume(&restart.volumes[0])
+            .is_some_and(|volume| may_lose_writes(&volume))
+        {
+            cluster.api.delete_pod(&restart.pod.name);
+        }
+    }
 }

@@ -9,7 +9,7 @@ use super::run::run_history;
 use crate::model::host_access::AccessLevel;
 use crate::ops::fault::Side;
 
-const REPLICATED: Class = Class {
+pub(super) const REPLICATED: Class = Class {
     kind: Kind::Raw,
     host: 0,
     has_replica: true,
@@ -20,17 +20,17 @@ const REPLICATED: Class = Class {
     is_grouped: false,
 };
 
-fn ask(operation: Operation) -> Action {
+pub(super) fn ask(operation: Operation) -> Action {
     Action::Operation(0, operation)
 }
 
-fn strike(fault: Fault, seconds: u64) -> Action {
+pub(super) fn strike(fault: Fault, seconds: u64) -> Action {
     Action::Fault(fault, Duration::from_secs(seconds))
 }
 
 /// Starts a pod with one claim, and takes an action every ten seconds. All checks must pass, and the log must have these texts in order.
 #[track_caller]
-fn assert_passes(class: Class, actions: &[Action], expected: &[&str]) {
+pub(super) fn assert_passes(class: Class, actions: &[Action], expected: &[&str]) {
     let all = [&[ask(Create(class)), ask(RunOn(0))], actions].concat();
     let history = History {
         modes: Modes {

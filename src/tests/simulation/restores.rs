@@ -16,7 +16,7 @@ use super::node::Attach;
 use super::operations::fail_over;
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::properties::property_name;
-use crate::controller::failovers::plan::{Failover, Request};
+use crate::controller::failovers::plan::Request;
 use crate::controller::requests::Destination;
 use crate::model::volume::{Volume, VolumeType};
 use crate::ops::Locked as _;
@@ -58,8 +58,8 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
                     .is_some_and(|(before, after)| {
                         before.spec.has_relocated() && !after.status.was_ready
                     });
-            if is_new_again || find_served(cluster, claim).len() > 1 {
-                expect_second_copy(cluster, claim);
+            if is_new_again {
+                Known::ForgottenArrival.may_end(cluster, &claim.name, &["rule 16", "lost write"]);
             }
             let spec = |volume: &Option<Arc<Volume>>| {
                 volume.as_ref().map(|v| {
@@ -87,30 +87,6 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
                 || (has_other_admissions && cluster.modes.attach == Attach::Attacher);
         }
     });
-}
-
-fn expect_second_copy(cluster: &Cluster, claim: &Claim) {
-    Known::ForgottenArrival.may_end(cluster, &claim.name, &["rule 16", "lost write"]);
-}
-
-/// Notes a failover that does not ask the served copy to stop, because the store has forgotten that.
-pub(super) fn note_failover(
-    cluster: &Cluster,
-    claim: &Claim,
-    Failover {
-        volume, arrival, ..
-    }: &Failover,
-) {
-    let is_known = |pool: &str| {
-        volume.spec.pool == pool || arrival.from.iter().any(|place| place.pool() == pool)
-    };
-    if claim.state.locked().needs_person
-        && find_served(cluster, claim)
-            .last()
-            .is_some_and(|(_, host, _)| !is_known(POOLS[*host]))
-    {
-        expect_second_copy(cluster, claim);
-    }
 }
 
 /// The datasets that say that they are served, each with its epoch and the number of its host. The newest comes last.

@@ -179,7 +179,7 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
     follow_copies(&mut claim.state.locked(), old, new);
-    follow_failover(&cluster, &claim, old, new);
+    follow_failover(&claim, old, new);
     if let Some(why) = new
         .why_not_ready()
         .filter(|why| old.why_not_ready() != Some(why))
@@ -215,7 +215,7 @@ fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
     }
 }
 
-fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume) {
+fn follow_failover(claim: &Claim, old: &Volume, new: &Volume) {
     let mut state = claim.state.locked();
     match new
         .pending_arrival()
@@ -247,7 +247,13 @@ fn follow_failover(cluster: &Cluster, claim: &Claim, old: &Volume, new: &Volume)
                 return;
             };
             if state.ledger.last_moment() > Some(began + FAILOVER_LIMIT) {
-                Known::FailoverEndsLate.found(cluster);
+                sim::violate(
+                    "failover",
+                    format_args!(
+                        "a pod of {} has gone on writing to the copy that was given up",
+                        claim.name
+                    ),
+                );
             }
             state.ledger = state.ledger.as_of(promised);
             state.may_fail_until = state.may_fail_until.max(sim::elapsed());

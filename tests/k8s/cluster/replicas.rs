@@ -122,7 +122,7 @@ fn fail_over_from_a_hung_pool(patience: Duration, worsen: fn(&Vm, &Copied<'_>)) 
 
     hosts.zvolt(
         SECOND,
-        "volume failover pvc-stuck --host-is-off storage0 --yes",
+        "volume failover pvc-stuck --host-is-off storage0 --yes --force",
     );
     volume.wait_for_arrival(SECOND);
     assert!(!writer.advance(patience).unwrap());

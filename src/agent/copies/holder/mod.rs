@@ -3,6 +3,8 @@
 //! Two things must allow a request. The store, or the option `--peer`, says who may ask. The copy's record says what may happen to it: only
 //! a replica receives, and only a volume of a later epoch can have another one destroyed.
 
+mod fitness;
+mod image;
 mod objects;
 mod order;
 mod paths;
@@ -17,6 +19,7 @@ use std::sync::atomic::Ordering;
 use serde_json::{Value, json};
 use zvolt_kernel::zfs::{self, PoolState};
 
+pub(super) use self::fitness::{KeyUse, RecentChecks};
 pub(super) use self::order::RequestOrder;
 pub(super) use self::paths::PathState;
 use super::protocol::{Action, Refusal, Request, Subject};
@@ -83,6 +86,10 @@ impl<S: Store, H: CopyHost> Handler for Copies<S, H> {
     }
 
     fn answer(&self, peer: &str, request: &[u8], stream: Option<OwnedFd>) -> Vec<u8> {
+        if let Ok(inquiry) = serde_json::from_slice(request) {
+            return serde_json::to_vec(&self.list_copies(&inquiry).map_err(Refusal::from))
+                .unwrap_or_default();
+        }
         let answer = match serde_json::from_slice(request) {
             Ok(search) => self.answer_key_search(peer, &search),
             Err(_) => Request::parse(request).and_then(|request| {
@@ -256,6 +263,24 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         Ok(None)
     }
 
+    /// Like [`Self::find`], for a caller without the copy's lock. It repairs nothing.
+    pub(super) fn peek(
+        &self,
+        handle: &str,
+        volume_type: VolumeType,
+        place: &Place,
+    ) -> Result<Option<Held>, Failure> {
+        for name in [
+            volume_type.dataset(&place.base, handle),
+            first_name(handle, place),
+        ] {
+            if self.host().dataset(&name)?.is_some() {
+                return self.read(&name).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
     fn read(&self, name: &str) -> Result<Held, Failure> {
         let dataset = self
             .host()
@@ -338,6 +363,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             (Action::Record(records), Some(copy)) => self.record(&copy, records),
             (Action::Prune { keep, as_of }, Some(copy)) => self.prune(&copy, &keep, as_of),
             (Action::Check(spec), Some(copy)) => self.check(&copy, *spec),
+            (Action::Examine(asked), Some(copy)) => return Ok(json!(self.examine(&copy, asked)?)),
             (Action::AddPaths, Some(copy)) => return Ok(json!(self.add_paths(copy, &pool)?)),
             (Action::RemovePaths, Some(copy)) => self.remove_paths(&copy),
         };

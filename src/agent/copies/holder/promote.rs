@@ -8,20 +8,20 @@ use crate::agent::copies::{Copies, busy, plan};
 use crate::agent::host::copies::{Children, CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::foreign_snapshots;
 use crate::agent::host::properties::{WRITE_CACHE, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::zfs::DatasetAct;
-use crate::agent::volumes::plan::preconditions;
 use crate::model::names;
 use crate::model::volume::copies::ArrivalKind;
 use crate::model::volume::{
-    FINALIZER, Metadata, NamespaceAdmission, Provisioning, Volume, VolumeSpec, VolumeStatus, reason,
+    FINALIZER, Metadata, NamespaceAdmission, Volume, VolumeSpec, VolumeStatus,
 };
 use crate::store::{Objects, Store};
 
 impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     /// The volume with this spec, as it would be after its move to this host.
-    fn moved(&self, spec: VolumeSpec) -> Result<Volume, Failure> {
+    pub(super) fn moved(&self, spec: VolumeSpec) -> Result<Volume, Failure> {
         let metadata = Metadata {
             name: self.subject.handle.clone(),
             finalizers: vec![FINALIZER.to_owned()],
@@ -45,23 +45,6 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             .relocate(&self.subject.place, ArrivalKind::Move)
             .has_snapshots = true;
         Ok(volume)
-    }
-
-    pub(super) fn check(&self, copy: &Held, spec: VolumeSpec) -> Result<(), Failure> {
-        let (space, is_thick) = (
-            &copy.dataset.space,
-            spec.tuning.provisioning == Provisioning::Thick,
-        );
-        if is_thick && spec.capacity > space.available.saturating_add(space.referenced) {
-            return Err(Failure::transient(
-                reason::NO_SPACE,
-                format!(
-                    "{} has no space to reserve for this thick volume",
-                    self.subject.place
-                ),
-            ));
-        }
-        self.copies.check_usable(&self.moved(spec)?, copy)
     }
 
     pub(super) fn open(
@@ -104,20 +87,40 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
 }
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
-    /// Fails unless this host could serve the volume from this copy. Loads its key.
-    pub(in crate::agent::copies) fn check_usable(
+    /// Fails if somebody's snapshot keeps a replica from going back to the moment of its group.
+    pub(in crate::agent::copies) fn check_rollback(
         &self,
-        volume: &Volume,
         copy: &Held,
+        moment: i64,
     ) -> Result<(), Failure> {
-        let site = &self.reconciler.site;
-        preconditions::check_node_secrets(volume, site)?;
-        match copy.dataset.locked_by.is_some() && volume.is_encrypted() {
-            true => self.act(DatasetAct::LoadKey {
-                dataset: copy.name.clone(),
-            }),
-            false => preconditions::check_unlocked(Some(&copy.dataset), site),
+        match self.snapshot_in_the_way(copy, moment)? {
+            None => Ok(()),
+            Some(name) => Err(busy(format!(
+                "the snapshot {name} keeps the replica from going back to the moment of its group: destroy it, or let zvolt do that: {}",
+                foreign_snapshots::command_to_allow(&copy.name)
+            ))),
         }
+    }
+
+    fn snapshot_in_the_way(&self, copy: &Held, moment: i64) -> Result<Option<String>, Failure> {
+        let snapshots = self.host().snapshots(&copy.name)?;
+        let found = Vec::from_iter(snapshots.iter().map(|s| plan::describe(s)));
+        let may_destroy = foreign_snapshots::may_destroy(self.host(), &copy.name)?;
+        if copy.role() == Role::Replica
+            && let Some(at) = plan::position_as_of(&found, moment)
+            && let Some(other) = snapshots[at..].iter().find(|s| {
+                plan::describe(s).purpose == Purpose::Other
+                    && !(may_destroy && s.holds == 0 && s.clones.is_empty())
+            })
+            && self
+                .zfs()
+                .written_since(&copy.name, &snapshots[at].name)
+                .map_err(zfs_failure)?
+                > 0
+        {
+            return Ok(Some(other.name.clone()));
+        }
+        Ok(None)
     }
 
     /// Removes what only a replica needs. With `as_of`, also rolls it back to that moment.
@@ -144,6 +147,13 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             );
             return Ok(());
         };
+        if let Some(snapshot) = self.snapshot_in_the_way(copy, moment)? {
+            tracing::warn!(
+                snapshot,
+                "it prevents a rollback, so its volume is newer than the others of its group"
+            );
+            return Ok(());
+        }
         for newer in snapshots[at + 1..]
             .iter()
             .filter(|s| plan::describe(s).purpose != Purpose::Other)
@@ -156,6 +166,12 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             .map_err(zfs_failure)?
             > 0
         {
+            for other in snapshots[at..]
+                .iter()
+                .filter(|s| plan::describe(s).purpose == Purpose::Other)
+            {
+                self.destroy_snapshot(other)?;
+            }
             self.hide(copy)?;
             self.act(DatasetAct::Rollback {
                 snapshot: snapshots[at].name.clone(),

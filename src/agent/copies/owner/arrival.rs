@@ -2,7 +2,7 @@
 
 use super::Job;
 use super::source::Source;
-use crate::agent::copies::holder::{Held, PathState};
+use crate::agent::copies::holder::{Held, KeyUse, PathState};
 use crate::agent::copies::protocol::{Action, Purpose, Subject};
 use crate::agent::copies::{deadline, plan};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
@@ -11,6 +11,7 @@ use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::properties::{ARRIVAL, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::reconcile::operation;
+use crate::agent::volumes::plan::preconditions;
 use crate::agent::volumes::status::{self, Changes, Exported};
 use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, CopyStatus, parse_moment};
 use crate::model::volume::{Admission, Volume, reason};
@@ -50,22 +51,17 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let _lock = copies.lock_copy(&handle, &place)?;
         let pool = copies.usable_pool(&place)?;
         let found = copies.find(&handle, volume.spec.volume_type, &place)?;
-        let Some((mut copy, mut record)) =
-            found.and_then(|copy| complete_record(volume, &copy).map(|record| (copy, record)))
-        else {
-            let message = format!(
-                "{place} has no complete copy of the volume: name a place that has one with zvolt volume failover --to"
-            );
-            return Err(Failure::permanent(reason::DATASET_MISSING, message));
-        };
+        let (mut copy, mut record) = complete_copy(volume, found)?;
+        let as_of = arrival.as_of.as_deref().and_then(parse_moment);
         if let Some(served) = &record.source {
             plan::check_not_repeated(volume, &copy.dataset, served)?;
         }
-        // Check before anybody is asked to stop, so that a failover to a useless copy leaves the volume as it is.
+        // Space and the NFS server were checked before the owner changed. Without them, it is now better to go on than to wait.
         if !volume.is_deleting() {
-            copies.check_usable(volume, &copy)?;
+            preconditions::check_node_secrets(volume, &copies.reconciler.site)?;
+            copies.check_key(volume, &copy, KeyUse::Keep)?;
             if arrival.kind == ArrivalKind::Failover {
-                plan::check_converted(volume, &copy.name, &copy.dataset.format)?;
+                copies.check_image(volume, &copy, as_of)?;
             }
         }
         if record.role != Role::Served || arrival.kind == ArrivalKind::Failover {
@@ -84,7 +80,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             let _volume = copies.reconciler.lock_volume(&handle, deadline())?;
             copies.cut_off(volume, &place)?;
         }
-        copies.stop_following(&mut copy, arrival.as_of.as_deref().and_then(parse_moment))?;
+        copies.stop_following(&mut copy, as_of)?;
+        if arrival.kind == ArrivalKind::Failover {
+            copies.note_partial_image(&copy)?;
+        }
         self.step("copy.rename", || {
             copies.expose(&mut copy, &volume.dataset())
         })?;
@@ -121,6 +120,33 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             note_former_places(v, arrival);
         };
         self.step("arrival.status", || self.update(volume, write))
+    }
+
+    /// Cuts off the nodes of a volume that is failing over from this host. Its new host may be slow to ask for that, and all that they
+    /// write until then is lost.
+    pub(super) fn step_down_for_arrival(&self, volume: &Volume) -> Result<(), Failure> {
+        let copies = self.copies;
+        let Some(arrival) = volume
+            .pending_arrival()
+            .filter(|it| it.kind == ArrivalKind::Failover)
+        else {
+            return Ok(());
+        };
+        for place in arrival
+            .from
+            .iter()
+            .filter(|place| place.node == copies.node())
+        {
+            copies.usable_pool(place)?;
+            let found = copies.peek(&volume.metadata.name, volume.spec.volume_type, place)?;
+            if let Some(record) = found
+                .and_then(|copy| copy.record)
+                .filter(|it| it.role == Role::Served)
+            {
+                copies.step_down(&Subject::new(volume, &record, place), volume)?;
+            }
+        }
+        Ok(())
     }
 
     /// Records the number of the volume's last arrival on its dataset. After an adoption or a restore of the store, that can be a lower
@@ -163,6 +189,18 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         }
         Ok(())
     }
+}
+
+/// The copy that was `found` in the volume's place, with its record. Fails unless it is complete.
+pub(in crate::agent::copies) fn complete_copy(
+    volume: &Volume,
+    found: Option<Held>,
+) -> Result<(Held, CopyRecord), Failure> {
+    let complete =
+        found.and_then(|copy| complete_record(volume, &copy).map(|record| (copy, record)));
+    complete.ok_or_else(|| {
+let message = format!("{} has no complete copy of the volume: name a place that has one with zvolt volume failover --to", volume.place());
+Failure::permanent(reason::DATASET_MISSING, message) })
 }
 
 /// The record of a copy that is this volume's, and has all its properties.

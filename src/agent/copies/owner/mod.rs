@@ -2,6 +2,7 @@
 
 mod arrival;
 mod deletion;
+mod fitness;
 mod moves;
 mod round;
 mod route;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 
+pub(super) use self::arrival::complete_copy;
 pub(super) use self::deletion::discard_noted;
 pub(super) use self::route::ask_for_failovers;
 pub(super) use self::source::free_space;
@@ -96,7 +98,10 @@ impl<'a, S: Store, H: CopyHost> Job<'a, S, H> {
                 Some(volume) if volume.spec.owner_node == self.copies.node() => {
                     volumes.push(volume)
                 }
-                Some(volume) => self.step_down_if_failed_over(&volume)?,
+                Some(volume) => {
+                    self.step_down_for_arrival(&volume)?;
+                    self.step_down_if_failed_over(&volume)?;
+                }
                 None => {}
             }
         }

@@ -107,7 +107,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 return Ok(too_fast());
             }
             // A node may have staged the volume anew meanwhile, or have lost either connection.
-            self.confirm_paths(&route.volume, &route.volume.namespaces())?;
+            for admission in route.volume.namespaces() {
+                self.copies.confirm_path(&route.volume, &admission)?;
+            }
             admissions = self.add_paths(route)?;
         }
         self.switch(route, &admissions).map(|()| Attempt::Switched)

@@ -71,6 +71,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             );
         }
         let reached = self.send_round(&mut routes)?;
+        self.examine_replicas(&volumes, &mut routes);
         self.commit(&mut routes, reached, group)
     }
 

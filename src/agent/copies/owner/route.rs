@@ -87,6 +87,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             }
             _ => {}
         }
+        copies.reconciler.withheld.confirm(volume, place);
         if let Some(key) = volume
             .spec
             .encryption_key_ref
@@ -300,8 +301,8 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     }
 }
 
-/// Asks foreign peers whether they have taken over any of these volumes while this host was off. A peer that does not answer holds up
-/// nothing: it is asked again in the next round. Blocks.
+/// Asks foreign peers whether they have taken over any of these volumes while this host was off. A peer that does not answer is asked
+/// again in the next round. Blocks.
 pub(in crate::agent::copies) fn ask_for_failovers<S: Store, H: CopyHost>(
     copies: &Copies<S, H>,
     volumes: &[Volume],

@@ -24,7 +24,8 @@ use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::{self, Plan, preconditions};
 use crate::model::volume::copies::Place;
-use crate::model::volume::{NamespaceAdmission, Volume};
+use crate::model::volume::{NamespaceAdmission, Volume, reason};
+use crate::model::write_cache::LOST_CONDITION;
 use crate::ops::fault::{Planted, is_planted};
 use crate::ops::{clock, threads};
 use crate::store::Store;
@@ -263,14 +264,22 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         Ok(())
     }
 
-    /// Has these nodes confirm their paths to this host.
+    /// Has these nodes confirm their paths to this host, before others are removed. A node whose mount is from before a lost write cache
+    /// has none, and hangs for as long as it has a paused one.
     pub(super) fn confirm_paths(
         &self,
         volume: &Volume,
         admissions: &[NamespaceAdmission],
     ) -> Result<(), Failure> {
-        admissions
+        let confirmed = admissions
             .iter()
-            .try_for_each(|admission| self.copies.confirm_path(volume, admission))
+            .try_for_each(|admission| self.copies.confirm_path(volume, admission));
+        match volume
+            .condition(LOST_CONDITION)
+            .is_some_and(|lost| lost.reason == reason::WRITE_CACHE_LOST)
+        {
+            true => Ok(()),
+            false => confirmed,
+        }
     }
 }

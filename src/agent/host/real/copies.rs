@@ -11,10 +11,19 @@ use super::zfs_errors::zfs_failure;
 use crate::agent::host::access::Access;
 use crate::agent::host::copies::{Children, CopyDatasets, CopyHost, ZfsCalls};
 use crate::agent::host::failure::Failure;
+use crate::model::volume::Volume;
 
 impl CopyHost for KernelHost {
     fn access(&self) -> &Arc<Access> {
         &self.access
+    }
+
+    fn check_nfs(&self, volume: &Volume) -> Result<(), Failure> {
+        self.nfs.check_usable(volume)
+    }
+
+    fn reservation_of_zvol(&self, pool: &str, size: u64, block: u64) -> Result<u64, Failure> {
+        self.full_reservation(pool, size, block)
     }
 
     fn can_pause(&self) -> bool {

@@ -18,12 +18,25 @@ pub(super) fn describe(plan: &Plan, seen: &Observed, now: i64) -> Vec<String> {
         arrival,
         from,
         as_of,
-        ..
+        needs_write,
     } in &plan.failovers
     {
         let (name, to) = (title(volume), volume.place());
+        if !arrival.hosts_off.is_empty() && (*needs_write || volume.pending_arrival().is_some()) {
+            for admission in &arrival.former_admissions {
+                if let Admission::Namespace(namespace) = admission {
+                    ended.push(&namespace.target_nqn);
+                }
+            }
+        }
         if volume.pending_arrival().is_none() {
             lines.push(format!("{name} has already failed over from {from} to {to}. To fail over again, pass --to and --host."));
+            if *needs_write {
+                lines.push(format!(
+                    "  Its former nodes stop waiting for {}.",
+                    arrival.hosts_off.join(" and ")
+                ));
+            }
             continue;
         }
         lines.push(format!("{name}: from {from} to {to}"));
@@ -87,15 +100,6 @@ pub(super) fn describe(plan: &Plan, seen: &Observed, now: i64) -> Vec<String> {
                 snapshot.metadata.name
             ));
         }
-        for admission in arrival
-            .former_admissions
-            .iter()
-            .filter(|_| !arrival.hosts_off.is_empty())
-        {
-            if let Admission::Namespace(namespace) = admission {
-                ended.push(&namespace.target_nqn);
-            }
-        }
     }
     let others = seen.volumes.iter().filter(|v| {
         plan.failovers
@@ -113,7 +117,7 @@ pub(super) fn describe(plan: &Plan, seen: &Observed, now: i64) -> Vec<String> {
     for node in failed {
         lines.push(format!(
             "! The pool on {node} has failed. Pods with pooled volumes keep hanging after the failover, unless you power that host off \
-             first and pass --host-is-off {node}."
+             and pass --host-is-off {node}, now or afterwards."
         ));
     }
     lines.extend(plan.refused.iter().map(|why| format!("! {why}")));

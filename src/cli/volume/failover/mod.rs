@@ -5,12 +5,16 @@ mod pods;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+use std::pin::pin;
 use std::slice;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
+use tokio::time::timeout;
 
 use self::pods::Restart;
 use super::objects::{local_copies, observe, setting_of, with_copies};
@@ -21,8 +25,9 @@ use crate::cli::Exit;
 use crate::cli::options::parse_node_id;
 use crate::cli::output::{Output, print_json};
 use crate::cli::store_options::{OpenStore, StoreOptions, with_store};
+use crate::controller::failovers::check::{Purpose, check};
 use crate::controller::failovers::plan::{self, Failover, Plan, Request};
-use crate::controller::failovers::{Requested, record};
+use crate::controller::failovers::{POD_PATIENCE, Requested, cancel, may_lose_writes, record};
 use crate::controller::requests::{Setting, is_stored};
 use crate::model::names;
 use crate::model::volume::Volume;
@@ -41,12 +46,18 @@ pub(super) struct Options {
     #[command(flatten)]
     destination: DestinationOptions,
     /// Do not wait for this host to confirm that it has stopped. Make sure that it is powered off: a host that is only cut off goes on
-    /// serving its nodes. May be repeated
+    /// serving its nodes. After a failover, it ends the wait of pods that still hang. May be repeated
     #[arg(long, value_name = "HOST", value_parser = parse_node_id)]
     host_is_off: Vec<String>,
-    /// Fail over. Without this, only print what would be lost
+    /// Fail over. Without this, only check, and print what would be lost
     #[arg(long, short = 'y')]
     yes: bool,
+    /// Skip the check by the new host. If that host cannot serve the volume, nobody does. If a host is wrongly said to be off, both do
+    #[arg(long)]
+    force: bool,
+    /// Cancel a failover that has not begun
+    #[arg(long, conflicts_with_all = ["yes", "force", "host_is_off", "to", "host"])]
+    cancel: bool,
     /// Seconds to wait. The agents go on after that
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     timeout: u32,
@@ -61,13 +72,24 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     let store = &options.store.open().await?;
     let output = options.output;
     let mut request = Request {
-        volume: None,
         all_of: options.all_of.clone(),
         destination: options.destination.wanted(),
         host_is_off: options.host_is_off.clone(),
+        is_forced: options.force,
+        ..Request::default()
     };
     if let Some(name) = &options.volume {
         request.volume = Some(options.store.resolve(name).await);
+    }
+    if options.cancel {
+        let setting = setting_of(store, &options.store);
+        let line = match with_store!(store, cancel(&**store, &setting, &request).await?) {
+            true => "The failover is cancelled, and has changed nothing.",
+            false => "No failover is waiting to begin.",
+        };
+        say(output, line)?;
+        print_result(&Plan::default(), output)?;
+        return Ok(Exit::Success);
     }
     let copies = local_copies();
     let mut seen = with_copies(
@@ -84,13 +106,19 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
                 .any(|f| f.volume.spec.owner_node == node)
     };
     seen.setting.down = store.down_agents(is_needed).await;
-    let plan = plan::plan(&seen, &request)?;
+    let mut plan = plan::plan(&seen, &request)?;
     for line in losses::describe(&plan, &seen, Timestamp::now().as_millisecond()) {
         say(output, &line)?;
     }
     if let Some(why) = plan.obstacle(&seen) {
         ensure!(!options.yes, "nothing was changed: {why}");
         say(output, &format!("! {why}"))?;
+    } else if !options.force {
+        request.obstacles = find_obstacles(store, &plan, options).await?;
+        if options.yes {
+            plan =
+                plan::plan(&seen, &request).map_err(|why| why.leads_to("nothing was changed"))?;
+        }
     }
     let restarts = match store.cluster().filter(|_| !plan.failovers.is_empty()) {
         Some(cluster) => pods::find(cluster, &plan, &request.host_is_off).await,
@@ -103,6 +131,8 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     if plan.failovers.is_empty() || !options.yes {
         let next = if plan.failovers.is_empty() {
             "There is no volume that can fail over"
+        } else if !request.obstacles.is_empty() {
+            "Repair what the check has found, and run the same command with --yes to fail over"
         } else {
             "Run the same command with --yes to fail over"
         };
@@ -128,6 +158,36 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     kill_point("intent.record", Side::After);
     let is_done = watch(store, &seen.setting, &requested, restarts, options).await?;
     Ok(Exit::success_if(has_pods && is_done))
+}
+
+/// Has the agents check the plan, and prints what they have found.
+async fn find_obstacles(
+    store: &OpenStore,
+    plan: &Plan,
+    options: &Options,
+) -> Result<BTreeMap<String, String>> {
+    let purpose = if options.yes {
+        Purpose::Failover
+    } else {
+        Purpose::DryRun
+    };
+    let found = with_store!(
+        store,
+        check(&**store, &plan.failovers, &options.host_is_off, purpose).await?
+    );
+    for node in &found.unchecked {
+        let line = format!(
+            "! The copies on {node} are not checked: its agent or the chart is too old, or you may not change StorageNodes."
+        );
+        say(options.output, &line)?;
+    }
+    for (handle, why) in &found.obstacles {
+        say(
+            options.output,
+            &format!("! {handle} cannot fail over: {why}"),
+        )?;
+    }
+    Ok(found.obstacles)
 }
 
 /// Shows the progress, and takes the controller's steps too, since that may be down, too old, or without the right to delete pods. Returns
@@ -159,23 +219,31 @@ async fn watch(
             .iter()
             .any(|handle| handles.contains(handle) && !left_out.contains(handle))
     });
-    let (mut later, first): (Vec<_>, Vec<_>) =
+    let (mut later, mut first): (Vec<_>, Vec<_>) =
         restarts.partition(|restart| restart.turn == Turn::Afterwards);
     let mut is_fine = pods::delete(store.cluster(), &first, output).await?;
-    let stages = follow(
-        store,
-        handles,
-        Some(options.timeout),
-        output,
-        |handle, now| match left_out.iter().any(|name| name == handle) {
+    let judge =
+        |handle: &str, now: Option<&Volume>| match left_out.iter().any(|name| name == handle) {
             true => (
                 Stage::Failed,
-                "it or its copy has changed meanwhile: run this command again".into(),
+                "it or its copy has changed meanwhile: run this command again".to_owned(),
             ),
             false => judge(plan, handle, now),
-        },
-    )
-    .await?;
+        };
+    let mut following = pin!(follow(store, handles, Some(options.timeout), output, judge));
+    let early = timeout(Duration::from_secs(POD_PATIENCE), &mut following).await;
+    if !later.is_empty() {
+        let seen = observe(store, setting).await?;
+        let is_losing = |handle: &String| seen.find(handle).is_ok_and(may_lose_writes);
+        let overdue =
+            Vec::from_iter(later.extract_if(.., |restart| restart.volumes.iter().any(is_losing)));
+        is_fine &= pods::delete(store.cluster(), &overdue, output).await?;
+        first.extend(overdue);
+    }
+    let stages = match early {
+        Ok(stages) => stages?,
+        Err(_) => following.await?,
+    };
     later.retain(|restart| {
         restart
             .volumes

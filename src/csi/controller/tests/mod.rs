@@ -133,6 +133,7 @@ impl Cluster {
         let status = StorageNodeStatus {
             access: None,
             changed_blocks: None,
+            failovers: None,
             copies: None,
             pools,
             network_domain: domain.map(str::to_owned),
@@ -152,6 +153,7 @@ impl Cluster {
                 node_name: node.into(),
                 unschedulable: false,
                 drain: None,
+                failover_checks: Vec::new(),
             },
             status: Default::default(),
         };

@@ -25,6 +25,7 @@ use crate::agent::host::port_group::PortGroup;
 use crate::model::authentication::{Authentication, Method};
 use crate::model::host_access::AccessLevel;
 use crate::model::subsystem::Subsystem;
+use crate::model::volume::Volume;
 use crate::tests::simulation::disks::{DiskHost, Disks};
 use crate::tests::simulation::network;
 
@@ -146,6 +147,14 @@ impl Machine for SimHost {
 impl CopyHost for SimHost {
     fn access(&self) -> &Arc<Access> {
         &self.access
+    }
+
+    fn check_nfs(&self, _: &Volume) -> Result<(), Failure> {
+        self.nfs.check_usable()
+    }
+
+    fn reservation_of_zvol(&self, _: &str, size: u64, _: u64) -> Result<u64, Failure> {
+        Ok(zvolt_sim_zfs::full_reservation(size))
     }
 
     fn can_pause(&self) -> bool {

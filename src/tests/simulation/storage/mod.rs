@@ -12,6 +12,7 @@ mod nvmet;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
@@ -32,8 +33,6 @@ use crate::model::authentication::KeyMaterial;
 pub(crate) struct Features {
     pub(crate) has_tls: bool,
     pub(crate) can_pause: bool,
-    /// If not, another program uses the NFS server.
-    pub(crate) has_nfs: bool,
 }
 
 /// A node's request for a controller.
@@ -65,6 +64,8 @@ pub(crate) struct Namespace {
 }
 
 pub(crate) struct StorageMachine {
+    /// Whether another program uses the NFS server.
+    pub(crate) is_nfs_taken: AtomicBool,
     pub(crate) name: String,
     pub(crate) disks: Arc<Disks>,
     pub(crate) features: Features,
@@ -125,6 +126,7 @@ impl StorageMachine {
             name: name.to_owned(),
             disks,
             features,
+            is_nfs_taken: false.into(),
             boots: AtomicU64::default(),
             nvmet: Mutex::default(),
             nfsd: Mutex::default(),

@@ -1,6 +1,7 @@
 //! The kernel's NFS server. It asks the product's table of shares, and caches the grants, so it goes on serving while the agent is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -176,10 +177,15 @@ impl NfsAgent {
         })
     }
 
-    fn serve(self: &Arc<Self>) -> Result<(), Failure> {
-        if !self.machine.features.has_nfs {
-            return Err(OtherNfsUser::Starter.into());
+    pub(super) fn check_usable(&self) -> Result<(), Failure> {
+        match self.machine.is_nfs_taken.load(Relaxed) {
+            true => Err(OtherNfsUser::Starter.into()),
+            false => Ok(()),
         }
+    }
+
+    fn serve(self: &Arc<Self>) -> Result<(), Failure> {
+        self.check_usable()?;
         change(&self.machine.nfsd, |nfsd| {
             sim::note("the NFS server runs");
             nfsd.is_running = true;

@@ -2,6 +2,7 @@
 //!
 //! Moves in use need a cluster, and are in `tests/k8s/cluster/moves.rs`.
 
+mod checks;
 mod outages;
 mod postgres;
 
@@ -170,7 +171,8 @@ fn replica_of_an_encrypted_volume_opens_after_a_rotation_and_a_reboot() {
 
     hosts.scene("the replica's host boots, and takes over");
     hosts.power_on(SECOND);
-    hosts.zvolt(SECOND, FAIL_OVER_ALL);
+    // Only the agent of the old host is stopped, which the check would notice.
+    hosts.zvolt(SECOND, &format!("{FAIL_OVER_ALL} --force"));
     for (volume, sum) in [
         (&early, &early_sum),
         (&late, &late_sum),

@@ -187,6 +187,19 @@ impl KernelServer {
         self.shares.locked().observe(volume, is_served)
     }
 
+    /// Fails if this volume could not be served.
+    pub fn check_usable(&self, volume: &Volume) -> Result<(), Failure> {
+        if volume.spec.authentication.is_some() {
+            self.check_tls()?;
+        }
+        let _turn = self.starting.locked();
+        if self.is_served() {
+            return Ok(());
+        }
+        self.open_server()?;
+        self.rival().map_or(Ok(()), |rival| Err(rival.into()))
+    }
+
     /// Runs one act.
     pub fn act(self: &Arc<Self>, act: &NfsAct) -> Result<(), Failure> {
         match act {

@@ -1,0 +1,49 @@
+//! Asks the host of a replica whether it could serve the volume.
+
+use super::Job;
+use super::route::Route;
+use crate::agent::copies::protocol::{Action, Examination, Image};
+use crate::agent::host::copies::CopyHost;
+use crate::agent::host::failure::Failure;
+use crate::model::truncate;
+use crate::model::volume::{Volume, VolumeMode};
+use crate::store::Store;
+
+fn is_raw_and_attached(volume: &Volume) -> bool {
+    let status = &volume.status;
+    volume.spec.volume_mode == VolumeMode::Block
+        && !(status.mapped_initiators.is_empty() && status.published_initiators.is_empty())
+}
+
+impl<S: Store, H: CopyHost> Job<'_, S, H> {
+    /// Call it when a round has sent all. `before` are the volumes as they were when it began. A failure does not stop the round, because
+    /// an older agent does not know the request.
+    pub(super) fn examine_replicas(&self, before: &[Volume], routes: &mut [Route]) {
+        for route in routes {
+            if let Err(error) = self.examine_replica(before, route) {
+                tracing::debug!(%error, volume = route.subject.handle, "it is not known whether its replica could be served");
+            }
+        }
+    }
+
+    fn examine_replica(&self, before: &[Volume], route: &mut Route) -> Result<(), Failure> {
+        let mut is_open = before
+            .iter()
+            .any(|v| v.metadata.name == route.subject.handle && is_raw_and_attached(v));
+        if !is_open && route.volume.spec.volume_mode == VolumeMode::Block {
+            self.refresh(&mut route.volume)?;
+            is_open = is_raw_and_attached(&route.volume);
+        }
+        let mut spec = Box::new(route.volume.spec.clone());
+        // These can be large, and do not concern the replica.
+        spec.failovers.clear();
+        spec.arrival = None;
+        let image = if is_open { Image::Open } else { Image::Closed };
+        let obstacle: Option<String> =
+            self.ask(&route.subject, Action::Examine(Examination { spec, image }))?;
+        let obstacle = truncate(&obstacle.unwrap_or_default(), 1000);
+        self.update_copy(&mut route.volume, &route.subject.place, |copy| {
+            copy.obstacle.clone_from(&obstacle)
+        })
+    }
+}
