@@ -58,6 +58,9 @@ pub fn dataset(data: &[u8]) {
     }
     drop(Record::read(&properties));
     properties
+        .values()
+        .for_each(|text| super::host::aside::fuzz(text));
+    properties
         .get(&property_name("copy"))
         .inspect(|text| super::copies::protocol::fuzz(text));
     if let Some(text) = properties.get(&property_name(KEY)) {

@@ -28,6 +28,7 @@ mod space;
 mod store_options;
 mod subject;
 mod trace;
+mod trash;
 mod volume;
 mod volumes;
 mod waterfall;
@@ -163,6 +164,8 @@ Exit status: 1 also when a zvol cannot be adopted.")]
     Pool(pool::Options),
     /// List the replicas of volumes, fail over to them, or move a volume to another pool
     Volume(volume::Options),
+    /// List, restore or purge the deleted volumes and former copies that this storage host keeps
+    Trash(trash::Options),
     /// Drain a storage host, or print the key by which its peers know it
     Host(host::Options),
     /// Give or take a node's ticket for a closed standalone host, or show how closed that host is
@@ -336,6 +339,7 @@ pub fn run() -> ExitCode {
         Command::Import(options) => import::run(&options),
         Command::Pool(options) => pool::run(&options),
         Command::Volume(options) => volume::run(&options),
+        Command::Trash(options) => trash::run(&options),
         Command::Host(options) => host::run(&options),
         Command::Access(options) => access::run(&options),
         Command::OpenbaoPolicy(options) => openbao_policy::run(&options).map(|()| Exit::Success),

@@ -83,6 +83,11 @@ impl OpenStore {
 }
 
 impl StoreOptions {
+    /// The driver's namespace; empty for the embedded store.
+    pub(super) fn namespace(&self) -> &str {
+        self.namespace.as_deref().unwrap_or_default()
+    }
+
     /// What a suggested command must end in to open the same store. It is empty, or begins with a space.
     pub(super) fn suffix(&self) -> String {
         let quoted = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));

@@ -95,9 +95,9 @@ pub mod reason {
         /// The host of the volume's replica [could not serve it](replicas.md#what-is-checked), so a failover would be refused.
         REPLICA_UNUSABLE = "ReplicaUnusable", on "Volume, claim",
             remedy "read the message";
-        /// A copy may have data that the volume lacks, so it is kept and receives nothing.
+        /// A copy may have data that the volume lacks, so it goes to the trash.
         COPY_DIVERGED = "CopyDiverged", on "Volume, claim",
-            remedy "save what you need from it, then run `zvolt volume resync`";
+            remedy "restore it from [the trash](trash.md) if you need that data, or purge it";
         /// The volume has moved to another pool, with all its data.
         MOVED = "VolumeMoved", on "Volume, claim",
             remedy "nothing";

@@ -1,5 +1,6 @@
 //! The parameters of a StorageClass and of a VolumeAttributesClass.
 
+mod deletion;
 mod faults;
 mod foreign;
 mod keys;
@@ -236,11 +237,7 @@ impl Parameters {
             given.require(REPLICA_POOL, &fault.problem);
         }
         let (attach, authentication) = read_connection(&mut given, volume_type);
-        let deletion_policy = any_case(|text| match text {
-            "delete" => Some(DeletionPolicy::Delete),
-            "retain" => Some(DeletionPolicy::Retain),
-            _ => None,
-        });
+        let mut tuning = explicit.clone().apply(&Tuning::default());
         let parameters = Self {
             pools,
             volume_type,
@@ -251,11 +248,10 @@ impl Parameters {
             fs_type,
             block: given.parse(BLOCK_SIZE, parse_block_size),
             mkfs_options: given.parse(MKFS_OPTIONS, mkfs::words).unwrap_or_default(),
-            tuning: explicit.clone().apply(&Tuning::default()),
+
             explicit,
-            deletion_policy: given
-                .parse(RECLAIM_POLICY, deletion_policy)
-                .unwrap_or_default(),
+            deletion_policy: deletion::read(&mut given, &mut tuning),
+            tuning,
             encryption: given.parse(ENCRYPTION, parse_encryption).flatten(),
             claim: claim.map(|(namespace, name)| Claim { namespace, name }),
         };

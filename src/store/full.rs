@@ -66,6 +66,8 @@ fn tuning() -> Tuning {
         provisioning: Provisioning::Thick,
         key_rotation: "2026-12".into(),
         key_retention: "30d".into(),
+        keep_deleted: "7d".into(),
+        keep_deleted_key: "30d".into(),
         replica_pool: "backup/k8s".into(),
         replica_host: "storage1".into(),
         replica_interval: "90s".into(),

@@ -194,6 +194,8 @@ impl Hosts {
     pub(crate) fn assert_clean(&self) {
         let list = "zfs list -Ho name -t all | grep -E '/csi/(block|fs|deleted|replicas)/'; true";
         for host in [FIRST, SECOND] {
+            // Only a person gives up a diverged copy. An older agent has no trash.
+            self.ok(host, "zvolt trash list | awk '$4 == \"diverged\" {print $1}' | xargs -rn1 zvolt trash purge --yes; true");
             WAIT.until("all datasets are destroyed", || {
                 accept(self.ok(host, list), String::is_empty)
             });

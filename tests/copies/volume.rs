@@ -365,23 +365,45 @@ impl Copied<'_> {
         });
     }
 
-    /// Waits until the status says that the former host has stepped down.
+    /// Waits until the former host has stepped down, and has put its copy into the trash.
     #[track_caller]
     pub(crate) fn wait_for_divergence(&self) {
+        WAIT.until("the old copy is in the trash", || {
+            self.diverged_copy().is_some()
+        });
+    }
+
+    /// The dataset that a failover has left in the trash of the other host.
+    pub(crate) fn diverged_copy(&self) -> Option<String> {
+        let listed = self.hosts.ok(
+            1 - self.home.get(),
+            &format!("zvolt trash list {} -o json", self.id),
+        );
+        let entries: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap();
+        let diverged = entries.iter().filter(|entry| entry["cause"] == "diverged");
+        diverged
+            .filter_map(|entry| entry["dataset"].as_str())
+            .find(|name| name.contains('.'))
+            .map(str::to_owned)
+    }
+
+    /// Gives up the former host's copy, as an older agent needs it.
+    #[track_caller]
+    pub(crate) fn resync(&self) {
         self.wait("the old copy is Diverged", |v| {
             v.status
                 .copies
                 .iter()
                 .any(|copy| copy.state == CopyState::Diverged)
         });
-    }
-
-    /// Makes the former host's copy the replica.
-    #[track_caller]
-    pub(crate) fn resync(&self) {
-        self.wait_for_divergence();
         self.hosts
             .zvolt(self.home.get(), &format!("volume resync {} --yes", self.id));
+        self.wait_for_new_replica();
+    }
+
+    /// Waits until the former host has the replica.
+    #[track_caller]
+    pub(crate) fn wait_for_new_replica(&self) {
         self.wait("the new replica is complete", |v| {
             replicated_at(v).is_some()
         });

@@ -205,6 +205,20 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="ZvoltAccessNotClosed",alertstate="firing",instance="storage0",reason="QueuesUnchecked",severity="warning"}', value: 1}
 
+  - name: the trash has what is held back, what waits for a person, and what has time left
+    interval: 4m
+    input_series:
+      - {series: 'zvolt_trash_used_bytes{instance="s",dataset="a",claim="shop/db",state="held"}', values: 4096x400}
+      - {series: 'zvolt_trash_used_bytes{instance="s",dataset="b",state="waiting"}', values: 4096x400}
+      - {series: 'zvolt_trash_used_bytes{instance="s",dataset="c",state="kept"}', values: 4096x400}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 23h, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25h
+        exp_samples:
+          - {labels: 'ALERTS{alertname="ZvoltDeletionHeldBack",alertstate="firing",dataset="a",claim="shop/db",severity="warning"}', value: 1}
+          - {labels: 'ALERTS{alertname="ZvoltCopyInTrash",alertstate="firing",dataset="b",severity="warning"}', value: 1}
+
   - name: one replica falls behind, a daily one does not, and a copy has diverged
     interval: 1m
     input_series:

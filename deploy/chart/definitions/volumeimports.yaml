@@ -76,6 +76,7 @@ spec:
                 enum:
                 - Delete
                 - Retain
+                - Trash
                 type: string
               fsType:
                 description: The filesystem that a zvol must have. If absent, both are accepted.

@@ -235,10 +235,13 @@ spec:
                 type: string
               deletionPolicy:
                 default: Delete
-                description: Whether the dataset is destroyed or kept when the Volume is deleted.
+                description: >-
+                  Whether the dataset is destroyed, kept, or put into the trash when the Volume
+                  is deleted.
                 enum:
                 - Delete
                 - Retain
+                - Trash
                 type: string
               encryptionKeyRef:
                 description: "The key: `transit/NAME` or `kv/PATH` in OpenBao, or `file/NAME` for a key file. A copy has that of its source. If absent, the volume is not encrypted."
@@ -444,6 +447,20 @@ spec:
                     minimum: 10
                     type: integer
                 type: object
+              keepDeleted:
+                description: >-
+                  How long the deleted volume can be restored, such as `7d`. It needs the
+                  `deletionPolicy` `Trash`, which without it sets no limit.
+                maxLength: 10
+                pattern: ^[0-9]{1,9}[smhd]$
+                type: string
+              keepDeletedKey:
+                description: >-
+                  How long the key outlives the deletion of the volume, such as `30d`. It needs
+                  the `deletionPolicy` `Trash`.
+                maxLength: 10
+                pattern: ^[0-9]{1,9}[smhd]$
+                type: string
               keyRetention:
                 description: >-
                   How long a key stays usable after it was replaced, in hours or days, such as
@@ -684,6 +701,20 @@ spec:
                         minimum: 10
                         type: integer
                     type: object
+                  keepDeleted:
+                    description: >-
+                      How long the deleted volume can be restored, such as `7d`. It needs the
+                      `deletionPolicy` `Trash`, which without it sets no limit.
+                    maxLength: 10
+                    pattern: ^[0-9]{1,9}[smhd]$
+                    type: string
+                  keepDeletedKey:
+                    description: >-
+                      How long the key outlives the deletion of the volume, such as `30d`. It needs
+                      the `deletionPolicy` `Trash`.
+                    maxLength: 10
+                    pattern: ^[0-9]{1,9}[smhd]$
+                    type: string
                   keyRetention:
                     description: >-
                       How long a key stays usable after it was replaced, in hours or days, such as

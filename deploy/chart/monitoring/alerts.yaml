@@ -195,5 +195,23 @@ groups:
         annotations:
           summary: "A copy of {{ $labels.volume }} ({{ $labels.claim }}) may have data that the volume lacks, and receives nothing"
           runbook: >-
-            zvolt volume copies VOLUME says where it is. Save what you need from it. Then zvolt volume resync VOLUME --yes destroys
-            it, and makes a new replica if it was one.
+            zvolt volume copies VOLUME says why it has not gone to the trash: its host may be down, or not upgraded. To give it up
+            instead, run zvolt volume resync VOLUME --yes.
+      - alert: ZvoltDeletionHeldBack
+        expr: max by (dataset, claim) (zvolt_trash_used_bytes{state=~"held|deleting"})
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.dataset }} ({{ $labels.claim }}) is deleted, but still takes {{ $value | humanize1024 }}B"
+          runbook: >-
+            kubectl zvolt trash list names the snapshot, hold or clone that keeps it; if it names none, read the agent's log.
+            kubectl zvolt trash purge --held --foreign-snapshots destroys such snapshots. docs/trash.md has a setting for that.
+      - alert: ZvoltCopyInTrash
+        expr: max by (dataset, claim) (zvolt_trash_used_bytes{state="waiting"})
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.dataset }} is a former copy of {{ $labels.claim }}, and stays in the trash until you decide"
+          runbook: >-
+            It may have writes that a failover has lost. kubectl zvolt trash restore DATASET --to CLAIM makes a claim of it, and
+            kubectl zvolt trash purge DATASET frees its space.

@@ -60,6 +60,7 @@ fn add_copies(zfs: &Zfs, name: &str, copies: &mut Vec<FoundCopy>) -> Result<(), 
         ] {
             for dataset in zfs.children(&parent).map_err(Failure::kernel)? {
                 match inspect(zfs, pool, &site, dataset) {
+                    Ok(backing) if backing.is_set_aside => {}
                     Ok(backing) => copies.extend(backing.copy.clone().map(|record| FoundCopy {
                         pool_guid: pool.guid.to_string(),
                         record,

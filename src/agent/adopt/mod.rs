@@ -7,6 +7,7 @@ mod recorded;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+pub mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ use zvolt_kernel::mount;
 use zvolt_kernel::nvmet::Target;
 use zvolt_kernel::zfs::{self, PoolState, Properties, Zfs};
 
+use crate::agent::host::aside::{ASIDE, is_set_aside};
 use crate::agent::host::claim;
 use crate::agent::host::config::Roots;
 use crate::agent::host::copy_record::COPY;
@@ -61,6 +63,8 @@ pub struct BackingDataset {
     pub notes: Vec<String>,
     /// Its record, if it is a copy that is not served. Only a failover may make it the volume.
     pub copy: Option<CopyRecord>,
+    /// Whether it is in the trash.
+    pub is_set_aside: bool,
 }
 
 impl BackingDataset {
@@ -76,12 +80,13 @@ impl BackingDataset {
             volume: Err(why),
             notes: Vec::new(),
             copy: None,
+            is_set_aside: false,
         }
     }
 
-    /// Whether its volume was deleted, and it is only kept for its snapshots.
+    /// Whether its volume was deleted, and it is only kept for its snapshots, or it is in the trash.
     pub fn is_deleted(&self) -> bool {
-        is_deleted(&self.dataset)
+        is_deleted(&self.dataset) || self.is_set_aside
     }
 }
 
@@ -179,6 +184,9 @@ fn find_in_pool(
         ] {
             if zfs.exists(&dataset).map_err(Failure::kernel)? {
                 let found = inspect(zfs, pool, site, dataset)?;
+                if found.is_set_aside {
+                    continue;
+                }
                 if found.copy.is_none() {
                     return Ok(Some(found));
                 }
@@ -329,6 +337,7 @@ fn inspect(
     let createtxg = found.properties.get("createtxg");
     Ok(BackingDataset {
         dataset: name,
+        is_set_aside: found.properties.contains_key(&property_name(ASIDE)),
         guid: dataset.guid,
         createtxg: createtxg.and_then(|txg| txg.parse().ok()).unwrap_or(0),
         snapshots,
@@ -343,7 +352,9 @@ fn inspect(
 /// The name that the dataset has as a volume. It has another one as a replica, and when it is only kept for its snapshots.
 fn former_name(name: &str, dataset: &Dataset) -> String {
     match &dataset.handle {
-        Some(handle) if is_deleted(name) || copies::is_among_replicas(name) => {
+        Some(handle)
+            if is_deleted(name) || is_set_aside(dataset) || copies::is_among_replicas(name) =>
+        {
             dataset.volume_type().dataset(names::base_of(name), handle)
         }
         _ => name.to_owned(),

@@ -4,7 +4,7 @@ use zvolt_kernel::zfs::{self, Properties, Zfs};
 
 use super::BackingDataset;
 use super::copies::is_among_replicas;
-use crate::agent::host::aside::{ASIDE, Aside};
+use crate::agent::host::aside::{ASIDE, Aside, PURGE};
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::notes_dataset;
@@ -48,7 +48,7 @@ fn is_kept(dataset: &str, key: &str, text: &str) -> bool {
         return is_among_replicas(dataset) || CopyRecord::parse(text).role == Role::Served;
     }
     // A request to purge was meant for the original (rule 15).
-    key.starts_with(PROPERTY_PREFIX) && key != property_name("purge")
+    key.starts_with(PROPERTY_PREFIX) && key != property_name(PURGE)
 }
 
 /// Turns the received properties of a dataset, of its snapshots and of its pool's records into local ones. Blocks.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use zvolt_kernel::zfs;
 
+use super::copies::is_among_replicas;
 use super::{BackingDataset, Role};
 use crate::agent::host::snapshots::{Owner, owner, restore_size, user_property};
 use crate::agent::snapshots::record::Record;
@@ -58,7 +59,10 @@ pub fn snapshots(datasets: &[BackingDataset]) -> Vec<FoundSnapshot> {
                 .copy
                 .as_ref()
                 .is_some_and(|copy| copy.role != Role::Diverged);
-            if kind == SnapshotKind::Single && is_duplicate && !backing.is_deleted() {
+            if kind == SnapshotKind::Single
+                && is_duplicate
+                && (!backing.is_deleted() || is_among_replicas(&backing.dataset))
+            {
                 continue;
             }
             let name = written("name").unwrap_or(handle);
@@ -156,6 +160,7 @@ mod tests {
         let mut volume = conformance::volume(handle);
         volume.status.pool_guid = Some("7".into());
         BackingDataset {
+            is_set_aside: false,
             dataset: format!("tank/csi/block/{handle}"),
             guid: 9,
             createtxg: 100,

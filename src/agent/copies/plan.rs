@@ -148,7 +148,7 @@ pub(super) fn diverged(why: &str) -> Failure {
     Failure::permanent(
         reason::DIVERGED,
         format!(
-            "the copy cannot follow the volume: {why}; zvolt volume resync destroys it and starts over"
+            "the copy cannot follow the volume: {why}; it goes to the trash, unless zvolt volume resync destroys it first"
         ),
     )
 }

@@ -21,7 +21,8 @@ pub(super) struct Subject {
     pub source: Place,
     pub lineage: String,
     pub epoch: u64,
-    /// The GUIDs of the snapshots whose objects are in the volume's store. Only a foreign peer is told, when it gives up its copy.
+    /// The GUIDs of the snapshots whose objects are in the volume's store. A foreign peer is told when it gives up its copy,
+    /// and any host when it sets one aside.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<u64>,
 }
@@ -81,6 +82,8 @@ pub(super) enum Action {
     Follow,
     /// Destroys the copy.
     Discard,
+    /// Puts a copy that cannot follow the volume into the trash, so that a new one can take its name.
+    SetAside,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,13 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::model::forgotten::Forgettable as _;
-use crate::model::volume::copies::{CopyState, DEFAULT_INTERVAL};
+use crate::model::volume::copies::{CopyState, CopyStatus, DEFAULT_INTERVAL};
 use crate::model::volume::{Relocation, Volume};
 use crate::ops::backoff::Backoff;
 use crate::ops::fault;
 
 /// The pauses before a failed job is tried again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// The pause before a copy that has stopped following is sent anew, so that a cause which persists makes no tight loop.
+const RESEND_PAUSE: Duration = Duration::from_secs(10);
 
 /// The kinds of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -154,6 +157,15 @@ impl Schedule {
         }
         if old.metadata.annotations.deletions != new.metadata.annotations.deletions {
             entry.due.insert(Task::Settle, now);
+        }
+        let has_stopped_following = |copy: &CopyStatus| {
+            copy.state == CopyState::Diverged
+                && old
+                    .copy_at(&copy.place)
+                    .is_some_and(|was| was.state == CopyState::Following)
+        };
+        if !is_outdated && new.status.copies.iter().any(has_stopped_following) {
+            entry.due.insert(Task::Settle, now + RESEND_PAUSE);
         }
         if old.status.published_initiators != new.status.published_initiators {
             entry.due.insert(Task::Move, now);

@@ -31,6 +31,7 @@ use crate::agent::host::real::nfs::blocked::BlockedThreads;
 use crate::agent::host::site::Site;
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::Error;
+use crate::agent::reconcile::trash::Trash;
 use crate::channel::messages::texts_of;
 use crate::model::host_access::AccessStatus;
 use crate::model::readiness::Readiness;
@@ -49,6 +50,7 @@ pub struct Agent<S, H = KernelHost> {
     pools: watch::Sender<Vec<PoolStatus>>,
     cache_modes: watch::Sender<CacheModes>,
     late_volumes: watch::Sender<usize>,
+    trash: Arc<Trash>,
     readiness: watch::Sender<Readiness>,
     reporter: Option<Reporter>,
     shared_threads: Option<SharedThreads>,
@@ -144,6 +146,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             pools: watch::Sender::default(),
             cache_modes: watch::Sender::default(),
             late_volumes: watch::Sender::default(),
+            trash: Arc::default(),
             readiness: watch::Sender::default(),
             reporter: None,
             shared_threads: None,
@@ -204,6 +207,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             pools: self.pools.subscribe(),
             cache_modes: self.cache_modes.subscribe(),
             late_volumes: self.late_volumes.subscribe(),
+            trash: self.trash.clone(),
             shared_threads: self.shared_threads.clone(),
             access: self.access_status.subscribe(),
         }
@@ -247,6 +251,7 @@ impl<S: Store, H: Host> Agent<S, H> {
         let reconciler = Arc::new(Reconciler {
             access: self.access,
             access_status: self.access_status,
+            trash: self.trash,
             copy_endpoint: self.copy_settings.as_ref().map(CopySettings::endpoint),
             changed_blocks_endpoint: self
                 .changed_blocks

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use crate::agent::host::real::nfs::blocked::BlockedThreads;
 use crate::agent::host::real::nvme::backlog::Backlogs;
+use crate::agent::reconcile::trash::Trash;
 use crate::model::host_access::AccessStatus;
 use crate::model::storage_node::PoolStatus;
 use crate::model::volume::Volume;
@@ -25,6 +26,7 @@ pub struct Pools {
     pub(crate) pools: watch::Receiver<Vec<PoolStatus>>,
     pub(crate) cache_modes: watch::Receiver<CacheModes>,
     pub(crate) late_volumes: watch::Receiver<usize>,
+    pub(crate) trash: Arc<Trash>,
     /// `None` on a simulated host.
     pub(crate) shared_threads: Option<SharedThreads>,
     /// `None` if the agent runs without `--access`.
@@ -59,14 +61,37 @@ impl From<watch::Receiver<Vec<PoolStatus>>> for Pools {
             ..AccessStatus::default()
         };
         let access = watch::Sender::new(Some(example)).subscribe();
+        let trash = Arc::<Trash>::default();
+        trash.note("tank/v", 1);
+        trash.update("tank/v", |item| {
+            item.state = Some(crate::agent::reconcile::trash::State::Kept)
+        });
         Self {
             pools,
             cache_modes,
             shared_threads: None,
             late_volumes: watch::Sender::new(0).subscribe(),
+            trash,
             access,
         }
     }
+}
+
+fn encode_trash(encoder: &mut DescriptorEncoder<'_>, trash: &Trash) -> fmt::Result {
+    let used = (
+        "trash_used",
+        "Space of each dataset in the trash, with the state that zvolt trash list shows",
+        Some(&Unit::Bytes),
+    );
+    let each = trash.items().into_iter().filter_map(|(dataset, item)| {
+        let labels = [
+            ("dataset", dataset),
+            ("claim", item.claim),
+            ("state", item.state?.as_str().to_owned()),
+        ];
+        Some((labels, i64::try_from(item.used_bytes).unwrap_or(i64::MAX)))
+    });
+    encode_gauges(encoder, used, each)
 }
 
 fn encode_access(encoder: &mut DescriptorEncoder<'_>, access: AccessStatus) -> fmt::Result {
@@ -140,6 +165,7 @@ impl Collector for Pools {
         let access = self.access.borrow().clone().unwrap_or_default();
         encode_access(&mut encoder, access)?;
         self.encode_waits(&mut encoder)?;
+        encode_trash(&mut encoder, &self.trash)?;
         let modes = (
             "cache_mode_volumes",
             "Volumes of this host by the reason of their condition Durable, at the last report of its pools",

@@ -166,6 +166,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 // Reading the keys again needs the disks, which may be failing just now.
                 if matches!(event, HostEvent::Pools) {
                     self.reconciler.forget_access();
+                    self.reconciler.trash.forget_searches();
                     self.reconciler.progress.request_check();
                 }
                 self.look_at_pools();
@@ -262,7 +263,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.find_moved_snapshots(&moved_from);
                 // Collections run after a report, and idle pools are rarely reported. If a zvol could not be destroyed, request an earlier
                 // report, because the obstacle may be gone soon.
-                if self.reconciler.needs_full_collection() {
+                if self.reconciler.needs_full_collection() || !self.reconciler.trash.is_empty() {
                     self.report_within(report_schedule::PERIOD);
                 }
             }
@@ -290,6 +291,14 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 return;
             }
         };
+        if self.reconciler.trash.begin_round(&usable) {
+            let reconciler = self.reconciler.clone();
+            let pools = usable.clone();
+            self.background
+                .spawn_blocking(move || BackgroundResult::Collected(reconciler.tend_trash(&pools)));
+        } else if !self.reconciler.trash.is_empty() {
+            self.report_within(report_schedule::PERIOD);
+        }
         let search = match self.reconciler.take_full_gc_request() {
             true => Search::All,
             false => Search::New,

@@ -4,10 +4,13 @@
 use serde::{Deserialize, Serialize};
 use zvolt_kernel::zfs::SnapshotAndClones;
 
-use super::dataset::Dataset;
+use super::dataset::{Dataset, volume_parents};
+use crate::model::names;
 
 /// The user property with the record, as JSON. Only the agent writes it, and it counts only if it is set locally.
 pub(crate) const ASIDE: &str = "aside";
+/// The user property with a [`Purge`]. A command sets it, so it is no part of the record, which the agent rewrites.
+pub(crate) const PURGE: &str = "purge";
 
 /// Why a dataset was set aside.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +27,44 @@ pub enum Cause {
     Copy,
     /// Its newest data was given up, and only its snapshots matter.
     Snapshots,
+}
+
+impl Cause {
+    /// Whether the dataset can come back as a volume.
+    pub(crate) fn is_restorable(self) -> bool {
+        matches!(self, Self::Deleted | Self::Diverged | Self::Outdated)
+    }
+
+    /// Whether it is only a copy, whose key is deleted from its volume's pool. Any other dataset takes its key along if it is the last user.
+    pub(crate) fn is_copy(self) -> bool {
+        matches!(self, Self::Copy | Self::Outdated)
+    }
+}
+
+/// What a person has given up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purge {
+    /// The dataset.
+    Data,
+    /// Also the snapshots that other programs have taken of it.
+    ForeignSnapshots,
+}
+
+impl Purge {
+    /// The value of the property. It has the record's time, so that a request which lost against a restore does not hit the next deletion.
+    pub(crate) fn to_text(self, record: &Aside) -> String {
+        match self {
+            Self::Data => format!("data {}", record.since),
+            Self::ForeignSnapshots => format!("foreign-snapshots {}", record.since),
+        }
+    }
+
+    pub(crate) fn of(dataset: &Dataset, record: &Aside) -> Option<Self> {
+        let text = dataset.property(PURGE)?;
+        [Self::Data, Self::ForeignSnapshots]
+            .into_iter()
+            .find(|purge| purge.to_text(record) == text)
+    }
 }
 
 /// The record of a dataset that is set aside.
@@ -93,4 +134,18 @@ pub(crate) fn is_renamed(name: &str) -> bool {
 /// The name that leaves the handle to a new volume or copy. The parent stays, because ZFS then checks neither quotas nor encryption roots.
 pub(crate) fn name_aside(name: &str, guid: u64) -> String {
     format!("{name}.{:08x}", guid & 0xffff_ffff)
+}
+
+/// The datasets of a base whose children can be in the trash.
+pub(crate) fn trash_parents(base: &str) -> impl Iterator<Item = String> + use<> {
+    volume_parents(base)
+        .into_iter()
+        .chain([names::replica_parent(base)])
+}
+
+/// Parses a text as a record ([`crate::fuzz`]).
+#[cfg(debug_assertions)]
+pub(crate) fn fuzz(text: &str) {
+    let record = Aside::parse(text);
+    assert_eq!(Aside::parse(&record.to_text()), record);
 }

@@ -35,6 +35,8 @@ pub trait Datasets {
     fn dataset(&self, dataset: &str) -> Result<Option<Dataset>, Failure>;
     /// The full names of the datasets of deleted volumes that are kept for their snapshots, in all bases of the pool.
     fn deleted_zvols(&self, pool: &str) -> Result<Vec<String>, Failure>;
+    /// The full names of the datasets of all volumes and copies in the pool, including those that are deleted or set aside.
+    fn own_datasets(&self, pool: &str) -> Result<Vec<String>, Failure>;
     /// Observes the dataset and its pool.
     fn storage(&self, dataset: &str) -> Result<Storage, Failure>;
     /// Adds an entry to the dataset's record of ended admissions. Observations include it at once, and it is written to disk soon after.

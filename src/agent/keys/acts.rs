@@ -21,6 +21,8 @@ pub enum KeyAct {
     },
     /// Write a note to the pool, saying that a dataset with this key is about to be destroyed.
     Note(OwnKey),
+    /// Keep the key and its versions for so many seconds from now, for the backups of a deleted volume.
+    Hold(OwnKey, u64),
     /// Remove the note that a failed deletion has left, because the volume is now to be retained.
     Retain {
         /// The volume's pool.
@@ -92,6 +94,7 @@ impl ops::Step for KeyAct {
         match self {
             Self::Change { .. } => "zfs.change-key",
             Self::Note(_) => "key.note",
+            Self::Hold(..) => "key.hold",
             Self::Retain { .. } => "key.retain",
             Self::Shred(..) => "key.shred",
         }

@@ -11,6 +11,7 @@ use super::keeper::KeyKeeper;
 use super::notes;
 use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
+use crate::agent::host::aside::Aside;
 use crate::agent::host::copy_record::{CopyRecord, is_served};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
@@ -101,9 +102,12 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             let mut users = Vec::new();
             for user in self.host.key_users(&pool.name, reference)? {
                 // A host that has missed a failover still takes its copy for the volume.
-                let is_copy = match self.host.dataset(&user.dataset)?.filter(is_served) {
-                    Some(served) => self.is_recorded_as_deleted(&served)?,
-                    None => true,
+                let is_copy = match self.host.dataset(&user.dataset)? {
+                    Some(served) if is_served(&served) => self.is_recorded_as_deleted(&served)?,
+                    other => other
+                        .as_ref()
+                        .and_then(Aside::of)
+                        .is_none_or(|record| record.cause.is_copy()),
                 };
                 users.push(FoundUser {
                     is_copy,
@@ -112,6 +116,13 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             }
             if let Some(guid) = search.also_in.filter(|_| !users.is_empty()) {
                 self.note_other_pool(&pool.name, reference, &guid.to_string())?;
+            }
+            // To the asking agent, of whatever version, a hold looks like a copy that is about to go.
+            if self.is_held(&pool.name, reference)? {
+                users.push(FoundUser {
+                    dataset: "the backup of a deleted volume".to_owned(),
+                    is_copy: true,
+                });
             }
             searched.push(SearchedPool {
                 host: self.node.to_owned(),

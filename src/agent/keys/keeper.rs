@@ -12,9 +12,11 @@ use zvolt_kernel::zfs::SUSPENDED;
 
 use super::acts::{DatasetFate, KeyAct, OwnKey, is_own};
 use super::elsewhere::{OtherHosts, UNSEARCHED};
+use super::holds::HELD;
 use super::notes::{self, OldVersions};
 use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
+use crate::agent::host::aside::{Aside, is_renamed};
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::{KEY_WORK_LIMIT, lock_key, notes_dataset};
@@ -66,6 +68,10 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             KeyAct::Note(key) => {
                 self.note_unused(key);
                 Ok(())
+            }
+            KeyAct::Hold(key, seconds) => {
+                let _lock = lock_key(self.host, &key.reference, deadline)?;
+                self.hold(key, *seconds)
             }
             KeyAct::Retain { pool, owner } => match self.host.pool(pool)? {
                 Some(found) if found.health != SUSPENDED => {
@@ -138,7 +144,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             _ => self.judge(key)?,
         };
         if let Verdict::Later(why) = &verdict {
-            self.report_kept(reference, &format!("is not deleted yet: {why}"));
+            if why != HELD {
+                self.report_kept(reference, &format!("is not deleted yet: {why}"));
+            }
             self.note_unused(key);
             self.needs_collection.store(true, Ordering::Relaxed);
             return Ok(());
@@ -159,6 +167,27 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
     fn judge(&self, key: &OwnKey) -> Result<Verdict, Failure> {
         let found = self.host.key_users(&key.pool, &key.reference);
         self.check_pool_of(key)?;
+        // The note is read after the search, because a deletion writes it before its dataset goes.
+        if self.is_held(&key.pool, &key.reference)? {
+            return Ok(Verdict::Later(HELD.to_owned()));
+        }
+        for user in found
+            .iter()
+            .flatten()
+            .filter(|user| is_renamed(&user.dataset))
+        {
+            let record = self
+                .host
+                .dataset(&user.dataset)?
+                .as_ref()
+                .and_then(Aside::of);
+            if record.is_some_and(|record| record.cause.is_copy()) {
+                return Ok(Verdict::Later(format!(
+                    "{} in the trash is encrypted with it",
+                    user.dataset
+                )));
+            }
+        }
         let referrers = match found.map(|found| verdict::from_datasets(&found)) {
             // Postpone the decision instead of failing, so that one damaged dataset does not block the deletion of all other volumes.
             Err(error) => {
@@ -192,6 +221,8 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                 self.host.shred_key(reference, deadline)?;
                 let old = notes::old_name(reference);
                 self.host.write_key_note(pool, &old, None)?;
+                self.host
+                    .write_key_note(pool, &notes::held_name(reference), None)?;
                 self.forget_other_pools(pool, reference)?;
             }
         }
@@ -249,6 +280,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         if let Some(why) = referrers
             .reason_to_keep_old_versions((self.node, pool))
             .or(checkpoint)
+            .or(self.is_held(pool, reference)?.then(|| HELD.to_owned()))
             .or(self.is_shared(pool, reference)?.then(|| SHARED.to_owned()))
         {
             self.report_kept(reference, &format!("keeps its old versions: {why}"));
@@ -343,6 +375,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         let Some(reference) = self.host.key_notes(pool)?.remove(note) else {
             return Ok(Notes::Done);
         };
+        if self.is_held(pool, &reference)? {
+            return Ok(Notes::Left);
+        }
         let volumes = self.referrers(&reference)?.volumes;
         let mut owners = volumes.iter().map(|v| notes::unused_name(&v.metadata.uid));
         if owners.any(|owner| owner == note) {
@@ -441,7 +476,7 @@ fn went_away(pool: &str) -> Failure {
 }
 
 /// Seconds since the Unix epoch.
-fn now() -> u64 {
+pub(super) fn now() -> u64 {
     let since = clock::wall().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
 }

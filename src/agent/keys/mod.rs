@@ -2,6 +2,7 @@
 
 pub(crate) mod acts;
 pub(crate) mod elsewhere;
+mod holds;
 pub(crate) mod keeper;
 pub(crate) mod notes;
 #[cfg(test)]

@@ -11,6 +11,7 @@ const UNUSED: &str = "unused-key.";
 const SHARED: &str = "shared-key.";
 const OTHER_POOL: &str = "key-in-pool.";
 const OLD: &str = "old-versions.";
+const HELD: &str = "held-key.";
 
 /// The name of the note that says the agent is destroying this owner's dataset. Its value is the dataset's `encryptionKeyRef`.
 pub(crate) fn unused_name(owner: &str) -> String {
@@ -32,11 +33,16 @@ pub(crate) fn other_pool_prefix(reference: &str) -> String {
     name(OTHER_POOL, reference) + "."
 }
 
-/// Whether the note of this name says that another pool or host may need a key.
+/// Whether the note of this name says that another pool, another host or a backup may need a key.
 pub(crate) fn names_other_user(name: &str) -> bool {
-    [SHARED, OTHER_POOL]
+    [SHARED, OTHER_POOL, HELD]
         .iter()
         .any(|kind| name.starts_with(&property_name(kind)))
+}
+
+/// The name of the note that says until when a key is kept for backups, in seconds since the Unix epoch.
+pub(crate) fn held_name(reference: &str) -> String {
+    name(HELD, reference)
 }
 
 /// Uses a digest of `subject`, which may contain characters that are not allowed in property names.

@@ -41,11 +41,11 @@ fn with_a() -> SimAgent {
 }
 
 impl SimAgent {
-    fn world(&self) -> MutexGuard<'_, World> {
+    pub(in crate::agent) fn world(&self) -> MutexGuard<'_, World> {
         self.host.world.lock().unwrap()
     }
 
-    fn make(&self, volume: Volume) -> Volume {
+    pub(in crate::agent) fn make(&self, volume: Volume) -> Volume {
         let name = volume.metadata.name.clone();
         self.store.volumes.put(volume);
         self.reconcile::<Volume>(&name);
@@ -53,7 +53,7 @@ impl SimAgent {
     }
 
     /// Deletes a volume, and returns it if it still exists afterwards.
-    fn remove(&self, name: &str) -> Option<Volume> {
+    pub(in crate::agent) fn remove(&self, name: &str) -> Option<Volume> {
         self.store.volumes.ask_to_delete(name);
         self.reconcile::<Volume>(name);
         self.store.volumes.find(name)
@@ -68,7 +68,7 @@ impl SimAgent {
         assert!(!self.reconcile::<Volume>(name).retry);
     }
 
-    fn collect(&self) {
+    pub(in crate::agent) fn collect(&self) {
         self.reconciler.collect_garbage(&["tank".to_owned()]);
     }
 
@@ -458,6 +458,32 @@ fn rule_15_a_key_waits_for_the_pool_to_which_it_has_gone() {
     assert!(agent.has_key() && agent.kept().contains("GUID 99"));
     agent.world().zvols.clear();
     agent.world().pools.insert("depot".into(), depot);
+    agent.collect();
+    assert!(!agent.has_key() && !agent.has_notes());
+}
+
+#[test]
+fn rule_15_a_key_and_its_versions_stay_for_the_backups_of_a_deleted_volume() {
+    let mut agent = with_a();
+    agent.make(clone_of_a("b"));
+    agent.store.volumes.change("b", |volume| {
+        volume.spec.deletion_policy = DeletionPolicy::Trash;
+        volume.spec.tuning.keep_deleted = "0d".into();
+        volume.spec.tuning.keep_deleted_key = "30d".into();
+    });
+    assert_eq!(agent.remove("b"), None);
+    agent.rotate("a", "1", "");
+    assert_eq!(agent.remove("a"), None);
+    agent.restart();
+    agent.collect();
+    assert!(agent.world().zvols.is_empty());
+    assert!(
+        agent.has_key() && agent.retired().is_empty() && agent.reconciler.take_full_gc_request()
+    );
+    agent
+        .host
+        .write_key_note("tank", &notes::held_name(KEY), Some("1"))
+        .unwrap();
     agent.collect();
     assert!(!agent.has_key() && !agent.has_notes());
 }

@@ -15,6 +15,7 @@ mod scans;
 mod snapshot_moves;
 mod stale_mounts;
 pub(crate) mod steps;
+pub(crate) mod trash;
 mod withheld;
 
 use std::collections::HashSet;
@@ -36,6 +37,7 @@ use self::scans::Scans;
 use self::snapshot_moves::SnapshotMoves;
 use self::stale_mounts::StaleMounts;
 use self::steps::VolumeAct;
+use self::trash::Trash;
 use self::withheld::Withheld;
 use crate::agent::export::nvme::namespaces::Namespaces;
 use crate::agent::host::access::Access;
@@ -127,6 +129,7 @@ pub(crate) struct Reconciler<S, H> {
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
     pub(crate) store_identity: OnceLock<String>,
     pub(crate) snapshot_moves: SnapshotMoves,
+    pub(crate) trash: Arc<Trash>,
     pub(crate) namespaces: Namespaces,
     /// The names of the volumes whose write-cache record may predate the agent's start or their pool's arrival. These records are updated
     /// right away, so that no publish has to wait for that write (rule 14).
@@ -170,6 +173,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             withheld: Withheld::default(),
             store_identity: OnceLock::new(),
             snapshot_moves: SnapshotMoves::default(),
+            trash: Arc::default(),
             namespaces,
             unchecked_records: Mutex::default(),
             last_report: Mutex::default(),
@@ -217,6 +221,22 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         match act {
             VolumeAct::Nvme(act) => self.host.act_on_target(act, deadline)?,
             VolumeAct::Nfs(act) => self.host.act_on_shares(act)?,
+            VolumeAct::SetAside {
+                dataset,
+                found,
+                record,
+            } => {
+                self.set_aside(dataset, found, record, deadline, effects)?;
+            }
+            VolumeAct::Dataset(act @ DatasetAct::KeepDeleted { from, .. }) => {
+                if let Err(refusal) = self.host.act_on_dataset(act, deadline) {
+                    return self.keep_in_place(from, refusal, deadline, effects);
+                }
+            }
+            VolumeAct::Dataset(act @ DatasetAct::Promote { from, clone }) => {
+                self.guard_foreign_snapshots(from, clone, deadline)?;
+                self.host.act_on_dataset(act, deadline)?;
+            }
             VolumeAct::Dataset(act) => self.host.act_on_dataset(act, deadline)?,
             VolumeAct::Snapshot(act @ SnapshotAct::Destroy { snapshot, .. }) => {
                 self.doomed_snapshots.locked().insert(snapshot.clone());

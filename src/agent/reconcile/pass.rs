@@ -9,7 +9,7 @@ use super::running_operation::RunningOperation;
 use super::steps::{Finalize, Step, VolumeAct, Work};
 use super::{DEADLINE, Effects, Outcome, Reconciler};
 use crate::agent::host::Host;
-use crate::agent::host::dataset::is_deleted;
+use crate::agent::host::aside::is_renamed;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLock;
 use crate::agent::host::snapshots::SnapshotAct;
@@ -162,7 +162,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 object.note_done(&act, &reconciler.host);
                 if let VolumeAct::Snapshot(SnapshotAct::Destroy { snapshot, .. }) = &act {
                     let (dataset, _) = names::split_snapshot(snapshot);
-                    to_collect.extend(is_deleted(dataset).then(|| dataset.to_owned()));
+                    to_collect.extend(is_renamed(dataset).then(|| dataset.to_owned()));
                 }
                 Ok(())
             }

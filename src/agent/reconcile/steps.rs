@@ -1,5 +1,7 @@
 //! The steps of the agent's plans. Their names are public and do not change.
 
+use crate::agent::host::aside::Aside;
+use crate::agent::host::dataset::Dataset;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::nvme::NvmeAct;
 use crate::agent::host::snapshots::SnapshotAct;
@@ -50,6 +52,15 @@ pub enum VolumeAct {
     Snapshot(SnapshotAct),
     /// Change or delete a key.
     Key(KeyAct),
+    /// Put a dataset into the trash.
+    SetAside {
+        /// Full dataset name.
+        dataset: String,
+        /// The dataset as it was observed.
+        found: Box<Dataset>,
+        /// Why, and for how long.
+        record: Aside,
+    },
 }
 
 impl<S, A> Step<S, A> {
@@ -117,6 +128,7 @@ impl ops::Step for VolumeAct {
             Self::Dataset(act) => act.name(),
             Self::Snapshot(act) => act.name(),
             Self::Key(act) => act.name(),
+            Self::SetAside { .. } => "zfs.set-aside",
         }
     }
 }

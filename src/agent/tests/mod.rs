@@ -15,6 +15,7 @@ mod rewinds;
 mod rig;
 pub(crate) mod sim;
 mod snapshots;
+mod trash;
 mod unreadable;
 mod write_caches;
 

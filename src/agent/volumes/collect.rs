@@ -8,9 +8,10 @@ use zvolt_kernel::zfs::PoolState;
 
 use super::plan::delete::{self, Next};
 use crate::agent::host::Host;
+use crate::agent::host::aside::{Aside, Cause, is_set_aside};
 use crate::agent::host::dataset::{Dataset, pool_of};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::snapshots::Dependents;
+use crate::agent::host::snapshots::{Dependents, Owner, owner};
 use crate::agent::keys::acts::OwnKey;
 use crate::agent::keys::keeper::Notes;
 use crate::agent::reconcile::pass::Pass;
@@ -18,10 +19,10 @@ use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::names;
 use crate::ops::Step as _;
-use crate::store::Store;
+use crate::store::{Store, time};
 
 /// The limit on acts for one zvol. Each of its snapshots needs at most one act, which moves or destroys it.
-const MAX_ACTS: usize = 4096;
+pub(super) const MAX_ACTS: usize = 4096;
 
 impl<S: Store, H: Host> Pass<'_, S, H> {
     /// Collects the zvols that this pass may have made unnecessary. A failure does not fail the pass: a later search retries the zvol.
@@ -46,7 +47,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         for _ in 0..MAX_ACTS {
             let read_state = || {
                 let found = host.dataset(dataset)?;
-                match found.filter(|found| was_kept(dataset, found)) {
+                match found.filter(|found| is_set_aside(found) || was_kept(dataset, found)) {
                     Some(found) => Dependents::observe(host, dataset).map(|all| Some((found, all))),
                     None => Ok(None),
                 }
@@ -55,14 +56,28 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             let Some((found, dependents)) = timeline.step("zfs.observe", read_state)? else {
                 return Ok(());
             };
-            match delete::next(dataset, &dependents) {
+            if is_set_aside(&found) {
+                return self.tend(&pool, dataset);
+            }
+            match delete::next_for_kept(dataset, &dependents) {
                 Next::Act(act) => self.act(&act)?,
                 Next::Destroy => return self.destroy(&pool, dataset, &found),
                 Next::Keep(_) => return Ok(()),
-                Next::Wait(why) => {
-                    tracing::debug!(dataset, why, "the zvol of a deleted volume stays for now");
-                    self.reconciler.request_full_collection();
-                    return Ok(());
+                // The trash shows what holds it back, and looks at it again and again.
+                Next::Wait(_) => {
+                    let own = dependents
+                        .snapshots
+                        .iter()
+                        .rfind(|s| owner(s) != Owner::Foreign);
+                    let record = Aside {
+                        served_until_txg: own.map_or(0, |newest| newest.createtxg),
+                        ..Aside::new(Cause::Snapshots, dataset, &[], &time::now())
+                    };
+                    self.act(&VolumeAct::SetAside {
+                        dataset: dataset.to_owned(),
+                        found: Box::new(found),
+                        record,
+                    })?;
                 }
             }
         }
@@ -70,14 +85,20 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
     }
 
     /// Destroys the zvol, and then its key.
-    fn destroy(&mut self, pool: &PoolState, dataset: &str, found: &Dataset) -> Result<(), Failure> {
-        let key = found.key_reference();
+    pub(super) fn destroy(
+        &mut self,
+        pool: &PoolState,
+        dataset: &str,
+        found: &Dataset,
+    ) -> Result<(), Failure> {
+        let is_copy = Aside::of(found).is_some_and(|record| record.cause.is_copy());
+        let key = found.key_reference().filter(|_| !is_copy);
         let key = key.and_then(|key| OwnKey::new(pool, key, &found.guid.to_string()));
         let acts = delete::destroy(dataset, found, key);
         acts.iter().try_for_each(|act| self.act(act))
     }
 
-    fn act(&mut self, act: &VolumeAct) -> Result<(), Failure> {
+    pub(super) fn act(&mut self, act: &VolumeAct) -> Result<(), Failure> {
         let (reconciler, deadline) = (self.reconciler, self.deadline);
         self.operation.name_if_unnamed(operation::COLLECT);
         let (timeline, effects) = (&mut self.operation.timeline, &mut self.effects);

@@ -12,6 +12,7 @@ mod rollbacks;
 mod room;
 pub(crate) mod startup_pools;
 pub(crate) mod status;
+mod trash;
 mod unheard_fences;
 
 use self::plan::{Plan, ended};
@@ -170,13 +171,16 @@ impl Reconciled for Volume {
                 Plan::ObserveStorage => {
                     let timeline = &mut pass.operation.timeline;
                     seen = reconciler.observe_for_admission(self, seen, timeline)?;
+                    if pass.take_from_trash(self, &seen)? {
+                        return Ok(Some(Work::Run(operation::CONVERGE, Vec::new())));
+                    }
                     // Open the zvol only after observing its pool: if that pool hangs, the first open of a zvol blocks all pools. Skip raw
                     // volumes, because the check that nobody on this host uses the zvol would find the agent itself.
                     if !seen.export.pending.is_empty()
                         && self.spec.volume_mode == VolumeMode::Filesystem
                     {
                         let open = || Ok::<_, Failure>(reconciler.host.hold_zvol(&self.dataset()));
-                        pass.held_zvol = timeline.step("zvol.open", open)?;
+                        pass.held_zvol = pass.operation.timeline.step("zvol.open", open)?;
                     }
                 }
                 Plan::AllocateNamespaceIds(count) => {

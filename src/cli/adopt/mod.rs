@@ -220,6 +220,9 @@ async fn adopt_dataset<S: Store>(
     if gets_no_object && adopter.may_write && adopter.may_use_replicas {
         make_received_properties_local(&backing)?;
     }
+    if backing.is_set_aside {
+        report.reason = Some("it is in the trash: see zvolt trash list".to_owned());
+    }
     if backing.is_deleted() {
         return Ok(report);
     }

@@ -318,6 +318,7 @@ mod tests {
         volume.status.pool_guid = Some(pool_guid.to_string());
         volume.status.was_ready = true;
         BackingDataset {
+            is_set_aside: false,
             dataset: "tank/csi/block/pvc-1".into(),
             guid,
             createtxg: 1,

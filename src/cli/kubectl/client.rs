@@ -1,7 +1,7 @@
 //! Runs kubectl, with a time limit.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal, Read, Write};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -87,6 +87,20 @@ impl Kubectl {
         }
     }
 
+    /// Runs kubectl, which has to succeed, with this text as its input.
+    pub(super) fn feed(&self, arguments: &[&str], input: String) -> Result<(), Failure> {
+        let (reader, mut writer) = io::pipe().map_err(Failure::NotStarted)?;
+        // If kubectl does not read it all, its exit status says so.
+        thread::spawn(move || writer.write_all(input.as_bytes()));
+        let mut command = self.command(arguments, Stdio::piped());
+        command.stdin(reader);
+        let finished = run_within(command, self.request_timeout)?;
+        match finished.status {
+            0 => Ok(()),
+            _ => Err(refusal(&finished)),
+        }
+    }
+
     /// Runs `kubectl exec` with these arguments. It is no failure if the command in the pod has run and has failed.
     pub(super) fn exec(&self, arguments: &[&str]) -> Result<Finished, Failure> {
         let arguments = [&["exec"], arguments].concat();
@@ -127,12 +141,16 @@ impl Kubectl {
     }
 
     fn run(&self, arguments: &[&str], stderr: Stdio, limit: Duration) -> Result<Finished, Failure> {
+        run_within(self.command(arguments, stderr), limit)
+    }
+
+    fn command(&self, arguments: &[&str], stderr: Stdio) -> Command {
         // A plugin can count on kubectl. It brings every kind of login and proxy that the user's cluster needs. And commands in pods
         // would otherwise need a WebSocket client in this program, which is also in the image of every node.
         #[expect(clippy::disallowed_methods, reason = "the plugin runs kubectl")]
         let mut command = Command::new("kubectl");
         command.args(self.options()).args(arguments).stderr(stderr);
-        run_within(command, limit)
+        command
     }
 }
 

@@ -1,5 +1,5 @@
 //! `kubectl zvolt`: the commands that this program has when it is started under the name `kubectl-zvolt`. They run on a workstation, and
-//! change nothing in the cluster.
+//! change nothing in the cluster, except for `trash`.
 //!
 //! `client` runs kubectl, and `lists` reads objects with it. `cluster` holds what was read. `views`, `problems` and `subject` are pure
 //! functions of that. `machines` runs a command in the driver's pods, for `examine` and `bundle`.
@@ -21,6 +21,7 @@ mod space;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod trash;
 mod views;
 
 use std::ffi::OsStr;
@@ -49,8 +50,9 @@ const PROGRAM: &str = "kubectl-zvolt";
     version,
     max_term_width = 100,
     after_help = "\
-Without a command, it runs status. No command changes anything, or reads a Secret. They need kubectl,
-and use its configuration and its login. docs/kubectl.md lists the rights that they need."
+Without a command, it runs status. Only trash restore and trash purge change anything, and no command
+reads a Secret. They need kubectl, and use its configuration and its login. docs/kubectl.md lists the
+rights that they need."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -111,6 +113,9 @@ Only -A shows volumes that have no claim."
     /// List the snapshots, with their VolumeSnapshots and the claims of which they were taken
     #[command(alias = "snapshot")]
     Snapshots,
+    /// List, restore or purge deleted claims and former copies, of all namespaces unless --namespace is given
+    #[command(subcommand)]
+    Trash(trash::Command),
     /// Explain why a pod or a claim is waiting: run zvolt explain on the nodes and the storage host of its volumes
     #[command(after_help = "\
 Examples:
@@ -187,6 +192,7 @@ pub(super) fn run() -> Exit {
         Command::Volumes => show::volumes(&common),
         Command::Attachments => show::attachments(&common),
         Command::Snapshots => show::snapshots(&common),
+        Command::Trash(command) => trash::run(&common, &command),
         Command::Explain(options) => examine::explain(&common, &options),
         Command::Doctor(options) => examine::doctor(&common, &options),
         Command::Bundle(options) => bundle::run(&common, &options),

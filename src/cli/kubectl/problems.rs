@@ -306,7 +306,7 @@ fn copies(volume: &Volume) -> Vec<Problem> {
         let (reason, message) = match (copy.state, moving) {
             (CopyState::FailedOver | CopyState::Diverged, _) => (
                 "CopyDiverged",
-                "it receives nothing until zvolt volume resync",
+                "it receives nothing until its host has put it into the trash, or until zvolt volume resync",
             ),
             (_, Some(m)) if volume.awaits_detach() => ("MoveAwaitsDetach", m.message.as_str()),
             (_, Some(m)) => ("MoveDelayed", m.message.as_str()),

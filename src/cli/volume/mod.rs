@@ -55,7 +55,7 @@ Volume objects are lost, run it as root on the replica's host.
 
 Exit status: with --yes, 1 also when one of the volumes has no usable replica.")]
     Failover(failover::Options),
-    /// Destroy the copy that a failover has left behind, so that its pool can get the replica
+    /// Destroy the copy that a failover has left behind, if it has not gone to the trash yet
     Resync(copies::Resync),
 }
 

@@ -76,7 +76,12 @@ pub fn turn_of(
         .status
         .copies
         .iter()
-        .any(|copy| copy.place.node == pod.node && copy.state == CopyState::Diverged);
+        .filter(|copy| copy.place.node == pod.node)
+        .any(|copy| match copy.state {
+            // The old copy has gone to the trash, and this is the new replica.
+            CopyState::Following => arrival.from.contains(&copy.place),
+            state => state == CopyState::Diverged,
+        });
     if is_off && (is_pending || (off.contains(&pod.node) && !has_stepped_down)) {
         return Some(Turn::Forced);
     }

@@ -98,7 +98,7 @@ impl Replicas {
         )?;
         gauge(
             "diverged_copies",
-            "From a controller: the copies of a volume that are kept until a resync",
+            "From a controller: the copies of a volume that have diverged, and are not in the trash yet",
             &|f| Some(f.diverged),
         )?;
         gauge(

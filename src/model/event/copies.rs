@@ -38,7 +38,7 @@ pub(super) fn of_volume(before: &Volume, after: &Volume) -> Vec<Event> {
         }
         if copy.state == CopyState::Diverged && was.is_none() {
             let note = format!(
-                "the copy in {place} may have data that the volume lacks: save what you need, then run zvolt volume resync {name}"
+                "the copy in {place} may have data that the volume lacks, and goes to the trash: see zvolt trash list {name}"
             );
             events.push(warning(reason::COPY_DIVERGED, note));
         } else if is_replica && !was_failing && !copy.message.is_empty() {

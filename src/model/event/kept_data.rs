@@ -6,7 +6,7 @@ use crate::model::volume::{DeletionPolicy, Volume};
 
 /// The Event for a deleted Volume; `None` if its deletion policy was followed.
 pub fn of_volume(volume: &Volume) -> Option<Event> {
-    let is_kept = volume.keeps_data() && volume.spec.deletion_policy == DeletionPolicy::Delete;
+    let is_kept = volume.keeps_data() && volume.spec.deletion_policy != DeletionPolicy::Retain;
     is_kept.then(|| {
         kept(
             Subject::of(Kind::Volume, volume),

@@ -1,5 +1,7 @@
 //! The parameters of a volume's replica.
 
+use std::ops::RangeInclusive;
+
 use super::reader::Reader;
 use super::table::{REPLICA_GROUP, REPLICA_HOST, REPLICA_INTERVAL, REPLICA_POOL};
 use super::{BadParameter, invalid};
@@ -78,8 +80,12 @@ fn parse_host(text: &str) -> Option<String> {
     (is_one_name && (1..=256).contains(&text.len())).then(|| text.to_owned())
 }
 
-/// Parses a time such as `90s`, `1h30m`, `1.5h` or `5 min` into its one form in the Volume API, which has the largest unit that fits.
 fn parse_interval(text: &str) -> Option<String> {
+    parse_time(text, SHORTEST_INTERVAL.as_secs()..=LONGEST_INTERVAL)
+}
+
+/// Parses a time such as `90s`, `1h30m`, `1.5h` or `5 min` into its one form in the Volume API, which has the largest unit that fits.
+pub(super) fn parse_time(text: &str, allowed: RangeInclusive<u64>) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let (mut rest, mut seconds) = (text.as_str(), 0_u64);
     while !rest.is_empty() {
@@ -102,7 +108,6 @@ fn parse_interval(text: &str) -> Option<String> {
     }
     let mut units = [(DAY, 'd'), (3600, 'h'), (60, 'm'), (1, 's')].into_iter();
     let (unit, letter) = units.find(|(unit, _)| seconds.is_multiple_of(*unit))?;
-    let allowed = SHORTEST_INTERVAL.as_secs()..=LONGEST_INTERVAL;
     allowed
         .contains(&seconds)
         .then(|| format!("{}{letter}", seconds / unit))

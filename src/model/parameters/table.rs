@@ -50,6 +50,8 @@ pub(super) const WRITE_BANDWIDTH: &str = "writeBandwidth";
 pub(super) const ENCRYPTION: &str = "encryption";
 pub(super) const KEY_ROTATION: &str = "keyRotation";
 pub(super) const KEY_RETENTION: &str = "keyRetention";
+pub(super) const KEEP_DELETED: &str = "keepDeleted";
+pub(super) const KEEP_DELETED_KEY: &str = "keepDeletedKey";
 pub(super) const REPLICA_POOL: &str = "replicaPool";
 pub(super) const REPLICA_HOST: &str = "replicaHost";
 pub(super) const REPLICA_INTERVAL: &str = "replicaInterval";
@@ -65,7 +67,7 @@ pub(super) const GID: &str = "gid";
 pub(super) const MODE: &str = "mode";
 
 /// All parameters.
-pub const TABLE: [Known; 37] = [
+pub const TABLE: [Known; 39] = [
     Known {
         key: POOL,
         values: "pools or datasets, such as tank or tank/k8s, with commas; required",
@@ -243,6 +245,20 @@ pub const TABLE: [Known; 37] = [
         meaning: "how long a replaced key is kept, so that older replicas can be opened",
         given: Given::AnyTime,
         note: "See [encryption](encryption.md#change-keys).",
+    },
+    Known {
+        key: KEEP_DELETED,
+        values: "a time up to 9999 days, such as 12h or 7d, or off (the default)",
+        meaning: "how long a deleted volume can be restored from the trash",
+        given: Given::AtCreation,
+        note: "See [the trash](trash.md).",
+    },
+    Known {
+        key: KEEP_DELETED_KEY,
+        values: "a time up to 9999 days, such as 12h or 30d, or off (the default)",
+        meaning: "how long the key of a deleted volume is kept, for its backups",
+        given: Given::AtCreation,
+        note: "See [encryption](encryption.md#keys-for-backups).",
     },
     Known {
         key: REPLICA_POOL,

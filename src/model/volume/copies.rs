@@ -142,7 +142,7 @@ pub enum CopyState {
     MovedAway,
     /// The volume has failed over from it, and its host has not been told yet.
     FailedOver,
-    /// It may have data that the volume lacks, so it receives nothing. It is kept until `zvolt volume resync`.
+    /// It may have data that the volume lacks, so it receives nothing. It is about to go to the trash.
     Diverged,
     /// It is being destroyed.
     Discarded,

@@ -73,7 +73,7 @@ reasons! {
         remedy "read the message";
     /// A copy of the volume cannot receive its changes.
     DIVERGED = "CannotFollow", on "Volume",
-        remedy "run [`zvolt volume resync`](replicas.md#resync)";
+        remedy "nothing: it is [sent anew](replicas.md#resync)";
     /// The zvol or dataset is in use. The agent tries again.
     BUSY = "Busy", on "Volume, claim",
         remedy "if no `Recovered` Event follows, read the message";

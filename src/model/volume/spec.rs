@@ -33,6 +33,9 @@ pub enum DeletionPolicy {
     Delete,
     /// The dataset is kept.
     Retain,
+    /// The dataset goes to the trash for `keepDeleted`, and its key stays at least for `keepDeletedKey`.
+    // An earlier release would drop those fields, and destroy the data at once. It cannot parse this value, so it leaves the object alone.
+    Trash,
 }
 
 /// Which kind of dataset backs the volume.
@@ -154,6 +157,14 @@ pub struct Tuning {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 5), pattern("^[0-9]{1,4}[hd]$")))]
     pub key_retention: String,
+    /// How long the deleted volume can be restored, such as `7d`. It needs the `deletionPolicy` `Trash`, which without it sets no limit.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 10), pattern("^[0-9]{1,9}[smhd]$")))]
+    pub keep_deleted: String,
+    /// How long the key outlives the deletion of the volume, such as `30d`. It needs the `deletionPolicy` `Trash`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 10), pattern("^[0-9]{1,9}[smhd]$")))]
+    pub keep_deleted_key: String,
     /// The pool or dataset in which the class wants a replica. `replica` says where it is now.
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = names::BASE_MAX)))]
@@ -214,7 +225,7 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 255)))]
     pub backend_path: String,
-    /// Whether the dataset is destroyed or kept when the Volume is deleted.
+    /// Whether the dataset is destroyed, kept, or put into the trash when the Volume is deleted.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
     /// The name of the ZFS pool.

@@ -18,6 +18,7 @@ mod leases;
 mod mirror;
 mod objects;
 mod portals;
+mod raw;
 pub(crate) mod token;
 mod watch;
 mod workloads;
@@ -32,6 +33,7 @@ use self::client::new_client;
 use self::events::EventQueue;
 pub use self::events::Reporter;
 use self::objects::KubeObjects;
+pub use self::raw::api_version;
 pub use self::token::token_expiry;
 #[cfg(test)]
 pub(crate) use self::{api::ANSWER_TIMEOUT, client::SILENCE_LIMIT, workloads::parse::summary_of};

@@ -17,6 +17,7 @@ use super::io::BLOCK;
 use super::ledger::{Ledger, moment};
 use super::pods::Pod;
 use super::store::NAMESPACE;
+use crate::model::volume::copies::Place;
 use crate::model::workload::PersistentVolume;
 use crate::ops::Locked as _;
 
@@ -60,6 +61,10 @@ pub(super) struct State {
     pub is_deleted: bool,
     /// Its class names all pools.
     pub may_go_anywhere: bool,
+    /// When DeleteVolume was first called.
+    pub deleted_at: Option<Duration>,
+    /// For each failover, the places that it has left, and the writes that were confirmed until then.
+    pub left_behind: Vec<(Vec<Place>, Ledger)>,
     pub pods: Vec<Arc<Pod>>,
     pub pods_made: usize,
     /// Their IDs, each with the writes that it must have.
@@ -78,8 +83,6 @@ pub(super) struct State {
     pub nodes_at_failover: Vec<usize>,
     /// The hosts of the copies that its Volume listed when it was deleted.
     pub last_copies: Vec<String>,
-    /// It has moved or failed over to a third pool, past its replica.
-    pub has_passed_replica: bool,
     /// The UIDs of its Volumes that were removed before they were Ready.
     pub withdrawn: Vec<String>,
     /// When its last move began to switch.
@@ -174,6 +177,11 @@ impl Claim {
             (is_nfs, "nfsExportCIDRs", "192.0.2.0/24"),
             (!is_nfs && !class.is_pooled, "attach", "per-volume"),
             (class.is_write_back, "sync", "standard"),
+            (
+                class.keeps_deleted,
+                "keepDeleted",
+                super::trash::KEEP_DELETED,
+            ),
             (class.is_thick, "provisioning", "thick"),
             (
                 class.has_replica && class.is_grouped,
@@ -216,6 +224,10 @@ impl Claim {
         let answer = call!(cluster, self, create_volume, request).unwrap();
         let volume = answer.volume.unwrap();
         assert_eq!(volume.volume_id, self.name);
+        self.bind(cluster, volume.volume_context);
+    }
+
+    pub(super) fn bind(&self, cluster: &Cluster, context: HashMap<String, String>) {
         let mode = if self.class.kind == Kind::Nfs {
             "ReadWriteMany"
         } else {
@@ -227,7 +239,7 @@ impl Claim {
             ..Default::default()
         };
         cluster.api.bind_claim(&self.name, &self.name, template);
-        self.volume_context.get_or_init(|| volume.volume_context);
+        self.volume_context.get_or_init(|| context);
     }
 
     pub(super) async fn delete(&self, cluster: &Cluster) {

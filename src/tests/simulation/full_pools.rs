@@ -25,6 +25,7 @@ const THIN: Class = Class {
     is_pooled: true,
     is_thick: false,
     is_grouped: false,
+    keeps_deleted: false,
 };
 const ZVOL: &str = "tank/csi/block/pvc-0";
 

@@ -44,6 +44,7 @@ pub(super) struct Class {
     pub is_thick: bool,
     /// Its replica, if it has one, is in one group with others of its host.
     pub is_grouped: bool,
+    pub keeps_deleted: bool,
 }
 
 /// What a user does with a claim.
@@ -54,6 +55,8 @@ pub(super) enum Operation {
     Clone(usize),
     /// Creates it from a new snapshot of this claim.
     Restore(usize),
+    /// Creates it from what the trash has of this claim, if it has anything.
+    FromTrash(usize),
     Delete,
     Expand,
     RotateKey,
@@ -120,6 +123,8 @@ pub(super) struct History {
 pub(super) struct Generator {
     random: ChaCha8Rng,
     claims: Vec<(usize, Class)>,
+    /// Those that may be in the trash.
+    deleted: Vec<(usize, Class)>,
     claims_made: usize,
 }
 
@@ -143,6 +148,7 @@ pub(super) fn generate(seed: u64) -> History {
     let mut generator = Generator {
         random: ChaCha8Rng::seed_from_u64(seed),
         claims: Vec::new(),
+        deleted: Vec::new(),
         claims_made: 0,
     };
     let mut classes = [generator.class(), generator.class()];
@@ -230,10 +236,17 @@ impl Generator {
             is_pooled: self.below(3) > 0,
             is_thick: self.below(6) == 0,
             is_grouped: self.below(4) == 0,
+            keeps_deleted: self.below(3) == 0,
         }
     }
 
     fn operations(&mut self) -> (usize, Vec<Operation>) {
+        if self.claims.len() < MOST_CLAIMS
+            && self.below(2) == 0
+            && let Some((claim, class)) = self.deleted.pop()
+        {
+            return self.add_claim(class, Operation::FromTrash(claim));
+        }
         if self.claims.len() < 2 {
             let class = self.class();
             return self.add_claim(class, Operation::Create(class));
@@ -250,6 +263,8 @@ impl Generator {
             1 if has_room => return self.add_claim(of_clone, Operation::Restore(claim)),
             2 => {
                 self.claims.remove(at);
+                self.deleted
+                    .extend(class.keeps_deleted.then_some((claim, class)));
                 Operation::Delete
             }
             3 => Operation::Expand,
@@ -263,7 +278,10 @@ impl Generator {
             16..=18 => Operation::Move(self.pick(&[1, 2])),
             19 => Operation::CancelMove,
             20 | 21 if class.has_replica => Operation::FailOver,
-            22 | 23 if class.has_replica => Operation::Resync,
+            22 if class.has_replica => Operation::Resync,
+            23 if class.has_replica && has_room => {
+                return self.add_claim(class, Operation::FromTrash(claim));
+            }
             24 => Operation::Drain,
             25 => Operation::RotateLogins,
             _ => return (claim, Vec::new()),

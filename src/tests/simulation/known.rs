@@ -14,14 +14,8 @@ pub(super) enum Known {
     RestageInSwitch,
     /// Copies take the last space of a pool.
     CopiesFillPool,
-    /// A foreign snapshot on the source keeps a move from ending.
-    ForeignSnapshotBlocksMove,
-    /// A foreign snapshot keeps a volume or a replica from being destroyed.
-    ForeignSnapshotBlocksDeletion,
     /// A foreign snapshot of a replica makes it count as diverged.
     ForeignSnapshotStopsReplica,
-    /// A replica that was behind when its volume went to a third pool needs a resync.
-    PassedReplicaDiverges,
     /// `--host-is-off` ends a pooled connection, also for the volumes that do not fail over.
     FailoverEndsNeighbours,
     /// A snapshot that was received just before a power cut lacks its properties. It then counts as foreign, and keeps its copy.
@@ -32,12 +26,10 @@ pub(super) enum Known {
 
 impl Known {
     /// Those that the short run must find. The others are too rare.
-    pub(super) const COMMON: [Self; 5] = [
+    pub(super) const COMMON: [Self; 3] = [
         Self::ForeignSnapshotStopsReplica,
         Self::NfsPodHangsAfterFailover,
         Self::CopiesFillPool,
-        Self::ForeignSnapshotBlocksMove,
-        Self::ForeignSnapshotBlocksDeletion,
     ];
 
     /// Notes that its cause has occurred. If the history ends with a violation of one of these rules by this claim, that is this failure.

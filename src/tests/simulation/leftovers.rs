@@ -18,7 +18,6 @@ use crate::controller::forget::{self, Gone};
 use crate::controller::requests::{Observed, Setting};
 use crate::model::forgotten::Forgettable as _;
 use crate::model::host_access::AccessLevel;
-use crate::model::volume::copies::CopyState;
 use crate::ops::Locked as _;
 use crate::ops::fault::Side;
 use crate::store::{Objects as _, Store as _};
@@ -32,6 +31,7 @@ const PLAIN: Class = Class {
     is_pooled: true,
     is_thick: false,
     is_grouped: false,
+    keeps_deleted: false,
 };
 const REPLICATED: Class = Class {
     has_replica: true,
@@ -212,9 +212,12 @@ fn rule_16_a_forgotten_host_that_returns_serves_nothing_until_it_is_adopted() {
         })
         .await;
         adopt_on_storage0(cluster).await;
-        let former = || Some(cluster.api.volume("pvc-1")?.replica()?.state);
         expect("the former volume is kept", || {
-            former() == Some(CopyState::Diverged)
+            cluster.hosts[0]
+                .disks
+                .trash()
+                .iter()
+                .any(|entry| entry.record.handle == "pvc-1" && entry.record.seconds_left.is_none())
         })
         .await;
         recovery::check(cluster, Vec::new()).await;

@@ -35,6 +35,7 @@ mod scenarios;
 pub(crate) mod steps;
 mod storage;
 mod store;
+mod trash;
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};

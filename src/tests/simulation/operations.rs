@@ -13,7 +13,7 @@ use super::history::{Class, Operation};
 use super::ledger::moment;
 use super::network::{self, HOSTS};
 use super::node::Attach;
-use super::pods;
+use super::{pods, trash};
 use crate::controller::failovers::check::{Purpose, check};
 use crate::controller::failovers::plan::{Request, plan};
 use crate::controller::failovers::{POD_PATIENCE, cancel, may_lose_writes, turn_of};
@@ -26,6 +26,7 @@ pub(super) fn begin(cluster: &Arc<Cluster>, number: usize, operation: Operation)
     let mut claims = cluster.claims.locked();
     let (class, source) = match operation {
         Operation::Create(class) => (class, None),
+        Operation::FromTrash(source) => (claims[source].class, Some(claims[source].clone())),
         Operation::Clone(source) | Operation::Restore(source) => (
             Class {
                 has_replica: false,
@@ -42,6 +43,9 @@ pub(super) fn begin(cluster: &Arc<Cluster>, number: usize, operation: Operation)
     tokio::spawn(async move {
         match source {
             None => claim.create(&cluster, None).await,
+            Some(source) if matches!(operation, Operation::FromTrash(_)) => {
+                trash::restore(&cluster, &claim, &source).await
+            }
             Some(source) => derive(&cluster, &claim, &source, operation).await,
         }
         drop(life);
@@ -86,6 +90,11 @@ async fn change(cluster: Arc<Cluster>, claim: Arc<Claim>, operation: Operation) 
             sim::delay(Duration::from_secs(1)).await;
         }
         let _life = claim.life.write().await;
+        claim
+            .state
+            .locked()
+            .deleted_at
+            .get_or_insert(sim::elapsed());
         return claim.delete(&cluster).await;
     }
     let life = claim.life.read().await;

@@ -18,6 +18,7 @@ pub(super) const REPLICATED: Class = Class {
     is_pooled: true,
     is_thick: false,
     is_grouped: false,
+    keeps_deleted: false,
 };
 
 pub(super) fn ask(operation: Operation) -> Action {
@@ -77,6 +78,7 @@ fn rule_16_a_diverged_copy_stays_if_a_restored_store_takes_it_for_that_of_a_move
     assert_passes(
         REPLICATED,
         &[
+            strike(Fault::KillAt("copy.set-aside", Side::Before), 15),
             strike(Fault::StoreRestoredTo("Copying"), 15),
             ask(Move(2)),
             ask(FailOver),

@@ -13,7 +13,7 @@ use super::history::{Fault, Kind, Operation};
 use super::known::Known;
 use super::ledger::moment;
 use super::network::{HOSTS, NODES};
-use super::{faults, leftovers, operations, restores};
+use super::{faults, leftovers, operations, restores, trash};
 use crate::model::names;
 use crate::model::volume::Relocation;
 use crate::model::volume::copies::{CopyState, parse_moment};
@@ -62,11 +62,11 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         .await
         .is_some()
     {
-        note_blocked(cluster);
         claims
             .iter()
             .for_each(|claim| reboot_hanging_nodes(cluster, claim, since));
     }
+    require("recovery", || trash::find_blocked(cluster)).await;
     cluster
         .hosts
         .iter()
@@ -79,6 +79,12 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
     claims
         .iter()
         .for_each(|claim| check_snapshots(cluster, claim));
+    if cluster.faults.locked().has_foreign_snapshots {
+        cluster
+            .hosts
+            .iter()
+            .for_each(|host| host.disks.snapshot_recursively("last"));
+    }
     let mut deletions = for_all(Operation::Delete);
     for _ in 0..claims
         .iter()
@@ -88,7 +94,13 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
     {
         deletions.extend(for_all(Operation::DeleteSnapshot));
     }
+    require("clean-up", || find_problem(since, &deletions)).await;
+    cluster
+        .hosts
+        .iter()
+        .for_each(|host| host.disks.destroy_foreign_snapshots());
     require("clean-up", || {
+        trash::purge_diverged(cluster);
         find_problem(since, &deletions).or_else(|| find_leftover(cluster))
     })
     .await;
@@ -133,16 +145,9 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
     if let Some(why) = volume.why_not_ready() {
         return Some(format!("it is not ready: {why}"));
     }
-    // Only a person may give up the data of a diverged copy. Until then, no move goes there, and a former replica stays.
-    let is_diverged = |place| {
-        volume
-            .copy_at(place)
-            .is_some_and(|copy| copy.state == CopyState::Diverged)
-    };
     let must_move_in_use =
         volume.is_zvol() && cluster.modes.access.is_some() && !cluster.modes.hosts_differ;
     match volume.relocation() {
-        Relocation::Copying(moving) if is_diverged(&moving.to) => {}
         Relocation::Settled => {}
         Relocation::AwaitingDetach(_) if !state.pods.is_empty() && !must_move_in_use => {}
         other => {
@@ -159,14 +164,6 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
     for copy in &volume.status.copies {
         let is_fresh = copy.as_of.as_deref().and_then(parse_moment) > Some(since);
         match copy.state {
-            CopyState::Diverged if state.has_failed_over => {}
-            CopyState::Diverged if state.has_passed_replica => {
-                Known::PassedReplicaDiverges.found(cluster)
-            }
-            CopyState::Diverged if cluster.faults.locked().has_foreign_snapshots => {
-                Known::ForeignSnapshotStopsReplica.found(cluster)
-            }
-            CopyState::Following if volume.spec.replica.as_ref().is_some_and(is_diverged) => {}
             CopyState::Following
                 if is_fresh || volume.spec.move_to.as_ref() == Some(&copy.place) => {}
             other => {
@@ -248,25 +245,6 @@ fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim, since: i64) {
                 Fault::PowerCut(NODES[pod.node], Duration::ZERO),
                 Duration::from_secs(5),
             );
-        }
-    }
-}
-
-fn note_blocked(cluster: &Cluster) {
-    for volume in cluster.api.volumes() {
-        for copy in volume
-            .status
-            .copies
-            .iter()
-            .filter(|copy| copy.message.contains("hourly"))
-        {
-            match copy.state {
-                CopyState::MovedAway => Known::ForeignSnapshotBlocksMove.found(cluster),
-                _ => Known::ForeignSnapshotBlocksDeletion.found(cluster),
-            }
-        }
-        if volume.is_deleting() && cluster.faults.locked().has_foreign_snapshots {
-            Known::ForeignSnapshotBlocksDeletion.found(cluster);
         }
     }
 }

@@ -207,7 +207,6 @@ fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
         state.switched_at = sim::elapsed();
     }
     state.was_resynced |= new.spec.resyncs > 0;
-    state.has_passed_replica |= old.place() != new.place() && old.spec.replica == new.spec.replica;
     if new.is_deleting() {
         state
             .last_copies
@@ -255,6 +254,12 @@ fn follow_failover(claim: &Claim, old: &Volume, new: &Volume) {
                     ),
                 );
             }
+            let left = new
+                .spec
+                .arrival
+                .as_ref()
+                .map(|arrival| (arrival.from.clone(), state.ledger.clone()));
+            state.left_behind.extend(left);
             state.ledger = state.ledger.as_of(promised);
             state.may_fail_until = state.may_fail_until.max(sim::elapsed());
         }

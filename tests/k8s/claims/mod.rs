@@ -15,6 +15,7 @@ mod leader;
 mod life;
 mod rebind;
 mod retain;
+mod trash;
 mod waits;
 
 pub(crate) use life::snapshot;

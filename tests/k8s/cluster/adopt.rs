@@ -12,9 +12,9 @@ use crate::fixture::machines::CERTIFICATE;
 use crate::plane::{Api, block_on, plane};
 
 /// The kubeconfig file of an administrator on storage0.
-pub(super) const ADMIN: &str = "/etc/zvolt-admin.kubeconfig";
+pub(crate) const ADMIN: &str = "/etc/zvolt-admin.kubeconfig";
 
-pub(super) fn install_admin_kubeconfig(vm: &Vm) {
+pub(crate) fn install_admin_kubeconfig(vm: &Vm) {
     let text = fs::read_to_string(plane().kubeconfig("tests")).unwrap();
     let here = plane().certificate();
     let text_for_vm = text.replace(here.to_str().unwrap(), CERTIFICATE);

@@ -60,7 +60,7 @@ const WORK: [Work; 3] = [
     Work {
         name: "failover",
         steps: [
-            "copy.demote copy.cut-off copy.destroy",
+            "copy.demote copy.cut-off copy.set-aside",
             "arrival.confirm copy.rename copy.promote arrival.status",
         ],
         run: fail_over,
@@ -301,26 +301,15 @@ fn move_in_use(scene: &Scene<'_>) {
 fn fail_over(scene: &Scene<'_>) {
     let (hosts, logs) = (scene.hosts, tempfile::tempdir().unwrap());
     let volumes = scene.mount(|id| hosts.replicated(id, RAW));
-    // Only a resync destroys the old copy.
-    let is_resync = |volume: &Copied<'_>| volume.id.ends_with("copy-destroy");
     let mut sums = Vec::new();
     for volume in &volumes {
         sums.push(volume.write(1));
         volume.round();
-        if is_resync(volume) {
-            volume.fail_over();
-            volume.wait_for_divergence();
-        }
     }
     let start_command = |volume: &Copied<'_>| {
-        let verb = if is_resync(volume) {
-            "resync"
-        } else {
-            "failover"
-        };
         Process::start(
             &volume.id,
-            zvolt_command(NAMESPACE, &format!("volume {verb} {} --yes", volume.id)),
+            zvolt_command(NAMESPACE, &format!("volume failover {} --yes", volume.id)),
             logs.path(),
         )
     };
@@ -328,10 +317,8 @@ fn fail_over(scene: &Scene<'_>) {
     scene.strike(|index| commands.push(start_command(&volumes[index])));
     scene.watch_arrivals(&volumes);
     for (volume, sum) in volumes.iter().zip(sums) {
-        match is_resync(volume) {
-            true => wait_for_replica(volume),
-            false => assert_eq!(volume.roles(FIRST), ["Diverged"], "{}", volume.id),
-        }
+        volume.wait_for_divergence();
+        volume.wait_for_new_replica();
         volume.assert_takes_no_write();
         volume.remount();
         volume.assert_reads(&sum);

@@ -1,7 +1,7 @@
 //! The driver of a cluster: an agent on storage0, consumers on node0 and node1, and controllers as processes of this machine.
 //! All have exactly the rights that the chart grants. The tests call their real sockets.
 
-mod adopt;
+pub(crate) mod adopt;
 mod bench;
 pub(crate) mod closed;
 mod copy_faults;

@@ -89,7 +89,9 @@ fn rule_15_a_key_stays_for_an_exported_pool_after_a_failover() {
         FIRST,
         "zfs get -Ho property -s local all tank/csi/keys | grep key-in-pool",
     );
-    kept.resync();
+    kept.wait_for_new_replica();
+    hosts.ok(FIRST, &format!("zvolt trash purge {} --yes", kept.id));
+    WAIT.until("the old copy is purged", || kept.diverged_copy().is_none());
     kept.modify(&[("replicaPool", "none")]);
     kept.wait("its replica is gone", |v| v.status.copies.is_empty());
     hosts.controller(SECOND).delete(&kept.id).unwrap();

@@ -56,9 +56,11 @@ fn rule_16_replica_serves_the_same_node_while_the_old_host_is_off_and_after_it_r
     for (volume, sum) in written {
         volume.wait_for_divergence();
         volume.assert_served_once();
-        assert_eq!(volume.roles(FIRST), ["Diverged"]);
-        hosts.scene(&format!("{}: a resync, and a failover back", volume.id));
-        volume.resync();
+        hosts.scene(&format!(
+            "{}: a new replica, and a failover back",
+            volume.id
+        ));
+        volume.wait_for_new_replica();
         volume.fail_over();
         volume.assert_takes_no_write();
         volume.remount();

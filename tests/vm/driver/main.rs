@@ -54,6 +54,7 @@ mod snapshots;
 mod storage;
 mod syscalls;
 mod topology;
+mod trash;
 mod tuning;
 mod upgrade;
 mod waiting;

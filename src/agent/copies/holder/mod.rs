@@ -3,6 +3,7 @@
 //! Two things must allow a request. The store, or the option `--peer`, says who may ask. The copy's record says what may happen to it: only
 //! a replica receives, and only a volume of a later epoch can have another one destroyed.
 
+mod aside;
 mod fitness;
 mod image;
 mod objects;
@@ -24,6 +25,7 @@ pub(super) use self::order::RequestOrder;
 pub(super) use self::paths::PathState;
 use super::protocol::{Action, Refusal, Request, Subject};
 use super::{Copies, busy, plan};
+use crate::agent::host::aside::is_set_aside;
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::dataset::Dataset;
@@ -136,7 +138,11 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         };
         let is_retiring = matches!(
             action,
-            Action::StepDown | Action::Follow | Action::Discard | Action::RemovePaths
+            Action::StepDown
+                | Action::Follow
+                | Action::SetAside
+                | Action::Discard
+                | Action::RemovePaths
         );
         if self.peers.is_foreign(peer) {
             return match (read()?, action) {
@@ -251,6 +257,10 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                     .map_err(zfs_failure);
             }
             if let Some(dataset) = found? {
+                if is_set_aside(&dataset) {
+                    self.free_name(&name)?;
+                    continue;
+                }
                 let mut copy = Held {
                     name,
                     record: CopyRecord::of(&dataset),
@@ -338,6 +348,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             (Action::StepDown, copy) => return self.step_down(copy).map(|()| json!(true)),
             (Action::Follow, copy) => self.follow(copy),
             (Action::Discard, copy) => self.discard(copy),
+            (Action::SetAside, copy) => self.set_aside(copy),
             (Action::Open { spec, admissions }, Some(copy)) => self.open(copy, *spec, &admissions),
             (Action::RemovePaths, Some(copy))
                 if matches!(copy.role(), Role::Released | Role::Diverged) =>
@@ -360,7 +371,15 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             (Action::Abort | Action::RemovePaths, None) => Ok(()),
             (_, None) => Err(busy(format!("{place} has no copy of the volume"))),
             (Action::Abort, Some(copy)) => self.abort(&copy),
-            (Action::Record(records), Some(copy)) => self.record(&copy, records),
+            (Action::Record(records), Some(copy)) => {
+                let is_complete = records.moment.is_some();
+                self.record(&copy, records)?;
+                if is_complete {
+                    self.release_outdated()
+                } else {
+                    Ok(())
+                }
+            }
             (Action::Prune { keep, as_of }, Some(copy)) => self.prune(&copy, &keep, as_of),
             (Action::Check(spec), Some(copy)) => self.check(&copy, *spec),
             (Action::Examine(asked), Some(copy)) => return Ok(json!(self.examine(&copy, asked)?)),

@@ -14,7 +14,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::{KeyRecord, reference_in};
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::snapshots::SnapshotAct;
+use crate::agent::host::snapshots::{SnapshotAct, is_ours};
 use crate::model::volume::reason;
 use crate::store::Store;
 
@@ -168,7 +168,13 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             snapshots
                 .iter()
                 .filter(|s| unneeded.contains(&s.guid))
-                .try_for_each(|s| copies.destroy_snapshot(s))
+                .try_for_each(|s| {
+                    // A former volume can have got the snapshots of its deleted origin, whose objects are still in this pool.
+                    match is_ours(&copy.name, None) && copies.stays(s)? {
+                        true => Ok(()),
+                        false => copies.destroy_snapshot(s),
+                    }
+                })
         })
     }
 }

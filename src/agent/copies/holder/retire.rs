@@ -2,9 +2,11 @@
 
 use zvolt_kernel::zfs::{Properties, Snapshot};
 
+use super::aside::record_for;
 use super::{Held, Visit, foreign};
 use crate::agent::copies::protocol::Purpose;
-use crate::agent::copies::{Copies, busy, deadline, plan};
+use crate::agent::copies::{Copies, deadline, plan};
+use crate::agent::host::aside::Cause;
 use crate::agent::host::checks::is_for_check;
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::Role;
@@ -12,10 +14,10 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::real::zfs::bookmarks::is_for_deltas;
 use crate::agent::host::real::zfs_errors::zfs_failure;
-use crate::agent::host::snapshots::Dependents;
+use crate::agent::host::snapshots::{Dependents, Owner, owner};
 use crate::agent::host::zfs::DatasetAct;
+use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::volumes::plan::delete::{self, Next};
-use crate::model::names;
 use crate::model::volume::copies::CopyState;
 use crate::store::Store;
 
@@ -136,20 +138,18 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         if copy.role() == Role::Diverged {
             return Ok(()); // The next round finds that out.
         }
-        // A raw increment replaces the key, also for other datasets that share it. And what stays in this pool must not be pruned.
+        // A raw increment replaces the key, also for the datasets that share it, or will once a snapshot is restored.
         let mut is_alone = copy.dataset.origin.is_none()
-            && copy
-                .dataset
-                .encryption_root
-                .as_ref()
-                .is_none_or(|root| *root == copy.name);
+            && copy.dataset.encryption_root.as_ref() == Some(&copy.name);
         for snapshot in copies.host().snapshots(&copy.name)? {
-            is_alone &= snapshot.clones.is_empty() && !copies.stays(&snapshot)?;
+            is_alone = is_alone
+                && snapshot.clones.is_empty()
+                && (owner(&snapshot) == Owner::Foreign || !copies.stays(&snapshot)?);
             if is_for_check(&snapshot) {
                 copies.destroy_snapshot(&snapshot)?;
             }
         }
-        if !is_alone {
+        if copy.dataset.encryption_root.is_some() && !is_alone {
             return self.step("copy.destroy", |copies| copies.destroy(&copy));
         }
         let mut limits = Properties::from([("refreservation".to_owned(), "none".to_owned())]);
@@ -169,7 +169,9 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             .filter(|v| !v.is_deleting())
             .and_then(|v| v.copy_at(&self.subject.place));
         let is_unasked = listed.is_some_and(|listed| listed.state != CopyState::Discarded);
-        match self.leave(copy)? {
+        let copy = self.leave(copy)?;
+        self.release_outdated()?;
+        match copy {
             Some(copy) if is_unasked && copy.role() == Role::Diverged => Err(plan::was_served()),
             Some(copy) => self.step("copy.destroy", |copies| copies.destroy(&copy)),
             None => Ok(()),
@@ -203,7 +205,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
     /// Whether a snapshot is needed in this pool, although its volume has left.
-    fn stays(&self, snapshot: &Snapshot) -> Result<bool, Failure> {
+    pub(super) fn stays(&self, snapshot: &Snapshot) -> Result<bool, Failure> {
         Ok(match plan::describe(snapshot).purpose {
             Purpose::Round(_) => false,
             Purpose::Object => self.snapshot_object(snapshot)?.is_some(),
@@ -211,7 +213,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         })
     }
 
-    fn destroy_bookmarks(&self, dataset: &str) -> Result<(), Failure> {
+    pub(super) fn destroy_bookmarks(&self, dataset: &str) -> Result<(), Failure> {
         let all = self
             .zfs()
             .bookmarks(dataset)
@@ -224,15 +226,15 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         self.zfs().destroy_bookmarks(&own).map_err(zfs_failure)
     }
 
-    /// Destroys a copy like a deleted volume, but keeps its key.
+    /// Destroys a copy like a deleted volume, but keeps its key. If another program holds it back, it goes to the trash.
     fn destroy(&self, copy: &Held) -> Result<(), Failure> {
         let (host, name) = (self.host(), &copy.name);
-        let _pool = self
-            .reconciler
-            .pool_locks
-            .lock(names::pool_of(name), deadline())?;
+        let _pool = self.lock_pool_of(name)?;
         self.destroy_bookmarks(name)?;
-        for snapshot in host.snapshots(name)? {
+        let snapshots = host.snapshots(name)?;
+        let record = record_for(Cause::Copy, copy, &snapshots);
+        let has_foreign = snapshots.iter().any(|s| owner(s) == Owner::Foreign);
+        for snapshot in snapshots {
             if !self.stays(&snapshot)? {
                 self.destroy_snapshot(&snapshot)?;
             }
@@ -240,11 +242,15 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         loop {
             let (found, dependents) = (self.read(name)?.dataset, Dependents::observe(host, name)?);
             let acts = match delete::next_for_volume(name, &found, &dependents) {
-                Next::Act(act) => {
+                Next::Act(act) if !has_foreign => {
                     self.act(act)?;
                     continue;
                 }
-                Next::Wait(why) => return Err(busy(format!("{name} is not destroyed yet: {why}"))),
+                Next::Act(_) | Next::Wait(_) => vec![VolumeAct::SetAside {
+                    dataset: name.clone(),
+                    found: Box::new(found),
+                    record,
+                }],
                 Next::Keep(newest) => delete::keep_for_snapshots(
                     name,
                     &format!("{:016x}", found.guid),

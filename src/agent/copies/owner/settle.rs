@@ -82,7 +82,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         copy: &CopyStatus,
     ) -> Result<(), Failure> {
         let (place, mut subject) = (&copy.place, source.subject(volume, &copy.place));
-        if self.copies.peers.is_foreign(&place.node) {
+        if self.copies.peers.is_foreign(&place.node) || copy.state == CopyState::Diverged {
             subject.snapshots = source
                 .snapshots
                 .iter()
@@ -116,6 +116,11 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 )));
             }
             _ if arrival.is_some_and(|arrival| !arrival.has_snapshots) => return Ok(()),
+            // A failover that is asked for may be one back to this copy.
+            CopyState::Diverged if volume.spec.failovers.is_empty() => {
+                self.tell(&subject, Action::SetAside)?;
+                None
+            }
             _ if is_unwanted || has_left => {
                 let retired = match is_unwanted {
                     true => self.discard(volume, &subject).map(|()| None),
@@ -123,7 +128,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                         .tell(&subject, Action::Follow)
                         .map(|()| Some(CopyState::Following)),
                 };
-                // Somebody's snapshot can keep the copy for ever. An expansion has to wait only until its paths are gone.
+                // The copy may be busy for long. An expansion has to wait only until its paths are gone.
                 if retired.is_err()
                     && copy.has_paths
                     && self.tell(&subject, Action::RemovePaths).is_ok()

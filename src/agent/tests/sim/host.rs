@@ -401,6 +401,15 @@ impl Datasets for SimHost {
         Ok(below.cloned().collect())
     }
 
+    fn own_datasets(&self, pool: &str) -> Result<Vec<String>, Failure> {
+        let world = self.world.lock().unwrap();
+        let own = world
+            .zvols
+            .keys()
+            .filter(|name| names::own_base(name).map(names::pool_of) == Some(pool));
+        Ok(own.cloned().collect())
+    }
+
     fn storage(&self, dataset: &str) -> Result<Storage, Failure> {
         *self.storage_looks.lock().unwrap() += 1;
         let world = self.world.lock().unwrap();

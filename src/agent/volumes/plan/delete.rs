@@ -3,11 +3,15 @@
 //! A zvol is never destroyed recursively. If a snapshot has clones, one clone is promoted, and takes over that snapshot and all older ones.
 //! The remaining internal snapshots are destroyed. If only snapshots of Snapshot objects are left, the zvol is moved under `deleted/` until
 //! they are deleted too. We observe the zvol again after every act, so the next plan can continue after a crash at any point.
+//!
+//! If the volume's class asks for a trash, or another program's snapshot, hold or clone is in the way, the zvol is only set aside. The same
+//! deletion then happens later ([`super::trash`]).
 
 use zvolt_kernel::zfs::{self, Destroy, PoolState, SnapshotAndClones};
 
 use super::observed::ObservedVolume;
-use super::{Plan, kind, preconditions, source};
+use super::{Plan, kind, preconditions, source, trash};
+use crate::agent::host::aside::{Aside, Cause, is_renamed};
 use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
@@ -17,7 +21,7 @@ use crate::agent::keys::acts::{DatasetFate, KeyAct, OwnKey};
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::model::names;
-use crate::model::volume::{FINALIZER, Volume, VolumeStatus, reason};
+use crate::model::volume::{FINALIZER, Volume, VolumeStatus};
 
 /// What to do next with a zvol that should be destroyed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +34,11 @@ pub(crate) enum Next<'a> {
     Keep(&'a zfs::Snapshot),
     /// Wait until someone removes a dependency that zvolt did not create. The message names it, and says how to remove it.
     Wait(String),
+}
+
+/// Whether a Snapshot object needs this snapshot.
+pub(crate) fn is_wanted(snapshot: &SnapshotAndClones) -> bool {
+    owner(snapshot) == Owner::Object && !snapshot.is_deferred
 }
 
 /// Decides what to do next to get rid of `dataset`.
@@ -53,13 +62,16 @@ pub(crate) fn next<'a>(dataset: &str, dependents: &'a Dependents) -> Next<'a> {
             )),
         };
     }
+    next_without_clones(snapshots)
+}
+
+fn next_without_clones(snapshots: &[SnapshotAndClones]) -> Next<'_> {
     if let Some(foreign) = snapshots.iter().find(|s| owner(s) == Owner::Foreign) {
         return Next::Wait(format!(
             "it has a snapshot that zvolt has not made: zfs destroy {}, once nobody needs it",
             foreign.name
         ));
     }
-    let is_wanted = |s: &&SnapshotAndClones| owner(s) == Owner::Object && !s.is_deferred;
     let mut unwanted = snapshots.iter().filter(|s| !is_wanted(s));
     if let Some(held) = unwanted.clone().find(|s| s.holds > 0) {
         return Next::Wait(format!(
@@ -78,6 +90,20 @@ pub(crate) fn next<'a>(dataset: &str, dependents: &'a Dependents) -> Next<'a> {
         Some(newest) => Next::Keep(newest),
         None => Next::Destroy,
     }
+}
+
+/// Like [`next`], for a dataset that no volume has any more. It promotes another such dataset only if it can go afterwards. Otherwise the
+/// two would promote each other in every round.
+pub(crate) fn next_for_kept<'a>(dataset: &str, dependents: &'a Dependents) -> Next<'a> {
+    let first = next(dataset, dependents);
+    if let Next::Act(VolumeAct::Dataset(DatasetAct::Promote { clone, .. })) = &first
+        && is_renamed(clone)
+        && let Some(newer) = dependents.snapshots.rsplit(|s| !s.clones.is_empty()).next()
+        && !newer.is_empty()
+    {
+        return next_without_clones(newer);
+    }
+    first
 }
 
 /// Like [`next`], for a dataset that still has to be renamed if it is kept.
@@ -107,6 +133,17 @@ pub(crate) fn keep_for_snapshots(
         names::base_of(dataset),
         dataset.rsplit('/').next().unwrap_or_default(),
     );
+    let rename = DatasetAct::KeepDeleted {
+        from: dataset.to_owned(),
+        to: names::deleted_zvol(base, handle, id),
+    };
+    let mut acts = roll_back(dataset, found, newest);
+    acts.push(rename.into());
+    acts
+}
+
+/// Frees all the space of a dataset that its snapshots do not need.
+pub(crate) fn roll_back(dataset: &str, found: &Dataset, newest: &zfs::Snapshot) -> Vec<VolumeAct> {
     let dataset = dataset.to_owned();
     // The snapshot of a full filesystem has more data than the quota allows, and ZFS refuses to roll back to such a snapshot.
     let too_small = (found.space.refquota).filter(|quota| *quota < newest.referenced);
@@ -118,15 +155,9 @@ pub(crate) fn keep_for_snapshots(
         value: needed,
     });
     let acts = [
-        DatasetAct::Unreserve {
-            dataset: dataset.clone(),
-        },
+        DatasetAct::Unreserve { dataset },
         DatasetAct::Rollback {
             snapshot: newest.name.clone(),
-        },
-        DatasetAct::KeepDeleted {
-            from: dataset,
-            to: names::deleted_zvol(base, handle, id),
         },
     ];
     raise.into_iter().chain(acts).map(VolumeAct::from).collect()
@@ -182,27 +213,38 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
         return Ok(Plan::ObserveSnapshots);
     };
     let dataset = volume.dataset();
-    let not_yet = |why: &str| {
-        let (dataset, node) = (volume.dataset(), &site.node);
-        let message = format!("{dataset} on {node} is not destroyed yet: {why}");
-        Failure::transient(reason::BUSY, message)
+    let seconds_left = trash::seconds_for_data(volume);
+    let hold = key
+        .clone()
+        .zip(trash::seconds_for_key(volume))
+        .map(|(key, seconds)| VolumeAct::from(KeyAct::Hold(key, seconds)));
+    let set_aside = || {
+        let record = Aside {
+            seconds_left,
+            ..Aside::new(Cause::Deleted, &dataset, &dependents.snapshots, &seen.now)
+        };
+        trash::set_aside(volume, found, record)
     };
-    Ok(match next_for_volume(&dataset, found, dependents) {
-        Next::Act(act) => run_and_replan(act),
-        Next::Wait(why) => return Err(not_yet(&why)),
-        Next::Keep(newest) => Plan::Finish(keep_for_snapshots(
-            &dataset,
-            &volume.metadata.uid,
-            found,
-            newest,
-        )),
+    // Foreign snapshots can also make a promotion fail, by their names.
+    let has_foreign = dependents
+        .snapshots
+        .iter()
+        .any(|s| owner(s) == Owner::Foreign);
+    let acts = match next_for_volume(&dataset, found, dependents) {
+        _ if has_foreign || seconds_left != Some(0) => set_aside(),
+        Next::Wait(_) => set_aside(),
+        Next::Act(act) => return Ok(run_and_replan(act)),
+        Next::Keep(newest) => keep_for_snapshots(&dataset, &volume.metadata.uid, found, newest),
         Next::Destroy if is_key_unused(volume) => {
             let shredding = key.map(|key| KeyAct::Shred(key, DatasetFate::NeverUsed).into());
-            let acts = destroy(&dataset, found, None).into_iter();
-            Plan::Finish(acts.chain(shredding).collect())
+            destroy(&dataset, found, None)
+                .into_iter()
+                .chain(shredding)
+                .collect()
         }
-        Next::Destroy => Plan::Finish(destroy(&dataset, found, key)),
-    })
+        Next::Destroy => destroy(&dataset, found, key),
+    };
+    Ok(Plan::Finish(hold.into_iter().chain(acts).collect()))
 }
 
 /// Destroys a dataset, and then its own key. The key is first noted on the pool, so that it can still be found if we crash after destroying

@@ -20,6 +20,7 @@ pub(crate) mod source;
 mod stale;
 #[cfg(test)]
 mod tests;
+pub(crate) mod trash;
 pub(crate) mod write_cache;
 
 use std::collections::BTreeSet;

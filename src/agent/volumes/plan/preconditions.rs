@@ -5,6 +5,7 @@ use zvolt_kernel::zfs::PoolState;
 
 use super::bad_property;
 use super::source::has_source;
+use crate::agent::host::aside::is_set_aside;
 use crate::agent::host::copy_record::{CopyRecord, Role, is_served};
 use crate::agent::host::dataset::{Dataset, Format, Storage};
 use crate::agent::host::failure::Failure;
@@ -114,6 +115,14 @@ pub(super) fn check_storage<'a>(
 
 /// Fails if the dataset records that another copy has taken its place (rule 16).
 pub(crate) fn check_served(volume: &Volume, dataset: &Dataset, site: &Site) -> Result<(), Failure> {
+    if is_set_aside(dataset) && !volume.is_imported() {
+        let message = format!(
+            "{} on {} is in the trash: see zvolt trash list",
+            volume.dataset(),
+            site.node
+        );
+        return Err(Failure::permanent(reason::NOT_SERVED, message));
+    }
     match CopyRecord::of(dataset)
         .filter(|record| record.role != Role::Served && !volume.is_imported())
     {

@@ -14,7 +14,7 @@ pub(super) fn plan(volume: &Volume, storage: &Storage, site: &Site) -> Result<Pl
     let place = format!("{} on {}", volume.dataset(), site.node);
     let Some(dataset) = &storage.dataset else {
         let message = format!(
-            "this Volume was restored from a backup, but its data, {place}, is missing, and no empty volume is created in its place: \
+            "this Volume was restored from a backup or the trash, but its data, {place}, is missing, and no empty volume is created in its place: \
              bring that dataset back, or delete the volume and restore its files to a new claim"
         );
         return Err(Failure::permanent(reason::DATASET_MISSING, message));

@@ -270,7 +270,7 @@ async fn watch(
         say(
             output,
             &format!(
-                "The old copies keep what only they have. They become replicas only when you run: zvolt volume resync VOLUME{}",
+                "The old copies keep what only they have. They go to the trash (zvolt trash list), and new replicas are sent: see zvolt volume copies{}",
                 setting.suffix
             ),
         )?;

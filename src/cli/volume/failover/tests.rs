@@ -132,6 +132,7 @@ fn a_replica_of_an_unknown_volume_fails_over_by_its_record() {
         ..CopyRecord::default()
     };
     let backing = BackingDataset {
+        is_set_aside: false,
         dataset: "tank/csi/replicas/a".into(),
         guid: 9,
         createtxg: 1,

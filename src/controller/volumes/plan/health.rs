@@ -71,7 +71,7 @@ fn add_copy_problems(volume: &Volume, problems: &mut Problems) {
     }
     let why = match volume.replica() {
         Some(copy) if matches!(copy.state, CopyState::Diverged | CopyState::FailedOver) => {
-            "it is kept as it is until `zvolt volume resync`"
+            "it is kept as it is until its host has put it into the trash, or until `zvolt volume resync`"
         }
         Some(copy) if !copy.message.is_empty() => copy.message.as_str(),
         None if volume.spec.replica.is_none() && !volume.spec.tuning.replica_pool.is_empty() => {

@@ -14,6 +14,7 @@ use zvolt_kernel::zfs::{
 use zvolt_sim_zfs::Change;
 
 use super::{Disks, State};
+use crate::agent::host::aside::{ASIDE, Aside, Cause};
 use crate::agent::host::copies::ZfsCalls;
 use crate::agent::host::copy_record::Role;
 use crate::agent::host::machine::HostEvent;
@@ -22,7 +23,7 @@ use crate::agent::host::real::nvme::namespace_ids::Counters;
 use crate::agent::host::real::zfs::ended_admissions::{Batch, Records, prepend};
 use crate::model::names;
 use crate::ops::{Locked as _, clock};
-use crate::tests::simulation::safety;
+use crate::tests::simulation::{safety, trash};
 
 /// When a call is given up.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,9 +54,20 @@ impl State {
                 format_args!("the foreign snapshot {name} is destroyed"),
             );
         }
+        if let Change::Set(name, new) = change
+            && self.role(name) == Role::Diverged
+            && new
+                .get(&property_name(ASIDE))
+                .is_some_and(|text| Aside::parse(text).cause != Cause::Diverged)
+        {
+            safety::check_loss_of_diverged(name);
+        }
         if let Change::Destroy(name) | Change::Rollback(name) = change {
             let (dataset, _) = names::split_snapshot(name);
-            if self.role(dataset) == Role::Diverged {
+            trash::check_loss(&self.pool, dataset);
+            if self.role(dataset) == Role::Diverged
+                && self.pool.local(dataset, &property_name(ASIDE)).is_none()
+            {
                 safety::check_loss_of_diverged(dataset);
             }
         }

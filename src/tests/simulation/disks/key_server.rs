@@ -13,7 +13,7 @@ use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::real::keys::job::{Problem, ProblemKind};
 use crate::model::encryption::KeyRef;
 use crate::ops::Locked as _;
-use crate::tests::simulation::safety;
+use crate::tests::simulation::{safety, trash};
 
 #[derive(Debug, Default)]
 pub(crate) struct KeyServer(Mutex<Keys>);
@@ -160,7 +160,7 @@ impl Keys {
                 let state = disks.state.locked();
                 let is_user = |name: &&String| {
                     state.pool.secret_of(name) == Some(&secret)
-                        && needs_key(state.role(name))
+                        && (needs_key(state.role(name)) || trash::is_diverged(&state.pool, name))
                         && !safety::is_abandoned(&disks.machine, name, state.role(name))
                 };
                 if let Some(user) = state.pool.datasets().find(is_user) {

@@ -8,6 +8,7 @@ mod host;
 mod key_server;
 mod opened;
 mod streams;
+mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -111,15 +111,19 @@ fn rule_16_replica_takes_over_and_the_old_host_serves_nothing() {
         ));
         volume.fail_over();
         volume.assert_takes_no_write();
-        assert_eq!(volume.roles(FIRST), ["Diverged"]);
-        let old = format!("tank/csi/{parent}/{id}@look");
+        volume.wait_for_divergence();
+        let old = format!("{}@look", volume.diverged_copy().unwrap());
+        assert!(
+            old.starts_with(&format!("tank/csi/{parent}/{id}.")),
+            "{old}"
+        );
         hosts.ok(FIRST, &format!("zfs snapshot {old} && zfs send {old} | grep -ac only-on-the-old-host && zfs destroy {old}"));
         volume.unmount();
         volume.attach_and_mount();
         volume.assert_reads(&in_replica);
 
-        hosts.scene("a resync, a restore, and a move back");
-        volume.resync();
+        hosts.scene("a new replica, a restore, and a move back");
+        volume.wait_for_new_replica();
         volume.assert_restores(&snapshot, &in_snapshot);
         let last = volume.write(1);
         volume.unmount_and_detach();
@@ -182,7 +186,7 @@ fn replica_of_an_encrypted_volume_opens_after_a_rotation_and_a_reboot() {
         volume.assert_has(sum);
     }
 
-    hosts.scene("the deletion also destroys the old copies");
+    hosts.scene("the old copies go to the trash");
     hosts.restart(FIRST);
     for volume in [clone, early, late] {
         volume.wait_for_divergence();

@@ -93,7 +93,6 @@ fn slow_replica_of_postgres_has_all_commits_up_to_the_time_that_the_failover_nam
     for volume in &volumes {
         volume.wait_for_divergence();
         volume.assert_served_once();
-        assert_eq!(volume.roles(FIRST), ["Diverged"]);
     }
     for volume in &volumes {
         volume.unmount_and_detach();

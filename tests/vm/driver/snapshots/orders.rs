@@ -1,12 +1,9 @@
 //! Volumes, snapshots and copies are deleted in different orders. What is left must keep its data.
 
-use std::time::Duration;
-
-use tonic::Code;
 use zvolt_lab::snapshots::ContentSource;
 
 use super::{Raw, get, zfs_snapshots, zvols};
-use crate::fleet::{Fleet, assert_refused, retry_until_explained};
+use crate::fleet::Fleet;
 
 /// The objects that are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,12 +142,12 @@ fn delete_in(fleet: &Fleet, order: &[Part], number: usize) {
     fleet.assert_clean();
 }
 
-/// Snapshots and clones that the driver has not made are neither destroyed nor promoted. The deletion waits, and names them.
+/// Snapshots and clones that the driver has not made are neither destroyed nor promoted. The deletion ends, and the trash names them.
 #[test]
-fn rule_06_a_deletion_waits_for_foreign_snapshots_and_clones() {
+fn rule_06_a_deletion_spares_foreign_snapshots_and_clones() {
     let fleet = Fleet::fresh();
     let storage = fleet.vm("storage0");
-    let patience = fleet.controller.within(Duration::from_secs(5));
+    let mut remedies = Vec::new();
     for (number, (obstacle, remedy, words)) in [
         (
             "zfs snapshot D@backup",
@@ -169,13 +166,19 @@ fn rule_06_a_deletion_waits_for_foreign_snapshots_and_clones() {
         let volume = Raw::make(&fleet, &format!("pvc-theirs-{number}"));
         let dataset = volume.dataset();
         storage.ok(&obstacle.replace('D', &dataset)).unwrap();
-        let refused = retry_until_explained(|| patience.delete(&volume.id));
-        assert_refused(refused, Code::DeadlineExceeded, words);
-        assert_eq!(zvols(storage).first(), Some(&dataset));
-        storage.ok(&remedy.replace('D', &dataset)).unwrap();
         volume.delete();
-        fleet.assert_clean();
+        let listed = storage
+            .ok(&format!("zvolt trash list pvc-theirs-{number}"))
+            .unwrap();
+        assert!(words.iter().all(|word| listed.contains(word)), "{listed}");
+        let aside = zvols(storage)
+            .into_iter()
+            .find(|name| name.starts_with(&format!("{dataset}.")));
+        remedies.push(remedy.replace('D', &aside.unwrap()));
     }
+    storage.ok(&remedies.join(" && ")).unwrap();
+    crate::trash::wait_until_empty(&fleet);
+    fleet.assert_clean();
 }
 
 /// Seven volumes that depend on each other are deleted at the same time, together with their snapshots.

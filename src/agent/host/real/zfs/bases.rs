@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use zvolt_kernel::zfs::{self, Zfs};
 
+use crate::agent::host::aside::trash_parents;
 use crate::agent::host::properties::property_name;
 use crate::model::names;
 
@@ -50,6 +51,15 @@ impl Bases {
             }
         }
         found
+    }
+
+    /// The datasets of all volumes and copies, including those that are deleted or set aside. Blocks.
+    pub fn own_datasets(&self, zfs: &Zfs) -> Result<Vec<String>, zfs::Error> {
+        let mut all = Vec::new();
+        for parent in self.in_use.iter().flat_map(|base| trash_parents(base)) {
+            all.extend(zfs.children(&parent)?);
+        }
+        Ok(all)
     }
 
     /// The volumes that were moved to a misplaced container by a rename, each with that container. Replicas are left out: their properties

@@ -17,7 +17,7 @@ use crate::model::names;
 use crate::model::volume::{Provisioning, reason};
 use crate::ops::Locked as _;
 
-/// Tells tools that snapshot whole pools to skip volumes, because a volume with a foreign snapshot cannot be deleted. An administrator who
+/// Tells tools that snapshot whole pools to skip volumes, because a foreign snapshot keeps a deleted volume around. An administrator who
 /// wants such snapshots can set another value.
 const NO_AUTO_SNAPSHOTS: (&str, &str) = ("com.sun:auto-snapshot", "false");
 

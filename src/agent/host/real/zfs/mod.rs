@@ -130,6 +130,12 @@ impl Datasets for KernelHost {
         Ok(kept)
     }
 
+    fn own_datasets(&self, pool: &str) -> Result<Vec<String>, Failure> {
+        Bases::find(&self.zfs, pool)
+            .own_datasets(&self.zfs)
+            .map_err(zfs_failure)
+    }
+
     fn storage(&self, dataset: &str) -> Result<Storage, Failure> {
         self.zvols.notify_when_imported(dataset);
         let Some(look) = self.zfs.look_up(dataset).map_err(Failure::kernel)? else {

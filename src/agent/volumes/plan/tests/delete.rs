@@ -5,6 +5,7 @@ use zvolt_kernel::zfs::{self, SnapshotAndClones};
 use super::*;
 use crate::agent::host::real::zfs::check_guid;
 use crate::agent::host::snapshots::{Dependents, SnapshotAct};
+use crate::agent::volumes::plan::delete::{Next, next_for_kept};
 
 #[test]
 fn rule_04_a_deleted_volume_is_fenced_first() {
@@ -174,7 +175,7 @@ fn rule_06_the_newest_snapshot_with_clones_is_given_to_a_clone_of_ours() {
 }
 
 #[test]
-fn a_deletion_names_the_foreign_clone_or_snapshot_that_it_waits_for() {
+fn a_deletion_ends_although_a_foreign_clone_snapshot_or_hold_keeps_the_zvol() {
     let mut held = snap("held", "clone", &[]);
     held.snapshot.holds = 1;
     for (snapshots, words) in [
@@ -188,12 +189,25 @@ fn a_deletion_names_the_foreign_clone_or_snapshot_that_it_waits_for() {
         ),
         (vec![held], "zfs holds tank/csi/block/v@held"),
     ] {
-        let waits = delete_with(snapshots, &["tank/home/x"]).unwrap_err();
+        let plan = delete_with(snapshots.clone(), &["tank/home/x"]).unwrap();
         assert_eq!(
-            (waits.reason, waits.class),
-            (reason::BUSY, Class::Transient)
+            steps(&plan),
+            [
+                "zvol.released",
+                "zvol.released",
+                "zfs.set-aside",
+                "store.finalize"
+            ]
         );
-        assert!(waits.message.contains(words), "{waits}");
+        let dependents = Dependents {
+            snapshots,
+            foreign_clones: ["tank/home/x".to_owned()].into(),
+        };
+        let next = next_for_kept("tank/csi/block/v", &dependents);
+        assert!(
+            matches!(&next, Next::Wait(why) if why.contains(words)),
+            "{next:?}"
+        );
     }
 }
 

@@ -98,7 +98,7 @@ fn rule_15_a_key_stays_for_an_encryption_root_that_zvolt_has_not_made() {
 
 /// ZFS refuses to rename a clone that uses its origin's key.
 #[test]
-fn a_deleted_clone_is_not_renamed_if_it_has_the_key_of_a_foreign_origin() {
+fn a_deleted_clone_is_only_set_aside_if_it_has_the_key_of_a_foreign_origin() {
     let kept = |root: &str, origin: Option<&str>| {
         let found = Dataset {
             origin: origin.map(str::to_owned),
@@ -122,8 +122,10 @@ fn a_deleted_clone_is_not_renamed_if_it_has_the_key_of_a_foreign_origin() {
     };
     let origin = Some("tank/csi/block/w@clone.1");
     assert_eq!(kept("tank/csi/block/w", origin).unwrap()[2], "zfs.bury");
-    let waiting = kept("tank/mine", Some("tank/mine@s")).unwrap_err();
-    assert!(waiting.message.contains("tank/mine"), "{waiting}");
+    assert_eq!(
+        kept("tank/mine", Some("tank/mine@s")).unwrap()[2],
+        "zfs.set-aside"
+    );
     for (root, origin) in [("tank/csi/block/v", None), ("tank", origin)] {
         assert_eq!(kept(root, origin).unwrap()[2], "zfs.bury", "{root}");
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use zvolt_kernel::zfs::{Error, PoolState};
 use zvolt_sim_zfs::{Change, Pool, full_reservation};
 
-use crate::agent::host::aside::is_renamed;
+use crate::agent::host::aside::{is_renamed, trash_parents};
 use crate::agent::host::copies::{Children, CopyDatasets, ZfsCalls};
 use crate::agent::host::dataset::{Dataset, Storage};
 use crate::agent::host::failure::Failure;
@@ -68,6 +68,13 @@ impl Datasets for SimHost {
             .map_err(zfs_failure)?
             .pool
             .children(&names::deleted_parent(pool)))
+    }
+
+    fn own_datasets(&self, pool: &str) -> Result<Vec<String>, Failure> {
+        let state = self.zfs.disks.look(pool).map_err(zfs_failure)?;
+        Ok(trash_parents(pool)
+            .flat_map(|parent| state.pool.children(&parent))
+            .collect())
     }
 
     fn storage(&self, name: &str) -> Result<Storage, Failure> {
