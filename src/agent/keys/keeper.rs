@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
-use zvolt_kernel::zfs::SUSPENDED;
+use zvolt_kernel::zfs::{KeyUser, SUSPENDED};
 
 use super::acts::{DatasetFate, KeyAct, OwnKey, is_own};
 use super::elsewhere::{OtherHosts, UNSEARCHED};
@@ -16,7 +16,8 @@ use super::holds::HELD;
 use super::notes::{self, OldVersions};
 use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::Host;
-use crate::agent::host::aside::{Aside, is_renamed};
+use crate::agent::host::aside::Aside;
+use crate::agent::host::copy_record::is_served;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::{KEY_WORK_LIMIT, lock_key, notes_dataset};
@@ -171,22 +172,10 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         if self.is_held(&key.pool, &key.reference)? {
             return Ok(Verdict::Later(HELD.to_owned()));
         }
-        for user in found
-            .iter()
-            .flatten()
-            .filter(|user| is_renamed(&user.dataset))
+        if let Ok(users) = &found
+            && let Some(verdict) = self.judge_copies(key, users)?
         {
-            let record = self
-                .host
-                .dataset(&user.dataset)?
-                .as_ref()
-                .and_then(Aside::of);
-            if record.is_some_and(|record| record.cause.is_copy()) {
-                return Ok(Verdict::Later(format!(
-                    "{} in the trash is encrypted with it",
-                    user.dataset
-                )));
-            }
+            return Ok(verdict);
         }
         let referrers = match found.map(|found| verdict::from_datasets(&found)) {
             // Postpone the decision instead of failing, so that one damaged dataset does not block the deletion of all other volumes.
@@ -209,6 +198,24 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             return Ok(Verdict::Later(CHECKPOINT.to_owned()));
         }
         self.judge_elsewhere(&key.pool, &key.reference, &referrers)
+    }
+
+    /// Copies are destroyed without their key. So if the pool has no other user, and no volume stays to take the key along, we wait for them.
+    fn judge_copies(&self, key: &OwnKey, users: &[KeyUser]) -> Result<Option<Verdict>, Failure> {
+        let is_copy = |user: &KeyUser| match self.host.dataset(&user.dataset) {
+            Ok(Some(found)) => {
+                Aside::of(&found).map_or(!is_served(&found), |record| record.cause.is_copy())
+            }
+            Ok(None) => true,
+            Err(_) => false,
+        };
+        let Some(first) = users.first().filter(|_| users.iter().all(is_copy)) else {
+            return Ok(None);
+        };
+        let volumes = self.referrers(&key.reference)?.volumes;
+        let is_last = volumes.iter().all(|v| v.is_deleting() && !v.keeps_data())
+            && !self.is_shared(&key.pool, &key.reference)?;
+        Ok(is_last.then(|| Verdict::Later(format!("{} is encrypted with it", first.dataset))))
     }
 
     fn carry_out(&self, key: &OwnKey, verdict: &Verdict, deadline: Instant) -> Result<(), Failure> {
