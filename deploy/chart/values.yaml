@@ -193,6 +193,9 @@ node:
   skipFlushes: false
   # Whether nodes send every flush, whatever `skipFlushes` says.
   keepFlushes: false
+  # How often nodes trim the volumes that an earlier release has created, such as `1d`. If empty, they do not. New volumes follow their
+  # class (docs/trim.md).
+  trimInterval: ""
   # Additional options for `zvolt node`.
   extraArgs: []
   # The CPU request decides the driver's share of a busy node, and so how fast pods get their volumes there (docs/kubernetes.md).

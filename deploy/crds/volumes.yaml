@@ -660,6 +660,13 @@ spec:
                 enum:
                 - nvme-tcp
                 type: string
+              trimInterval:
+                description: >-
+                  How often nodes trim the filesystem of a block volume, such as `12h` or `7d`,
+                  or `off`. If absent, their `--trim-interval` decides.
+                maxLength: 8
+                pattern: ^(off|[0-9]{1,7}[smhd])$
+                type: string
               tuningBefore:
                 description: >-
                   The values of the changeable properties before the change that is in progress.
@@ -777,6 +784,13 @@ spec:
                     - standard
                     - always
                     - disabled
+                    type: string
+                  trimInterval:
+                    description: >-
+                      How often nodes trim the filesystem of a block volume, such as `12h` or `7d`,
+                      or `off`. If absent, their `--trim-interval` decides.
+                    maxLength: 8
+                    pattern: ^(off|[0-9]{1,7}[smhd])$
                     type: string
                 type: object
               type:

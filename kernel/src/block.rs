@@ -275,7 +275,11 @@ pub fn is_held(path: &Path) -> Result<bool, SysError> {
     match open_with(path, libc::O_EXCL | libc::O_NONBLOCK) {
         // O_EXCL has no effect on other kinds of file, so "not held" would be wrong.
         Ok(file) => match file.metadata() {
-            Ok(metadata) if metadata.file_type().is_block_device() => Ok(false),
+            Ok(metadata) if metadata.file_type().is_block_device() => {
+                drop(file);
+                crate::helper::wait_for_start();
+                Ok(false)
+            }
             Ok(_) => Err(SysError::new(call, path.display(), Errno::ENOTBLK)),
             Err(e) => Err(SysError::io("fstat", path, &e)),
         },

@@ -1,11 +1,12 @@
 //! Runs this program as a child process, to handle secrets or to make a call that no signal ends. When the child exits, all its memory is
 //! discarded, including the copies of a secret that libraries keep.
 
-use std::io::{PipeReader, Read, Write};
+use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::process::{Child, Stdio};
-use std::time::Instant;
+use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -15,29 +16,103 @@ use crate::error::{SysError, errno_of};
 use crate::format::{FORK_LOCK, kill_with_parent};
 
 const PROGRAM: &str = "/proc/self/exe";
+/// How long the start of a [`Helper`] may delay others.
+const START_LIMIT: Duration = Duration::from_secs(2);
 
-/// Runs this program with one argument and an empty environment, writes `input` to its stdin, and returns its stdout. The kernel kills the
-/// child if this thread exits. Fails with `ETIMEDOUT` at the deadline, provided that `input` fits into the pipe's buffer (64 KiB).
+/// Held while a [`Helper`] starts.
+static STARTING: Mutex<()> = Mutex::new(());
+
+fn failed(call: &'static str, error: &std::io::Error) -> SysError {
+    SysError::io(call, Path::new(PROGRAM), error)
+}
+
+/// Returns the child, and its stdout.
 #[expect(
     clippy::disallowed_methods,
     reason = "only a process gives its memory back without a trace, or can hang without its parent; it is never started on the publish path"
 )]
-pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, SysError> {
-    let failed = |call, e: &std::io::Error| SysError::io(call, Path::new(PROGRAM), e);
-    let no_exclusive_open = FORK_LOCK.wait_to_fork();
+fn spawn(argument: &str, stderr: Stdio) -> Result<(Child, PipeReader), SysError> {
+    let _no_exclusive_open = FORK_LOCK.wait_to_fork();
     let (reader, writer) = std::io::pipe().map_err(|e| failed("pipe2", &e))?;
-    let mut command = std::process::Command::new(PROGRAM);
+    let mut command = Command::new(PROGRAM);
     command
         .arg(argument)
         .env_clear()
         .current_dir("/")
         .stdin(Stdio::piped())
-        .stdout(writer);
+        .stdout(writer)
+        .stderr(stderr);
     kill_with_parent(&mut command);
-    let mut child = command.spawn().map_err(|e| failed("execve", &e))?;
-    // `command` holds the write end of the pipe. Close it, or the read below would never see EOF.
-    drop(command);
-    drop(no_exclusive_open);
+    Ok((command.spawn().map_err(|e| failed("execve", &e))?, reader))
+}
+
+/// A child that answers each line with a line, even an empty one. It ends when this is dropped, or its thread exits.
+#[derive(Debug)]
+pub struct Helper {
+    child: Child,
+    answers: BufReader<PipeReader>,
+}
+
+impl Helper {
+    /// Runs this program with one argument and an empty environment.
+    pub fn start(argument: &str) -> Result<Self, SysError> {
+        let starting = STARTING.lock();
+        // A child that hangs must not keep the log of this process open.
+        let (child, reader) = spawn(argument, Stdio::null())?;
+        let mut helper = Self {
+            child,
+            answers: BufReader::new(reader),
+        };
+        helper.ask("", START_LIMIT, || drop(starting))?;
+        Ok(helper)
+    }
+
+    /// Sends a line, and waits for the answer without a limit. Calls `on_delay` once that has taken longer than `patience`.
+    pub fn ask(
+        &mut self,
+        line: &str,
+        patience: Duration,
+        on_delay: impl FnOnce(),
+    ) -> Result<String, SysError> {
+        if let Some(stdin) = &mut self.child.stdin {
+            stdin
+                .write_all(format!("{line}\n").as_bytes())
+                .map_err(|e| failed("write", &e))?;
+        }
+        if wait_for_output(self.answers.get_ref(), Instant::now() + patience).is_err() {
+            on_delay();
+        }
+        let mut answer = String::new();
+        match self
+            .answers
+            .read_line(&mut answer)
+            .map_err(|e| failed("read", &e))?
+        {
+            0 => Err(SysError::new("read", PROGRAM, Errno::ECHILD)
+                .with_detail("the helper has ended without an answer")),
+            _ => Ok(answer),
+        }
+    }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        // An error means that it has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Waits for a [`Helper`] that is starting. Until it runs, it has a copy of each descriptor, and so keeps mounts and devices busy that this
+/// process has closed since the fork.
+pub(crate) fn wait_for_start() {
+    drop(STARTING.lock());
+}
+
+/// Runs this program with one argument and an empty environment, writes `input` to its stdin, and returns its stdout. The kernel kills the
+/// child if this thread exits. Fails with `ETIMEDOUT` at the deadline, provided that `input` fits into the pipe's buffer (64 KiB).
+pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, SysError> {
+    let (mut child, reader) = spawn(argument, Stdio::inherit())?;
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(input));
     let output = match read_until(reader, deadline) {
         Ok(output) => output,
@@ -56,19 +131,26 @@ pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, S
     Ok(output)
 }
 
+fn wait_for_output(reader: &PipeReader, deadline: Instant) -> Result<(), Errno> {
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
+        match poll(
+            &mut [PollFd::new(reader.as_fd(), PollFlags::POLLIN)],
+            timeout,
+        ) {
+            Ok(0) => return Err(Errno::ETIMEDOUT),
+            Err(Errno::EINTR) => {}
+            outcome => return outcome.map(drop),
+        }
+    }
+}
+
 fn read_until(mut reader: PipeReader, deadline: Instant) -> Result<Vec<u8>, Errno> {
     let mut output = Vec::new();
     let mut buffer = [0_u8; 4096];
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
-        let mut descriptors = [PollFd::new(reader.as_fd(), PollFlags::POLLIN)];
-        match poll(&mut descriptors, timeout) {
-            Ok(0) => return Err(Errno::ETIMEDOUT),
-            Ok(_) => {}
-            Err(Errno::EINTR) => continue,
-            Err(errno) => return Err(errno),
-        }
+        wait_for_output(&reader, deadline)?;
         match reader.read(&mut buffer) {
             Ok(0) => return Ok(output),
             Ok(read) => output.extend_from_slice(&buffer[..read]),

@@ -36,6 +36,7 @@ pub mod probe;
 pub mod process;
 pub mod reservation;
 pub mod systemd;
+pub mod trim;
 pub mod udev;
 pub mod uevent;
 pub mod users;

@@ -14,6 +14,8 @@ use crate::error::SysError;
 pub struct Mounted {
     /// Its device number here.
     pub device: DevId,
+    /// The address of its server.
+    pub server: Option<IpAddr>,
     /// The identifier that the server has given it (`fattr4_fsid`, RFC 8881, 5.8.1.9).
     pub id: [u8; 16],
 }
@@ -110,14 +112,23 @@ pub fn turn_off_local_io(sys: &Path) -> Result<(), SysError> {
 
 /// Parses a line such as `v4 0a4d000a 801 0:58 1a2b:3c4d no` (`nfs_volume_list_show`).
 fn parse(line: &str) -> Option<Mounted> {
-    let mut words = line.split_whitespace().skip(3);
-    let device = DevId::parse(words.next()?)?;
+    let mut words = line.split_whitespace().skip(1);
+    let digits = words.next()?;
+    let server = match digits.len() {
+        8 => u32::from_str_radix(digits, 16).map(|bits| bits.to_be_bytes().into()),
+        _ => u128::from_str_radix(digits, 16).map(|bits| bits.to_be_bytes().into()),
+    };
+    let device = DevId::parse(words.nth(1)?)?;
     let (major, minor) = words.next()?.split_once(':')?;
     let half = |digits| u64::from_str_radix(digits, 16).ok().map(u64::to_be_bytes);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&half(major)?);
     id[8..].copy_from_slice(&half(minor)?);
-    Some(Mounted { device, id })
+    Some(Mounted {
+        device,
+        server: server.ok(),
+        id,
+    })
 }
 
 #[cfg(test)]
@@ -176,6 +187,7 @@ mod tests {
         ]
         .map(|(minor, id)| Mounted {
             device: DevId { major: 0, minor },
+            server: "10.77.0.10".parse().ok(),
             id,
         });
         assert_eq!(mounted(proc.path()).unwrap(), expected);

@@ -178,6 +178,7 @@ fn local_target(volume: &Volume, dataset: String) -> Option<Target> {
         other_portals: Vec::new(),
         must_stay_open: false,
         io_limits: Default::default(),
+        trim_interval: None,
         namespace_uuid: status.device_uuid?,
         size_bytes: spec.capacity,
         content: Content::of(volume)?,

@@ -29,6 +29,7 @@ mod store_options;
 mod subject;
 mod trace;
 mod trash;
+mod trim;
 mod volume;
 mod volumes;
 mod waterfall;
@@ -42,6 +43,7 @@ use tokio::runtime::Runtime;
 
 use crate::agent::{FLUSH_HELPER, KEY_HELPER, run_flush_helper, run_key_helper};
 use crate::model::parameters;
+use crate::node::trim::{TRIM_HELPER, run_trim_helper};
 use crate::serve;
 use crate::telemetry;
 #[cfg(debug_assertions)]
@@ -295,6 +297,16 @@ It never deletes data. Needs root.
 
 Exit status: 0 nothing is left over, 1 something is.")]
     Orphans(orphans::Options),
+    /// Give the space of deleted files back to the pool now, for volumes that are mounted on this node
+    #[command(after_help = "\
+Examples:
+    zvolt trim
+    zvolt trim pvc-9f4e8c1a-3c75-4d1b-8a57-0d2f6b1f7f10
+
+The node's driver does the work. Needs root.
+
+Exit status: 0 each volume is trimmed or exempt, 1 one was skipped or is still running.")]
+    Trim(trim::Options),
 }
 
 /// The definition of the command line, for its completions, manual pages and tests.
@@ -307,10 +319,11 @@ pub fn run() -> ExitCode {
     if kubectl::is_started_as(&std::env::args_os().next().unwrap_or_default()) {
         return exit(kubectl::run());
     }
-    // The agent runs this binary as its helpers.
+    // Agents and nodes run this binary as their helpers.
     match std::env::args_os().nth(1) {
         Some(word) if word == KEY_HELPER => return run_key_helper(),
         Some(word) if word == FLUSH_HELPER => return run_flush_helper(),
+        Some(word) if word == TRIM_HELPER => return run_trim_helper(),
         _ => {}
     }
     let cli = match Cli::try_parse() {
@@ -360,6 +373,7 @@ pub fn run() -> ExitCode {
         Command::Unpublish(options) => by_hand::unpublish(&options),
         Command::Detach(options) => by_hand::detach(&options),
         Command::Orphans(options) => orphans::run(&options),
+        Command::Trim(options) => trim::run(&options),
     };
     exit(outcome.unwrap_or_else(|error| {
         eprintln!("zvolt: {error:#}");

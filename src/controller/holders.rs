@@ -12,6 +12,7 @@ use crate::model::error::{Error, ErrorKind};
 use crate::model::forgotten::Forgettable as _;
 use crate::model::names::{self, node_of};
 use crate::model::publish::{Content, SharedTarget, Target, with_arrival};
+use crate::model::trim::TrimInterval;
 use crate::model::volume::{MappedInitiator, State, Volume, VolumeMode, VolumeType};
 use crate::ops::fault::{Planted, is_planted};
 use crate::store::time;
@@ -325,6 +326,7 @@ fn publish_target(volume: &Volume, consumer: &Consumer) -> Result<Target, Error>
             authentication: admission.authentication,
             guest: admission.guest,
             io_limits: volume.spec.tuning.io_limits,
+            trim_interval: TrimInterval::parse(&volume.spec.tuning.trim_interval),
         })
     };
     target().ok_or_else(|| incomplete_status(volume, consumer))

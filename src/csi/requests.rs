@@ -67,4 +67,5 @@ rpc_requests! {
 
     trace::ListOperationsRequest = "ListOperations", volume;
     trace::GetChannelRequest = "GetChannel";
+    trace::TrimRequest = "Trim";
 }

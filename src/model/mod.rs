@@ -38,6 +38,7 @@ pub mod share;
 pub mod snapshot;
 pub mod storage_node;
 pub mod subsystem;
+pub mod trim;
 mod values;
 pub mod volume;
 pub mod volume_import;

@@ -49,6 +49,8 @@ pub struct Parameters {
     pub nfs_root_squash: Option<bool>,
     /// How nodes connect to the volume.
     pub attach: AttachMode,
+    /// Whether the class names it.
+    pub is_attach_explicit: bool,
     /// How nodes authenticate; `None` if they need not.
     pub authentication: Option<authentication::Method>,
     /// The filesystem, if it is set.
@@ -115,6 +117,7 @@ pub struct Changes {
     key_rotation: Option<String>,
     key_retention: Option<String>,
     limits: LimitChanges,
+    trim_interval: Option<String>,
     /// The changes that concern the replica, and not the dataset.
     pub replica: ReplicaChanges,
 }
@@ -146,6 +149,7 @@ impl Changes {
             provisioning: None,
             key_rotation: None,
             limits: LimitChanges::read(given),
+            trim_interval: given.parse(TRIM_INTERVAL, parse_trim_interval),
             replica: ReplicaChanges::read(given),
             key_retention: given.parse(KEY_RETENTION, |text| {
                 let text = text
@@ -185,6 +189,7 @@ impl Changes {
             key_rotation: self.key_rotation.unwrap_or(old.key_rotation),
             key_retention: self.key_retention.unwrap_or(old.key_retention),
             io_limits: self.limits.apply(old.io_limits),
+            trim_interval: self.trim_interval.unwrap_or(old.trim_interval),
             ..old
         }
     }
@@ -244,6 +249,7 @@ impl Parameters {
             sharing: Sharing::read(&mut given, volume_type),
             nfs_root_squash: given.parse(ROOT_SQUASH, parse_truth),
             attach,
+            is_attach_explicit: given.has(ATTACH),
             authentication,
             fs_type,
             block: given.parse(BLOCK_SIZE, parse_block_size),
@@ -321,6 +327,18 @@ fn parse_encryption(text: &str) -> Option<Option<Encryption>> {
     }
     let (source, name) = text.split_at(text.find('/').unwrap_or(text.len()));
     Encryption::parse(&(source.to_ascii_lowercase() + name)).map(Some)
+}
+
+/// Parses `trimInterval` into its one form in the Volume API.
+pub(super) fn parse_trim_interval(text: &str) -> Option<String> {
+    let is_off = parse_truth(text) == Some(false)
+        || ["never", "none", "0"]
+            .iter()
+            .any(|word| word.eq_ignore_ascii_case(text));
+    match is_off {
+        true => Some(super::trim::OFF.to_owned()),
+        false => replica::parse_interval(text),
+    }
 }
 
 /// Formats a block size for the Volume API, such as `16k`.

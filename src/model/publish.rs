@@ -11,6 +11,7 @@ use super::io_limits::{self, IoLimits};
 use super::names::is_node_id;
 use super::quote;
 use super::share::Share;
+use super::trim::{self, TrimInterval};
 use super::values::parse_variant;
 use super::volume::{FsType, Volume, VolumeMode};
 
@@ -46,6 +47,8 @@ pub struct Target {
     pub guest: Option<Guest>,
     /// The limits that the volume had when this was written.
     pub io_limits: IoLimits,
+    /// How often the volume was to be trimmed when this was written; `None` if the node decides.
+    pub trim_interval: Option<TrimInterval>,
 }
 
 /// Where a node finds a filesystem volume.
@@ -217,6 +220,9 @@ impl Target {
         if !self.io_limits.is_empty() {
             context.insert(io_limits::CONTEXT_KEY.into(), self.io_limits.to_string());
         }
+        if let Some(interval) = self.trim_interval {
+            context.insert(trim::CONTEXT_KEY.into(), interval.to_string());
+        }
         if self.must_stay_open {
             context.insert(WRITE_CACHE.into(), true.to_string());
         }
@@ -270,6 +276,7 @@ impl Target {
             read_only: parse_entry(context, READ_ONLY, "true or false", parse_read_only)?,
             must_stay_open: context.contains_key(WRITE_CACHE),
             io_limits: IoLimits::in_context(context),
+            trim_interval: TrimInterval::in_context(context),
             owner_node: parse_entry(context, OWNER_NODE, "a node ID", |v| {
                 is_node_id(v).then(|| v.to_owned())
             })?,
@@ -359,6 +366,7 @@ mod tests {
             other_portals: Vec::new(),
             must_stay_open: false,
             io_limits: IoLimits::default(),
+            trim_interval: TrimInterval::parse("1d"),
             namespace_uuid: Uuid::from_u128(1),
             nguid: [7; 16],
             size_bytes: 1 << 30,

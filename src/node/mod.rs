@@ -18,6 +18,7 @@
 //! - `devices/`: an index of NVMe devices, kept current by uevents, and the layers of raw volumes.
 //! - `paths/`: resolves the paths of a call, and mounts on them.
 //! - `io/`: the limits and the flushes of published volumes, which are set in the background.
+//! - `trim/`: gives the space of deleted files back to the pools.
 //! - `link/`: the connections to controllers and agents.
 //! - `logins.rs`: the keys that storage hosts have given to this node.
 //! - `relocations.rs`: where this node's volumes have moved or failed over to.
@@ -47,6 +48,7 @@ pub(crate) mod relocations;
 mod request;
 #[cfg(test)]
 mod tests;
+pub mod trim;
 mod write_back;
 
 use std::collections::BTreeSet;
@@ -92,6 +94,7 @@ pub struct Node {
     paths: PathResolver,
     devices: Arc<Devices>,
     disk_settings: Arc<io::DiskSettings>,
+    trims: trim::Trims,
     logins: Logins,
     relocations: relocations::Relocations,
     gates: Gates,
@@ -103,6 +106,7 @@ pub struct Node {
     /// Volumes with a search for their users that has not returned yet.
     user_searches: Locks,
     recent_filesystems: detach::RecentFilesystems,
+    abandoned: detach::Abandoned,
     write_backs: write_back::WriteBacks,
     /// The portals that are used for multipath. Each is added as a path to the connected subsystems that it lists.
     path_portals: Mutex<BTreeSet<SocketAddr>>,
@@ -134,6 +138,7 @@ impl Node {
                 devices.clone(),
                 journal.clone(),
             ),
+            trims: Default::default(),
             logins: Logins::default(),
             relocations: Default::default(),
             gates: Gates::default(),
@@ -146,6 +151,7 @@ impl Node {
             flushes: Locks::default(),
             user_searches: Locks::default(),
             recent_filesystems: Default::default(),
+            abandoned: Default::default(),
             write_backs: Default::default(),
             path_portals: Mutex::default(),
             probes: Default::default(),

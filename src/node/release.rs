@@ -39,6 +39,10 @@ impl Node {
             .iter()
             .find(|path| kubelet::pod_of_path(path).is_some())
         {
+            if staging_mount == StagingMount::Remove {
+                // The next attempt finds what is left.
+                self.unpublish_abandoned(volume, &mounts, deadline)?;
+            }
             return Err(Error::failed_precondition(format!(
                 "volume {volume} is still mounted on {}, {AWAITS_UNPUBLISH}",
                 path.display()

@@ -1,25 +1,30 @@
 //! What the controller has said about this node's volumes that move, have moved or have failed over. It is only in memory, and stays in
 //! force during an outage of the controller.
 
-use std::collections::{BTreeMap, HashMap};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use uuid::Uuid;
 use zvolt_kernel::block::DevId;
-use zvolt_kernel::{mount, nfs};
+use zvolt_kernel::{mount, nfs, nfsd};
 
+use super::link::LinkedNode;
 use super::observe::server_and_share;
-use super::{Error, Node};
+use super::{Error, Node, StageRequest};
 use crate::model::authentication::{Authentication, Guest};
-use crate::model::publish::arrival_in;
+use crate::model::publish::{Published, arrival_in};
 use crate::model::share::Share;
 use crate::ops::{Locked as _, clock, threads};
 
 /// For how long after the driver's start calls wait for the first list. Later they use the context that they were given.
 const FIRST_LIST_WAIT: Duration = Duration::from_secs(15);
+/// How long a storage host may take to accept a connection.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// For how long a host may rely on a path that this node has confirmed.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// What identifies a namespace on every host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +49,7 @@ pub(crate) struct Relocation {
 pub(crate) type ByVolume = BTreeMap<String, Relocation>;
 
 /// A storage host's request for a path to it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct PathRequest {
     pub(crate) volume: String,
     pub(crate) namespace: NamespaceName,
@@ -57,6 +62,8 @@ pub(crate) struct PathRequest {
 #[derive(Debug, Default)]
 pub(crate) struct Relocations {
     state: Mutex<State>,
+    /// For each volume, the last request for a path, its host and its time.
+    requests: Mutex<HashMap<String, (PathRequest, String, Instant)>>,
     changed: Condvar,
     /// Notified when the connections have to be examined.
     pub(crate) has_work: Notify,
@@ -85,6 +92,15 @@ impl Relocations {
             self.changed.notify_all();
             self.has_work.notify_one();
         }
+    }
+
+    pub(super) fn note_request(&self, host: &str, asked: &PathRequest) {
+        let mut requests = self.requests.locked();
+        requests.retain(|_, (.., at)| clock::since(*at) < CONFIRMATION_LIFETIME);
+        requests.insert(
+            asked.volume.clone(),
+            (asked.clone(), host.to_owned(), clock::now()),
+        );
     }
 
     pub(crate) fn list(&self) -> Option<Arc<ByVolume>> {
@@ -124,19 +140,67 @@ impl Relocations {
     }
 }
 
+/// Gives a volume that was just staged the path that this node has lately confirmed. An unstage since then has removed it, and the move
+/// may switch at any moment. If that host does not answer, the pod starts anyway. Blocks.
+pub(crate) fn restore_confirmed_path(
+    node: &dyn LinkedNode,
+    staged: &StageRequest<Published>,
+    deadline: Instant,
+) {
+    let last = node
+        .relocations()
+        .requests
+        .locked()
+        .get(&staged.volume)
+        .cloned();
+    if let Some((asked, host, at)) = last
+        && clock::since(at) < CONFIRMATION_LIFETIME
+        && matches!(&staged.target, Published::Device(target) if target.namespace_uuid == asked.namespace.uuid && target.guest != asked.guest)
+        && let Err(error) =
+            node.confirm_path(&host, &asked, deadline.min(clock::now() + ANSWER_TIMEOUT))
+    {
+        tracing::warn!(%error, host, volume = staged.volume, "the volume has no path to the other host of its move");
+    }
+}
+
 impl Node {
     pub(crate) fn relocations(&self) -> &Relocations {
         &self.relocations
     }
 
-    /// Ends the requests that wait for a dead NFS server. A server that is alive refuses them itself.
-    pub(super) fn shut_down_lost_shares(&self, list: &ByVolume) -> Result<(), Error> {
-        for (volume, _) in list.iter().filter(|(_, known)| !known.hosts_off.is_empty()) {
+    /// Ends the requests that wait for an NFS server that is off, or does not run: a host that has lost its last share starts none. A
+    /// server that answers refuses them itself. Returns whether a lost filesystem is left.
+    pub(super) fn shut_down_lost_shares(&self, list: &ByVolume) -> Result<bool, Error> {
+        let roots = &self.config.roots;
+        let mut lost = BTreeSet::new();
+        for (volume, known) in list {
             for device in self.lost_shares(volume)? {
-                nfs::shut_down(&self.config.roots.sys, device)?;
+                if !known.hosts_off.is_empty() {
+                    nfs::shut_down(&roots.sys, device)?;
+                }
+                lost.insert(device);
             }
         }
-        Ok(())
+        let mounted = nfs::mounted(&roots.proc)?;
+        let mut is_any_left = false;
+        for share in &mounted {
+            if !lost.contains(&share.device) || nfs::is_shut_down(&roots.sys, share.device)? {
+                continue;
+            }
+            // A shutdown can take the server's other filesystems with it. For their sake, the server comes back anyway.
+            let is_alone = mounted
+                .iter()
+                .all(|other| other.server != share.server || lost.contains(&other.device));
+            let is_silent = |server| {
+                TcpStream::connect_timeout(&SocketAddr::new(server, nfsd::PORT), ANSWER_TIMEOUT)
+                    .is_err()
+            };
+            match is_alone && share.server.is_some_and(is_silent) {
+                true => nfs::shut_down(&roots.sys, share.device)?,
+                false => is_any_left = true,
+            }
+        }
+        Ok(is_any_left)
     }
 
     /// The NFS filesystems that this node has mounted from a volume before it failed over.

@@ -10,6 +10,7 @@ pub mod options;
 mod recreated_socket;
 pub mod registration;
 pub mod roles;
+pub mod scratch;
 mod server;
 mod shutdown_order;
 mod side_services;
@@ -52,6 +53,7 @@ use crate::model::portals;
 use crate::node::io::{FlushGuard, VolumeMetrics};
 use crate::node::link::admissions::NodeChannel;
 use crate::node::link::keys;
+use crate::node::trim::TrimMetrics;
 use crate::node::{Controllers, FaultMetrics, KubeletDir, Node};
 use crate::ops::Journal;
 use crate::store::Cluster as _;
@@ -123,6 +125,7 @@ pub fn standalone(options: options::Standalone) -> Result<Ended> {
         if !agent.wait_until_ready(signals).await? {
             return agent.stop().await;
         }
+        tokio::spawn(scratch::keep_sweeping());
         tokio::spawn(follow_owners(store.clone()));
         tokio::spawn(intents::carry_out(
             store.clone(),
@@ -146,6 +149,7 @@ pub fn standalone(options: options::Standalone) -> Result<Ended> {
             Some(replicas),
         )
         .with_collector(FaultMetrics::Of(node.node.clone()))
+        .with_collector(TrimMetrics::Of(node.node.clone()))
         .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let services = services(
             Some(controller),
@@ -177,6 +181,7 @@ pub fn node(options: options::NodeCommand) -> Result<Ended> {
         let kubelet_dir = node.node.kubelet_dir().clone();
         let mut metrics = metrics(&journal, Some(controllers()), None, None)
             .with_collector(FaultMetrics::Of(node.node.clone()))
+            .with_collector(TrimMetrics::Of(node.node.clone()))
             .with_collector(VolumeMetrics::Of(node.node.disk_settings().clone()));
         let channel = channel.map(|folder| NodeChannel::new(folder, journal.clone()));
         if let Some(channel) = &channel {
@@ -336,6 +341,7 @@ pub fn agent(options: options::Agent) -> Result<Ended> {
         if !agent.wait_until_ready(signals).await? {
             return agent.stop().await;
         }
+        tokio::spawn(scratch::keep_sweeping());
         server.run(signals, Some(agent), side_services).await
     })
 }
@@ -360,6 +366,7 @@ async fn start_node(options: &options::Node) -> Result<(Journal, NodeBackend, Fl
     let settings = node.disk_settings().clone();
     let (policy, dir) = (options.io.flush_policy(), options.kubelet_dir.clone());
     let flush_guard = spawn_blocking(move || settings.start(policy, dir)).await?;
+    node.start_trims(options.io.trims());
     if let Err(error) = node.hide_all_keys() {
         tracing::warn!(%error, "the keys of existing connections stay readable in sysfs");
     }

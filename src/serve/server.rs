@@ -145,6 +145,7 @@ pub async fn serve<S: Store>(
             )
         })
         .unzip();
+    let own_node = services.node.as_ref().map(|side| side.node.clone());
     let mut admissions = None;
     let node = services.node.map(|side| {
         admissions = side.channel.map(|NodeChannel { folder, admissions }| {
@@ -169,6 +170,7 @@ pub async fn serve<S: Store>(
         })
     });
     let trace = TraceService {
+        node: own_node,
         admissions,
         journal: services.journal,
         calls: calls(),

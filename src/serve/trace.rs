@@ -1,4 +1,4 @@
-//! The Trace service, which returns the timelines of finished operations. Also converts them to and from the wire format.
+//! The Trace service, which returns the timelines of finished operations, and takes requests to trim. Also converts timelines to and from the wire format.
 
 use std::sync::Arc;
 
@@ -10,6 +10,8 @@ use zvolt_proto::trace as proto;
 use crate::csi::calls::{Calls, Work};
 use crate::csi::check;
 use crate::node::link::admissions::Admissions;
+use crate::node::trim::Outcome;
+use crate::node::{Error, Node};
 use crate::ops::timeline::StepRecord;
 use crate::ops::{Journal, Operation};
 
@@ -17,6 +19,7 @@ use crate::ops::{Journal, Operation};
 pub(super) struct TraceService {
     pub(super) journal: Journal,
     pub(super) calls: Calls,
+    pub(super) node: Option<Arc<Node>>,
     /// Only on a node with direct attach.
     pub(super) admissions: Option<Arc<Admissions>>,
     /// Turns true when the server stops.
@@ -76,6 +79,38 @@ impl proto::trace_server::Trace for TraceService {
         let answer = proto::GetChannelResponse { channel };
         self.calls.serve(request, |_| Ok(Work::Done(answer))).await
     }
+
+    async fn trim(
+        &self,
+        request: Request<proto::TrimRequest>,
+    ) -> Result<Response<proto::TrimResponse>, Status> {
+        let start = |message: proto::TrimRequest| {
+            let node = self.node.clone().ok_or_else(|| {
+                Error::failed_precondition("only the driver of a node trims: run this where the volume is mounted, or use kubectl zvolt trim")
+            })?;
+            let mut stop = self.stop.clone();
+            Ok(Work::read_only(move |deadline| async move {
+                tokio::select! {
+                    all = node.trim(message.volumes, deadline) => {
+                        Ok(proto::TrimResponse { volumes: all.into_iter().map(encode_trim).collect() })
+                    }
+                    _ = stop.wait_for(|stop| *stop) => Err(Error::unavailable("the driver is stopping: try again")),
+                }
+            }))
+        };
+        self.calls.serve(request, start).await
+    }
+}
+
+fn encode_trim((volume, outcome): (String, Outcome)) -> proto::VolumeTrim {
+    use proto::volume_trim::Outcome as Sent;
+    let outcome = Some(match outcome {
+        Outcome::Trimmed(free) => Sent::FreeBytes(free),
+        Outcome::Running(done) => Sent::PercentDone(done),
+        Outcome::Exempt(why) => Sent::Exempt(why.into()),
+        Outcome::Skipped(why) => Sent::Skipped(why),
+    });
+    proto::VolumeTrim { volume, outcome }
 }
 
 fn to_proto(operation: Operation) -> proto::Operation {

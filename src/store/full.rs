@@ -71,6 +71,7 @@ fn tuning() -> Tuning {
         replica_pool: "backup/k8s".into(),
         replica_host: "storage1".into(),
         replica_interval: "90s".into(),
+        trim_interval: "7d".into(),
         replica_group: "db".into(),
         io_limits: IoLimits {
             read_iops: 2000,

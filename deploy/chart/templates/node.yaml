@@ -85,6 +85,9 @@ spec:
             {{- else if $.Values.node.skipFlushes }}
             - --skip-flushes
             {{- end }}
+            {{- with $.Values.node.trimInterval }}
+            - --trim-interval={{ . }}
+            {{- end }}
             {{- if $.Values.node.connectAhead }}
             - --discover-from=/etc/zvolt/portals
             {{- end }}

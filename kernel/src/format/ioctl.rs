@@ -16,7 +16,10 @@ const XFS_IOC_FSGEOMETRY: Ioctl = nix::request_code_read!(b'X', 126, size_of::<X
 pub(super) struct XfsFsopGeom {
     /// Block size in bytes.
     pub(super) blocksize: u32,
-    _rtextsize_to_inodesize: [u32; 6],
+    _rtextsize: u32,
+    /// Size of an allocation group in blocks.
+    agblocks: u32,
+    _agcount_to_inodesize: [u32; 4],
     /// The largest share of the space that inodes may take, in per cent.
     pub(super) imaxpct: u32,
     /// Size of the data section in blocks.
@@ -35,6 +38,12 @@ pub(super) fn xfs_geometry(mount_root: BorrowedFd<'_>) -> Result<XfsFsopGeom, Er
     // SAFETY: the kernel writes one struct xfs_fsop_geom, whose size the request number carries.
     let code = unsafe { nix::libc::ioctl(fd, XFS_IOC_FSGEOMETRY, &raw mut geometry) };
     Errno::result(code).map(|_| geometry)
+}
+
+/// The size of an allocation group in bytes; `None` unless the filesystem is an XFS.
+pub(crate) fn xfs_group_bytes(mount_root: BorrowedFd<'_>) -> Option<u64> {
+    let geometry = xfs_geometry(mount_root).ok()?;
+    Some(u64::from(geometry.agblocks) * u64::from(geometry.blocksize))
 }
 
 /// Grows the data section to `blocks` blocks. The call also sets `imaxpct`, so the caller passes
@@ -59,6 +68,7 @@ mod tests {
     #[test]
     fn layouts_and_ioctl_numbers_match_the_c_headers() {
         assert_eq!(size_of::<XfsFsopGeom>(), 256);
+        assert_eq!(offset_of!(XfsFsopGeom, agblocks), 8);
         assert_eq!(offset_of!(XfsFsopGeom, imaxpct), 28);
         assert_eq!(offset_of!(XfsFsopGeom, datablocks), 32);
         assert_eq!(size_of::<XfsGrowfsData>(), 16);

@@ -33,6 +33,7 @@ use crate::probe::{self, Content, FsKind};
 
 pub(crate) use child::kill_with_parent;
 pub(crate) use fork_lock::FORK_LOCK;
+pub(crate) use ioctl::xfs_group_bytes;
 pub use options::{Ext4Options, Inodes, Options, XfsSetting, XfsValues};
 pub use repair::{Repair, repair_ext4};
 pub use replay::{Replay, replay_journal};

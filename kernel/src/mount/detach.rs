@@ -38,6 +38,7 @@ pub fn unmount_at(
     let before = mount_id_at(parent, name);
     let (answer, answered) = channel();
     spawn(move || {
+        crate::helper::wait_for_start();
         let outcome = unmount(&path, UnmountFlags::empty());
         drop(own_parent);
         // The receiver has gone if the deadline came first.

@@ -37,7 +37,7 @@ pub use discovery::{DISCOVERY_NQN, Discovery};
 pub use feature::{WriteProtect, set_write_protect, write_protect};
 pub use identify::{active_namespaces, nguid_at_target};
 pub use key_files::{HiddenControllers, hide_keys};
-pub use paths::{NamespacePath, has_path, is_multipath, paths_of};
+pub use paths::{NamespacePath, has_path, has_working_path, is_multipath, paths_of};
 pub use queue::{bound_head, bound_heads, bound_paths, bound_requests};
 pub use state_file::StateFile;
 pub use sysfs::{

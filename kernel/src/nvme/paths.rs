@@ -5,7 +5,7 @@ use std::path::Path;
 use uuid::Uuid;
 
 use super::queue::{disks_in, paths_to};
-use super::sysfs::controller_dir;
+use super::sysfs::{controller_dir, subsystem_of};
 use crate::attr::{check_name, read_if_present};
 use crate::error::SysError;
 
@@ -44,6 +44,34 @@ pub fn has_path(sys: &Path, controller: &str, block: &str) -> Result<bool, SysEr
         // The removal of a path begins by setting its size to zero (`nvme_ns_remove`).
         if read_if_present(&dir.join(disk).join("size"))?.is_some_and(|size| size != "0") {
             return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether a request for the namespace `block` would be sent at once, and not wait for a connection or the end of a pause.
+pub fn has_working_path(sys: &Path, block: &str) -> Result<bool, SysError> {
+    let nsid = read_if_present(&sys.join("block").join(check_name(block)?).join("nsid"))?;
+    for controller in subsystem_of(sys, block)?
+        .into_iter()
+        .flat_map(|found| found.controllers)
+    {
+        let dir = controller_dir(sys, &controller)?;
+        if read_if_present(&dir.join("state"))?.as_deref() != Some("live") {
+            continue;
+        }
+        for disk in paths_to(
+            &dir,
+            &controller,
+            block,
+            nsid.as_deref().unwrap_or_default(),
+        )? {
+            // Without native multipath, there is no such attribute.
+            if read_if_present(&dir.join(disk).join("ana_state"))?
+                .is_none_or(|state| state == "optimized")
+            {
+                return Ok(true);
+            }
         }
     }
     Ok(false)

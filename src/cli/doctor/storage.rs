@@ -12,8 +12,8 @@ use super::auto_assembled::LVM_FILTER;
 use super::machine::{Machine, read_settings};
 use super::write_caches::exported_zvols;
 use super::{nfs, space};
-use crate::cli::bench::io::scratch;
 use crate::model::names;
+use crate::serve::scratch;
 
 pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -44,7 +44,7 @@ pub(super) struct Kubectl {
     as_group: Vec<String>,
     /// How long to wait for each list, log or command in a pod, such as 20s or 2m
     #[arg(long, global = true, value_name = "TIME", default_value = "60s", value_parser = parse_timeout)]
-    request_timeout: Duration,
+    pub(super) request_timeout: Duration,
 }
 
 /// Why kubectl gave no answer.

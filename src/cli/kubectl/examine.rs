@@ -76,7 +76,11 @@ impl Explanation {
 }
 
 /// Reads the objects that belong to a subject. Returns them with the namespaces in which to look for it.
-fn read_for(common: &Common, session: &Session<'_>, subject: &Subject) -> Result<(Cluster, Scope)> {
+pub(super) fn read_for(
+    common: &Common,
+    session: &Session<'_>,
+    subject: &Subject,
+) -> Result<(Cluster, Scope)> {
     let scope = match &subject.namespace {
         Some(namespace) => Scope::Namespace(namespace.clone()),
         None => common.scope(),

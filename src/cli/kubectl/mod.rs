@@ -1,5 +1,5 @@
 //! `kubectl zvolt`: the commands that this program has when it is started under the name `kubectl-zvolt`. They run on a workstation, and
-//! change nothing in the cluster, except for `trash`.
+//! change nothing in the cluster, except for `trash` and `trim`.
 //!
 //! `client` runs kubectl, and `lists` reads objects with it. `cluster` holds what was read. `views`, `problems` and `subject` are pure
 //! functions of that. `machines` runs a command in the driver's pods, for `examine` and `bundle`.
@@ -22,6 +22,7 @@ mod subject;
 #[cfg(test)]
 mod tests;
 mod trash;
+mod trim;
 mod views;
 
 use std::ffi::OsStr;
@@ -50,9 +51,9 @@ const PROGRAM: &str = "kubectl-zvolt";
     version,
     max_term_width = 100,
     after_help = "\
-Without a command, it runs status. Only trash restore and trash purge change anything, and no command
-reads a Secret. They need kubectl, and use its configuration and its login. docs/kubectl.md lists the
-rights that they need."
+Without a command, it runs status. Only trim, trash restore and trash purge change anything, and no
+command reads a Secret. They need kubectl, and use its configuration and its login. docs/kubectl.md
+lists the rights that they need."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -137,6 +138,17 @@ Examples:
 Exit status: 0 nothing is wrong, 1 there are warnings or a machine could not be asked, 2 there are
 faults, 4 there is no such machine or object.")]
     Doctor(examine::Doctor),
+    /// Give the space of deleted files back to the pools now: run zvolt trim on the nodes of the volumes
+    #[command(after_help = "\
+Examples:
+    kubectl zvolt trim pvc/data -n shop
+    kubectl zvolt trim -A --request-timeout 30m
+
+A trim that takes longer than --request-timeout goes on.
+
+Exit status: 0 each volume is trimmed or exempt, 1 one was skipped or is still running, 4 there is no
+such object.")]
+    Trim(trim::Options),
     /// Collect versions, objects, Events, logs, checks and traces in an archive for a bug report, without secrets
     #[command(after_help = "\
 Examples:
@@ -195,6 +207,7 @@ pub(super) fn run() -> Exit {
         Command::Trash(command) => trash::run(&common, &command),
         Command::Explain(options) => examine::explain(&common, &options),
         Command::Doctor(options) => examine::doctor(&common, &options),
+        Command::Trim(options) => trim::run(&common, &options),
         Command::Bundle(options) => bundle::run(&common, &options),
     };
     outcome.unwrap_or_else(|error| {

@@ -10,6 +10,7 @@ use crate::controller::{AgentMetrics, Failover};
 use crate::model::storage_node::PoolStatus;
 use crate::node::io::VolumeMetrics;
 use crate::node::link::admissions::NodeChannel;
+use crate::node::trim::TrimMetrics;
 use crate::node::{Controllers, FaultMetrics};
 use crate::ops::{Journal, Timeline};
 use crate::serve::metrics::metrics;
@@ -59,6 +60,7 @@ fn report() -> String {
     let metrics = metrics
         .with_collector(channel)
         .with_collector(FaultMetrics::Example)
+        .with_collector(TrimMetrics::Example)
         .with_collector(VolumeMetrics::Example);
     let failover = Failover::after(std::time::Duration::MAX).metrics();
     metrics.with_collector(failover).encode().unwrap()

@@ -206,6 +206,7 @@ fn a_volume_of_the_other_mode_is_a_failed_precondition() {
             other_portals: Vec::new(),
             must_stay_open: false,
             io_limits: Default::default(),
+            trim_interval: None,
             namespace_uuid: Uuid::nil(),
             nguid: [1; 16],
             size_bytes: 1 << 30,

@@ -80,7 +80,7 @@ fn parse_host(text: &str) -> Option<String> {
     (is_one_name && (1..=256).contains(&text.len())).then(|| text.to_owned())
 }
 
-fn parse_interval(text: &str) -> Option<String> {
+pub(super) fn parse_interval(text: &str) -> Option<String> {
     parse_time(text, SHORTEST_INTERVAL.as_secs()..=LONGEST_INTERVAL)
 }
 

@@ -36,7 +36,11 @@ fn other_spellings_mean_the_same_as_the_documented_ones() {
         ("", " POOL = tank\n", BLOCK),
         ("", "PoolName=tank", BLOCK),
         ("", "democratic-csi.org/zfs/datasetParentName=tank", BLOCK),
-        (BLOCK, "Type=Block;TRANSPORT=NVMe-TCP;attach=Pooled", ""),
+        (
+            BLOCK,
+            "Type=Block;TRANSPORT=NVMe-TCP;attach=Pooled",
+            "attach=pooled",
+        ),
         (BLOCK, "fstype=XFS", "fsType=xfs"),
         (BLOCK, "Compression= LZ4 ", "compression=lz4"),
         (BLOCK, "compression=true", "compression=on"),

@@ -47,6 +47,7 @@ pub(super) const READ_IOPS: &str = "readIOPS";
 pub(super) const WRITE_IOPS: &str = "writeIOPS";
 pub(super) const READ_BANDWIDTH: &str = "readBandwidth";
 pub(super) const WRITE_BANDWIDTH: &str = "writeBandwidth";
+pub(super) const TRIM_INTERVAL: &str = "trimInterval";
 pub(super) const ENCRYPTION: &str = "encryption";
 pub(super) const KEY_ROTATION: &str = "keyRotation";
 pub(super) const KEY_RETENTION: &str = "keyRetention";
@@ -67,7 +68,7 @@ pub(super) const GID: &str = "gid";
 pub(super) const MODE: &str = "mode";
 
 /// All parameters.
-pub const TABLE: [Known; 39] = [
+pub const TABLE: [Known; 40] = [
     Known {
         key: POOL,
         values: "pools or datasets, such as tank or tank/k8s, with commas; required",
@@ -97,7 +98,7 @@ pub const TABLE: [Known; 39] = [
         values: "pooled (the default) or per-volume",
         meaning: "whether the volumes of a pool share a connection, or each has its own",
         given: Given::AtCreation,
-        note: "See [how volumes are attached](attach.md).",
+        note: "For a volume that is created with a replica, the default is per-volume. See [how volumes are attached](attach.md).",
     },
     Known {
         key: AUTHENTICATION,
@@ -224,6 +225,13 @@ pub const TABLE: [Known; 39] = [
         meaning: "limits a block volume's bytes written per second, on each node",
         given: Given::AnyTime,
         note: "See [limits](limits.md).",
+    },
+    Known {
+        key: TRIM_INTERVAL,
+        values: "a time from 30s to 90d, such as 12h or 7d, or off; 1d is the default",
+        meaning: "how often the space of deleted files goes back to the pool",
+        given: Given::AnyTime,
+        note: "See [trim](trim.md). Raw volumes and volumes of type filesystem ignore it.",
     },
     Known {
         key: ENCRYPTION,

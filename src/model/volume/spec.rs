@@ -181,6 +181,10 @@ pub struct Tuning {
     #[serde(skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 63)))]
     pub replica_group: String,
+    /// How often nodes trim the filesystem of a block volume, such as `12h` or `7d`, or `off`. If absent, their `--trim-interval` decides.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[cfg_attr(test, schemars(length(max = 8), pattern("^(off|[0-9]{1,7}[smhd])$")))]
+    pub trim_interval: String,
     /// How much each node may read from and write to a block volume. If absent, there are no limits.
     #[serde(skip_serializing_if = "IoLimits::is_empty")]
     pub io_limits: IoLimits,

@@ -83,6 +83,12 @@ impl<'a, T> Stage<'a, T> {
             deadline,
         })
     }
+
+    /// Removes a staging mount that is to be made anew.
+    fn unmount(&self) -> Result<(), Error> {
+        self.node.trims.stop(&self.request.volume, self.deadline)?;
+        self.staging.unmount_with_copies(self.deadline)
+    }
 }
 
 /// A NodePublishVolume call, with its staging and target paths resolved.

@@ -13,6 +13,7 @@ use tracing::Span;
 
 pub use self::checked::{PublishCall, StageCall};
 use super::link::admissions::{Admissions, Permit};
+use super::relocations::restore_confirmed_path;
 use super::{Node, PublishRequest, StageRequest, kubelet};
 use crate::model::error::{Error, ErrorKind, task_failed};
 use crate::model::publish::Published;
@@ -234,6 +235,7 @@ fn stage(
     deadline: Instant,
 ) -> Result<(), Error> {
     node.stage(request, deadline)?;
+    restore_confirmed_path(&**node, request, deadline);
     node.note_path(&request.staging_path, Some(&request.volume));
     node.clone().add_paths(request);
     Ok(())

@@ -1,5 +1,6 @@
 //! NodeUnpublishVolume and NodeUnstageVolume. These calls carry no publish context, so the same plan handles every kind of volume.
 
+mod abandoned;
 pub(crate) mod plan;
 mod unstage;
 mod users;
@@ -13,6 +14,7 @@ use zvolt_kernel::mount;
 use super::{Error, ErrorKind, Node};
 use crate::ops;
 
+pub(super) use abandoned::Abandoned;
 use plan::UnpublishStep;
 pub(super) use unstage::Caller;
 pub(super) use users::RecentFilesystems;

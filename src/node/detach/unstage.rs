@@ -72,6 +72,7 @@ impl Node {
                     if let Some(mounted) = observed.staging.device() {
                         self.lift_limits(volume, mounted.dev, None);
                     }
+                    self.trims.stop(volume, deadline)?;
                     self.recent_filesystems.add(volume);
                     staging.as_ref().map_or(Ok(()), |at| at.unmount(deadline))
                 }
@@ -110,7 +111,8 @@ impl Node {
             })
         })?;
         self.disk_settings.note_unstaged(volume);
-        Ok(())
+        // Somebody else may have removed the mount.
+        self.trims.stop(volume, deadline)
     }
 
     /// Whether the kernel still holds the volume, although its staging directory has no mount.

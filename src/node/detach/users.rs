@@ -118,6 +118,8 @@ impl Node {
         devices.extend(self.observer().share_of(volume).ok()?);
         let roots = self.config.roots.clone();
         let end = deadline.min(Instant::now() + NAMING_LIMIT);
+        // The helper of a trim is nobody to blame.
+        self.trims.stop(volume, end).ok()?;
         let search = bounded("users", end, move || {
             let _lock = lock;
             holders::holders_of(&roots, devices)

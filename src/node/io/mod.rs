@@ -39,6 +39,7 @@ use super::relocations::NamespaceName;
 use crate::model::io_limits::IoLimits;
 use crate::model::names::{self, Tag};
 use crate::model::publish::Target;
+use crate::model::trim::TrimInterval;
 use crate::ops::{Journal, Locked};
 
 /// Whether this node makes use of a permission to skip flushes.
@@ -218,6 +219,13 @@ impl DiskSettings {
             entry.handle.get_or_insert_with(|| volume.to_owned());
             entry.facts.instruct(sender, instruction);
         });
+    }
+
+    /// How often a volume is to be trimmed, if the controller or its agent says so.
+    pub(super) fn trim_interval(&self, volume: &str) -> Option<TrimInterval> {
+        let table = self.table.locked();
+        let facts = &table.volumes.get(&names::tag(volume))?.facts;
+        facts.newest_first().find_map(|given| given.trim_interval)
     }
 
     /// Withdraws everything that a sender has said.

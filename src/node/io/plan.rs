@@ -7,6 +7,7 @@ use zvolt_kernel::block::Disk;
 use zvolt_kernel::cgroup::Amounts;
 
 use crate::model::io_limits::IoLimits;
+use crate::model::trim::TrimInterval;
 use crate::node::relocations::NamespaceName;
 
 /// Who has sent an instruction.
@@ -25,6 +26,7 @@ pub(crate) struct Instruction {
     pub(crate) namespace: Option<NamespaceName>,
     pub(crate) nsid: u32,
     pub(crate) limits: IoLimits,
+    pub(crate) trim_interval: Option<TrimInterval>,
     pub(crate) may_skip_flushes: bool,
 }
 
@@ -156,7 +158,7 @@ impl Facts {
     }
 
     /// The instructions that are about this disk.
-    fn newest_first(&self) -> impl Iterator<Item = &Instruction> {
+    pub(super) fn newest_first(&self) -> impl Iterator<Item = &Instruction> {
         let all = self.instructions.iter().rev();
         all.filter(|(sender, given)| self.is_meant(sender, given))
             .map(|(_, given)| given)
@@ -193,6 +195,7 @@ mod tests {
 
     fn permission(number: u128, write_iops: u64) -> Option<Instruction> {
         Some(Instruction {
+            trim_interval: None,
             namespace: namespace(number),
             nsid: 7,
             limits: writes(write_iops),

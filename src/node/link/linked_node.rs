@@ -160,8 +160,8 @@ impl LinkedNode for Node {
     }
 
     fn leave_former_hosts(&self, list: &ByVolume) -> Result<bool, Error> {
-        self.shut_down_lost_shares(list)
-            .and(self.tidy_controllers(list))
+        let has_controllers = self.tidy_controllers(list);
+        Ok(self.shut_down_lost_shares(list)? | has_controllers?)
     }
 
     fn release(&self, volume: &str, staging: StagingMount, deadline: Instant) -> Result<(), Error> {
@@ -181,6 +181,7 @@ impl LinkedNode for Node {
 
     fn instruct(&self, sender: &Sender, volume: &str, instruction: Option<Instruction>) {
         self.disk_settings.instruct(sender, volume, instruction);
+        self.trims.note_instructed(volume);
     }
 
     fn withdraw_all(&self, sender: &Sender) {

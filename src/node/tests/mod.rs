@@ -55,6 +55,7 @@ fn target(content: Content) -> Target {
         other_portals: Vec::new(),
         must_stay_open: false,
         io_limits: Default::default(),
+        trim_interval: None,
         namespace_uuid: Uuid::from_u128(1),
         nguid: [1; 16],
         size_bytes: 1 << 30,

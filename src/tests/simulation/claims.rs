@@ -79,14 +79,10 @@ pub(super) struct State {
     /// When the running failover was written, and the moment up to which it promises the data.
     pub failover: Option<(i64, i64)>,
     pub has_failed_over: bool,
-    /// The nodes that had its pods when a failover began.
-    pub nodes_at_failover: Vec<usize>,
     /// The hosts of the copies that its Volume listed when it was deleted.
     pub last_copies: Vec<String>,
     /// The UIDs of its Volumes that were removed before they were Ready.
     pub withdrawn: Vec<String>,
-    /// When its last move began to switch.
-    pub switched_at: Duration,
     pub was_resynced: bool,
     /// The store was restored to before its last arrival, and nobody has asked for a failover since. So none may lose anything.
     pub is_rewound: bool,
@@ -175,7 +171,16 @@ impl Claim {
             (true, "csi.storage.k8s.io/pvc/namespace", NAMESPACE),
             (is_nfs, "type", "filesystem"),
             (is_nfs, "nfsExportCIDRs", "192.0.2.0/24"),
-            (!is_nfs && !class.is_pooled, "attach", "per-volume"),
+            (
+                !is_nfs && !class.is_pooled && !class.has_replica,
+                "attach",
+                "per-volume",
+            ),
+            (
+                !is_nfs && class.is_pooled && class.has_replica,
+                "attach",
+                "pooled",
+            ),
             (class.is_write_back, "sync", "standard"),
             (
                 class.keeps_deleted,

@@ -31,8 +31,8 @@ pub(super) struct Active {
     /// For each host with a nearly full pool, the size at which its copies have taken all the rest.
     pub nearly_full: BTreeMap<usize, u64>,
     pub has_foreign_snapshots: bool,
-    /// Whether a failover has had `--host-is-off`.
-    pub has_declared_off: bool,
+    /// Whether a volume of a pooled class was failed over with `--host-is-off`.
+    pub has_ended_pooled: bool,
     /// Until when each host lacks keys.
     sealed_until: [Duration; 3],
 }

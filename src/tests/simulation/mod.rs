@@ -11,6 +11,7 @@
 
 mod claims;
 mod cluster;
+mod connections;
 mod disks;
 mod failovers;
 mod faults;

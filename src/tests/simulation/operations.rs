@@ -191,7 +191,6 @@ pub(super) async fn fail_over(
 ) -> requests::Result<Vec<PodRestart>> {
     let store = &*cluster.api.client("");
     let setting = &Setting::default();
-    cluster.faults.locked().has_declared_off |= !request.host_is_off.is_empty();
     let draft = plan(&Observed::read(store, setting).await?, request)?;
     let found = check(
         store,
@@ -207,6 +206,8 @@ pub(super) async fn fail_over(
     let mut restarts = Vec::new();
     for failover in plan(&Observed::read(store, setting).await?, request)?.failovers {
         let claim = cluster.claim(&failover.volume.metadata.name).unwrap();
+        cluster.faults.locked().has_ended_pooled |=
+            claim.class.is_pooled && !request.host_is_off.is_empty();
         restarts.extend(claim.state.locked().pods.iter().filter_map(|pod| {
             let pod = cluster.api.pod(&pod.name)?;
             Some(PodRestart {

@@ -9,11 +9,11 @@ use tokio::task::JoinHandle;
 
 use super::claims::Claim;
 use super::cluster::{Cluster, number_in};
-use super::history::{Fault, Kind, Operation};
+use super::history::Operation;
 use super::known::Known;
 use super::ledger::moment;
-use super::network::{HOSTS, NODES};
-use super::{faults, leftovers, operations, restores, trash};
+use super::network::HOSTS;
+use super::{leftovers, operations, restores, trash};
 use crate::model::names;
 use crate::model::volume::Relocation;
 use crate::model::volume::copies::{CopyState, parse_moment};
@@ -58,14 +58,7 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         })
     };
     let since = moment();
-    if wait(PRUNED_AFTER, || find_problem(since, &operations))
-        .await
-        .is_some()
-    {
-        claims
-            .iter()
-            .for_each(|claim| reboot_hanging_nodes(cluster, claim, since));
-    }
+    wait(PRUNED_AFTER, || find_problem(since, &operations)).await;
     require("recovery", || trash::find_blocked(cluster)).await;
     cluster
         .hosts
@@ -226,26 +219,6 @@ async fn check_keys(cluster: &Cluster) {
     };
     if let Some(key) = wait(PRUNED_AFTER, find).await {
         sim::violate("clean-up", format_args!("the key {key} is left"));
-    }
-}
-
-fn reboot_hanging_nodes(cluster: &Arc<Cluster>, claim: &Claim, since: i64) {
-    let state = claim.state.locked();
-    for pod in state.pods.iter().filter(|_| claim.class.kind == Kind::Nfs) {
-        if pod.confirmed_at.load(Relaxed) < since
-            && state.nodes_at_failover.contains(&pod.node)
-            && cluster
-                .hosts
-                .iter()
-                .any(|host| host.has_rebooted() && !host.serves_nfs())
-        {
-            Known::NfsPodHangsAfterFailover.found(cluster);
-            faults::begin(
-                cluster,
-                Fault::PowerCut(NODES[pod.node], Duration::ZERO),
-                Duration::from_secs(5),
-            );
-        }
     }
 }
 

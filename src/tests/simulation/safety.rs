@@ -99,16 +99,11 @@ pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, err
     if claim.state.locked().may_fail(began) {
         return;
     }
-    let is_new_at_switch =
-        claim.state.locked().switched_at.abs_diff(began) < Duration::from_secs(4);
-    if !claim.class.is_pooled && is_new_at_switch && error.starts_with("namespace gone") {
-        Known::RestageInSwitch.found(cluster);
-        claim.allow_failure(Duration::ZERO);
-    } else if claim.class.is_pooled
+    // Linux cannot fail the requests of one namespace, so a pooled volume takes its connection with it. The command warns of that.
+    if claim.class.is_pooled
         && error.ends_with("has failed over from its host")
-        && cluster.faults.locked().has_declared_off
+        && cluster.faults.locked().has_ended_pooled
     {
-        Known::FailoverEndsNeighbours.found(cluster);
         claim.allow_failure(Duration::ZERO);
     } else {
         sim::violate(
@@ -203,9 +198,6 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
 }
 
 fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
-    if old.switch().is_none() && new.switch().is_some() {
-        state.switched_at = sim::elapsed();
-    }
     state.was_resynced |= new.spec.resyncs > 0;
     if new.is_deleting() {
         state
@@ -237,9 +229,6 @@ fn follow_failover(claim: &Claim, old: &Volume, new: &Volume) {
                     .unwrap_or_else(moment),
             ));
             state.has_failed_over = true;
-
-            let nodes = Vec::from_iter(state.pods.iter().map(|pod| pod.node));
-            state.nodes_at_failover.extend(nodes);
         }
         None => {
             let Some((began, promised)) = state.failover.take() else {

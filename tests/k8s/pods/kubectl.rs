@@ -230,6 +230,9 @@ impl Workstation {
                 && answer["report"][0]["volume"] == handle;
             self.expect(holds, &format!("the status {status} from {node}"), &output);
         }
+        self.expect_output("trim pvc/data", &[0], &["node0 trimmed"]);
+        self.expect_output("trim -A", &[0], &["node0 trimmed", "exempt"]);
+        self.expect_output("trim pvc/nothing", &[4], &[]);
         // What the doctor finds depends on the lab's machines.
         let summaries = ["on node0 (node)", "on node1 (node)", "on storage0 (agent)"];
         self.expect_output("doctor", &[0, 1, 2], &summaries);

@@ -347,9 +347,10 @@ impl<'a> Member<'a> {
                     .map(|access| format!("--setenv={access} ")),
             )
             .collect();
+        // A trim at a random moment would disturb the tests that count blocks or system calls.
         format!(
             "systemd-run --quiet --collect --unit={} --service-type=notify --property=TimeoutStartSec=300 \
-             --property=KillMode=process --setenv=RUST_LOG=zvolt=debug {environment}{}{}",
+             --property=KillMode=process --setenv=RUST_LOG=zvolt=debug --setenv=ZVOLT_TRIM_DELAY=86400 {environment}{}{}",
             self.unit,
             self.prefix,
             self.command()

@@ -11,6 +11,7 @@ mod pgbench;
 mod plot;
 mod report;
 mod series;
+mod trim;
 mod tuning;
 mod volumes;
 
@@ -36,6 +37,8 @@ pub enum Part {
     Pgbench,
     /// Commits beside a volume that writes all it can, with and without a limit
     Neighbour,
+    /// Commits while their volume is trimmed, and while it is not
+    Trim,
     /// The settings of NVMe/TCP, ZFS and NFS, one at a time; has no bars
     Tuning,
     /// The number of I/O queues, on machines with two CPUs; has no bars
@@ -60,6 +63,7 @@ pub fn run(parts: &[Part], rounds: usize) -> Result<Report> {
                 Part::Jobs => paths::jobs(&volumes, rounds, &mut report),
                 Part::Pgbench => paths::pgbench(&volumes, few, &mut report),
                 Part::Neighbour => neighbour::measure(&volumes, &mut report),
+                Part::Trim => trim::measure(&volumes, &mut report),
                 Part::Tuning => tuning::settings(&volumes, few, &mut report),
                 Part::Queues => tuning::queues(&volumes, few, &mut report),
             }?;

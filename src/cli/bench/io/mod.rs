@@ -1,13 +1,13 @@
 //! `zvolt bench --io`: measures commits, reads and writes, on scratch zvols or on scratch files in mounted volumes.
 
 mod place;
-pub(in crate::cli) mod scratch;
+mod scratch;
 
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -19,6 +19,7 @@ use self::place::Place;
 use crate::cli::current_thread_runtime;
 use crate::cli::output::{self, Output, print, print_json};
 use crate::model::names;
+use crate::serve::scratch::repeat_while;
 
 const SYS: &str = "/sys";
 const MIB: u64 = 1 << 20;
@@ -250,18 +251,6 @@ fn stop_at_signals() -> Result<()> {
     Ok(())
 }
 
-/// Repeats an attempt while its outcome `is_early`, for at most `limit`. Returns the last outcome.
-fn repeat_while<T>(limit: Duration, attempt: impl Fn() -> T, is_early: impl Fn(&T) -> bool) -> T {
-    let started = Instant::now();
-    loop {
-        let outcome = attempt();
-        if !is_early(&outcome) || started.elapsed() >= limit {
-            return outcome;
-        }
-        thread::park_timeout(Duration::from_millis(100));
-    }
-}
-
 fn parse_pool(text: &str) -> Result<String, &'static str> {
     let name = text.trim_end_matches('/');
     names::is_base(name)
@@ -278,7 +267,7 @@ fn split_unit(text: &str) -> Option<(f64, String)> {
     ))
 }
 
-fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+pub(in crate::cli) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     let expected = "expected a time from 100ms to 1h, such as 10s or 2m";
     let (number, unit) = split_unit(text).ok_or(expected)?;
     let seconds = match unit.as_str() {

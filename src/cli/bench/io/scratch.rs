@@ -4,10 +4,10 @@
 //! Everything has a fixed name or address, by which the next run finds what a killed one has left.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::{
@@ -25,21 +25,16 @@ use zvolt_kernel::zfs::{self, Zfs, ZvolSpec};
 use zvolt_kernel::{attr, module};
 
 use super::place::{Place, unnamed_file};
-use super::{BY_HAND, MIB, SYS, note, repeat_while};
+use super::{BY_HAND, MIB, SYS, note};
 use crate::model::parameters::DEFAULT_BLOCK;
+use crate::serve::scratch::{
+    ADDRESS, MARK, NQN_PREFIX, TIMEOUT, open_lock, remove, repeat_while, zvols_in,
+};
 use crate::zvols;
 
 const DEV: &str = "/dev";
-/// The user property without which no zvol is destroyed (rule 15).
-pub(in crate::cli) const MARK: &str = "zvolt-bench:scratch";
-/// How the NQNs of the subsystems and hosts begin.
-pub(in crate::cli) const NQN_PREFIX: &str = "nqn.2014-08.org.nvmexpress:zvolt-bench-io:";
-/// The address of the ports: a loopback address that nobody else is likely to use.
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 122, 118, 1);
 /// The size to which a node limits its requests.
 const MAX_REQUEST_KIB: u32 = 1024;
-/// How long a device may take to appear, and udev to close one.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whose settings an export and its connection have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,21 +50,6 @@ struct Scratch {
     raw: String,
     /// The zvol with a filesystem.
     formatted: String,
-}
-
-/// The names of the scratch zvols in a pool or dataset: the raw one, and the one with a filesystem.
-pub(in crate::cli) fn zvols_in(pool: &str) -> [String; 2] {
-    ["raw", "ext4"].map(|kind| format!("{pool}/zvolt-bench-{kind}"))
-}
-
-/// Opens what a run keeps locked. This folder is the same one in every container, and locking it leaves no file behind.
-fn open_lock() -> std::io::Result<File> {
-    File::open(Path::new(NVMET).join("ports"))
-}
-
-/// Whether a benchmark is using scratch zvols on this machine.
-pub(in crate::cli) fn is_running() -> bool {
-    open_lock().is_ok_and(|lock| lock.try_lock_shared().is_err())
 }
 
 /// Removes what a killed run has left.
@@ -94,7 +74,7 @@ fn lock_and_clean(pool: &str) -> Result<(Scratch, File)> {
     let lock = open_lock().context("there is no NVMe target: run modprobe nvmet-tcp")?;
     lock.try_lock()
         .context("another zvolt bench --io --pool is running here: wait until it has ended")?;
-    for dataset in scratch.remove()? {
+    for dataset in remove(&scratch.zfs, pool)? {
         note(&format!("removed {dataset}, which an earlier run had left"));
     }
     Ok((scratch, lock))
@@ -108,8 +88,7 @@ pub(super) fn with_places(
 ) -> Result<()> {
     let (scratch, _lock) = lock_and_clean(pool)?;
     let outcome = scratch.make(pool, size).and_then(|places| measure(&places));
-    let removed = scratch
-        .remove()
+    let removed = remove(&scratch.zfs, pool)
         .context("the scratch zvols are left: to remove them, run this again with --clean");
     if let (Err(error), Err(_)) = (&outcome, &removed) {
         note(&format!("zvolt: {error:#}"));
@@ -262,43 +241,6 @@ impl Scratch {
             Ok(node)
         };
         repeat_while(TIMEOUT, find_disk, |found| found.is_err())
-    }
-
-    /// Removes whatever exists of this run or an earlier one. Returns the zvols that it has destroyed.
-    fn remove(&self) -> Result<Vec<&str>> {
-        for controller in nvme::controllers(Path::new(SYS))? {
-            if controller.host_nqn.starts_with(NQN_PREFIX) {
-                nvme::delete_observed(Path::new(SYS), &controller)?;
-            }
-        }
-        for nqn in self.target.subsystems()? {
-            if nqn.starts_with(NQN_PREFIX) {
-                self.target.remove_subsystem(&nqn)?;
-            }
-        }
-        for (id, portal) in self.target.tcp_ports()? {
-            if portal.ip() == ADDRESS {
-                self.target.remove_port(id)?;
-            }
-        }
-        let mut destroyed = Vec::new();
-        for dataset in [self.raw.as_str(), self.formatted.as_str()] {
-            if !self.zfs.exists(dataset)? {
-                continue;
-            }
-            ensure!(
-                self.zfs.properties(dataset)?.contains_key(MARK),
-                "{dataset} exists, and is not marked as a scratch zvol: rename or destroy it, or give another --pool"
-            );
-            // udev opens a device for a moment after a writer has closed it.
-            repeat_while(
-                TIMEOUT,
-                || self.zfs.destroy(dataset),
-                |outcome| matches!(outcome, Err(zfs::Error::Busy { .. })),
-            )?;
-            destroyed.push(dataset);
-        }
-        Ok(destroyed)
     }
 }
 

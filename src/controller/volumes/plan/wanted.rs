@@ -19,7 +19,7 @@ use crate::model::volume::{
     AttachMode, Claim, DeletionPolicy, FINALIZER, FsType, Metadata, NfsRootUser, RootDirectory,
     Tuning, Volume, VolumeMode, VolumeSpec, VolumeStatus, VolumeType,
 };
-use crate::model::{authentication, names, quote};
+use crate::model::{authentication, names, quote, trim};
 
 /// What a caller asks of a new volume. A malformed part comes as its error, because the faults of the classes are reported first.
 #[derive(Debug)]
@@ -53,6 +53,7 @@ pub struct WantedVolume {
     /// Empty for a copy, which inherits its source's filesystem.
     mkfs_options: Vec<String>,
     attach: AttachMode,
+    is_attach_explicit: bool,
     authentication: Option<authentication::Method>,
     pub tuning: Tuning,
     deletion_policy: DeletionPolicy,
@@ -114,6 +115,7 @@ impl WantedVolume {
             pools: parameters.pools,
             reach,
             attach: parameters.attach,
+            is_attach_explicit: parameters.is_attach_explicit,
             authentication: parameters.authentication,
             tuning: changes.apply(&parameters.tuning),
             deletion_policy: parameters.deletion_policy,
@@ -220,12 +222,12 @@ impl WantedVolume {
             vol_block_size: layout.block.map(vol_block_size).unwrap_or_default(),
             volume_mode: self.volume_mode,
             wants_filesystem: false,
-            tuning: self.tuning.clone(),
+            tuning: self.tuning_of_new_volume(),
             tuning_before: None,
             mkfs_options: self.mkfs_options.clone(),
             encryption_key_ref: self.key_ref(layout, reservation.pool_guid.as_deref()),
             transport: Default::default(),
-            attach: self.attach,
+            attach: self.attach_of_new_volume(),
             authentication: self.authentication,
             pool: String::new(),
             base_dataset: None,
@@ -255,6 +257,26 @@ impl WantedVolume {
             metadata,
             spec,
             status: VolumeStatus::default(),
+        }
+    }
+
+    /// The default of `trimInterval` is stored, which tells a new volume from those of earlier releases. A raw volume gets it too, since it
+    /// may be mounted later.
+    fn tuning_of_new_volume(&self) -> Tuning {
+        let mut tuning = self.tuning.clone();
+        if self.volume_type == VolumeType::Block && tuning.trim_interval.is_empty() {
+            trim::DEFAULT.clone_into(&mut tuning.trim_interval);
+        }
+        tuning
+    }
+
+    /// A failover from a dead host ends the volume's connection. So by default, a volume with a replica shares it with no other.
+    fn attach_of_new_volume(&self) -> AttachMode {
+        let has_replica =
+            self.volume_type == VolumeType::Block && !self.tuning.replica_pool.is_empty();
+        match has_replica && !self.is_attach_explicit {
+            true => AttachMode::PerVolume,
+            false => self.attach,
         }
     }
 
@@ -344,7 +366,7 @@ impl WantedVolume {
                 spec.mkfs_options.join(" "),
                 self.mkfs_options.join(" ")
             ))
-        } else if spec.attach != self.attach {
+        } else if spec.attach != self.attach && spec.attach != self.attach_of_new_volume() {
             Some(format!(
                 "its attach is {}, not {}",
                 spec.attach.as_str(),
@@ -374,7 +396,10 @@ impl WantedVolume {
                 "its volBlockSize is {}, not {other}",
                 spec.vol_block_size
             ))
-        } else if spec.tuning != self.tuning && existing.metadata.generation == 1 {
+        } else if spec.tuning != self.tuning
+            && spec.tuning != self.tuning_of_new_volume()
+            && existing.metadata.generation == 1
+        {
             // Compare the properties only in generation 1. Later, ControllerModifyVolume may have changed them.
             Some(format!(
                 "its properties are {:?}, not {:?}",

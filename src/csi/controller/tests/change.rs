@@ -224,6 +224,7 @@ async fn a_modify_is_idempotent_and_changes_only_the_named_properties() {
     cluster.modify("sync", "always").await.unwrap();
     cluster.modify("refreservation", "auto").await.unwrap();
     let expected = Tuning {
+        trim_interval: "1d".into(),
         compression: "lz4".into(),
         sync: "always".into(),
         provisioning: Provisioning::Thick,

@@ -118,6 +118,40 @@ async fn without_a_volume_move_a_clone_of_a_clone_must_be_in_the_pool_of_its_cla
 }
 
 #[tokio::test]
+async fn a_volume_matches_its_request_with_the_defaults_of_this_release_and_of_earlier_ones() {
+    use crate::model::volume::AttachMode::{PerVolume, Pooled};
+    let cluster = two_hosts().await;
+    let request = class("v", "replicaPool=backup");
+    for _ in 0..2 {
+        cluster.create(&request).await.unwrap();
+    }
+    let mut old = cluster
+        .controller
+        .find_volume("v", deadline())
+        .await
+        .unwrap();
+    assert_eq!(old.spec.attach, PerVolume);
+    assert_eq!(old.spec.tuning.trim_interval, "1d");
+    for other in ["attach=pooled", "trimInterval=off"] {
+        let refused = cluster
+            .create(&class("v", &format!("replicaPool=backup {other}")))
+            .await;
+        assert_refused(refused, ErrorKind::AlreadyExists, "differs");
+    }
+    old.spec.attach = Pooled;
+    old.spec.tuning.trim_interval.clear();
+    let upgraded = two_hosts().await;
+    upgraded
+        .controller
+        .store
+        .volumes()
+        .create(old)
+        .await
+        .unwrap();
+    upgraded.create(&request).await.unwrap();
+}
+
+#[tokio::test]
 async fn replica_group_stays_in_one_pool() {
     const GROUP: &str = "replicaPool=tank replicaGroup=db";
     let cluster = two_hosts().await;

@@ -33,6 +33,7 @@ pub(crate) fn publish(
         timeline.step(RESTAGE, || {
             // If the mount's device is gone, leave the mount in place. The stage replaces it after it has attached the volume.
             if !observed.staging.is_gone() {
+                node.trims.stop(&request.stage.volume, deadline)?;
                 staging.unmount_with_copies(deadline)?;
             }
             let published = Published::Device(request.stage.target.clone());
@@ -89,6 +90,9 @@ pub(crate) fn publish(
         let stage = &request.stage;
         node.disk_settings
             .note_published(&stage.volume, &stage.target, device_kind, device);
+    }
+    if let Some(device) = staged {
+        node.trim_later(request, device);
     }
     Ok(observed.device.filter(|disk| raw == Some(*disk)))
 }

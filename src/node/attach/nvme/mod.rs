@@ -3,6 +3,7 @@
 pub(crate) mod connection;
 pub(crate) mod disconnect;
 mod discovery;
+mod empty;
 pub(crate) mod gates;
 mod in_flight;
 pub(crate) mod left_behind;

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use zvolt_kernel::nvme::{self, StateFile};
 use zvolt_kernel::{SysError, net};
 
+use super::empty::EmptyControllers;
 use crate::node::Node;
 
 /// The files of further controllers are opened anew each time, because a container may have only 1,024 descriptors.
@@ -28,13 +29,16 @@ impl Node {
     /// Watches the reconnects of this node's controllers for as long as the process runs.
     pub async fn guard_reconnects(self: Arc<Self>) {
         let mut states = BTreeMap::new();
+        let mut empty = EmptyControllers::default();
         let mut guarded = BTreeSet::new();
         let mut guards = JoinSet::new();
         // The kernel waits for the reconnect delay first, so we see each attempt before it can have been silent for long.
         let period =
             Duration::from_secs(self.config.reconnect_delay.into()) + self.tenths_of_keep_alive(4);
         loop {
-            for (portal, state) in self.reconnecting(&mut states) {
+            let (with_disks, without) = self.reconnecting(&mut states);
+            self.delete_empty_controllers(&mut empty, without);
+            for (portal, state) in with_disks {
                 if guarded.insert(portal) {
                     guards.spawn(self.clone().guard_portal(portal, state));
                 }
@@ -51,13 +55,15 @@ impl Node {
         Duration::from_secs(self.config.keep_alive_tmo.into()) * tenths / 10
     }
 
-    /// For each portal, a controller that is connecting and has disks to lose. `states` keeps a file open for each controller.
+    /// For each portal, a controller that is connecting and has disks to lose; and all that are connecting and have none.
+    /// `states` keeps a file open for each controller.
     fn reconnecting(
         &self,
         states: &mut BTreeMap<String, Arc<StateFile>>,
-    ) -> BTreeMap<SocketAddr, Arc<StateFile>> {
+    ) -> (BTreeMap<SocketAddr, Arc<StateFile>>, Vec<nvme::Controller>) {
         let sys = &self.config.roots.sys;
         let mut found = BTreeMap::new();
+        let mut empty = Vec::new();
         let mut known = std::mem::take(states);
         for name in self.devices.controller_names() {
             let read = |file: Arc<StateFile>| Some((file.is_connecting().ok()?, file));
@@ -69,16 +75,20 @@ impl Node {
             if is_connecting
                 && let Ok(Some(controller)) = nvme::controller(sys, &name)
                 && let Some(portal) = controller.portal()
-                && nvme::paths_of(sys, &name).is_ok_and(|paths| !paths.is_empty())
+                && let Ok(paths) = nvme::paths_of(sys, &name)
             {
-                // One is enough, because the guard protects all connections to the portal, and is renewed when it ends.
-                found.insert(portal, file.clone());
+                if paths.is_empty() {
+                    empty.push(controller);
+                } else {
+                    // One is enough, because the guard protects all connections to the portal, and is renewed when it ends.
+                    found.insert(portal, file.clone());
+                }
             }
             if states.len() < MAX_OPEN_FILES {
                 states.insert(name, file);
             }
         }
-        found
+        (found, empty)
     }
 
     /// Looks for stalls until this controller is live or gone. Returns the portal.

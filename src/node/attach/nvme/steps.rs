@@ -83,7 +83,7 @@ impl<'a> StageRun<'a> {
             Step::Device(NvmeStep::AwaitNamespace) => self.await_namespace(node, deadline),
             Step::Device(NvmeStep::Verify) => self.verify(node, deadline),
             Step::Device(NvmeStep::LimitRequestSize) => self.limit_request_size(node, deadline),
-            Step::Unmount => self.stage.staging.unmount_with_copies(deadline),
+            Step::Unmount => self.stage.unmount(),
             Step::MakeDirectory => self.stage.staging.make_directory(),
             Step::Mount => self.device.mount(),
             Step::Grow => self.device.grow(),

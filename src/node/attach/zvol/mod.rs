@@ -48,7 +48,7 @@ impl Attach for Zvol {
             }
             Step::Device(ZvolStep::Verify) => verify(stage, &mut device),
             Step::Device(ZvolStep::SetAccess(access)) => set_access(stage, &device, *access),
-            Step::Unmount => stage.staging.unmount_with_copies(stage.deadline),
+            Step::Unmount => stage.unmount(),
             Step::MakeDirectory => stage.staging.make_directory(),
             Step::Mount => device.mount(),
             Step::Grow => device.grow(),

@@ -19,6 +19,7 @@ use crate::channel::ADDRESSES_KEY;
 use crate::channel::notice::{MOUNT_REPORTS_KEY, Notice};
 use crate::model::io_limits::IoLimits;
 use crate::model::names::is_handle;
+use crate::model::trim::TrimInterval;
 use crate::model::volume::DirectAdmission;
 use crate::node::io::{Instruction, Sender};
 use crate::node::link::LinkedNode;
@@ -135,6 +136,7 @@ async fn follow_once(
         let instruction = match &notice {
             Some(Notice::Admitted { context, .. }) => Some(Instruction {
                 limits: IoLimits::in_context(context),
+                trim_interval: TrimInterval::in_context(context),
                 ..Instruction::default()
             }),
             _ => None,

@@ -63,9 +63,11 @@ pub(super) fn answer(
     let timeout = PATH_TIMEOUT.min(Duration::from_millis(message.timeout_millis.into()));
     let request = message.request;
     let outcome = match decode_request(message) {
-        Some(asked) => node
-            .confirm_path(host, &asked, clock::now() + timeout)
-            .map_err(|error| error.message),
+        Some(asked) => {
+            node.relocations().note_request(host, &asked);
+            node.confirm_path(host, &asked, clock::now() + timeout)
+                .map_err(|error| error.message)
+        }
         None => Err("its driver does not understand the request: upgrade it".to_owned()),
     };
     proto::PathAnswer {

@@ -12,6 +12,7 @@ use crate::model::io_limits::IoLimits;
 use crate::model::names::is_handle;
 use crate::model::quote;
 use crate::model::subsystem::pool_with_keys;
+use crate::model::trim::TrimInterval;
 use crate::node::io::{Instruction, Sender};
 use crate::node::link::LinkedNode;
 use crate::ops::clock;
@@ -33,6 +34,7 @@ pub fn decode(message: proto::VolumeIo) -> Option<Instruction> {
     let instruction = Instruction {
         namespace,
         nsid: message.nsid,
+        trim_interval: TrimInterval::parse(&message.trim_interval),
         limits: match message.limits.as_str() {
             "" => IoLimits::default(),
             text => IoLimits::parse(text)?,

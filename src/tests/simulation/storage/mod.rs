@@ -224,10 +224,6 @@ impl StorageMachine {
         self.nfsd.lock().unwrap().request(node, share_path, request)
     }
 
-    pub(crate) fn has_rebooted(&self) -> bool {
-        self.boots.load(Relaxed) > 0
-    }
-
     pub(crate) fn serves_nfs(&self) -> bool {
         self.nfsd.lock().unwrap().is_running
     }

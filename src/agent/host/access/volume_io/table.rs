@@ -41,6 +41,7 @@ struct Entry {
     pool: u64,
     dataset: String,
     limits: IoLimits,
+    trim_interval: String,
     nodes: BTreeMap<String, Attachment>,
     proof: Proof,
     /// When its nodes were first asked to flush, while a change of `sync` waits for them.
@@ -96,6 +97,7 @@ impl Entry {
             pool: volume.status.pool_guid.as_deref()?.parse().ok()?,
             dataset: volume.dataset(),
             limits: volume.spec.tuning.io_limits,
+            trim_interval: volume.spec.tuning.trim_interval.clone(),
             nodes: remote
                 .chain(local)
                 .filter(|(host, _)| volume.is_published(host))
@@ -114,6 +116,7 @@ impl Entry {
             namespace: attachment.namespace.clone(),
             nsid: attachment.nsid,
             limits: self.limits.to_string(),
+            trim_interval: self.trim_interval.clone(),
             skip_flushes: false,
             is_gone: false,
         }

@@ -17,6 +17,7 @@ use crate::node::decisions::nvme_plan::{NvmeStep, device_steps};
 use crate::node::decisions::publish_plan::{self, LayerState, PublishState};
 use crate::node::decisions::stage_plan::{self, StageState, Step};
 use crate::node::decisions::{DeviceKind, ExpectedDevice, any_live};
+use crate::node::relocations::restore_confirmed_path;
 use crate::node::{Error, PublishRequest, StageRequest};
 use crate::ops::clock;
 use crate::tests::simulation::io::{Answer, Request};
@@ -45,7 +46,9 @@ impl Driver {
         match request.target.clone() {
             Published::Device(target) => self.stage_device(&request.with_target(target), deadline),
             Published::Share(target) => self.stage_share(&request.with_target(target), deadline),
-        }
+        }?;
+        restore_confirmed_path(self, request, deadline);
+        Ok(())
     }
 
     pub(super) fn publish(

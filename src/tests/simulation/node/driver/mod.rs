@@ -149,8 +149,7 @@ impl LinkedNode for Driver {
     fn add_paths(self: Arc<Self>, _: &StageRequest<Published>) {}
 
     fn leave_former_hosts(&self, list: &ByVolume) -> Result<bool, Error> {
-        self.shut_down_lost_shares(list);
-        Ok(self.tidy_controllers(list))
+        Ok(self.tidy_controllers(list) | self.shut_down_lost_shares(list))
     }
 
     fn release(&self, volume: &str, staging: StagingMount, deadline: Instant) -> Result<(), Error> {

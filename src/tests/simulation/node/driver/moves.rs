@@ -8,6 +8,7 @@ use zvolt_kernel::nvme::Controller;
 
 use super::Driver;
 use crate::model::authentication::Guest;
+use crate::model::publish::SharedTarget;
 use crate::node::Error;
 use crate::node::decisions::connection::{Entrance, initiator_for};
 use crate::node::decisions::gates::Purpose;
@@ -16,8 +17,9 @@ use crate::node::decisions::new_path::{check_may_serve, must_connect};
 use crate::node::relocations::{ByVolume, PathRequest};
 use crate::ops::clock;
 use crate::tests::simulation::node::kernel::State;
-use crate::tests::simulation::node::kernel::mounts::{Backing, Filesystem};
+use crate::tests::simulation::node::kernel::mounts::{Backing, Filesystem, reaches_server};
 use crate::tests::simulation::node::kernel::nvme::number_of;
+use crate::tests::simulation::storage;
 
 /// A request that takes longer is slow.
 const PROMPT: Duration = Duration::from_secs(3);
@@ -95,19 +97,41 @@ impl Driver {
             .is_some_and(|(_, found)| is_lost(found, &list))
     }
 
-    pub(super) fn shut_down_lost_shares(&self, list: &ByVolume) {
-        let is_due = |found: &Filesystem| {
-            found.failure.is_none()
-                && is_lost(found, list)
-                && !list[&found.volume].hosts_off.is_empty()
+    pub(super) fn shut_down_lost_shares(&self, list: &ByVolume) -> bool {
+        let state = self.kernel.state();
+        let is_deserted = |target: &SharedTarget| {
+            let has_server = |other: &&Filesystem| matches!(&other.backing, Backing::Share(own) if own.server == target.server);
+            let listens = reaches_server(self.kernel.node, target)
+                && storage::at(target.server.ip()).is_some_and(|host| host.serves_nfs());
+            !listens
+                && state
+                    .filesystems
+                    .values()
+                    .filter(has_server)
+                    .all(|other| is_lost(other, list))
         };
-        if self.kernel.state().filesystems.values().any(is_due) {
+        let mut due = Vec::new();
+        let mut is_any_left = false;
+        for (number, found) in &state.filesystems {
+            if let Backing::Share(target) = &found.backing
+                && found.failure.is_none()
+                && is_lost(found, list)
+            {
+                match !list[&found.volume].hosts_off.is_empty() || is_deserted(target) {
+                    true => due.push(*number),
+                    false => is_any_left = true,
+                }
+            }
+        }
+        drop(state);
+        for number in due {
             self.kernel.change(|state| {
-                for found in state.filesystems.values_mut().filter(|found| is_due(found)) {
+                if let Some(found) = state.filesystems.get_mut(&number) {
                     found.shut_down("stale: shut down by the driver after a failover");
                 }
             });
         }
+        is_any_left
     }
 
     pub(super) fn tidy_controllers(&self, list: &ByVolume) -> bool {

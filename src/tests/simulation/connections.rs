@@ -1,0 +1,134 @@
+//! Histories in which a node has to end or restore a connection.
+
+use std::time::Duration;
+
+use super::history::Operation::{Create, FailOver, Move, RunOn};
+use super::history::{Action, Class, Fault, History, Kind, Modes, Operation};
+use super::network::API;
+use super::node::Attach;
+use super::run::{Report, run_history};
+use crate::model::host_access::AccessLevel;
+use crate::ops::fault::Side;
+
+const REPLICATED: Class = Class {
+    kind: Kind::Raw,
+    host: 0,
+    has_replica: true,
+    is_encrypted: false,
+    is_write_back: false,
+    is_pooled: false,
+    is_thick: false,
+    is_grouped: false,
+    keeps_deleted: false,
+};
+
+fn ask(operation: Operation) -> Action {
+    Action::Operation(0, operation)
+}
+
+fn strike(fault: Fault, seconds: u64) -> Action {
+    Action::Fault(fault, Duration::from_secs(seconds))
+}
+
+/// Starts a pod, and takes each action after its pause in milliseconds.
+fn run(seed: u64, class: Class, actions: &[(u64, Action)]) -> Report {
+    let all = [&[(0, ask(Create(class))), (5000, ask(RunOn(0)))], actions].concat();
+    let history = History {
+        modes: Modes {
+            attach: Attach::Direct,
+            access: Some(AccessLevel::Closed),
+            hosts_differ: false,
+        },
+        actions: Vec::from_iter(
+            all.into_iter()
+                .map(|(pause, action)| (Duration::from_millis(pause), action)),
+        ),
+    };
+    let report = run_history(seed, history, None);
+    if let Some(violation) = &report.outcome.violation {
+        report.log().for_each(|line| println!("{line}"));
+        panic!("seed {seed}: {violation:?}");
+    }
+    report
+}
+
+fn says(report: &Report, text: &str) -> bool {
+    report.log().any(|line| line.contains(text))
+}
+
+#[test]
+fn rule_17_a_failover_from_a_host_that_is_off_spares_the_neighbours() {
+    let neighbour = Class {
+        has_replica: false,
+        is_pooled: true,
+        ..REPLICATED
+    };
+    let actions = [
+        (0, Action::Operation(1, Create(neighbour))),
+        (5000, Action::Operation(1, RunOn(0))),
+        (
+            10_000,
+            strike(Fault::PowerCut("storage0", Duration::ZERO), 90),
+        ),
+        (10_000, ask(FailOver)),
+    ];
+    let report = run(0, REPLICATED, &actions);
+    assert!(says(&report, "has failed over from its host"));
+    assert!(!says(&report, "pvc-1-pod3"), "the neighbour was restarted");
+}
+
+#[test]
+fn an_nfs_pod_is_replaced_after_a_failover_although_the_old_host_starts_no_server() {
+    let class = Class {
+        kind: Kind::Nfs,
+        ..REPLICATED
+    };
+    let actions = [
+        (10_000, strike(Fault::Cut("node0", "storage0"), 40)),
+        (5000, ask(FailOver)),
+        (
+            10_000,
+            strike(Fault::PowerCut("storage0", Duration::ZERO), 5),
+        ),
+    ];
+    assert!(says(&run(0, class, &actions), "shut down by the driver"));
+}
+
+#[test]
+fn rule_17_a_volume_that_is_staged_anew_just_before_its_switch_keeps_its_disk() {
+    let class = Class {
+        has_replica: false,
+        ..REPLICATED
+    };
+    let begin = [
+        (
+            5000,
+            strike(Fault::PowerCutAt("move.release", Side::After), 2),
+        ),
+        (0, ask(Move(1))),
+    ];
+    let end = [(10_000, ask(Operation::Fill(1)))];
+    let time_of = |report: &Report, text: &str| {
+        let mut log = report.outcome.log.iter();
+        log.find(|(.., line)| line.contains(text)).unwrap().0
+    };
+    let is_staged_in_the_gap = |seed| {
+        // A first run shows when the switch begins. The second holds it up just before, while the pod is replaced.
+        let trial = run(seed, class, &[&begin[..], &end].concat());
+        let gap = time_of(&trial, "move.begin") - time_of(&trial, "Move(1)");
+        let delay = [
+            (
+                gap.as_millis() as u64 - 40,
+                strike(Fault::Cut("storage0", API), 3),
+            ),
+            (0, ask(RunOn(0))),
+        ];
+        let report = run(seed, class, &[&begin[..], &delay, &end].concat());
+        let before = report.log().take_while(|line| !line.contains("move.pause"));
+        let last = before
+            .filter(|line| line.contains("move.path") || line.contains("its volume is unstaged"))
+            .last();
+        last.is_some_and(|line| line.contains("unstaged"))
+    };
+    assert!((0..16).any(is_staged_in_the_gap));
+}
