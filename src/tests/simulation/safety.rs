@@ -173,7 +173,7 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
             .extend(withdrawn);
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
-    follow_copies(&mut claim.state.locked(), old, new);
+    follow_copies(&mut claim.state.locked(), new);
     follow_failover(&claim, old, new);
     if let Some(why) = new
         .why_not_ready()
@@ -197,7 +197,7 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     steps::pass(&cluster, &step, Side::After, &[&new.spec.owner_node]);
 }
 
-fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
+fn follow_copies(state: &mut State, new: &Volume) {
     state.was_resynced |= new.spec.resyncs > 0;
     if new.is_deleting() {
         state
