@@ -1059,6 +1059,22 @@ spec:
                       format: int64
                       minimum: 0
                       type: integer
+                    space:
+                      description: The space that it takes. Absent until its first transfer is tried.
+                      properties:
+                        dataBytes:
+                          description: The bytes of the volume's data, without its snapshots.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        missingBytes:
+                          description: The bytes that must be freed in the copy's pool before it can be updated.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                      required:
+                      - dataBytes
+                      type: object
                     state:
                       description: What it is for.
                       enum:

@@ -24,7 +24,7 @@ pub mod failover;
 pub mod healing;
 pub mod kept_data;
 
-pub use self::copies::{of_drain, of_dropped_failover};
+pub use self::copies::{of_drain, of_dropped_failover, of_gained_key};
 
 /// Reasons that appear only in Events. All other Events use the reason of a condition.
 pub mod reason {
@@ -95,6 +95,9 @@ pub mod reason {
         /// The host of the volume's replica [could not serve it](replicas.md#what-is-checked), so a failover would be refused.
         REPLICA_UNUSABLE = "ReplicaUnusable", on "Volume, claim",
             remedy "read the message";
+        /// A volume without encryption is copied below an encrypted dataset, whose key it needs once it is served there.
+        COPY_GAINS_KEY = "CopyGainsKey", on "Volume, claim",
+            remedy "[keep that key outside of its host too](replicas.md#an-encrypted-destination), or choose another destination";
         /// A copy may have data that the volume lacks, so it goes to the trash.
         COPY_DIVERGED = "CopyDiverged", on "Volume, claim",
             remedy "restore it from [the trash](trash.md) if you need that data, or purge it";

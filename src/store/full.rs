@@ -24,8 +24,8 @@ use crate::model::storage_node::{
 };
 use crate::model::volume::NamespaceAdmission;
 use crate::model::volume::copies::{
-    Arrival, ArrivalKind, ArrivalStatus, CopyState, CopyStatus, MovePhase, MoveStatus, Place,
-    Progress,
+    Arrival, ArrivalKind, ArrivalStatus, CopySpace, CopyState, CopyStatus, MovePhase, MoveStatus,
+    Place, Progress,
 };
 use crate::model::volume::failover::{self, FailoverIntent, PodRestart, Turn};
 use crate::model::volume::{
@@ -226,6 +226,10 @@ pub fn volume(name: &str) -> Volume {
                     total_bytes: 1 << 40,
                 }),
                 sent_bytes: 1 << 41,
+                space: Some(CopySpace {
+                    data_bytes: 1 << 40,
+                    missing_bytes: 1 << 35,
+                }),
                 key_version: Some(4),
                 has_paths: true,
                 obstacle: "the key is not loaded".into(),

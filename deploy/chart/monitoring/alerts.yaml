@@ -178,7 +178,8 @@ groups:
           summary: "The replica of {{ $labels.volume }} ({{ $labels.claim }}) is more than three intervals behind: a failover would lose that much"
           runbook: >-
             zvolt volume copies VOLUME shows how far the transfer has come, or why it fails. The first copy of a large volume may
-            just need more time. Otherwise: are both hosts up, has the replica's pool space, is --copy-bandwidth enough?
+            just need more time. Otherwise: are both hosts up, has the replica's pool space, is --copy-bandwidth enough? If the
+            message names another program's snapshot, exclude the replica in that program, or run the zfs set that it gives.
       - alert: ZvoltReplicaUnusable
         expr: max by (volume, claim) (zvolt_replica_unusable) > 0
         for: 30m

@@ -1,9 +1,12 @@
 //! Bookmarks and holds, which keep the base of the next increment: a bookmark on the sender, and a hold on the receiver.
 
 use std::ffi::CString;
+use std::fs::File;
+use std::sync::Arc;
 
 use nix::libc;
 
+use super::ffi::DEVICE;
 use super::ffi::nvlist::NvList;
 use super::{Error, Zfs, name, props};
 use crate::error::{Errno, SysError};
@@ -86,9 +89,24 @@ impl Zfs {
 
     /// Protects a snapshot from being destroyed until [`Self::release`], also across reboots. Does nothing if it has a hold with this tag.
     pub fn hold(&self, snapshot: &str, tag: &str) -> Result<(), Error> {
+        self.hold_until(snapshot, tag, None)
+    }
+
+    /// Like [`Self::hold`], but ZFS also releases the snapshot when the returned file is closed, and after a crash. A running stream keeps
+    /// the file open until it ends, so call [`Self::release`] all the same.
+    pub fn hold_temporarily(&self, snapshot: &str, tag: &str) -> Result<Arc<File>, Error> {
+        let device = File::open(DEVICE).map_err(|e| SysError::io("open", DEVICE.as_ref(), &e))?;
+        let device = Arc::new(device);
+        self.hold_until(snapshot, tag, Some(device.clone()))?;
+        Ok(device)
+    }
+
+    fn hold_until(&self, snapshot: &str, tag: &str, until: Option<Arc<File>>) -> Result<(), Error> {
         let (call, pair) = ("lzc_hold", (name::snapshot(snapshot)?, check_tag(tag)?));
         let mut list = NvList::of_strings(self.libraries, snapshot, &[pair])?;
-        match self.with_core(call, snapshot, move |zfs| zfs.hold(&mut list))? {
+        match self.with_core(call, snapshot, move |zfs| {
+            zfs.hold(&mut list, until.as_deref())
+        })? {
             // lzc_hold succeeds for a snapshot that does not exist.
             Ok(()) if !self.is_there(snapshot)? => Err(Error::not_found(snapshot)),
             Ok(()) | Err(libc::EEXIST) => Ok(()),

@@ -25,6 +25,8 @@ pub(super) async fn run<S: Store, H: CopyHost>(copies: Arc<Copies<S, H>>) {
     tokio::select! {
         Err(error) = follow(&copies) => tracing::error!(%error, "no volume is copied any more: restart the agent"),
         () = repeat(&copies, |c| !c.unsent.locked().is_empty(), owner::free_space) => {}
+        () = repeat(&copies, |c| !c.holds.is_empty(), Copies::release_idle_holds) => {}
+        () = repeat(&copies, |c| c.bookings.has_interrupted(), Copies::drop_partial_data) => {}
         () = repeat(&copies, |c| c.has_notes.swap(false, Ordering::Relaxed), owner::discard_noted) => {}
     }
 }
@@ -58,6 +60,12 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
         copies.peers.note(&change);
     }
     for volume in list_when_reachable(store.volumes()).await?.objects {
+        // An earlier agent may have left partial data, whose sender never comes back.
+        for place in plan::destinations(&volume).filter(|place| place.node == copies.node()) {
+            copies
+                .bookings
+                .note_interrupted(&volume.metadata.name, volume.spec.volume_type, place);
+        }
         note(copies, &mut schedule, Change::Stored(Arc::new(volume)));
     }
     loop {
@@ -129,6 +137,7 @@ fn note<S: Store, H: CopyHost>(
         Change::Removed(handle) => handle,
     };
     schedule.forget(&handle);
+    copies.attempts.forget(&handle);
     copies.volumes.locked().remove(&handle).is_some()
 }
 

@@ -36,8 +36,8 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use self::holder::RecentChecks;
-use self::holder::RequestOrder;
+use self::holder::{Bookings, RecentChecks, RequestOrder};
+use self::owner::{Attempts, Holds};
 use self::peers::Peers;
 use super::host::copies::{CopyHost, ZfsCalls};
 use super::host::copy_record::{COPY, CopyRecord};
@@ -93,6 +93,9 @@ struct Copies<S, H> {
     forgotten: Mutex<BTreeMap<String, Forgotten>>,
     /// Notified when those have changed.
     has_news: Notify,
+    bookings: Bookings,
+    attempts: Attempts,
+    holds: Holds,
     /// The snapshots that are kept only until they are sent.
     unsent: Mutex<BTreeSet<String>>,
     /// The datasets whose intent logs this agent has had replayed.
@@ -125,6 +128,9 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             recent_checks: RecentChecks::default(),
             forgotten: Mutex::default(),
             has_news: Notify::new(),
+            bookings: Bookings::default(),
+            attempts: Attempts::default(),
+            holds: Holds::default(),
             unsent: Mutex::default(),
             replayed: Mutex::default(),
             syncs: Mutex::default(),
@@ -188,7 +194,16 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     }
 
     fn lock_copy(&self, handle: &str, place: &Place) -> Result<PoolLock, Failure> {
-        let lock = self.locks.lock(&lock_name(handle, place), deadline());
+        self.lock_copy_until(handle, place, deadline())
+    }
+
+    fn lock_copy_until(
+        &self,
+        handle: &str,
+        place: &Place,
+        deadline: Instant,
+    ) -> Result<PoolLock, Failure> {
+        let lock = self.locks.lock(&lock_name(handle, place), deadline);
         lock.map_err(|_| {
             busy(format!(
                 "earlier work on the copy in {place} has not ended yet"

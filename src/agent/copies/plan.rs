@@ -153,16 +153,21 @@ pub(super) fn diverged(why: &str) -> Failure {
     )
 }
 
-/// The snapshots that bring a copy from `base` up to `last`, oldest first.
+/// The snapshots that bring a copy from `base` up to `last`, oldest first. `begun` is the GUID of one that has partly arrived, and is
+/// finished even if it was deleted since.
 pub(super) fn to_send(
     snapshots: &[Snapshot],
     base: Option<&Bookmark>,
     last: &Snapshot,
     label: &str,
+    begun: Option<u64>,
 ) -> Vec<Snapshot> {
     let range = base.map_or(0, |base| base.createtxg + 1)..=last.createtxg;
     let is_wanted = |s: &&Snapshot| {
-        s.guid == last.guid || has_label(s, label) || describe(s).purpose == Purpose::Object
+        s.guid == last.guid
+            || Some(s.guid) == begun
+            || has_label(s, label)
+            || describe(s).purpose == Purpose::Object
     };
     snapshots
         .iter()

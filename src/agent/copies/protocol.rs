@@ -108,6 +108,12 @@ pub(super) struct Increment {
     pub properties: Properties,
     /// The record of the key that opens the dataset once it has received the stream.
     pub key: Option<String>,
+    /// The GUID of the snapshot that the stream is based on. Older agents do not say.
+    #[serde(default)]
+    pub base: Option<u64>,
+    /// The bytes to book for this stream and those that follow it in the round. Older agents do not say.
+    #[serde(default)]
+    pub bytes: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,8 +135,14 @@ pub(super) struct Found {
     pub partial: Option<Partial>,
     pub properties: Properties,
     pub key: Option<String>,
-    /// The bytes that it can still allocate.
+    /// The bytes that it can still allocate, without the margin of its pool.
     pub available: u64,
+    /// Why it takes no raw increment, unless that is based on its newest snapshot.
+    #[serde(default)]
+    pub raw_obstacle: Option<String>,
+    /// Before the first stream: the encryption root whose key a plain volume would inherit.
+    #[serde(default)]
+    pub inherited_key: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -221,6 +233,9 @@ impl From<Failure> for Refusal {
 impl Refusal {
     pub(super) fn into_failure(self, peer: &str) -> Failure {
         let known = [
+            reason::BASE_MISSING,
+            reason::COPY_SNAPSHOTTED,
+            reason::NO_SPACE,
             reason::DIVERGED,
             reason::POOL_NOT_FOUND,
             reason::DATASET_FOREIGN,
@@ -290,6 +305,7 @@ pub(crate) fn fuzz(text: &str) {
         crate::agent::keys::verdict::from_other_pools(&searched, &[], &Default::default());
     }
     super::failovers::inquiry::fuzz(text);
+    let _ = serde_json::from_str::<(u64, Properties)>(text);
     let record = CopyRecord::parse(text);
     assert_eq!(CopyRecord::parse(&record.to_text()), record);
     let _ = crate::agent::host::copy_record::parse_snapshot(text);

@@ -40,11 +40,16 @@ enum Lane {
 
 impl Lane {
     fn of(task: Task, volume: &Volume) -> Self {
+        let ahead = volume
+            .relocation()
+            .moves_to()
+            .and_then(|to| volume.copy_at(to));
+        let is_copied_ahead = ahead.is_some_and(|copy| copy.as_of.is_some());
         match task {
             Task::Settle if volume.is_changing_pools() || volume.is_deleting() => Self::Urgent,
             Task::Settle => Self::Chores,
             Task::Move if volume.is_held_for_move() => Self::Urgent,
-            Task::Move if volume.awaits_detach() => Self::Increments,
+            Task::Move if volume.awaits_detach() && is_copied_ahead => Self::Increments,
             Task::Replicate if volume.status.replicated_at.is_some() => Self::Increments,
             Task::Move | Task::Replicate => Self::FullCopies,
         }
@@ -137,7 +142,15 @@ impl Schedule {
         };
         let is_outdated = aim(old) != aim(new);
         let is_detached = new.is_held_for_move() && !old.is_held_for_move();
-        if is_outdated || is_detached {
+        // A job that finds its copy gone goes on among the full copies, and without its group.
+        let is_lost = |copy: &CopyStatus| {
+            copy.state == CopyState::Following
+                && copy.as_of.is_none()
+                && old
+                    .copy_at(&copy.place)
+                    .is_some_and(|was| was.as_of.is_some())
+        };
+        if is_outdated || is_detached || new.status.copies.iter().any(is_lost) {
             entry.stop();
         }
         let states = |v: &Volume| Vec::from_iter(v.status.copies.iter().map(|c| c.state));

@@ -41,6 +41,9 @@ pub(crate) enum Children {
     Replicas,
 }
 
+/// A temporary hold lasts at most as long as this.
+pub(crate) type HoldGuard = Arc<dyn Send + Sync>;
+
 /// The methods of [`zvolt_kernel::zfs::Zfs`] that copies call. They are described there.
 pub(crate) trait ZfsCalls {
     fn properties(&self, dataset: &str) -> Result<Properties, Error>;
@@ -53,6 +56,7 @@ pub(crate) trait ZfsCalls {
     fn snapshot(&self, names: &[String], user_properties: &[(String, String)])
     -> Result<(), Error>;
     fn hold(&self, snapshot: &str, tag: &str) -> Result<(), Error>;
+    fn hold_temporarily(&self, snapshot: &str, tag: &str) -> Result<HoldGuard, Error>;
     fn release(&self, snapshot: &str, tag: &str) -> Result<(), Error>;
     fn bookmark(&self, snapshot: &str, bookmark: &str) -> Result<(), Error>;
     fn bookmarks(&self, dataset: &str) -> Result<Vec<Bookmark>, Error>;

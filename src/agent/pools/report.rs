@@ -13,6 +13,7 @@ use crate::model::event;
 use crate::model::storage_node::{
     DatasetSpace, FOREIGN, LOST, PoolStatus, StorageNode, StorageNodeStatus,
 };
+use crate::model::volume::reason;
 use crate::ops::Locked as _;
 use crate::store::{self, Objects, Store, time};
 
@@ -150,9 +151,11 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             return Ok(());
         }
         let found = (pool.name.as_str(), guid);
-        if let Err(foreign) = self.claims.check(&self.host, store, found) {
-            pool.health = FOREIGN.into();
-            return Err(foreign);
+        if let Err(failure) = self.claims.check(&self.host, store, found) {
+            // A pool that hangs cannot say whose it is.
+            let is_foreign = failure.reason == reason::POOL_FOREIGN;
+            pool.health = if is_foreign { FOREIGN } else { "UNAVAIL" }.into();
+            return Err(failure);
         }
         let claim = self
             .claims

@@ -8,6 +8,7 @@ mod client;
 mod lane;
 mod meter;
 mod plain;
+mod relay;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -27,6 +28,7 @@ use tokio::task::AbortHandle;
 use self::client::Client;
 use self::lane::Lane;
 use self::meter::{Bucket, Meter};
+pub use self::relay::relay;
 use super::{PublicKey, ServerKey};
 use crate::ops::{clock, threads};
 

@@ -13,7 +13,7 @@ use crate::cli::Exit;
 use crate::cli::options::parse_node_id;
 use crate::cli::output::Output;
 use crate::cli::store_options::{OpenStore, StoreOptions, with_store};
-use crate::controller::drains::plan::{Plan, plan};
+use crate::controller::drains::plan::{Plan, lack_of_space, plan};
 use crate::controller::drains::{self, destination_of};
 use crate::controller::intents::request_drain;
 use crate::controller::requests::{Observed, Setting, title};
@@ -195,6 +195,9 @@ fn judge(seen: &Observed, volume: Option<&Volume>, host: &str, to: &Place) -> (S
     let Some(volume) = volume else {
         return (Stage::Done, line);
     };
+    if let Some(why) = lack_of_space(volume, host) {
+        return (Stage::Failed, why);
+    }
     if stage != Stage::Done {
         return (stage, line);
     }

@@ -4,6 +4,7 @@
 //! group stays together.
 
 pub mod plan;
+mod space;
 #[cfg(test)]
 mod tests;
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use super::space::{self, Unmeasured};
 use crate::controller::moves::plan as moves;
 use crate::controller::placement::replica::ReplicaChoice;
 use crate::controller::requests::{
@@ -11,8 +12,8 @@ use crate::controller::requests::{
 use crate::model::placement::Origin;
 use crate::model::snapshot::SnapshotKind;
 use crate::model::storage_node::StorageNode;
+use crate::model::volume::Volume;
 use crate::model::volume::copies::Place;
-use crate::model::volume::{Provisioning, Relocation, Volume};
 
 /// What is left to do of a drain.
 #[derive(Debug, Default)]
@@ -121,6 +122,8 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
                 .iter()
                 .any(|copy| copy.place.node == host);
         if to.node != host && (is_changed || is_leaving) {
+            plan.staying
+                .extend(lack_of_space(&volume, host).map(|why| format!("{name}: {why}")));
             plan.awaited.insert(volume.metadata.name.clone(), to);
         }
         if is_changed {
@@ -157,6 +160,24 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
     plan
 }
 
+/// Says what the volume or its new replica needs, if it cannot leave `host` for lack of space.
+pub fn lack_of_space(volume: &Volume, host: &str) -> Option<String> {
+    let is_new = |place: &&Place| {
+        place.node != host
+            && volume
+                .copy_at(place)
+                .is_some_and(|copy| copy.as_of.is_none())
+    };
+    let to = volume
+        .relocation()
+        .moves_to()
+        .or(volume.spec.replica.as_ref().filter(is_new))?;
+    let bytes = volume.missing_space(to)?;
+    Some(format!(
+        "{to} has no space for it: free at least {bytes} bytes there, and it is copied without another command"
+    ))
+}
+
 fn future_place(volume: &Volume) -> Place {
     volume
         .relocation()
@@ -190,34 +211,13 @@ impl<'a> Planner<'a> {
         Some(&others.find(is_away)?.spec.node_name)
     }
 
-    /// The free bytes of a place, less the sizes of the volumes that are yet to be copied there. Only a peer's space is unknown.
-    fn space(&self, place: &Place) -> i128 {
-        let is_coming = |volume: &&Volume| {
-            let mut wanted = volume
-                .relocation()
-                .moves_to()
-                .into_iter()
-                .chain(&volume.spec.replica);
-            // A thick volume gets its reservation only after its arrival.
-            let is_unreserved = volume.spec.tuning.provisioning == Provisioning::Thick
-                && (volume.relocation().moves_to().is_some()
-                    || matches!(
-                        volume.relocation(),
-                        Relocation::Arriving(_) | Relocation::Arrived(_)
-                    ))
-                && future_place(volume).shares_pool_with(place);
-            is_unreserved
-                || wanted.any(|to| {
-                    to.shares_pool_with(place)
-                        && volume.copy_at(to).is_none_or(|copy| copy.as_of.is_none())
-                })
-        };
-        let coming: i128 = self
+    /// The free bytes of a place, less what is yet to be copied there. Only a peer's space is unknown.
+    fn space(&self, place: &Place, assumed: Unmeasured) -> i128 {
+        let each = self
             .volumes
             .iter()
-            .filter(is_coming)
-            .map(|volume| i128::from(volume.spec.capacity))
-            .sum();
+            .map(|v| space::coming(v, place, assumed));
+        let coming: i128 = each.map(i128::from).sum();
         i128::from(self.seen.free_bytes(place).unwrap_or(u64::MAX)) - coming
     }
 
@@ -233,7 +233,8 @@ impl<'a> Planner<'a> {
         };
         let mut places = places_for(volume)?;
         places.retain(|place| place.node != self.host);
-        let (here, mut reserved) = (volume.place(), 0_i128);
+        let here = volume.place();
+        let mut leaving = Vec::new();
         for member in self
             .volumes
             .iter()
@@ -261,12 +262,31 @@ impl<'a> Planner<'a> {
                     ))
                 })?;
                 places.retain(|place| theirs.iter().any(|other| other.shares_pool_with(place)));
-                if member.spec.tuning.provisioning == Provisioning::Thick {
-                    reserved += i128::from(member.spec.capacity);
-                }
+                leaving.push(member);
             }
         }
-        places.retain(|place| reserved == 0 || self.space(place) >= reserved);
+        // A thin volume that may fit is tried, since the receiver keeps it from filling the pool.
+        let assumed = match leaving.iter().any(|member| space::is_thick(member)) {
+            true => Unmeasured::Full,
+            false => Unmeasured::Empty,
+        };
+        let missing = |place: &Place| {
+            // A replica on its way there is booked already.
+            let each = leaving.iter().map(|v| {
+                space::to_serve(v, place, Unmeasured::Empty)
+                    .saturating_sub(space::coming(v, place, assumed))
+            });
+            let needed: i128 = each.map(i128::from).sum();
+            Some(needed - self.space(place, assumed)).filter(|bytes| needed > 0 && *bytes > 0)
+        };
+        let closest = places
+            .iter()
+            .filter_map(|place| Some((missing(place)?, place)))
+            .min();
+        let remedy = closest.map_or(String::new(), |(bytes, place)| {
+            format!("free at least {bytes} bytes in {place}, or ")
+        });
+        places.retain(|place| missing(place).is_none());
         let has_replica = |place: &Place| {
             volume
                 .spec
@@ -274,11 +294,16 @@ impl<'a> Planner<'a> {
                 .as_ref()
                 .is_some_and(|replica| replica.node == place.node)
         };
-        let best = places
-            .into_iter()
-            .min_by_key(|place| (has_replica(place), Reverse(self.space(place))));
-        let why = "no other host has that pool with enough space: name another pool with --to";
-        best.ok_or_else(|| Error::Refused(why.into()))
+        let best = places.into_iter().min_by_key(|place| {
+            (
+                has_replica(place),
+                Reverse(self.space(place, Unmeasured::Full)),
+            )
+        });
+        let why = format!(
+            "no other host has that pool with enough space: {remedy}name another pool with --to"
+        );
+        best.ok_or(Error::Refused(why))
     }
 
     /// The new place of a replica, among those that can get a copy now.
@@ -289,7 +314,7 @@ impl<'a> Planner<'a> {
         let open = bases
             .flat_map(|base| moves::places(self.seen, volume, base, None).unwrap_or_default())
             .filter(|place| place.node != self.host)
-            .map(|place| (place.clone(), self.space(&place)));
+            .map(|place| (place.clone(), self.space(&place, Unmeasured::Full)));
         let members = self.volumes.iter().filter(|v| have_same_group(v, volume));
         let origin = Origin {
             place: future_place(volume),

@@ -3,7 +3,7 @@
 use super::plan::plan;
 use super::*;
 use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated, volume};
-use crate::model::volume::copies::ArrivalKind;
+use crate::model::volume::copies::{ArrivalKind, CopySpace};
 use crate::model::volume::{Provenance, Provisioning};
 use crate::store::agents::Agents;
 use crate::store::full;
@@ -256,4 +256,46 @@ async fn the_controller_says_what_cannot_leave() {
             .note
             .contains("a: it is imported")
     );
+}
+
+/// A volume of 20 GiB with so many GiB of data, and a replica on this host.
+fn measured(handle: &str, data: u64, host: u64) -> Volume {
+    let mut volume = replicated(handle, "", 0);
+    volume.spec.capacity = 20 << 30;
+    volume.spec.replica = Some(place(host));
+    volume.status.copies[0].place = place(host);
+    volume.status.copies[0].space = Some(CopySpace {
+        data_bytes: data << 30,
+        missing_bytes: 0,
+    });
+    volume
+}
+
+/// That host has 25.25 GiB.
+fn plan_to_storage1(volumes: Vec<Volume>) -> plan::Plan {
+    let wanted = Destination {
+        to: None,
+        host: Some("storage1".into()),
+    };
+    plan(&observed(volumes), "storage0", &wanted)
+}
+
+#[test]
+fn a_drain_counts_the_data_of_thin_volumes_and_says_what_is_missing() {
+    let both = plan_to_storage1(vec![measured("a", 12, 2), measured("b", 12, 2)]);
+    assert_eq!(both.changed.len(), 2);
+    let one = plan_to_storage1(vec![measured("a", 13, 2), measured("b", 13, 2)]);
+    assert_eq!(one.changed.len(), 1);
+    assert!(one.staying[0].contains(&format!("free at least {} bytes", 768 << 20)));
+}
+
+#[test]
+fn a_drain_counts_data_that_was_copied_ahead_only_once() {
+    for (data, moving) in [(7, 1), (8, 2)] {
+        let mut volumes = vec![measured("a", data, 1), measured("b", data, 1)];
+        for volume in &mut volumes {
+            volume.spec.tuning.provisioning = Provisioning::Thick;
+        }
+        assert_eq!(plan_to_storage1(volumes).changed.len(), moving);
+    }
 }

@@ -69,6 +69,15 @@ pub fn of_dropped_failover(volume: &Volume, requested_at: &str) -> Event {
     )
 }
 
+/// The Events for a plain volume whose copy inherits a key.
+pub fn of_gained_key(volume: &Volume, note: String) -> Vec<Event> {
+    let subject = Subject::of(Kind::Volume, volume);
+    with_claim_event(
+        volume,
+        Event::warning("Copy", reason::COPY_GAINS_KEY, note, subject),
+    )
+}
+
 /// The Event for a drain after which something is `staying`.
 pub fn of_drain(host: &StorageNode, staying: &[String]) -> Option<Event> {
     let note = format!(

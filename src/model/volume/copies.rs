@@ -172,6 +172,9 @@ pub struct CopyStatus {
     /// The bytes that were sent to it in all.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sent_bytes: u64,
+    /// The space that it takes. Absent until its first transfer is tried.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space: Option<CopySpace>,
     /// The oldest version of the encryption key that it may need. If absent, all versions are kept for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_version: Option<u64>,
@@ -186,6 +189,18 @@ pub struct CopyStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(test, schemars(length(max = 2048)))]
     pub message: String,
+}
+
+/// The space that a copy takes, as of the last attempt to update it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct CopySpace {
+    /// The bytes of the volume's data, without its snapshots.
+    pub data_bytes: u64,
+    /// The bytes that must be freed in the copy's pool before it can be updated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub missing_bytes: u64,
 }
 
 /// How far a transfer has come.
@@ -247,6 +262,11 @@ impl Volume {
     /// What the status says about the copy in this place.
     pub fn copy_at(&self, place: &Place) -> Option<&CopyStatus> {
         self.status.copies.iter().find(|copy| copy.place == *place)
+    }
+
+    /// The bytes that the copy in this place waits for; `None` if it does not lack space.
+    pub fn missing_space(&self, place: &Place) -> Option<u64> {
+        Some(self.copy_at(place)?.space?.missing_bytes).filter(|bytes| *bytes > 0)
     }
 
     /// What the status says about the replica.

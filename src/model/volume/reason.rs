@@ -74,6 +74,9 @@ reasons! {
     /// A copy of the volume cannot receive its changes.
     DIVERGED = "CannotFollow", on "Volume",
         remedy "nothing: it is [sent anew](replicas.md#resync)";
+    /// Another program's snapshot of a copy is in the way of an increment.
+    COPY_SNAPSHOTTED = "CopySnapshotted", on "Volume",
+        remedy "[let zvolt destroy such snapshots](replicas.md#snapshots-of-other-programs), or exclude the copies in that program";
     /// The zvol or dataset is in use. The agent tries again.
     BUSY = "Busy", on "Volume, claim",
         remedy "if no `Recovered` Event follows, read the message";

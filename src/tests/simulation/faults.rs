@@ -78,12 +78,33 @@ pub(super) fn begin(cluster: &Arc<Cluster>, fault: Fault, lasts: Duration) {
                 .faults
                 .locked()
                 .nearly_full
-                .insert(host, disks.bytes_of_copies() + blocks * BLOCK);
+                .insert(host, disks.bytes_of_copies() + blocks.max(1) * BLOCK);
         }
         Fault::Hung(host) => cluster.hosts[host].disks.set_hung(true),
         Fault::ForeignSnapshots(host) => {
             cluster.faults.locked().has_foreign_snapshots = true;
             return cluster.hosts[host].disks.snapshot_recursively("hourly");
+        }
+        Fault::SnapshotTool {
+            seconds,
+            is_allowed,
+        } => {
+            cluster.faults.locked().has_foreign_snapshots = true;
+            for round in 0..lasts.as_secs() / seconds {
+                later(
+                    cluster,
+                    Duration::from_secs(round * seconds),
+                    move |cluster| {
+                        for disks in cluster.hosts.iter().map(|host| &host.disks) {
+                            if is_allowed {
+                                disks.allow_destroying_foreign_snapshots();
+                            }
+                            disks.snapshot_recursively(&format!("hourly-{}", round + 2));
+                            disks.prune_foreign_snapshots(&format!("@hourly-{round}"));
+                        }
+                    },
+                );
+            }
         }
         Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], true),
         Fault::NfsTaken(host) => cluster.hosts[host].is_nfs_taken.store(true, Relaxed),

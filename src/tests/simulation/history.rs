@@ -102,6 +102,12 @@ pub(super) enum Fault {
     NearlyFull(usize, u64),
     Hung(usize),
     ForeignSnapshots(usize),
+    /// A program snapshots all pools every so many seconds, and keeps the last two. With `is_allowed`, the pools have the setting that
+    /// lets zvolt destroy such snapshots.
+    SnapshotTool {
+        seconds: u64,
+        is_allowed: bool,
+    },
     KeyMissing(usize),
     /// Another program has the NFS server of this host.
     NfsTaken(usize),
@@ -336,11 +342,16 @@ impl Generator {
 
     fn condition(&mut self) -> Fault {
         let host = self.pick(&[0, 1, 1, 2]);
+        let tool = Fault::SnapshotTool {
+            seconds: self.pick(&[7, 20]),
+            is_allowed: self.below(2) == 0,
+        };
         let free = self.pick(&[4, 20, 36]);
         self.pick(&[
             Fault::NearlyFull(host, free),
             Fault::Hung(host),
             Fault::ForeignSnapshots(host),
+            tool,
             Fault::KeyMissing(host),
         ])
     }

@@ -36,12 +36,12 @@ mod scenarios;
 pub(crate) mod steps;
 mod storage;
 mod store;
+mod transfers;
 mod trash;
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use self::known::Known;
 use self::run::{Summary, run};
 use self::steps::{FAILOVER_STEPS, MOVE_STEPS};
 use crate::ops::fault::Planted;
@@ -94,12 +94,6 @@ fn histories_are_safe_and_recover() {
                 .get(step)
                 .is_some_and(|count| count.interrupted > 0),
             "{step} was never interrupted"
-        );
-    }
-    for known in Known::COMMON {
-        assert!(
-            summary.known.contains_key(&known),
-            "{known:?} was not found: if it is mended, remove it"
         );
     }
 }

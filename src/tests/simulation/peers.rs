@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use tokio::runtime::Handle;
@@ -14,6 +14,7 @@ use tokio::sim::{self, Process};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::disks::has_reader;
 use super::io::{BLOCK, RECORD};
 use super::network::{self, shared};
 use crate::channel::PublicKey;
@@ -25,6 +26,22 @@ const BATCH: usize = 4;
 
 #[derive(Default)]
 struct Servers(Mutex<BTreeMap<String, Server>>);
+
+/// Whether streams come without their size and base, as from an older agent.
+#[derive(Default)]
+pub(super) struct OldSenders(pub AtomicBool);
+
+/// Like [`crate::channel::peers::relay`], where a record counts as a block.
+pub(crate) fn relay(from: &OwnedFd, into: &OwnedFd, most: u64, deadline: Instant) -> Option<u64> {
+    let mut records = vec![0; most.div_ceil(BLOCK) as usize * RECORD];
+    let advance = || match rustix::io::read(from, &mut records[..]) {
+        Err(Errno::AGAIN) if has_reader(into.as_fd()) => None,
+        Ok(0) | Err(_) => Some(None),
+        Ok(length) => Some(rustix::io::write(into, &records[..length]).ok()),
+    };
+    let length = sim::block_until(Some(deadline), advance).unwrap_or(Some(0))?;
+    Some((length / RECORD) as u64 * BLOCK)
+}
 
 #[derive(Clone)]
 struct Server {
@@ -53,7 +70,13 @@ impl Transport for Links {
 
     fn make_way(&self) {}
 
-    fn call(&self, peer: &Peer, request: Vec<u8>, upload: Option<Upload>) -> Call {
+    fn call(&self, peer: &Peer, mut request: Vec<u8>, upload: Option<Upload>) -> Call {
+        if upload.is_some() && shared::<OldSenders>().0.load(Ordering::Relaxed) {
+            let mut all: serde_json::Value = serde_json::from_slice(&request).unwrap();
+            let increment = all["action"]["Receive"].as_object_mut().unwrap();
+            increment.retain(|field, _| field != "bytes" && field != "base");
+            request = all.to_string().into_bytes();
+        }
         let sent = Arc::<AtomicU64>::default();
         let exchange = self
             .clone()

@@ -10,7 +10,6 @@ use tokio::task::JoinHandle;
 use super::claims::Claim;
 use super::cluster::{Cluster, number_in};
 use super::history::Operation;
-use super::known::Known;
 use super::ledger::moment;
 use super::network::HOSTS;
 use super::{leftovers, operations, restores, trash};
@@ -97,14 +96,7 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
         find_problem(since, &deletions).or_else(|| find_leftover(cluster))
     })
     .await;
-    wait(PRUNED_AFTER, || Some(datasets(cluster).pop()?.0)).await;
-    datasets(cluster)
-        .into_iter()
-        .filter_map(|(_, known)| known)
-        .for_each(|known| known.found(cluster));
-    if datasets(cluster).is_empty() {
-        check_keys(cluster).await;
-    }
+    check_keys(cluster).await;
 }
 
 /// Returns the problem that is left after `limit`.
@@ -222,29 +214,22 @@ async fn check_keys(cluster: &Cluster) {
     }
 }
 
-/// The datasets of volumes, each with the expected failure that would keep it.
-fn datasets(cluster: &Cluster) -> Vec<(String, Option<Known>)> {
+/// The datasets of volumes.
+fn datasets(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
     for disks in cluster.hosts.iter().map(|host| &host.disks) {
         for name in disks.datasets().into_iter().filter(|name| {
             name.contains("pvc-") && !leftovers::is_withdrawn_in_trash(cluster, disks, name)
         }) {
-            let known = disks
-                .snapshots_of(&name)
-                .iter()
-                .any(|name| name.contains("@snapshot-") && disks.is_bare(name))
-                .then_some(Known::BareSnapshotKeepsCopy);
-            found.push((name, known));
+            found.push(name);
         }
     }
     found
 }
 
 fn find_leftover(cluster: &Cluster) -> Option<String> {
-    let datasets = datasets(cluster)
+    let mut all = datasets(cluster)
         .into_iter()
-        .filter_map(|(name, known)| known.is_none().then_some(name));
-    let mut all = datasets
         .chain(
             cluster
                 .api

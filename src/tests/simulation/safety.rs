@@ -9,7 +9,6 @@ use tokio::sim;
 use super::claims::{Claim, State};
 use super::cluster::{Cluster, POOLS};
 use super::io::BLOCK;
-use super::known::Known;
 use super::ledger::moment;
 use super::network::CONTROLLERS;
 use super::{steps, storage};
@@ -87,7 +86,7 @@ pub(super) fn check_space(cluster: &Cluster, host: usize) {
         cluster.hosts[host].disks.bytes_of_copies() >= all
             && cluster.hosts[host].disks.available() < BLOCK
     }) {
-        Known::CopiesFillPool.found(cluster);
+        sim::violate("space", format_args!("copies have filled {}", POOLS[host]));
     }
 }
 

@@ -174,7 +174,7 @@ fn replica_group_fails_over_as_of_one_moment_after_half_a_round() {
     hosts.agents[SECOND].stop().unwrap();
     hosts.ok(
         SECOND,
-        "zfs set quota=$(($(zfs get -Hpo value used depot) + (12 << 20))) depot",
+        "zfs set quota=$(($(zfs get -Hpo value used depot) + (16 << 20))) depot",
     );
     for (volume, mebibytes) in [(ahead, 1), (behind, 16)] {
         volume.write(mebibytes);

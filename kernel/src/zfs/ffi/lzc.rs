@@ -2,6 +2,8 @@
 //! [`Libraries::init_core`].
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::fs::File;
+use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
 use nix::libc::EBADMSG;
@@ -224,11 +226,17 @@ impl Libraries {
         self.per_name(code, errors).map_err(|refusal| refusal.code)
     }
 
-    /// `lzc_hold`. The list maps snapshots to tags. The holds outlast this process.
-    pub(in crate::zfs) fn hold(&'static self, list: &mut NvList) -> Result<(), c_int> {
+    /// `lzc_hold`. The list maps snapshots to tags. The holds end with the last close of `until`, an open `/dev/zfs`. Without one, they
+    /// outlast this process.
+    pub(in crate::zfs) fn hold(
+        &'static self,
+        list: &mut NvList,
+        until: Option<&File>,
+    ) -> Result<(), c_int> {
+        let until = until.map_or(-1, AsRawFd::as_raw_fd);
         let mut errors = std::ptr::null_mut();
         // SAFETY: the list is valid for the call. It sets `errors` to null, or to a list that we then own.
-        let code = unsafe { (self.core.lzc_hold)(list.as_mut_ptr(), -1, &raw mut errors) };
+        let code = unsafe { (self.core.lzc_hold)(list.as_mut_ptr(), until, &raw mut errors) };
         self.per_name(code, errors).map_err(|refusal| refusal.code)
     }
 

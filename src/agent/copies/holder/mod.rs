@@ -4,14 +4,18 @@
 //! a replica receives, and only a volume of a later epoch can have another one destroyed.
 
 mod aside;
+mod bookings;
 mod fitness;
+mod foreign_snapshots;
 mod image;
+mod incoming;
 mod objects;
 mod order;
 mod paths;
 mod promote;
 mod receive;
 mod retire;
+mod stream;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -20,6 +24,7 @@ use std::sync::atomic::Ordering;
 use serde_json::{Value, json};
 use zvolt_kernel::zfs::{self, PoolState};
 
+pub(super) use self::bookings::Bookings;
 pub(super) use self::fitness::{KeyUse, RecentChecks};
 pub(super) use self::order::RequestOrder;
 pub(super) use self::paths::PathState;
@@ -266,10 +271,12 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                     record: CopyRecord::of(&dataset),
                     dataset,
                 };
+                self.settle_incoming(&copy.name, Some(&copy));
                 self.settle_key(&mut copy)?;
                 return Ok(Some(copy));
             }
         }
+        self.settle_incoming(&first_name(handle, place), None);
         Ok(None)
     }
 

@@ -1,16 +1,20 @@
 //! Keeps a replica up to date.
 
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
-use zvolt_kernel::zfs::{self, Destroy, Properties, Snapshot};
+use zvolt_kernel::zfs::{Destroy, Properties, Snapshot};
 
+use super::bookings::Stage;
+use super::foreign_snapshots::check_takes_raw;
+use super::incoming::Note;
 use super::{HOLD, Held, Visit, first_name};
 use crate::agent::copies::protocol::{Found, Increment, Purpose, Records};
 use crate::agent::copies::{Copies, busy, plan};
 use crate::agent::host::copies::{Children, CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::foreign_snapshots::may_destroy;
 use crate::agent::host::key_record::{KeyRecord, reference_in};
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
@@ -21,39 +25,53 @@ use crate::store::Store;
 impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     pub(super) fn observe(&self, copy: Option<Held>) -> Result<Found, Failure> {
         let (host, base) = (self.copies.host(), &self.subject.place.base);
-        let Some(Held {
-            name,
-            dataset,
-            record,
-        }) = copy
-        else {
+        let Some(copy) = copy else {
             let missing = || {
                 Failure::permanent(
                     reason::BASE_MISSING,
                     format!("the dataset {base} does not exist: zfs create -p {base}"),
                 )
             };
+            let name = first_name(&self.subject.handle, &self.subject.place);
             return Ok(Found {
-                available: host.dataset(base)?.ok_or_else(missing)?.space.available,
+                inherited_key: host.dataset(base)?.ok_or_else(missing)?.encryption_root,
+                available: self.copies.room_for(&name, Stage::New)?,
                 ..Found::default()
             });
         };
-        Ok(Found {
+        let Held {
+            name,
+            dataset,
             record,
-            snapshots: host
-                .snapshots(&name)?
-                .iter()
-                .map(|s| plan::describe(s))
-                .collect(),
-            partial: host
-                .zfs()
-                .resume_point(&name)
-                .map_err(zfs_failure)?
-                .map(Into::into),
+        } = &copy;
+        let snapshots = host.snapshots(name)?;
+        let partial = host.zfs().resume_point(name).map_err(zfs_failure)?;
+        if partial.is_some() {
+            self.note_interrupted();
+        }
+        let raw_obstacle = match check_takes_raw(&copy, &snapshots) {
+            Err(failure) if !may_destroy(host, name)? => Some(failure.message),
+            _ => None,
+        };
+        Ok(Found {
+            record: record.clone(),
+            snapshots: snapshots.iter().map(|s| plan::describe(s)).collect(),
+            partial: partial.map(Into::into),
             properties: plan::shared_properties(&dataset.own),
             key: dataset.property(KEY).map(str::to_owned),
-            available: dataset.space.available,
+            available: self
+                .copies
+                .room_for(name, partial.map_or(Stage::New, |_| Stage::Begun))?,
+            raw_obstacle,
+            inherited_key: None,
         })
+    }
+
+    fn note_interrupted(&self) {
+        let subject = self.subject;
+        self.copies
+            .bookings
+            .note_interrupted(&subject.handle, subject.volume_type, &subject.place);
     }
 
     pub(super) fn abort(&mut self, copy: &Held) -> Result<(), Failure> {
@@ -80,12 +98,11 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
                 .ensure_parent_of(Children::Replicas, &place.base)?;
         }
         let mut record = self.record_as(Role::Replica, copy.as_ref());
-        let known = copy.filter(|copy| copy.record.is_some());
-        let new_key = increment.key.filter(|key| {
-            known
-                .as_ref()
-                .is_none_or(|copy| copy.dataset.property(KEY) != Some(key))
-        });
+        let known = copy.as_ref().filter(|copy| copy.record.is_some());
+        let new_key = increment
+            .key
+            .clone()
+            .filter(|key| known.is_none_or(|copy| copy.dataset.property(KEY) != Some(key)));
         if let Some(key) = new_key.as_ref().filter(|_| self.is_from_foreign_peer()) {
             copies
                 .reconciler
@@ -98,20 +115,24 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             record.next_key = Some((increment.guid, key));
             copies.write_record(&name, &record)?;
         }
-        let snapshot = format!("{name}@{}", increment.name);
-        self.step("copy.receive", |copies| {
-            copies
-                .zfs()
-                .receive(&snapshot, stream.as_fd())
-                .map_err(|error| match error {
-                    zfs::Error::Diverged { .. } => plan::diverged(&error.to_string()),
-                    error => zfs_failure(error),
-                })
-        })?;
+        let properties = plan::shared_properties(&increment.properties);
+        let note = (!properties.is_empty()).then(|| Note::of(&name, known));
+        if let Some(note) = &note {
+            note.write(copies.host(), increment.guid, &properties)?;
+        }
+        let received = self.step("copy.receive", |copies| {
+            copies.take_stream(&name, copy.as_ref(), &increment, &stream)
+        });
+        if received.is_ok() {
+            copies.set_properties(&format!("{name}@{}", increment.name), &properties)?;
+        } else {
+            self.note_interrupted();
+        }
+        received.and(note.map_or(Ok(()), |note| note.remove(copies.host())))?;
         if known.is_none() || new_key.is_some() {
             copies.write_key(&name, record, new_key.as_deref())?;
         }
-        copies.set_properties(&snapshot, &plan::shared_properties(&increment.properties))
+        Ok(())
     }
 
     pub(super) fn record(&mut self, copy: &Held, records: Records) -> Result<(), Failure> {

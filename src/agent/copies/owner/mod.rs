@@ -1,13 +1,17 @@
 //! The jobs of the agent that owns a volume. Each reads the volume, its dataset and its copies anew, so it can be interrupted at any step.
 
 mod arrival;
+mod attempts;
 mod deletion;
 mod fitness;
+mod holds;
 mod moves;
+mod room;
 mod round;
 mod route;
 mod settle;
 mod source;
+mod state;
 mod switch;
 mod transfer;
 
@@ -20,9 +24,11 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 
 pub(super) use self::arrival::complete_copy;
+pub(super) use self::attempts::Attempts;
 pub(super) use self::deletion::discard_noted;
+pub(super) use self::holds::Holds;
+pub(super) use self::room::free_space;
 pub(super) use self::route::ask_for_failovers;
-pub(super) use self::source::free_space;
 use super::protocol::{Action, Subject};
 use super::schedule::{Ending, Order, Task};
 use super::{Copies, busy, store_failure};
@@ -217,12 +223,19 @@ impl<'a, S: Store, H: CopyHost> Job<'a, S, H> {
             return Ok(true);
         }
         let store = self.copies.store();
-        match self
-            .copies
-            .reconciler
-            .runtime
-            .block_on(store.volumes().update_status(wanted))
-        {
+        let runtime = &self.copies.reconciler.runtime;
+        let write = |volume| runtime.block_on(store.volumes().update_status(volume));
+        let mut written = write(wanted.clone());
+        // A host outside of the cluster can be upgraded before the chart.
+        if written.as_ref().is_err_and(store::Error::needs_newer_chart) {
+            wanted
+                .status
+                .copies
+                .iter_mut()
+                .for_each(|copy| copy.space = None);
+            written = write(wanted);
+        }
+        match written {
             Ok(written) => {
                 event::of_volume(volume, &written)
                     .into_iter()

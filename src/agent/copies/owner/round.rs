@@ -3,17 +3,19 @@
 //! No copy's moment advances before all copies have their snapshots, and no older snapshot is destroyed before all have recorded the new
 //! moment. So every member of a group can always be rolled back to the oldest moment that any of them records.
 
+use std::cmp::Reverse;
+
 use super::route::Route;
 use super::{Job, message_of};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{busy, deadline};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
-use crate::agent::host::copy_record::snapshot_name;
+use crate::agent::host::copy_record::{label, snapshot_name};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::KeyRecord;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::snapshots::SnapshotAct;
-use crate::model::volume::copies::{CopyState, Place, format_moment, parse_moment};
+use crate::model::volume::copies::{CopySpace, CopyState, Place, format_moment, parse_moment};
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked;
 use crate::ops::clock;
@@ -70,6 +72,8 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 route.inspect_err(|failure| self.report_failure(volume, &place, 0, failure))?,
             );
         }
+        // The member that has failed goes first. Otherwise each attempt would add a snapshot to the other replicas.
+        routes.sort_by_key(|route| Reverse(self.tally(route, |tally| tally.failed_at)));
         let reached = self.send_round(&mut routes)?;
         self.examine_replicas(&volumes, &mut routes);
         self.commit(&mut routes, reached, group)
@@ -77,6 +81,15 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
 
     /// Sends all that the volumes have now.
     pub(super) fn send_round(&self, routes: &mut [Route]) -> Result<Reached, Failure> {
+        self.for_each(routes, |route| {
+            self.warn_of_key(route)?;
+            self.drop_if_not_begun(route)?;
+            // An idle volume would find out only in the pause of its switch.
+            match route.is_for_move() {
+                true => route.check_receptive(),
+                false => Ok(()),
+            }
+        })?;
         let has_sent = routes.iter().any(|route| route.newest().is_some());
         self.for_each(routes, |route| {
             self.prune(route, None)?;
@@ -104,19 +117,32 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn take_snapshots(&self, routes: &mut [Route]) -> Result<i64, Failure> {
         self.for_each(routes, |route| {
             self.check_not_in_repair(&route.source)?;
+            if route.found.raw_obstacle.is_some() && self.has_changes(route)? {
+                route.check_receptive()?;
+            }
+            self.check_has_chance(route)?;
             self.check_room(&route.source)
         })?;
         let (moment, names) = next_snapshots(routes);
-        let taken = self.step("copy.snapshot", || {
+        let take = || {
             self.copies.act(SnapshotAct::Take {
                 names: names.clone(),
                 properties: Vec::new(),
             })
+        };
+        let taken = self.step("copy.snapshot", || match &*routes {
+            [route] if route.is_for_move() => self.copies.with_room(&route.source.name, take),
+            _ => take(),
         });
+        for route in &*routes {
+            self.tally(route, |tally| tally.advanced_at = Some(clock::now()));
+        }
         self.copies.unsent.locked().extend(names);
         self.for_each(routes, |route| {
             taken.clone()?;
-            route.source.snapshots = self.observe_source(&route.volume)?.snapshots;
+            let now = self.observe_source(&route.volume)?;
+            route.source.snapshots = now.snapshots;
+            route.source.dataset.space.referenced = now.dataset.space.referenced;
             Ok(())
         })?;
         Ok(moment)
@@ -203,6 +229,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             (copy.as_of, copy.group) = (Some(format_moment(moment)), group.to_owned());
             (copy.progress, copy.key_version) = (None, version);
             copy.sent_bytes += sent;
+            copy.space = Some(CopySpace {
+                data_bytes: route.source.dataset.space.referenced,
+                missing_bytes: 0,
+            });
             copy.message.clear();
         })?;
         if let Some(key) = key.filter(|_| had_other_key && version > Some(1))
@@ -242,7 +272,17 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         sent: u64,
         failure: &Failure,
     ) {
+        let handle = &volume.metadata.name;
+        self.copies
+            .attempts
+            .note(handle, &label(handle, place), |tally| {
+                tally.failed_at = Some(clock::now());
+                tally.has_diverged |= failure.reason == reason::DIVERGED;
+            });
         let reported = self.update_copy(volume, place, |copy| {
+            if failure.reason == reason::NO_SPACE {
+                copy.progress = None;
+            }
             copy.sent_bytes += sent;
             if !self.is_stopped() {
                 copy.message = message_of(failure);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use zvolt_kernel::zfs::{Bookmark, Snapshot};
 
 use super::Job;
+use super::attempts::Tally;
 use super::source::Source;
 use crate::agent::copies::protocol::{Action, Found, Purpose, Records, Subject};
 use crate::agent::copies::{Copies, busy, plan};
@@ -15,14 +16,17 @@ use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::operation;
 use crate::agent::volumes::plan::preconditions;
 use crate::agent::volumes::status;
-use crate::model::volume::Volume;
 use crate::model::volume::copies::{CopyState, Place};
+use crate::model::volume::{Volume, reason};
 use crate::ops::Locked;
 use crate::ops::clock;
 use crate::store::{Store, time};
 
 /// How long the start of a standalone host waits for one answer of a peer.
 const START_LIMIT: Duration = Duration::from_secs(5);
+
+/// A request that was given up may still deliver its snapshot, so the bookmarks of so many failed attempts are kept.
+const SPARE_BOOKMARKS: usize = 8;
 
 pub(super) struct Route {
     pub volume: Volume,
@@ -44,6 +48,36 @@ impl Route {
         )
     }
 
+    pub(super) fn is_for_move(&self) -> bool {
+        self.volume.relocation().moves_to() == Some(&self.subject.place)
+    }
+
+    fn has_arrived(&self, guid: u64) -> bool {
+        self.found.snapshots.iter().any(|s| s.guid == guid)
+    }
+
+    /// Whether the copy's newest snapshot is somebody else's.
+    pub(super) fn ends_with_foreign(&self) -> Result<bool, Failure> {
+        let base = self.base()?.map(|base| base.guid);
+        let newest = self.found.snapshots.last();
+        Ok(newest.is_some_and(|s| s.purpose == Purpose::Other && Some(s.guid) != base))
+    }
+
+    /// Fails if a foreign snapshot keeps the copy from receiving.
+    pub(super) fn check_receptive(&self) -> Result<(), Failure> {
+        match &self.found.raw_obstacle {
+            Some(why)
+                if self.source.dataset.encryption_root.is_some() && self.ends_with_foreign()? =>
+            {
+                Err(Failure::transient(
+                    reason::COPY_SNAPSHOTTED,
+                    format!("{} says: {why}", self.subject.place.node),
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The newest snapshot that was taken for this copy.
     pub(super) fn newest(&self) -> Option<Snapshot> {
         self.source
@@ -55,6 +89,12 @@ impl Route {
 }
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {
+    pub(super) fn tally<T>(&self, route: &Route, change: impl FnOnce(&mut Tally) -> T) -> T {
+        self.copies
+            .attempts
+            .note(&route.subject.handle, &route.label, change)
+    }
+
     /// Observes both ends, and checks that the copy may receive from the volume.
     pub(super) fn open_route(&self, volume: &Volume, place: &Place) -> Result<Route, Failure> {
         let (copies, handle) = (self.copies, &volume.metadata.name);
@@ -77,7 +117,14 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         }
         drop(lock);
         let subject = source.subject(volume, place);
-        let found: Found = self.ask(&subject, Action::Observe)?;
+        let found = self.ask::<Found>(&subject, Action::Observe);
+        if found
+            .as_ref()
+            .is_err_and(|failure| failure.reason == reason::BASE_MISSING)
+        {
+            self.note_incomplete(&mut volume.clone(), place)?;
+        }
+        let found = found?;
         match &found.record {
             Some(theirs) if theirs.epoch > subject.epoch => {
                 return Err(self.give_way(volume, theirs, place)?);
@@ -99,8 +146,12 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 .keys()
                 .note_shared(&volume.spec.pool, key)?;
         }
+        let mut volume = volume.clone();
+        if plan::position_as_of(&found.snapshots, i64::MAX).is_none() {
+            self.note_incomplete(&mut volume, place)?;
+        }
         Ok(Route {
-            volume: volume.clone(),
+            volume,
             source,
             label: label(handle, place),
             subject,
@@ -164,6 +215,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             route.base()?.as_ref(),
             last,
             &route.label,
+            route.found.partial.map(|partial| partial.guid),
         );
         missing.retain(|s| {
             s.guid == last.guid
@@ -180,11 +232,14 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Sends all that the copy lacks up to `last`, and then keeps only a bookmark for it.
     pub(super) fn deliver(&self, route: &mut Route, last: &Snapshot) -> Result<(), Failure> {
         self.operation.borrow_mut().name_if_unnamed(operation::COPY);
-        for snapshot in self.missing(route, last)? {
-            // The bookmark comes first, because the snapshot may be destroyed before we learn that it has arrived.
-            self.bookmark(&mut route.source, &snapshot, &route.label)?;
-            self.step("copy.send", || self.send(route, &snapshot))?;
+        let sent = self.send_up_to(route, last);
+        if sent.as_ref().is_err_and(|failure| {
+            [reason::NO_SPACE, reason::COPY_SNAPSHOTTED].contains(&failure.reason)
+        }) {
+            self.give_up(route);
         }
+        sent?;
+        self.tally(route, |tally| *tally = Tally::default());
         self.bookmark(&mut route.source, last, &route.label)?;
         self.drop_snapshots(route)?;
         let (volume, base) = (&route.volume, route.base()?.map(|base| base.guid));
@@ -202,6 +257,52 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         };
         self.destroy_bookmarks(&mut route.source, |label, guid| {
             is_ours(label) && Some(guid) != base
+        })
+    }
+
+    fn send_up_to(&self, route: &mut Route, last: &Snapshot) -> Result<(), Failure> {
+        let missing = self.missing(route, last)?;
+        let sizes = self.measure(route, &missing)?;
+        for (at, snapshot) in missing.iter().enumerate() {
+            // The bookmark comes first, because the snapshot may be destroyed before we learn that it has arrived.
+            self.bookmark(&mut route.source, snapshot, &route.label)?;
+            self.step("copy.send", || self.send(route, snapshot, &sizes[at..]))?;
+        }
+        Ok(())
+    }
+
+    /// Frees what a transfer that cannot end keeps in both pools. The next attempt takes a new snapshot.
+    pub(super) fn give_up(&self, route: &mut Route) {
+        self.copies.release_hold(&route.label);
+        if let Err(error) = self
+            .drop_snapshots(route)
+            .and_then(|()| self.tell(&route.subject, Action::Abort))
+        {
+            tracing::debug!(%error, "the next attempt removes what a transfer has left");
+        }
+    }
+
+    /// Destroys the snapshot of an earlier attempt if nothing of it has arrived. A new one is fresher, and lacks what was deleted since.
+    pub(super) fn drop_if_not_begun(&self, route: &mut Route) -> Result<(), Failure> {
+        let begun = route.found.partial.map(|partial| partial.guid);
+        let mut own = route
+            .source
+            .snapshots
+            .iter()
+            .filter(|s| plan::has_label(s, &route.label));
+        if !own.any(|s| Some(s.guid) == begun || route.has_arrived(s.guid)) {
+            self.drop_snapshots(route)?;
+        }
+        let mut unused = route.source.bookmarks.clone();
+        unused.retain(|b| {
+            plan::bookmark_label(b) == Some(&route.label)
+                && Some(b.guid) != begun
+                && !route.has_arrived(b.guid)
+        });
+        unused.sort_by_key(|b| b.createtxg);
+        unused.truncate(unused.len().saturating_sub(SPARE_BOOKMARKS));
+        self.destroy_bookmarks(&mut route.source, |label, guid| {
+            label == route.label && unused.iter().any(|b| b.guid == guid)
         })
     }
 

@@ -81,6 +81,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         source: &Source,
         copy: &CopyStatus,
     ) -> Result<(), Failure> {
+        if self.revive(volume, source, copy)? {
+            return Ok(());
+        }
         let (place, mut subject) = (&copy.place, source.subject(volume, &copy.place));
         if self.copies.peers.is_foreign(&place.node) || copy.state == CopyState::Diverged {
             subject.snapshots = source

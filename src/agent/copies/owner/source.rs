@@ -18,14 +18,10 @@ use crate::agent::host::properties::{KEY, SIZE, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::volumes::plan::preconditions;
-use crate::model::names;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked;
 use crate::store::Store;
-
-/// A snapshot may keep one part in this many of the space that is still free.
-const SPARE_PART: u64 = 4;
 
 pub(super) struct Source {
     pub name: String,
@@ -121,10 +117,12 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             .all(|bookmark| bookmark.name != name)
         {
             self.step("copy.bookmark", || {
-                self.copies
-                    .zfs()
-                    .bookmark(&snapshot.name, &name)
-                    .map_err(zfs_failure)
+                self.copies.with_room(&source.name, || {
+                    self.copies
+                        .zfs()
+                        .bookmark(&snapshot.name, &name)
+                        .map_err(zfs_failure)
+                })
             })?;
             source.bookmarks.push(Bookmark {
                 name,
@@ -184,21 +182,6 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn check_not_in_repair(&self, source: &Source) -> Result<(), Failure> {
         checks::allow_snapshot(self.copies.host(), &source.name, source.dataset.guid)
     }
-
-    /// Fails if a snapshot would take too much of the pool. That of a thick volume needs the space of its data once more.
-    pub(super) fn check_room(&self, source: &Source) -> Result<(), Failure> {
-        let space = &source.dataset.space;
-        let needed = space
-            .refreservation
-            .saturating_sub(space.unused_refreservation);
-        if needed == 0 || needed <= self.copies.free_beside(&source.name)? / 2 {
-            return Ok(());
-        }
-        let message = format!(
-            "a snapshot of this thick volume takes {needed} bytes, more than half of its pool's free space: free some, or make it thin"
-        );
-        Err(Failure::transient(reason::NO_SPACE, message))
-    }
 }
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
@@ -210,57 +193,5 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         })?;
         self.unsent.locked().remove(snapshot);
         Ok(())
-    }
-
-    /// The bytes that are free for the neighbours of a dataset.
-    fn free_beside(&self, dataset: &str) -> Result<u64, Failure> {
-        let parent = self
-            .host()
-            .dataset(names::ancestors(dataset).nth(1).unwrap_or(dataset))?;
-        Ok(parent.map_or(0, |parent| parent.space.available))
-    }
-
-    fn free_space_of(&self, snapshot: &str, is_alone: bool) -> Result<(), Failure> {
-        let (name, _) = names::split_snapshot(snapshot);
-        let Some((found, dataset)) = self
-            .host()
-            .snapshot(snapshot)?
-            .zip(self.host().dataset(name)?)
-        else {
-            self.unsent.locked().remove(snapshot);
-            return Ok(());
-        };
-        let (space, free) = (&dataset.space, self.free_beside(name)?);
-        // ZFS charges no snapshot for the blocks that several of them keep.
-        let of_all = space
-            .used
-            .saturating_sub(space.referenced + space.unused_refreservation);
-        let kept = if is_alone { found.used } else { of_all };
-        let is_reserved_twice = space.refreservation > 0 && found.referenced / SPARE_PART > free;
-        if kept > free / SPARE_PART || is_reserved_twice {
-            tracing::warn!(
-                snapshot,
-                kept,
-                free,
-                "the pool is short of space, so this snapshot is destroyed before it was sent"
-            );
-            self.destroy_sent(snapshot)?;
-        }
-        Ok(())
-    }
-}
-
-/// Destroys the unsent snapshots that take too much space. Their transfers start over with newer ones. Blocks.
-pub(in crate::agent::copies) fn free_space<S: Store, H: CopyHost>(copies: &Copies<S, H>) {
-    let unsent = copies.unsent.locked().clone();
-    for snapshot in &unsent {
-        let prefix = format!("{}@", names::split_snapshot(snapshot).0);
-        let count = unsent
-            .range(prefix.clone()..)
-            .take_while(|other| other.starts_with(&prefix))
-            .count();
-        if let Err(error) = copies.free_space_of(snapshot, count == 1) {
-            tracing::debug!(%error, snapshot, "its space is checked again later");
-        }
     }
 }

@@ -157,10 +157,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         }
         let (_, names) = next_snapshots(slice::from_ref(route));
         self.step("move.snapshot", || {
-            self.copies
-                .zfs()
-                .snapshot(&names, &[])
-                .map_err(zfs_failure)?;
+            self.copies.with_room(&route.source.name, || {
+                self.copies.zfs().snapshot(&names, &[]).map_err(zfs_failure)
+            })?;
             route.source.snapshots = self.list_snapshots(&route.source.name)?;
             Ok(())
         })?;
@@ -169,7 +168,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             last.ok_or_else(|| busy("the last snapshot was destroyed before it was sent"))?;
         self.missing(route, &last)?
             .iter()
-            .try_for_each(|snapshot| self.step("move.send", || self.send(route, snapshot)))
+            .try_for_each(|snapshot| self.step("move.send", || self.send(route, snapshot, &[])))
     }
 
     /// Tells the destination and the store that the volume is released. In a cluster, either is enough.

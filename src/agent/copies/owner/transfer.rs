@@ -4,11 +4,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use zvolt_kernel::SysError;
+use zvolt_kernel::error::Errno;
 use zvolt_kernel::zfs::{self, ResumePoint, Snapshot};
 
 use super::route::Route;
 use super::{Job, TICK};
-use crate::agent::copies::protocol::{Action, Increment};
+use crate::agent::copies::protocol::{Action, Increment, Purpose};
 use crate::agent::copies::{busy, deadline, plan};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::failure::Failure;
@@ -28,11 +30,69 @@ use crate::store::Store;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A transfer is given up when no byte was sent for this long, as when the other pool hangs.
 const STALL_LIMIT: Duration = Duration::from_secs(600);
+/// How often a stream is sent at once if ZFS refuses it. Right after a foreign snapshot, there is most time until the next one.
+const TRIES: usize = 3;
+/// A snapshot is worth a hold if its stream has so many bytes.
+const WORTH_A_HOLD: u64 = 16 << 20;
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {
+    /// Sends a snapshot. `sizes` has the bytes of its stream and of those that follow, as far as they are known.
+    pub(super) fn send(
+        &self,
+        route: &mut Route,
+        snapshot: &Snapshot,
+        sizes: &[u64],
+    ) -> Result<(), Failure> {
+        let mut outcome = Ok(());
+        for _ in 0..TRIES {
+            let failure = match self.send_once(route, snapshot, sizes) {
+                Err(failure)
+                    if [reason::DIVERGED, reason::COPY_SNAPSHOTTED].contains(&failure.reason) =>
+                {
+                    failure
+                }
+                other => return other,
+            };
+            outcome = Err(self.look_again(route, failure)?);
+        }
+        outcome
+    }
+
+    /// Observes a copy that has refused a stream, and returns why it has. Fails if another try is of no use.
+    fn look_again(&self, route: &mut Route, failure: Failure) -> Result<Failure, Failure> {
+        let base = route.base()?;
+        route.found = self.ask(&route.subject, Action::Observe)?;
+        if route.base()? != base {
+            return Err(busy("the copy has changed since the transfer began"));
+        }
+        route.check_receptive()?;
+        // An older agent calls a copy with a foreign snapshot diverged, and keeps the increment that cannot end.
+        let was_overtaken = route.found.partial.take().is_some();
+        if was_overtaken {
+            self.tell(&route.subject, Action::Abort)?;
+        }
+        let is_raw = route.source.dataset.encryption_root.is_some() && route.found.key.is_some();
+        if failure.reason == reason::DIVERGED
+            && (was_overtaken || is_raw)
+            && route.ends_with_foreign()?
+        {
+            let message = format!(
+                "another program's snapshot of the copy is in the way: see zfs list -t snapshot on {}",
+                route.subject.place.node
+            );
+            return Ok(Failure::transient(reason::COPY_SNAPSHOTTED, message));
+        }
+        Ok(failure)
+    }
+
     /// Sends a snapshot, or the rest of it if a part has arrived before.
-    pub(super) fn send(&self, route: &mut Route, snapshot: &Snapshot) -> Result<(), Failure> {
-        let (zfs, base) = (self.copies.zfs(), route.base()?);
+    fn send_once(
+        &self,
+        route: &mut Route,
+        snapshot: &Snapshot,
+        sizes: &[u64],
+    ) -> Result<(), Failure> {
+        let base = route.base()?;
         let from = base.as_ref().map(|base| base.name.as_str());
         let mut partial = route.found.partial.take();
         if partial
@@ -43,16 +103,17 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         {
             self.tell(&route.subject, Action::Abort)?;
         }
-        let mut progress = Progress {
+        let progress = Progress {
             done_bytes: partial.map_or(0, |partial| partial.bytes),
-            total_bytes: 0,
+            total_bytes: sizes.first().copied().unwrap_or(0),
         };
-        if self.pace() == Pace::Limited {
-            progress.total_bytes = zfs.send_size(&snapshot.name, from).unwrap_or_default();
-            reserve(
-                route,
-                progress.total_bytes.saturating_sub(progress.done_bytes),
-            )?;
+        // The copy does not learn that a snapshot was deleted on its way, and has to prune it.
+        let arrived = plan::describe(&Snapshot {
+            is_deferred: false,
+            ..snapshot.clone()
+        });
+        if arrived.purpose == Purpose::Object && progress.total_bytes >= WORTH_A_HOLD {
+            self.copies.hold_for(route, snapshot);
         }
         // A stream begins with the dataset's key as it is at that moment, so the key must not change until then.
         let lock = |reference| {
@@ -69,6 +130,13 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             guid: snapshot.guid,
             properties: snapshot.user_properties.clone(),
             key: key.clone(),
+            base: base.as_ref().map(|base| base.guid),
+            bytes: Some(
+                sizes
+                    .iter()
+                    .sum::<u64>()
+                    .saturating_sub(progress.done_bytes),
+            ),
         };
         let (pipe, into) = peers::pipe().map_err(Failure::kernel)?;
         let upload = Upload {
@@ -85,7 +153,21 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         route.sent += call.sent();
         // This closes the pipe, which ends the send.
         drop(call);
-        match (answer, sender.join()) {
+        let sent = sender.join();
+        if answer.is_err()
+            && self.is_doomed(snapshot)
+            && self.copies.holds.of(&route.label).as_ref() == Some(&snapshot.name)
+        {
+            // The deletion has only this moment, because the job goes on at once.
+            self.copies.destroy_sent(&snapshot.name)?;
+            self.stop.store(true, Ordering::Relaxed);
+        }
+        match (answer, sent) {
+            (Err(_), Ok(Err(zfs::Error::Sys(error))))
+                if [Errno::EIO, Errno::EBADE].contains(&error.errno) =>
+            {
+                Err(self.after_read_error(route, arrived.purpose, &error))
+            }
             // Either failure may be the cause of the other.
             (Err(failure), Ok(Err(error))) if failure.reason == reason::PEER => Err(Failure {
                 message: format!("{failure} (here: {})", zfs_failure(error)),
@@ -93,9 +175,37 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             }),
             (answer, _) => answer,
         }?;
-        route.found.snapshots.push(plan::describe(snapshot));
+        self.copies.release_hold(&route.label);
+        route.found.snapshots.push(arrived);
         route.found.key = key;
         Ok(())
+    }
+
+    fn is_doomed(&self, snapshot: &Snapshot) -> bool {
+        self.copies
+            .reconciler
+            .doomed_snapshots
+            .locked()
+            .contains(&snapshot.name)
+    }
+
+    /// A snapshot keeps an unreadable block after its file was replaced. But a new one has to be sent from its start, so that is tried
+    /// ever more rarely, and in the end about once an hour.
+    fn after_read_error(&self, route: &mut Route, purpose: Purpose, error: &SysError) -> Failure {
+        if purpose == Purpose::Object {
+            self.copies.release_hold(&route.label);
+            return Failure::kernel(format!("{error}: delete this snapshot"));
+        }
+        let count = self.tally(route, |tally| {
+            tally.read_errors += 1;
+            tally.read_errors
+        });
+        if count.is_power_of_two() || count.is_multiple_of(128) {
+            self.give_up(route);
+        }
+        Failure::kernel(format!(
+            "{error}: overwrite the damaged data, or delete and trim it"
+        ))
     }
 
     fn start_sending(
@@ -131,12 +241,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             if call.sent() > sent {
                 (advanced, sent) = (clock::now(), call.sent());
                 drop(key_lock.take());
+                self.tally(route, |tally| tally.advanced_at = Some(advanced));
             }
-            if reconciler
-                .doomed_snapshots
-                .locked()
-                .contains(&snapshot.name)
-            {
+            if self.is_doomed(snapshot) {
                 return Err(busy(format!(
                     "{} was deleted while it was being sent, or its pool needed the space",
                     snapshot.name
@@ -155,6 +262,13 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             }
             self.check_time()?;
             if self.pace() == Pace::Limited && clock::since(reported) > PROGRESS_INTERVAL {
+                if snapshot.is_deferred && self.copies.is_burden(&snapshot.name) {
+                    let message = format!(
+                        "{} was deleted, and its pool needs the space",
+                        snapshot.name
+                    );
+                    return Err(Failure::transient(reason::NO_SPACE, message));
+                }
                 let done_bytes = start.done_bytes.saturating_add(sent);
                 let progress = Some(Progress {
                     done_bytes,
@@ -169,18 +283,4 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             }
         }
     }
-}
-
-/// Fails if a transfer would fill the other pool, whose own volumes would then get errors.
-fn reserve(route: &mut Route, bytes: u64) -> Result<(), Failure> {
-    let (free, place) = (route.found.available, &route.subject.place);
-    let message = || {
-        format!(
-            "{place} has no space for the next {bytes} bytes, since only {free} are free: free some, or choose another pool"
-        )
-    };
-    route.found.available = free
-        .checked_sub(bytes)
-        .ok_or_else(|| Failure::transient(reason::NO_SPACE, message()))?;
-    Ok(())
 }

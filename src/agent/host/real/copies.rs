@@ -9,7 +9,7 @@ use zvolt_kernel::zfs::{Bookmark, Error, Properties, ResumePoint, Zfs};
 use super::KernelHost;
 use super::zfs_errors::zfs_failure;
 use crate::agent::host::access::Access;
-use crate::agent::host::copies::{Children, CopyDatasets, CopyHost, ZfsCalls};
+use crate::agent::host::copies::{Children, CopyDatasets, CopyHost, HoldGuard, ZfsCalls};
 use crate::agent::host::failure::Failure;
 use crate::model::volume::Volume;
 
@@ -93,6 +93,10 @@ impl ZfsCalls for Zfs {
 
     fn hold(&self, snapshot: &str, tag: &str) -> Result<(), Error> {
         Self::hold(self, snapshot, tag)
+    }
+
+    fn hold_temporarily(&self, snapshot: &str, tag: &str) -> Result<HoldGuard, Error> {
+        Ok(Self::hold_temporarily(self, snapshot, tag)?)
     }
 
     fn release(&self, snapshot: &str, tag: &str) -> Result<(), Error> {

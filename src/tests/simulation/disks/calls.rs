@@ -15,7 +15,7 @@ use zvolt_sim_zfs::Change;
 
 use super::{Disks, State};
 use crate::agent::host::aside::{ASIDE, Aside, Cause};
-use crate::agent::host::copies::ZfsCalls;
+use crate::agent::host::copies::{HoldGuard, ZfsCalls};
 use crate::agent::host::copy_record::Role;
 use crate::agent::host::machine::HostEvent;
 use crate::agent::host::properties::{ENDED, property_name};
@@ -47,7 +47,7 @@ impl State {
             && self
                 .pool
                 .snapshot_info(name)
-                .is_ok_and(|it| self.foreign_snapshots.contains(&it.guid))
+                .is_ok_and(|it| self.foreign_snapshots.contains(&it.guid) && !self.may_lose(&it))
         {
             sim::violate(
                 "rule 15",
@@ -289,6 +289,11 @@ impl ZfsCalls for Disks {
 
     fn hold(&self, snapshot: &str, tag: &str) -> Result<(), Error> {
         self.change(snapshot, Change::Hold(snapshot.into(), tag.into()))
+    }
+
+    fn hold_temporarily(&self, snapshot: &str, tag: &str) -> Result<HoldGuard, Error> {
+        let guard = self.state().guard_hold(tag);
+        self.hold(snapshot, tag).map(|()| guard)
     }
 
     fn release(&self, snapshot: &str, tag: &str) -> Result<(), Error> {

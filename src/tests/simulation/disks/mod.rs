@@ -4,6 +4,7 @@
 //! with ZFS. Volumes are always directly in their pool, which never moves to another host.
 
 mod calls;
+mod copies;
 mod host;
 mod key_server;
 mod opened;
@@ -23,6 +24,7 @@ use zvolt_sim_zfs::{Change, Pool, Stream};
 pub(crate) use self::host::DiskHost;
 pub(crate) use self::key_server::KeyServer;
 pub(crate) use self::opened::Opened;
+pub(crate) use self::streams::has_reader;
 use super::io::Blocks;
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::failure::Failure;
@@ -54,6 +56,11 @@ struct State {
     files: BTreeMap<String, Vec<u8>>,
     /// The GUIDs of the snapshots that zvolt did not take.
     foreign_snapshots: BTreeSet<u64>,
+    /// Those of them that were taken of a copy that was not served.
+    snapshots_of_copies: BTreeSet<u64>,
+    temporary_holds: Vec<copies::TemporaryHold>,
+    /// A block that cannot be sent, with the number of its write.
+    unreadable: Option<(u64, u64)>,
     events: Arc<HostEventSender>,
     /// The zvols whose devices the agent waits for.
     awaited: BTreeSet<String>,
@@ -101,6 +108,7 @@ impl Disks {
             state
                 .pool
                 .advance_to(sim::wall_clock().duration_since(UNIX_EPOCH).unwrap());
+            state.end_temporary_holds();
         }
         state
     }
@@ -176,12 +184,20 @@ impl Disks {
             for name in names {
                 let guid = state.pool.snapshot_info(&name).unwrap().guid;
                 state.foreign_snapshots.insert(guid);
+                if state.is_copy(names::split_snapshot(&name).0) {
+                    state.snapshots_of_copies.insert(guid);
+                }
             }
         }
     }
 
     /// It does nothing if the pool is absent or hung.
     pub(crate) fn destroy_foreign_snapshots(&self) {
+        self.prune_foreign_snapshots("");
+    }
+
+    /// Destroys those whose names end like this.
+    pub(crate) fn prune_foreign_snapshots(&self, end: &str) {
         let mut state = self.state();
         let all = Vec::from_iter(
             state
@@ -190,7 +206,10 @@ impl Disks {
                 .flat_map(|name| state.pool.snapshots(name).unwrap()),
         );
         for snapshot in all {
-            if state.is_working() && state.foreign_snapshots.remove(&snapshot.guid) {
+            if snapshot.name.ends_with(end)
+                && state.is_working()
+                && state.foreign_snapshots.remove(&snapshot.guid)
+            {
                 drop(state.apply(&Change::DestroySnapshot(
                     snapshot.snapshot.name,
                     Destroy::Deferred,

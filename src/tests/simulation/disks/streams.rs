@@ -35,7 +35,7 @@ fn record(stream: usize, position: usize) -> [u8; RECORD] {
     bytes
 }
 
-fn has_reader(pipe: BorrowedFd<'_>) -> bool {
+pub(crate) fn has_reader(pipe: BorrowedFd<'_>) -> bool {
     let mut polled = [PollFd::new(&pipe, PollFlags::OUT)];
     io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default()))).unwrap();
     !polled[0].revents().contains(PollFlags::ERR)
@@ -53,18 +53,24 @@ impl Disks {
         let mut state = self.when_ready(snapshot, None)?;
         let stream = state.pool.stream(snapshot, from, resume)?;
         let _running = Running(self, state.pool.begin_send(snapshot)?);
+        let damage = stream
+            .blocks
+            .iter()
+            .position(|block| Some(*block) == state.unreadable);
         drop(state);
         let number = self.tables.streams.locked().len();
         let records =
             Vec::from_iter((0..stream.blocks.len() + 2).map(|position| record(number, position)));
         self.tables.streams.locked().push(Arc::new(stream));
-        let mut rest = records.as_flattened();
+        let mut rest = records[..damage.map_or(records.len(), |at| at + 1)].as_flattened();
         let advance = || {
             if !rest.is_empty() {
                 rest = &rest[io::write(pipe, rest).unwrap_or(0)..];
             }
             if rest.is_empty() && io::ioctl_fionread(pipe) == Ok(0) {
-                return Some(Ok(()));
+                return Some(damage.map_or(Ok(()), |_| {
+                    Err(SysError::new("lzc_send", snapshot, Errno::EIO).into())
+                }));
             }
             let closed = || {
                 SysError::new("lzc_send", snapshot, Errno::EPIPE)

@@ -5,6 +5,7 @@
 mod checks;
 mod outages;
 mod postgres;
+mod transfers;
 
 use tonic::Code;
 use zvolt::model::volume::Volume;

@@ -9,7 +9,7 @@ use super::{start, trusting};
 use crate::copies::volume::replicated_at;
 use crate::copies::{FIRST, SECOND, WAIT, small};
 
-fn failure(volume: &Volume) -> &str {
+pub(super) fn failure(volume: &Volume) -> &str {
     volume.replica().map_or("", |replica| &replica.message)
 }
 
@@ -34,19 +34,7 @@ fn replica_that_is_away_or_full_holds_up_nothing_and_catches_up() {
     hosts.vm(SECOND).restore_network().unwrap();
     volume.start_round();
     volume.wait("the status says why", |v| failure(v).contains("no space"));
-    let unsent = volume.kept('@');
-    assert_eq!(unsent.lines().count(), 1, "{unsent}");
-
-    hosts.scene("the volume's own pool runs short");
-    hosts.ok(
-        FIRST,
-        "zfs set quota=$(($(zfs get -Hpo value used tank/csi) + (40 << 20))) tank/csi",
-    );
-    volume.write(12);
-    WAIT.until("the snapshot is given up", || {
-        !volume.kept('@').contains(&unsent)
-    });
-    hosts.ok(FIRST, "zfs set quota=none tank/csi");
+    WAIT.until("the snapshot is given up", || volume.kept('@').is_empty());
     hosts.ok(SECOND, "zfs set quota=none depot");
     volume.round();
     assert_eq!(failure(&volume.object().unwrap()), "");

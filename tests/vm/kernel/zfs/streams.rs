@@ -501,3 +501,18 @@ fn replica_bookmarks_holds_and_properties_can_be_repeated() {
         "shrinking",
     );
 }
+
+#[test]
+fn replica_gets_a_deleted_snapshot_whose_temporary_hold_ends_with_its_file() {
+    let pair = Pair::of_zvol(None);
+    let Pair { zfs, source, .. } = &pair;
+    let snapshot = format!("{source}@1");
+    pair.write_and_snapshot(1);
+    let hold = zfs.hold_temporarily(&snapshot, "send").unwrap();
+    zfs.destroy_snapshot(&snapshot, Destroy::Deferred).unwrap();
+    pair.transfer(1).unwrap();
+    drop(hold);
+    crate::WAIT.until("the snapshot is gone", || {
+        zfs.snapshots(source).unwrap().is_empty()
+    });
+}

@@ -1,0 +1,98 @@
+//! Other programs' snapshots of a replica.
+//!
+//! One that is newer than the base makes ZFS refuse a raw increment. One that is taken during an increment, raw or not, makes ZFS refuse
+//! its end. Neither changes the copy's data, so the copy has not diverged. A first stream is safe, since its dataset cannot be snapshotted.
+
+use zvolt_kernel::zfs::{Destroy, Snapshot, SnapshotAndClones};
+
+use super::Held;
+use crate::agent::copies::Copies;
+use crate::agent::copies::protocol::Increment;
+use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
+use crate::agent::host::failure::Failure;
+use crate::agent::host::foreign_snapshots::{command_to_allow, may_destroy};
+use crate::agent::host::snapshots::{Owner, SnapshotAct, owner};
+use crate::model::names;
+use crate::model::volume::reason;
+use crate::store::Store;
+
+fn is_foreign(snapshot: &Snapshot) -> bool {
+    owner(snapshot) == Owner::Foreign
+}
+
+fn in_the_way(snapshot: &Snapshot, effect: &str) -> Failure {
+    let name = &snapshot.name;
+    let allow = command_to_allow(names::split_snapshot(name).0);
+    let message = format!(
+        "another program has taken the snapshot {name}, {effect}: exclude this dataset in that program, or let zvolt destroy such \
+         snapshots with {allow}"
+    );
+    Failure::transient(reason::COPY_SNAPSHOTTED, message)
+}
+
+/// Fails if an unfinished increment can no longer end. ZFS receives it into a clone of what was the newest snapshot then.
+pub(super) fn check_not_overtaken(snapshots: &[SnapshotAndClones]) -> Result<(), Failure> {
+    let is_origin = |s: &SnapshotAndClones| s.clones.iter().any(|name| name.ends_with("/%recv"));
+    match snapshots.split_last() {
+        Some((newest, older)) if older.iter().any(is_origin) => Err(in_the_way(
+            newest,
+            "so the increment that was under way starts over, and ends only if it fits between two such snapshots",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if a copy that gets raw streams ends with a foreign snapshot.
+pub(super) fn check_takes_raw(copy: &Held, snapshots: &[SnapshotAndClones]) -> Result<(), Failure> {
+    let is_raw = copy.dataset.encryption_root.as_ref() == Some(&copy.name);
+    match snapshots.last() {
+        Some(newest) if is_raw && is_foreign(newest) => Err(in_the_way(
+            newest,
+            "and an encrypted copy receives nothing until all snapshots since its last update are destroyed",
+        )),
+        _ => Ok(()),
+    }
+}
+
+impl<S: Store, H: CopyHost> Copies<S, H> {
+    /// Destroys the foreign snapshots after the base of a replica's next increment, if its pool allows that. Those from a time when the
+    /// copy was served are older, and stay (rule 15). Returns the snapshots that are left.
+    pub(super) fn clear_way(
+        &self,
+        name: &str,
+        increment: &Increment,
+    ) -> Result<Vec<SnapshotAndClones>, Failure> {
+        let host = self.host();
+        let snapshots = host.snapshots(name)?;
+        let base = increment.base;
+        // The stream's own snapshot may have just arrived, and has no properties yet.
+        let own = snapshots
+            .iter()
+            .rposition(|s| Some(s.guid) == base || s.guid == increment.guid || !is_foreign(s));
+        let Some((own, newer)) = own.and_then(|at| snapshots[at..].split_first()) else {
+            return Ok(snapshots);
+        };
+        // A volume's last snapshot before it moves is that of a round. Without that evidence, the newer ones must have no data.
+        let is_round = Some(own.guid) == base && owner(own) == Owner::Copy;
+        let is_unchanged = || matches!(self.zfs().written_since(name, &own.name), Ok(0));
+        if newer.is_empty() || !may_destroy(host, name)? || !(is_round || is_unchanged()) {
+            return Ok(snapshots);
+        }
+        for snapshot in newer.iter().filter(|s| s.holds == 0 && s.clones.is_empty()) {
+            let destroyed = host.act_on_snapshots(&SnapshotAct::Destroy {
+                snapshot: snapshot.name.clone(),
+                when: Destroy::Now,
+            });
+            match destroyed {
+                Ok(()) => tracing::info!(
+                    snapshot.name,
+                    "this foreign snapshot of a copy was destroyed"
+                ),
+                Err(error) => {
+                    tracing::warn!(%error, snapshot.name, "this foreign snapshot of a copy stays")
+                }
+            }
+        }
+        host.snapshots(name)
+    }
+}
