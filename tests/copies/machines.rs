@@ -21,7 +21,7 @@ pub(crate) const RESTORE_LINK: &str =
     "tc qdisc del dev lan0 ingress 2>/dev/null; ip neighbour flush dev lan0 nud permanent";
 
 pub(crate) fn create_second_pool(vm: &Vm) {
-    let create = "[ -b $disk ] || truncate -s 2G $disk; zpool create -f -o cachefile=none -O mountpoint=none -O compression=off depot $disk";
+    let create = "[ -b $disk ] || truncate -s '>2G' $disk; zpool create -f -o cachefile=none -O mountpoint=none -O compression=off depot $disk";
     vm.ok(&format!("{PREPARE}; {create}")).unwrap();
 }
 

@@ -6,6 +6,7 @@ mod admissions;
 mod authentication;
 mod backups;
 mod bench;
+mod chaos;
 mod closed;
 mod density;
 mod direct;

@@ -167,11 +167,11 @@ fn count_together(pods: &[&Pod<'_>], file: &str) {
     }
 }
 
-fn import_image() {
+pub(super) fn import_image(nodes: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
     let image = write_servers_image(folder.path()).unwrap();
     on_all(|vm| {
-        if CONSUMERS.contains(&vm.name()) {
+        if nodes.contains(&vm.name()) {
             vm.put(&image, "/var/tmp/servers.tar").unwrap();
             let import = format!("{CTR} images import --local /var/tmp/servers.tar");
             vm.ok(&format!("{import} && rm /var/tmp/servers.tar"))
@@ -196,7 +196,7 @@ fn for_each_site<T: Send>(act: impl Fn(usize, &Site) -> T + Sync) -> Vec<T> {
 fn slow_postgres_mariadb_nginx_and_sqlite_keep_their_data_on_filesystem_volumes_and_on_ext4() {
     let cluster = Cluster::fresh();
     let objects = &cluster.objects;
-    import_image();
+    import_image(&CONSUMERS);
     for (name, mut parameters) in classes() {
         parameters["pool"] = "tank".into();
         parameters["type"] = "filesystem".into();

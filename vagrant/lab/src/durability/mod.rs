@@ -107,7 +107,8 @@ fn run_program(vm: &Vm, script: &str) -> Result<u64> {
     vm.ok(script)?.trim().parse().context("a number of records")
 }
 
-fn install(vm: &Vm) -> Result<()> {
+/// Puts the writer's program on a machine, where it stays until the next boot.
+pub fn install(vm: &Vm) -> Result<()> {
     let text = include_str!("records.pl");
     let mark = format!("{PROGRAM}.{}", key_of(&[text]));
     if vm.run(&format!("[ -e {mark} ]"))?.status != 0 {

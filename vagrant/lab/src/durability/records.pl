@@ -91,6 +91,8 @@ sub write_records {
     my $count = $verb eq 'resume' ? count_records() : 0;
     note('found', $count);
     note('found-unsynced', $has_files ? count_in('unsynced', $LINE, sub { $_[1] eq line($_[0]) }) : $count);
+    # After an error, the last records may be only in the page cache, and no later fsync would write them.
+    $count = $count > 16 ? $count - 16 : 0 if has_flag('rewrite');
     my $cached = open_file($data, O_RDWR | O_CREAT);
     my $direct = open_file($data, O_RDWR | $O_DIRECT);
     my $lines = $has_files && $verb eq 'resume' && open_file('unsynced', O_WRONLY | O_CREAT);

@@ -66,6 +66,15 @@ impl<'a> Writer<'a> {
         Ok(format!("{prepare} && {run}; exec sleep 1000000"))
     }
 
+    /// Like [`Self::pod_script`], but the writer is started again after an error. Each start has a folder `$NOTES.ID`.
+    pub fn restarting_script(target: &str) -> String {
+        let prepare = prepare("$NOTES.$id", "slow rewrite");
+        let run = run("resume", target);
+        format!(
+            "while read -r id < /proc/sys/kernel/random/uuid; do {prepare} && {run}; sleep 15; done"
+        )
+    }
+
     /// The writer of a pod that has [`Self::pod_script`]. It need not have started yet.
     pub fn of_pod(vm: &'a Vm, uid: &str) -> Self {
         let notes = format!("{POD_FOLDER}/{uid}");
