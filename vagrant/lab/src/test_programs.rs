@@ -27,8 +27,21 @@ pub fn build(name: &str) -> Result<PathBuf> {
 /// Builds the driver for the machines, with the points at which tests can kill it, and gives its file. It is not optimised, so
 /// that it shares its dependencies with the lab's own build.
 pub fn driver() -> Result<PathBuf> {
+    build_driver(&[])
+}
+
+/// The same from the build of the tests, whose dependencies have more features. So a test run compiles the driver only once.
+pub fn driver_of_tests() -> Result<PathBuf> {
+    build_driver(&["--test", "host"])
+}
+
+fn build_driver(beside: &[&str]) -> Result<PathBuf> {
     progress::part("building the driver", || {
-        let arguments = ["build", "--workspace", FEATURES, "--bin", "zvolt"];
+        let arguments = [
+            &["build", "--workspace", FEATURES, "--bin", "zvolt"],
+            beside,
+        ]
+        .concat();
         cargo::executable(cargo::command(), &arguments, "zvolt")
     })
 }

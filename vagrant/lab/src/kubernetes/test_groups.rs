@@ -234,7 +234,7 @@ fn driver(needs: Needs) -> Result<PathBuf> {
     }
     match needs.release {
         true => program::release("zvolt"),
-        false => test_programs::driver(),
+        false => test_programs::driver_of_tests(),
     }
 }
 

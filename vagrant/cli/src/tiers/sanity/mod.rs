@@ -57,7 +57,7 @@ pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     if names.is_empty() {
         return Ok(());
     }
-    let driver = test_programs::driver()?;
+    let driver = test_programs::driver_of_tests()?;
     let jobs = VARIANTS.into_iter().filter_map(|(name, runs)| {
         let prefix = format!("{name} ");
         let checks = names.iter().filter(|n| n.starts_with(&prefix)).count();
