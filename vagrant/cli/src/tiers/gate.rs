@@ -48,7 +48,7 @@ pub(super) const VM: &[&str] = &[
     "shares::two_nodes_write",
     "snapshots::a_restore_of_the_same_size",
     "snapshots::changed::changed_blocks_base_plus_delta",
-    "snapshots::orders::rule_06_a_deletion_waits",
+    "snapshots::orders::rule_06_a_deletion_spares",
     "syscalls::counts::",
     "syscalls::stage_and_publish",
     "syscalls::the_wait",
