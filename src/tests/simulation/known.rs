@@ -8,6 +8,8 @@ use crate::ops::Locked as _;
 pub(super) enum Known {
     /// A store goes back to the time before a volume was Ready, which has moved since. Its first host creates it again.
     ForgottenArrival,
+    /// `--host-is-off` ends the connection of a pooled volume, also for the volumes that do not fail over.
+    FailoverEndsNeighbours,
 }
 
 impl Known {

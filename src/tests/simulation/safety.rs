@@ -9,6 +9,7 @@ use tokio::sim;
 use super::claims::{Claim, State};
 use super::cluster::{Cluster, POOLS};
 use super::io::BLOCK;
+use super::known::Known;
 use super::ledger::moment;
 use super::network::CONTROLLERS;
 use super::{steps, storage};
@@ -103,6 +104,11 @@ pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, err
         && error.ends_with("has failed over from its host")
         && cluster.faults.locked().has_ended_pooled
     {
+        cluster
+            .report
+            .locked()
+            .known
+            .insert(Known::FailoverEndsNeighbours);
         claim.allow_failure(Duration::ZERO);
     } else {
         sim::violate(
