@@ -194,3 +194,31 @@ fn claim_object(claim: &Claim, persistent: &Value) -> Value {
         },
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::volume::AttachMode::{PerVolume, Pooled};
+    use crate::store::conformance;
+
+    #[test]
+    fn a_class_is_recognized_despite_the_defaults_that_its_volume_has_stored() {
+        let classes = [
+            (json!({"pool": "tank", "replicaPool": "backup"}), PerVolume),
+            (json!({"pool": "tank", "attach": "per-volume"}), PerVolume),
+            (json!({"pool": "tank", "compression": "zstd"}), Pooled),
+            (json!({"pool": "tank"}), Pooled),
+        ];
+        for (own, attach) in &classes {
+            let map = serde_json::from_value(own.clone()).unwrap();
+            let mut spec = conformance::volume("v").spec;
+            spec.tuning = Parameters::read(&map, VolumeType::default()).0.tuning;
+            spec.tuning.trim_interval = "1d".into();
+            spec.attach = *attach;
+            let of = |parameters: &Value| likeness(&json!({"parameters": parameters}), &spec);
+            for (other, _) in &classes {
+                assert!(other == own || of(own) > of(other), "{own} against {other}");
+            }
+        }
+    }
+}
