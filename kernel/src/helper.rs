@@ -178,3 +178,23 @@ pub fn protect_memory() -> Result<(), SysError> {
             .with_detail("a key could get into the swap: grant CAP_IPC_LOCK")
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn a_helper_that_waits_to_fork_delays_no_unmount() {
+        let exclusive_open = FORK_LOCK.delay_forks();
+        let starter = thread::spawn(|| drop(Helper::start("--help")));
+        thread::park_timeout(Duration::from_millis(200));
+        let began = Instant::now();
+        wait_for_start();
+        let waited = began.elapsed();
+        drop(exclusive_open);
+        starter.join().unwrap();
+        assert!(waited < START_LIMIT, "{waited:?}");
+    }
+}
