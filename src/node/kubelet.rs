@@ -273,6 +273,18 @@ mod tests {
     }
 
     #[test]
+    fn pods_are_found_in_the_control_groups_of_both_drivers() {
+        let sys = tempfile::tempdir().unwrap();
+        for group in [
+            "kubepods/pod6f2a4c1e-0000-4000-8000-000000000001",
+            "kubepods.slice/kubepods-pod6f2a4c1e_0000_4000_8000_000000000002.slice",
+        ] {
+            std::fs::create_dir_all(sys.path().join("fs/cgroup").join(group)).unwrap();
+        }
+        assert_eq!(living_pods(sys.path()).unwrap().len(), 2);
+    }
+
+    #[test]
     fn a_pod_is_alive_while_it_has_a_control_group() {
         let sys = tempfile::tempdir().unwrap();
         let groups = sys.path().join("fs/cgroup");
