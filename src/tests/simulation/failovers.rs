@@ -6,6 +6,7 @@ use super::history::Operation::{
     CancelFailover, Create, DeclareOff, FailOver, Fill, Move, Snapshot, StopPods,
 };
 use super::history::{Action, Class, Fault, Kind};
+use super::network::HOSTS;
 use super::recipes::{REPLICATED, ask, assert_passes, strike};
 use crate::ops::fault::Side;
 
@@ -201,6 +202,30 @@ fn rule_16_a_host_that_has_missed_a_forgotten_failover_serves_nothing() {
             "pvc-0 is sent to depot",
         ],
     );
+}
+
+#[test]
+fn rule_16_a_move_is_not_repeated_to_a_host_that_has_missed_a_failover() {
+    for step in ["arrival.status", "MoveArriving"] {
+        for distance in [2, 1] {
+            assert_passes(
+                REPLICATED,
+                &[
+                    strike(Fault::StoreRestoredTo(step), 50),
+                    ask(Move(distance)),
+                    WAIT,
+                    strike(Fault::PowerCut(HOSTS[distance], Duration::ZERO), 50),
+                    ask(FailOver),
+                ],
+                &[
+                    "is MoveArrived",
+                    "is FailoverArrived",
+                    "the store is restored",
+                    "end of PowerCut",
+                ],
+            );
+        }
+    }
 }
 
 #[test]
