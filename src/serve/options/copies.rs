@@ -221,6 +221,12 @@ mod tests {
     fn replica_options_become_the_settings_of_the_agent() {
         assert!(settings("").unwrap().is_none() && settings("--copy-port 0").unwrap().is_none());
         assert!(settings("--copy-port 5000").unwrap().unwrap().links.has_tls);
+        assert!(
+            !settings("--peer b=THEIRS@10.0.0.2")
+                .unwrap()
+                .unwrap()
+                .awaits_peers
+        );
         let options = "--peer b=THEIRS@10.0.0.2:5000,b=THEIRS@[fd00::2] --copy-bandwidth 1.5Gi --copy-tls false";
         let CopySettings { links, peers, .. } = settings(options).unwrap().unwrap();
         assert_eq!(
