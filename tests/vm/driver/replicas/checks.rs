@@ -64,7 +64,7 @@ fn replica_without_room_for_its_thick_volume_says_so_and_takes_over_only_with_it
 #[test]
 fn replica_from_the_middle_of_a_restore_is_not_mounted() {
     let hosts = start();
-    let [half, whole] = ["pvc-half", "pvc-whole"].map(|name| {
+    let [half, whole, old] = ["pvc-half", "pvc-whole", "pvc-old"].map(|name| {
         let volume = hosts.create(&hosts.replicated(name, RAW));
         volume.attach_and_mount();
         volume.on_node(&format!("mkfs.ext4 -qF {}", volume.target()));
@@ -73,6 +73,10 @@ fn replica_from_the_middle_of_a_restore_is_not_mounted() {
         volume
     });
     whole.round();
+    old.round();
+    // An older agent marks no snapshot.
+    hosts.ok(SECOND, &format!("zfs list -Ho name -t snapshot | grep /pvc-old@ | xargs zfs inherit {PROPERTY_PREFIX}:image"));
+    old.fail_over();
     half.fail_over();
     whole.fail_over();
     let controller = hosts.controller(SECOND);
@@ -87,7 +91,7 @@ fn replica_from_the_middle_of_a_restore_is_not_mounted() {
         SECOND,
         &format!("zfs inherit {PROPERTY_PREFIX}:partial-image depot/csi/block/pvc-half"),
     );
-    for volume in [half, whole] {
+    for volume in [half, whole, old] {
         controller
             .controller_publish(&volume.id, "node0", "ext4")
             .unwrap();
