@@ -82,8 +82,8 @@ pub(super) fn of_volume(volume: &Volume) -> ByNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::volume::Admission;
     use crate::model::volume::copies::Place;
+    use crate::model::volume::{Admission, ShareAdmission};
     use crate::store::conformance;
 
     fn attached() -> Volume {
@@ -134,5 +134,15 @@ mod tests {
             (None, "nqn.a".to_owned())
         );
         assert_eq!(message.hosts_off, ["storage0"]);
+    }
+
+    #[test]
+    fn a_forgotten_share_does_not_declare_its_server_off() {
+        let mut volume = conformance::volume("v");
+        volume.status.admissions = vec![Admission::Share(ShareAdmission::new("node", "v"))];
+        volume.metadata.annotations.forgotten = Some(volume.forgotten_mark());
+        let message = told(&volume).unwrap();
+        assert!(message.lost.is_some());
+        assert!(message.hosts_off.is_empty());
     }
 }
