@@ -1,5 +1,6 @@
 use super::*;
 use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated, volume};
+use crate::store::full;
 
 fn pool(guid: &str, node: &str) -> Pool {
     let mut pool = Pool::new(guid, node);
@@ -83,4 +84,29 @@ async fn a_second_run_finishes_the_first_and_replicas_are_placed_anew() {
     for volume in store.seen().await.volumes {
         assert!(volume.copy_at(&place(1)).is_some() && volume.forgotten_copies().is_empty());
     }
+}
+
+#[tokio::test]
+async fn what_has_left_a_forgotten_pool_can_return_once_that_is_adopted() {
+    let store = Interrupted::with(vec![in_pool("9", volume("v"))]).await;
+    let mut snapshot = full::snapshot("s");
+    snapshot.spec.pool_guid = "9".into();
+    store.snapshots().create(snapshot).await.unwrap();
+    let gone = Gone::pool(&store.seen().await, &[], "9").unwrap();
+    forget(&store, &gone).await.unwrap();
+    let go_to = async |guid: &str| {
+        store
+            .report("v", |v| v.status.pool_guid = Some(guid.into()))
+            .await;
+        let repoint = |s: &mut Snapshot| s.spec.pool_guid = guid.into();
+        edit(store.snapshots(), "s", repoint).await.unwrap();
+    };
+    go_to("1").await;
+    take_back(&store, &pool("9", "storage0"), "storage0")
+        .await
+        .unwrap();
+    go_to("9").await;
+    let seen = store.seen().await;
+    assert!(!seen.snapshots[0].is_forgotten());
+    assert!(!seen.volumes[0].is_forgotten());
 }
