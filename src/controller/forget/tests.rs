@@ -110,3 +110,20 @@ async fn what_has_left_a_forgotten_pool_can_return_once_that_is_adopted() {
     assert!(!seen.snapshots[0].is_forgotten());
     assert!(!seen.volumes[0].is_forgotten());
 }
+
+#[tokio::test]
+async fn rule_15_the_deletion_of_a_forgotten_snapshot_is_not_recorded() {
+    let store = Interrupted::with(vec![replicated("pvc-1", "", 1)]).await;
+    let mut lost = full::snapshot("s");
+    lost.spec.kind = snapshot::SnapshotKind::Single;
+    mark(&mut lost);
+    crate::controller::deletions::record_snapshot(&store, &lost)
+        .await
+        .unwrap();
+    assert!(
+        store.seen().await.volumes[0]
+            .metadata
+            .deletions()
+            .is_empty()
+    );
+}
