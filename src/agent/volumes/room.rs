@@ -203,4 +203,13 @@ mod tests {
         ask("b", 150);
         assert_eq!(answer("b"), Some(150));
     }
+
+    #[test]
+    fn a_forgotten_volume_does_not_count_in_a_new_pool_of_the_same_name() {
+        let mut lost = volume("lost");
+        lost.status.was_ready = true;
+        lost.status.pool_guid = Some("9".into());
+        lost.metadata.annotations.forgotten = Some("9/0".into());
+        Commitment::check(&volume("new"), GIB, GIB, vec![Claim::of(&lost)]).unwrap();
+    }
 }
