@@ -487,3 +487,21 @@ fn rule_15_a_key_and_its_versions_stay_for_the_backups_of_a_deleted_volume() {
     agent.collect();
     assert!(!agent.has_key() && !agent.has_notes());
 }
+
+#[test]
+fn rule_15_a_volume_that_leaves_a_held_key_behind_notes_that_pool() {
+    let agent = with_a();
+    agent.make(clone_of_a("b"));
+    agent.store.volumes.change("b", |volume| {
+        volume.spec.deletion_policy = DeletionPolicy::Trash;
+        volume.spec.tuning.keep_deleted = "0d".into();
+        volume.spec.tuning.keep_deleted_key = "30d".into();
+    });
+    assert_eq!(agent.remove("b"), None);
+    add_retained_in_depot(&agent);
+    let keys = agent.reconciler.keys();
+    keys.note_parting("tank", KEY, |search| keys.search_here(search, Some("tank")))
+        .unwrap();
+    let note = notes::other_pool_prefix(KEY) + "77";
+    assert!(agent.host.key_notes("depot").unwrap().contains_key(&note));
+}
