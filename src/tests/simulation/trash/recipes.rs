@@ -148,3 +148,15 @@ fn a_replica_that_its_volume_has_passed_stays_until_its_successor_is_complete() 
         ],
     );
 }
+
+#[test]
+fn rule_15_both_pools_note_the_key_of_a_replica_that_is_set_aside() {
+    assert_passes(
+        Class {
+            is_encrypted: true,
+            ..REPLICATED
+        },
+        &[strike(Fault::Kill("storage1"), 40), ask(Move(2))],
+        &["copy.set-aside", "key-in-pool", "key-in-pool"],
+    );
+}
