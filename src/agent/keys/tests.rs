@@ -505,3 +505,9 @@ fn rule_15_a_volume_that_leaves_a_held_key_behind_notes_that_pool() {
     let note = notes::other_pool_prefix(KEY) + "77";
     assert!(agent.host.key_notes("depot").unwrap().contains_key(&note));
 }
+
+#[test]
+fn rule_15_a_received_pool_takes_over_the_retention_of_old_versions() {
+    assert!(notes::names_other_user(&notes::old_name(KEY)));
+    assert!(!notes::names_other_user(&notes::unused_name("a")));
+}
