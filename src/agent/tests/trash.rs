@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::sim::agent::SimAgent;
 use super::sim::zfs::snapshot;
 use super::sim::{Content, SimHost};
-use crate::agent::host::aside::{Aside, PURGE, Purge};
+use crate::agent::host::aside::{ASIDE, Aside, Cause, PURGE, Purge};
 use crate::agent::host::properties::property_name;
 use crate::agent::host::snapshots::{SnapshotAct, Snapshots as _};
 use crate::agent::host::zfs::Datasets as _;
@@ -203,4 +203,23 @@ fn what_was_kept_for_a_snapshot_goes_to_the_trash_if_a_foreign_one_holds_it_back
     allow_destruction(&agent);
     assert_eq!(tend(&agent, 0), []);
     assert!(agent.host.own_datasets("tank").unwrap().is_empty());
+}
+
+#[test]
+fn rule_15_the_restore_of_a_diverged_copy_keeps_a_snapshot_that_the_store_does_not_know() {
+    let (old, restored) = with_a("7d");
+    snapshot_a(&old);
+    assert_eq!(old.remove("a"), None);
+    let record = Aside {
+        cause: Cause::Diverged,
+        handle: "former".into(),
+        ..Aside::default()
+    };
+    for zvol in old.world().zvols.values_mut() {
+        zvol.properties
+            .insert(property_name(ASIDE), record.to_text());
+    }
+    let agent = SimAgent::on(old.host.clone());
+    assert!(agent.make(restored).status.was_ready);
+    assert_eq!(snapshots(&agent).len(), 1);
 }
