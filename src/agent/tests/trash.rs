@@ -223,3 +223,16 @@ fn rule_15_the_restore_of_a_diverged_copy_keeps_a_snapshot_that_the_store_does_n
     assert!(agent.make(restored).status.was_ready);
     assert_eq!(snapshots(&agent).len(), 1);
 }
+
+#[test]
+fn a_volume_from_before_its_deletion_points_to_the_trash() {
+    let (agent, _) = with_a("7d");
+    let mut backup = agent.store.volumes.find("a").unwrap();
+    assert_eq!(agent.remove("a"), None);
+    backup.metadata.generation += 1;
+    agent.store.volumes.put_as_is(backup);
+    agent.reconcile::<Volume>("a");
+    let volume = agent.store.volumes.find("a").unwrap();
+    let why = volume.why_not_ready().unwrap();
+    assert!(why.contains("zvolt trash list"), "{why}");
+}
