@@ -428,3 +428,22 @@ fn a_snapshot_that_arrives_just_before_a_power_cut_does_not_keep_its_copy() {
         });
     }
 }
+
+#[test]
+fn a_transfer_out_of_a_nearly_full_pool_outlasts_a_restart_of_both_agents() {
+    play(&[ALONE], async |s| {
+        s.ask(Fill(250)).await;
+        s.pool(0).leave_free(Some(60 * BLOCK));
+        s.ask(Move(1)).await;
+        s.until_received(40).await;
+        let before = s.pool(0).snapshots_of(SOURCE);
+        let is_kept = || s.pool(0).snapshots_of(SOURCE) == before;
+        s.strike(Fault::Kill("storage1"), 60);
+        s.ask(Fill(20)).await;
+        pass(5).await;
+        s.require("its snapshot outlasts a break", is_kept());
+        s.strike(Fault::Kill("storage0"), 1);
+        pass(30).await;
+        s.require("its snapshot outlasts a restart", is_kept());
+    });
+}
