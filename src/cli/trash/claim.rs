@@ -10,6 +10,7 @@ use crate::model::DRIVER_NAME;
 use crate::model::parameters::Parameters;
 use crate::model::persistent_volume::{persistent_volume, set_node_secret};
 use crate::model::storage_node::StorageNode;
+use crate::model::trim;
 use crate::model::volume::{Claim, Volume, VolumeSpec, VolumeType};
 use crate::store::kube::api_version;
 
@@ -130,7 +131,14 @@ fn choose_class<'a>(list: &'a Value, spec: &VolumeSpec, options: &Restore) -> Re
 /// Which settings a class shares with a volume, those that never change first; `None` if it is for another type of volume.
 fn likeness(class: &Value, spec: &VolumeSpec) -> Option<[bool; 8]> {
     let map = serde_json::from_value(class["parameters"].clone()).ok()?;
-    let (given, _) = Parameters::read(&map, VolumeType::default());
+    let (mut given, _) = Parameters::read(&map, VolumeType::default());
+    // A volume stores two defaults that its class does not show.
+    if given.tuning.trim_interval.is_empty() && spec.tuning.trim_interval == trim::DEFAULT {
+        trim::DEFAULT.clone_into(&mut given.tuning.trim_interval);
+    }
+    if !given.is_attach_explicit && !spec.tuning.replica_pool.is_empty() {
+        given.attach = spec.attach;
+    }
     (given.volume_type == spec.volume_type).then_some([
         given.deletion_policy == spec.deletion_policy,
         given.tuning.keep_deleted == spec.tuning.keep_deleted,
