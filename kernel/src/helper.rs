@@ -26,13 +26,12 @@ fn failed(call: &'static str, error: &std::io::Error) -> SysError {
     SysError::io(call, Path::new(PROGRAM), error)
 }
 
-/// Returns the child, and its stdout.
+/// Returns the child, and its stdout. The caller holds the fork lock.
 #[expect(
     clippy::disallowed_methods,
     reason = "only a process gives its memory back without a trace, or can hang without its parent; it is never started on the publish path"
 )]
 fn spawn(argument: &str, stderr: Stdio) -> Result<(Child, PipeReader), SysError> {
-    let _no_exclusive_open = FORK_LOCK.wait_to_fork();
     let (reader, writer) = std::io::pipe().map_err(|e| failed("pipe2", &e))?;
     let mut command = Command::new(PROGRAM);
     command
@@ -56,9 +55,12 @@ pub struct Helper {
 impl Helper {
     /// Runs this program with one argument and an empty environment.
     pub fn start(argument: &str) -> Result<Self, SysError> {
+        // In this order, because a thread that delays forks may wait for `STARTING`.
+        let no_exclusive_open = FORK_LOCK.wait_to_fork();
         let starting = STARTING.lock();
         // A child that hangs must not keep the log of this process open.
         let (child, reader) = spawn(argument, Stdio::null())?;
+        drop(no_exclusive_open);
         let mut helper = Self {
             child,
             answers: BufReader::new(reader),
@@ -112,7 +114,9 @@ pub(crate) fn wait_for_start() {
 /// Runs this program with one argument and an empty environment, writes `input` to its stdin, and returns its stdout. The kernel kills the
 /// child if this thread exits. Fails with `ETIMEDOUT` at the deadline, provided that `input` fits into the pipe's buffer (64 KiB).
 pub fn run(argument: &str, input: &[u8], deadline: Instant) -> Result<Vec<u8>, SysError> {
+    let no_exclusive_open = FORK_LOCK.wait_to_fork();
     let (mut child, reader) = spawn(argument, Stdio::inherit())?;
+    drop(no_exclusive_open);
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(input));
     let output = match read_until(reader, deadline) {
         Ok(output) => output,
