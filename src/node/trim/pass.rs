@@ -100,16 +100,18 @@ impl Pass<'_> {
         let disk = &block::kernel_name(&roots.sys, self.device)?;
         self.check(disk)?;
         let helper = &mut Helper::start(TRIM_HELPER)?;
-        // In the background, what was deleted in the last seconds can wait for the next trim. A commit would hold the pod up.
-        if self.is_requested && left.is_none() {
-            self.ask(helper, Action::Commit)?;
-            self.pause(RELEASE_TIME)?;
-            self.ask(helper, Action::Commit)?;
-        }
         let mut geometry = self.ask(helper, Action::Look)?.geometry;
         let size = block::extent(&roots.sys, disk)?.map_or(0, |found| found.bytes);
         let linux = zfs::release_numbers(&module::release(&roots.proc)?);
         let mut ranges = left.unwrap_or_else(|| Ranges::new(geometry, size, linux, chance()));
+        // In the background, what was deleted in the last seconds can wait for the next trim. A commit would hold the pod up.
+        if self.is_requested && left.is_none() {
+            // A slow commit costs the turn. The next turn must not begin with another.
+            self.keep(ranges);
+            self.ask(helper, Action::Commit)?;
+            self.pause(RELEASE_TIME)?;
+            geometry = self.ask(helper, Action::Commit)?.geometry;
+        }
         let mut writes_when_idle = None;
         while let Some(range) = ranges.take_next() {
             if geometry.is_tight() && writes_when_idle != Some(self.writes(disk)?) {
@@ -202,9 +204,15 @@ impl Pass<'_> {
     }
 
     fn record(&self, left: Ranges, took: Duration) {
+        self.keep(left);
         let mut table = self.node.trims.table.locked();
         table.totals.ranges += 1;
         table.totals.time += took;
+    }
+
+    /// Notes where the next turn goes on.
+    fn keep(&self, left: Ranges) {
+        let mut table = self.node.trims.table.locked();
         if let Some(own) = table
             .volumes
             .get_mut(&self.note.volume)
