@@ -164,8 +164,12 @@ pub(super) fn living_pods(sys: &Path) -> Option<HashSet<String>> {
         name.starts_with("kubepods")
     };
     let groups = sys.join("fs/cgroup");
-    let top = below(&groups).find(is_kubelets)?;
-    let classes: Vec<_> = below(&top).collect();
+    // After a change of kubelet's cgroup driver, there are two until the next boot.
+    let tops: Vec<_> = below(&groups).filter(is_kubelets).collect();
+    if tops.is_empty() {
+        return None;
+    }
+    let classes: Vec<_> = tops.iter().flat_map(|top| below(top)).collect();
     let pods = classes
         .iter()
         .flat_map(|class| below(class))
