@@ -72,6 +72,10 @@ pub fn remove(zfs: &Zfs, parent: &str) -> Result<Vec<String>> {
             zfs.properties(dataset)?.contains_key(MARK),
             "{dataset} exists, and is not marked as a scratch zvol: rename or destroy it, or give another --pool"
         );
+        ensure!(
+            zfs.snapshots(dataset)?.is_empty(),
+            "another program has taken snapshots of {dataset}: remove it with zfs destroy -r"
+        );
         // udev opens a device for a moment after a writer has closed it.
         repeat_while(
             TIMEOUT,
