@@ -9,15 +9,18 @@ use serde::{Deserialize, Serialize};
 use crate::agent::copies::Copies;
 use crate::agent::copies::protocol::Refusal;
 use crate::agent::host::copies::CopyHost;
-use crate::agent::host::copy_record::CopyRecord;
+use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::Failure;
 use crate::model::names;
-use crate::model::volume::VolumeType;
+use crate::model::volume::copies::Place;
+use crate::model::volume::{Volume, VolumeType};
 use crate::ops::clock;
 use crate::store::Store;
 
 /// How long the other agents may take.
 const ANSWER_LIMIT: Duration = Duration::from_secs(12);
+/// The same at the end of a move, for which pods may be waiting.
+const MOVE_LIMIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::agent::copies) struct Inquiry {
@@ -81,6 +84,42 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             replies.insert(node, reply);
         }
         replies
+    }
+
+    /// Asks the replica's host whether it has taken over from the copy with this record. Returns where the volume is then. Blocks.
+    pub(in crate::agent::copies) fn find_successor(
+        &self,
+        volume: &Volume,
+        own: &CopyRecord,
+    ) -> Option<Place> {
+        let node = &volume.spec.replica.as_ref()?.node;
+        let inquiry = Inquiry {
+            copies_of: vec![Sought {
+                handle: volume.metadata.name.clone(),
+                volume_type: volume.spec.volume_type,
+                lineage: own.lineage.clone(),
+            }],
+        };
+        let mut call = self
+            .peers
+            .send_now(self.node(), node, &inquiry, None)
+            .ok()?;
+        let bytes = call.wait(MOVE_LIMIT)?.ok()?;
+        let Reply::Copies(copies) = parse_reply(&bytes) else {
+            return None;
+        };
+        copies
+            .into_iter()
+            .filter_map(|ListedCopy { base, record }| match record.role {
+                // A replica that had not heard of the move can take over with the same epoch.
+                Role::Served if record.epoch >= own.epoch => Some(Place {
+                    node: node.clone(),
+                    base,
+                }),
+                _ if record.epoch > own.epoch => record.source,
+                _ => None,
+            })
+            .find(|place| *place != volume.place())
     }
 
     /// Answers an inquiry. Only who knows the lineage of a copy learns of it.

@@ -67,6 +67,18 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         if record.role != Role::Served || arrival.kind == ArrivalKind::Failover {
             record.epoch = arrival.number.max(record.epoch.saturating_add(1));
         }
+        // A restored store can repeat a move to a host that has missed a later failover.
+        if arrival.kind == ArrivalKind::Move && !volume.is_deleting() {
+            let successor = copies.find_successor(volume, &record);
+            let was_refused = volume.completed_arrival() > arrival.number;
+            if successor.is_some() || was_refused {
+                return Err(preconditions::not_served(
+                    volume,
+                    successor.as_ref(),
+                    &copies.reconciler.site,
+                ));
+            }
+        }
         let mut admissions = volume
             .switch()
             .map(|moving| moving.admissions.clone())
