@@ -31,7 +31,7 @@ pub struct CopyOptions {
     copy_tls: bool,
     /// With zvolt standalone: after a boot, serve a replicated volume only once its --peer has said that it has not taken over. If this
     /// is false and the peer does not answer, both hosts may serve the volume
-    #[arg(long, value_name = "BOOL", default_value_t = true, env = "ZVOLT_AWAIT_PEERS", action = ArgAction::Set, value_parser = parse_switch)]
+    #[arg(long, value_name = "BOOL", default_value_t = false, env = "ZVOLT_AWAIT_PEERS", action = ArgAction::Set, value_parser = parse_switch)]
     await_peers: bool,
 }
 

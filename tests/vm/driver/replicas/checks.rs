@@ -117,7 +117,7 @@ fn replicated_volume_waits_for_its_peer_after_a_boot() {
                 r#"sed -i -E 's/("boot": *")[^"]+/\1earlier/' {STORE}/storagenodes/storage0.json"#
             ),
         );
-        hosts.restart(FIRST);
+        hosts.restart_with(FIRST, "--await-peers true");
         volume.wait("it is withheld", |v| {
             v.why_not_ready()
                 .is_some_and(|why| why.contains("--await-peers"))
