@@ -87,10 +87,16 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     }
 
     /// Keeps a raw replica that takes over from being converted, unless it is known to be of a time when no node had the volume.
+    /// One without any mark is from an older agent, and passes. After an interrupted round, the snapshot before it still has its mark.
     pub(in crate::agent::copies) fn note_partial_image(&self, copy: &Held) -> Result<(), Failure> {
         if copy.dataset.format == Format::Raw
             && let Some(snapshot) = self.snapshot_as_of(copy, None)?
             && user_property(&snapshot, IMAGE) != Some(CLOSED)
+            && self
+                .host()
+                .snapshots(&copy.name)?
+                .iter()
+                .any(|s| user_property(s, IMAGE).is_some())
         {
             self.set_properties(
                 &copy.name,
