@@ -60,6 +60,8 @@ pub(super) fn of_volume(volume: &Volume) -> ByNode {
         }
     }
     if volume.is_forgotten() {
+        // The host may still serve other pools, whose shares a node would shut down too. It notices a silent NFS server by itself.
+        let off = volume.shares().next().is_none().then_some(&spec.owner_node);
         for admission in volume
             .admissions()
             .into_iter()
@@ -67,7 +69,7 @@ pub(super) fn of_volume(volume: &Volume) -> ByNode {
         {
             let message = Relocation {
                 lost: Some(encode_export(&admission)),
-                hosts_off: vec![spec.owner_node.clone()],
+                hosts_off: Vec::from_iter(off.cloned()),
                 ..Relocation::default()
             };
             all.insert(admission.initiator_id, message);
