@@ -143,7 +143,8 @@ pub async fn take_back(store: &impl Store, pool: &Pool, node: &str) -> Result<()
         )],
     };
     edit_all(store.volumes(), |volume| {
-        if back.has_volume(volume) {
+        // What has left the pool still has its mark, which would count again if it returned.
+        if back.has_volume(volume) || !volume.is_forgotten() {
             unmark(volume);
         }
         for copy in volume.forgotten_copies() {
@@ -154,7 +155,7 @@ pub async fn take_back(store: &impl Store, pool: &Pool, node: &str) -> Result<()
     })
     .await?;
     edit_all(store.snapshots(), |snapshot| {
-        if back.has_snapshot(snapshot) {
+        if back.has_snapshot(snapshot) || !snapshot.is_forgotten() {
             unmark(snapshot);
         }
     })
