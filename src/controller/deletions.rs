@@ -60,8 +60,9 @@ pub(super) async fn record_volume(store: &impl Store, volume: &Volume) -> Result
 
 /// Keeps the snapshot from coming back with a copy that becomes the volume.
 pub(super) async fn record_snapshot(store: &impl Store, snapshot: &Snapshot) -> Result<(), Error> {
-    // The members of a group are not copied.
+    // The members of a group are not copied. A forgotten pool that returns keeps all its data.
     if snapshot.spec.kind != SnapshotKind::Single
+        || snapshot.is_forgotten()
         || (snapshot.is_deleting() && snapshot.metadata.guards_data())
     {
         return Ok(());
