@@ -13,6 +13,7 @@ use crate::agent::reconcile::filesystems::Known;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::reconcile::{Reconciler, operation};
+use crate::model::forgotten::Forgettable as _;
 use crate::model::placement::{Claim, Commitment};
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked as _;
@@ -66,7 +67,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let claims = Vec::from_iter(volumes.iter().map(|other| {
             let mut claim = Claim::of(other);
             // A refused expansion is tried again until it is taken back.
-            if other.status.was_ready {
+            if other.status.was_ready && !other.is_forgotten() {
                 claim.bytes = claim.bytes.max(other.spec.capacity);
             }
             claim

@@ -20,6 +20,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use self::candidate::Candidate;
+use super::forgotten::Forgettable as _;
 use super::names;
 use super::parameters::{DEFAULT_BLOCK, block_bytes};
 use super::storage_node::StorageNode;
@@ -93,7 +94,10 @@ impl Claim {
         let actual = status.actual_capacity.unwrap_or(0);
         let mut bytes = spec.capacity.max(actual);
         let mut allocated = Allocated::Nothing;
-        if status.was_ready {
+        if volume.is_forgotten() {
+            // A new pool may have the name of the lost one.
+            bytes = 0;
+        } else if status.was_ready {
             // A change that ZFS has rejected claims no space.
             if volume.refusal().is_some() {
                 bytes = actual;
