@@ -143,6 +143,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
     ) -> Result<(), Failure> {
         if !is_own(reference)
             || (self.host.key_users(pool, reference)?.len() < 2
+                && !self.is_held(pool, reference)?
                 && self.noted_pools(pool, reference)?.is_empty())
         {
             return Ok(());
