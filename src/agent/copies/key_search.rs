@@ -89,6 +89,21 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         );
     }
 
+    /// Notes that the trash in this place needs the volume's key. No object says so any more.
+    pub(super) fn note_key_in_trash(&self, volume: &Volume, place: &Place) {
+        if let Some(reference) = &volume.spec.encryption_key_ref
+            && is_own(reference)
+            && !self.peers.is_foreign(&place.node)
+        {
+            let ask = |search: &KeySearch| self.search_on(&[&place.node], search);
+            let keys = self.reconciler.keys();
+            warn_if_failed(
+                reference,
+                keys.note_in_both(&volume.spec.pool, reference, ask),
+            );
+        }
+    }
+
     /// Notes in `pool` which pool has last served the volume. Both sides of a failover do that, whatever else uses the key, because the
     /// former pool may be out of reach.
     pub(super) fn note_last_pool(&self, volume: &Volume, pool: &str) {

@@ -148,6 +148,16 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         {
             return Ok(());
         }
+        self.note_in_both(pool, reference, ask)
+    }
+
+    /// Has `pool`, and each pool in which `ask` finds a user of the key, note the other.
+    pub(crate) fn note_in_both(
+        &self,
+        pool: &str,
+        reference: &str,
+        ask: impl FnOnce(&KeySearch) -> Result<Vec<SearchedPool>, Failure>,
+    ) -> Result<(), Failure> {
         let search = KeySearch {
             users_of_key: reference.to_owned(),
             also_in: Some(self.pool_guid(pool)?),

@@ -122,6 +122,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             // A failover that is asked for may be one back to this copy.
             CopyState::Diverged if volume.spec.failovers.is_empty() => {
                 self.tell(&subject, Action::SetAside)?;
+                self.copies.note_key_in_trash(volume, place);
                 None
             }
             _ if is_unwanted || has_left => {
