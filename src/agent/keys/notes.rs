@@ -33,9 +33,9 @@ pub(crate) fn other_pool_prefix(reference: &str) -> String {
     name(OTHER_POOL, reference) + "."
 }
 
-/// Whether the note of this name says that another pool, another host or a backup may need a key.
+/// Whether the note of this name says that another pool, another host or a backup may need a key, or a version of it.
 pub(crate) fn names_other_user(name: &str) -> bool {
-    [SHARED, OTHER_POOL, HELD]
+    [SHARED, OTHER_POOL, HELD, OLD]
         .iter()
         .any(|kind| name.starts_with(&property_name(kind)))
 }
