@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use zvolt_kernel::zfs::{Destroy, PoolState, SUSPENDED};
+use zvolt_kernel::zfs::{self, Destroy, PoolState, SUSPENDED};
 
 use super::collect::MAX_ACTS;
 use super::plan::delete::{self, Next};
@@ -12,11 +12,14 @@ use super::plan::trash::{self, LateSnapshots};
 use crate::agent::host::aside::{Aside, Cause, is_set_aside};
 use crate::agent::host::dataset::{Dataset, Storage};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::snapshots::{Dependents, Owner, SnapshotAct, owner, user_property};
+use crate::agent::host::snapshots::{
+    Dependents, Owner, SnapshotAct, is_taken_for, owner, user_property,
+};
 use crate::agent::host::{Host, foreign_snapshots};
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::trash::State;
 use crate::agent::reconcile::{Reconciler, operation};
+use crate::model::deletions::Deleted;
 use crate::model::names;
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
@@ -151,7 +154,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 break;
             };
             if round == 0 {
-                self.drop_duplicates(pool, name, &record)?;
+                self.drop_duplicates(pool, name, &record, |_| true)?;
             }
             let dependents = Dependents::observe(&reconciler.host, name)?;
             match trash::next(name, &found, &record, &dependents, late) {
@@ -180,12 +183,14 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         Ok(State::Deleting)
     }
 
-    /// Destroys the snapshots of a former copy's rounds, and those whose objects are deleted or have followed the volume.
+    /// Destroys the snapshots of a former copy's rounds, and those whose objects are deleted or have followed the volume. `is_given_up`
+    /// decides about one that has no object.
     fn drop_duplicates(
         &mut self,
         pool: &PoolState,
         name: &str,
         record: &Aside,
+        is_given_up: impl Fn(&zfs::Snapshot) -> bool,
     ) -> Result<(), Failure> {
         if !matches!(record.cause, Cause::Diverged | Cause::Outdated) {
             return Ok(());
@@ -203,7 +208,10 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                     let object = reconciler
                         .runtime
                         .block_on(reconciler.store.snapshots().get(handle));
-                    !object.map_err(Failure::kernel)?.is_some_and(is_here)
+                    match object.map_err(Failure::kernel)? {
+                        Some(object) => !is_here(object),
+                        None => is_given_up(&snapshot.snapshot),
+                    }
                 }
                 _ => false,
             };
@@ -258,7 +266,18 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 && (record.cause == Cause::Deleted || record.handle != volume.metadata.name)
             {
                 self.operation.name_if_unnamed(operation::CONVERGE);
-                self.drop_duplicates(pool, &name, &record)?;
+                // A missing object is no evidence, and a restore gives nothing up (rule 15).
+                let former = match names::is_handle(&record.handle) {
+                    true => reconciler
+                        .runtime
+                        .block_on(reconciler.store.volumes().get(&record.handle))
+                        .map_err(Failure::kernel)?,
+                    false => None,
+                };
+                let deletions = former.map(|v| v.metadata.deletions()).unwrap_or_default();
+                self.drop_duplicates(pool, &name, &record, |snapshot| {
+ deletions.iter().any(|deleted| matches!(deleted, Deleted::Snapshot(id) if *id == snapshot.guid.to_string() || is_taken_for(snapshot, id)))
+})?;
                 reconciler.trash.note(&volume.dataset(), found.guid);
                 for act in trash::take_out(volume, &name, &found) {
                     self.act(&act.into())?;
