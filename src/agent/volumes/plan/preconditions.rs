@@ -157,6 +157,7 @@ pub(crate) fn check_identity<'a>(
                 reason::DATASET_MISSING,
                 format!(
                     "{path} is missing on {} though pool {} is the one that held it, and it is not created again: \
+                     if zvolt trash list shows it, restore it from there before it expires; otherwise \
                      it was destroyed or renamed; rename it back, or delete the volume if its data is gone",
                     site.node, pool.name
                 ),
