@@ -64,7 +64,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     }
 
     /// Finds what is in a pool's trash, unless that is known.
-    fn search_trash(&self, pool: &str) -> Result<(), Failure> {
+    pub(crate) fn search_trash(&self, pool: &str) -> Result<(), Failure> {
         if self.trash.is_searched(pool) {
             return Ok(());
         }

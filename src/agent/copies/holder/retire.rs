@@ -170,6 +170,10 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             .and_then(|v| v.copy_at(&self.subject.place));
         let is_unasked = listed.is_some_and(|listed| listed.state != CopyState::Discarded);
         let copy = self.leave(copy)?;
+        // This request is not repeated, and it can come before the first round through the trash.
+        self.copies
+            .reconciler
+            .search_trash(self.subject.place.pool())?;
         self.release_outdated()?;
         match copy {
             Some(copy) if is_unasked && copy.role() == Role::Diverged => Err(plan::was_served()),
