@@ -21,6 +21,7 @@ use crate::agent::volumes::plan::preconditions;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked;
+use crate::ops::clock;
 use crate::store::Store;
 
 pub(super) struct Source {
@@ -171,7 +172,13 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 self.bookmark(source, &snapshot, label)?;
             }
             match is_known(label) {
-                true => drop(self.copies.unsent.locked().insert(snapshot.name.clone())),
+                true => {
+                    // An earlier agent may have been sending it, so its break counts from now.
+                    self.copies.attempts.note(handle, label, |tally| {
+                        tally.advanced_at.get_or_insert_with(clock::now);
+                    });
+                    self.copies.unsent.locked().insert(snapshot.name.clone());
+                }
                 false => self.copies.destroy_sent(&snapshot.name)?,
             }
         }
