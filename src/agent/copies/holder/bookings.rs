@@ -65,6 +65,7 @@ pub(super) struct Booking<'a, S, H> {
     name: &'a str,
     used_before: u64,
     announced: Option<u64>,
+    stage: Stage,
     booked: u64,
     /// The bytes that ZFS has got.
     pub passed: u64,
@@ -83,6 +84,7 @@ impl<'a, S: Store, H: CopyHost> Booking<'a, S, H> {
             name,
             used_before: copies.used_by(name),
             announced,
+            stage,
             booked: 0,
             passed: 0,
         };
@@ -181,7 +183,11 @@ impl<'a, S: Store, H: CopyHost> Booking<'a, S, H> {
     /// Remembers what a stream has taken before it ran out of space, so that the next one does not fill the pool in vain again.
     pub(super) fn end(self, outcome: &Result<(), Failure>) {
         let inflation = &self.copies.bookings.inflation;
-        let expected = self.passed.min(self.announced.unwrap_or(0));
+        let expected = match self.stage {
+            Stage::New => self.passed.min(self.announced.unwrap_or(0)),
+            // The estimate for the rest of a stream has the error of the whole, so it says nothing about the next one.
+            Stage::Begun => self.passed,
+        };
         match outcome {
             Ok(()) => drop(inflation.locked().remove(self.name)),
             Err(failure) if failure.reason == reason::NO_SPACE && expected >= USUAL_STEP => {
