@@ -47,6 +47,12 @@ impl Bookings {
             .insert((handle.to_owned(), place.clone()), volume_type);
     }
 
+    /// How many announced bytes fit into `room` in the dataset `name`.
+    pub(super) fn fitting(&self, name: &str, room: u64) -> u64 {
+        let percent = self.inflation.locked().get(name).copied();
+        percent.map_or(room, |percent| room.saturating_mul(100) / percent)
+    }
+
     pub(in crate::agent::copies) fn has_interrupted(&self) -> bool {
         !self.interrupted.locked().is_empty()
     }

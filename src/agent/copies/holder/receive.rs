@@ -35,7 +35,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             let name = first_name(&self.subject.handle, &self.subject.place);
             return Ok(Found {
                 inherited_key: host.dataset(base)?.ok_or_else(missing)?.encryption_root,
-                available: self.copies.room_for(&name, Stage::New)?,
+                available: self.available(&name, Stage::New)?,
                 ..Found::default()
             });
         };
@@ -59,12 +59,15 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             partial: partial.map(Into::into),
             properties: plan::shared_properties(&dataset.own),
             key: dataset.property(KEY).map(str::to_owned),
-            available: self
-                .copies
-                .room_for(name, partial.map_or(Stage::New, |_| Stage::Begun))?,
+            available: self.available(name, partial.map_or(Stage::New, |_| Stage::Begun))?,
             raw_obstacle,
             inherited_key: None,
         })
+    }
+
+    fn available(&self, name: &str, stage: Stage) -> Result<u64, Failure> {
+        let room = self.copies.room_for(name, stage)?;
+        Ok(self.copies.bookings.fitting(name, room))
     }
 
     fn note_interrupted(&self) {
