@@ -408,6 +408,9 @@ impl Copied<'_> {
             replicated_at(v).is_some()
         });
         assert_eq!(self.roles(1 - self.home.get()), ["Replica"]);
+        // From now on, the same command fails it back.
+        self.hosts
+            .zvolt(self.home.get(), &format!("volume resync {} --yes", self.id));
     }
 
     /// The roles that the volume's datasets on a host have by their records.

@@ -171,7 +171,7 @@ pub(super) async fn resync(options: &Resync) -> Result<Exit> {
         true => with_store!(store, request_resync(&**store, &setting, &name).await?),
         false => observe(store, &setting).await?,
     };
-    let Some(volume) = plan::resync(&seen, &name)? else {
+    let Some(volume) = plan::resync(&seen, &name)?.filter(|v| diverged(v).next().is_some()) else {
         say(
             Output::Table,
             &format!(

@@ -38,6 +38,7 @@ impl Request {
     fn begun<'a>(&self, volume: &'a Volume) -> Option<&'a Arrival> {
         let (arrival, here) = (volume.spec.arrival.as_ref()?, volume.place());
         let is_recent = volume.pending_arrival().is_some()
+            || volume.failover_since_resync().is_some()
             || diverged(volume).any(|copy| arrival.from.contains(&copy.place));
         let leaves_host =
             self.gives_up(&here.node) && arrival.from.iter().all(|from| from.node != here.node);

@@ -100,7 +100,7 @@ pub fn places(
     Ok(places)
 }
 
-/// The volume with the request to destroy its diverged copies; `None` if it has none.
+/// The volume with the request to destroy its diverged copies; `None` if it has none, and has not failed over since its last resync.
 pub fn resync(seen: &Observed, name: &str) -> Result<Option<Volume>> {
     let mut volume = seen.find(name)?.clone();
     require!(
@@ -112,12 +112,15 @@ pub fn resync(seen: &Observed, name: &str) -> Result<Option<Volume>> {
         !seen.awaits_failover(&volume),
         "{name} is about to fail over, so its other copies are still needed"
     );
-    let has_diverged = diverged(&volume).next().is_some();
-    volume.spec.resyncs = volume
-        .spec
+    let failover = volume.failover_since_resync();
+    let is_needed = failover.is_some() || diverged(&volume).next().is_some();
+    let least = volume
+        .status
         .resyncs
-        .max(volume.status.resyncs.saturating_add(1));
-    Ok(has_diverged.then_some(volume))
+        .saturating_add(1)
+        .max(failover.unwrap_or(0));
+    volume.spec.resyncs = volume.spec.resyncs.max(least);
+    Ok(is_needed.then_some(volume))
 }
 
 pub(super) enum Step {

@@ -274,6 +274,12 @@ impl Volume {
         self.copy_at(self.spec.replica.as_ref()?)
     }
 
+    /// The number of its last failover, unless it has moved or was resynced since. A repeated command must not fail it back.
+    pub fn failover_since_resync(&self) -> Option<u64> {
+        let number = self.last_arrival(ArrivalKind::Failover)?.number;
+        (self.spec.resyncs < number).then_some(number)
+    }
+
     /// What the volumes that are copied as of one moment have in common: host, pool, the claim's namespace, and the group's name.
     pub fn replica_group(&self) -> Option<[&str; 4]> {
         let (spec, group) = (&self.spec, &self.spec.tuning.replica_group);

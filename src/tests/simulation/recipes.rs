@@ -78,9 +78,9 @@ fn rule_16_a_diverged_copy_stays_if_a_restored_store_takes_it_for_that_of_a_move
     assert_passes(
         REPLICATED,
         &[
-            strike(Fault::KillAt("copy.set-aside", Side::Before), 15),
-            strike(Fault::StoreRestoredTo("Copying"), 15),
+            strike(Fault::StoreRestoredTo("Copying"), 25),
             ask(Move(2)),
+            strike(Fault::KillAt("copy.set-aside", Side::Before), 15),
             ask(FailOver),
         ],
         &[
@@ -128,5 +128,23 @@ fn a_pod_is_replaced_after_a_failover_although_its_node_cannot_reach_the_old_hos
         REPLICATED,
         &[strike(Fault::Cut("node0", "storage0"), 120), ask(FailOver)],
         &["pvc-0-pod2 runs", "end of Cut"],
+    );
+}
+
+#[test]
+fn a_repeated_command_does_not_fail_a_volume_back_to_its_new_replica() {
+    assert_passes(
+        REPLICATED,
+        &[
+            ask(FailOver),
+            ask(RunOn(1)),
+            ask(RunOn(0)),
+            ask(FailOver),
+            ask(Move(2)),
+        ],
+        &[
+            "in depot on storage1 is FailoverArrived",
+            "in depot on storage1 is MoveRequested",
+        ],
     );
 }
