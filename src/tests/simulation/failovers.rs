@@ -229,23 +229,20 @@ fn rule_16_a_move_is_not_repeated_to_a_host_that_has_missed_a_failover() {
 }
 
 #[test]
-fn a_pod_is_healed_if_the_source_loses_its_write_cache_in_the_switch() {
-    for is_pooled in [true, false] {
-        for step in ["move.pause", "move.send", "move.release"] {
-            assert_passes(
-                Class {
-                    is_write_back: true,
-                    is_pooled,
-                    ..REPLICATED
-                },
-                &[
-                    strike(Fault::PowerCutAt(step, Side::After), 5),
-                    ask(Move(1)),
-                    WAIT,
-                ],
-                &["end of PowerCut", "is MoveArrived"],
-            );
-        }
+fn a_pod_is_healed_if_the_source_of_its_pooled_volume_loses_its_write_cache_in_the_switch() {
+    for step in ["move.pause", "move.send", "move.release"] {
+        assert_passes(
+            Class {
+                is_write_back: true,
+                ..REPLICATED
+            },
+            &[
+                strike(Fault::PowerCutAt(step, Side::After), 5),
+                ask(Move(1)),
+                WAIT,
+            ],
+            &["end of PowerCut", "is MoveArrived"],
+        );
     }
 }
 

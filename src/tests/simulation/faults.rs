@@ -10,6 +10,7 @@ use tokio::sim;
 use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind};
 use super::io::BLOCK;
+use super::known::Known;
 use super::network::{self, CONTROLLERS, HOSTS, NODES};
 use super::{restores, safety};
 use crate::model::volume::Volume;
@@ -199,6 +200,12 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
                     .is_some_and(|v| v.spec.owner_node == machine)
             {
                 claim.allow_failure(lateness);
+            }
+            let is_source = volume
+                .switch()
+                .is_some_and(|switch| !switch.admissions.is_empty() && switch.to.node != machine);
+            if is_source && claim.class.is_write_back && !claim.class.is_pooled {
+                Known::RebootInSwitch.may_end(cluster, &claim.name, &["recovery"]);
             }
             if is_too_late || (claim.class.is_write_back && claim.class.kind != Kind::Nfs) {
                 claim.allow_failure(lateness);

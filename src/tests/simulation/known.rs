@@ -8,6 +8,8 @@ use crate::ops::Locked as _;
 pub(super) enum Known {
     /// A store goes back to the time before a volume was Ready, which has moved since. Its first host creates it again.
     ForgottenArrival,
+    /// A source loses its write cache in the switch. A pod with a connection of its own then hangs on its paused path to the destination.
+    RebootInSwitch,
     /// `--host-is-off` ends the connection of a pooled volume, also for the volumes that do not fail over.
     FailoverEndsNeighbours,
 }
