@@ -104,6 +104,7 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     objects.wait_until_gone(&pod_at(POD));
     objects.delete_claim(&bound);
     WAIT.until("the old copy is destroyed", || {
+        vm.ok("zvolt trash purge --all --yes").unwrap();
         vm.ok("zfs list -Ho name -t volume").unwrap().is_empty()
     });
     cluster.assert_clean();

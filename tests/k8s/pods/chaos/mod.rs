@@ -79,9 +79,10 @@ fn run(seed: u64, encryption: Option<&str>) {
         check_on_new_mounts(workloads);
         delete_all(workloads);
     });
-    say("the trash empties when the foreign snapshots are gone");
+    say("the trash is purged");
     for pool in Pool::BOTH {
         Wait::up_to(TIMEOUT).until("the snapshots are pruned", || pool.prune(0));
+        pool.host().ok("zvolt trash purge --all --yes").unwrap();
     }
     wait_for_datasets("the trash is empty", |_| false);
     cluster.assert_clean();

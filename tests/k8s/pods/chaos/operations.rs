@@ -72,12 +72,7 @@ pub(super) fn run_until(end: Instant, mut random: ChaCha8Rng, workloads: &Worklo
                 outdated = last_clone.replace(claim_at(&copy));
             }
             Move => {
-                let volume = objects.get(&workloads.volume(name));
-                let pool = if volume["spec"]["pool"] == "tank" {
-                    "depot"
-                } else {
-                    "tank"
-                };
+                let pool = other_pool(workloads, name);
                 command(&format!(
                     "volume move default/{name} --to {pool} --timeout 30"
                 ));
@@ -88,6 +83,15 @@ pub(super) fn run_until(end: Instant, mut random: ChaCha8Rng, workloads: &Worklo
             objects.delete(&object);
         }
         thread::sleep(Duration::from_secs(random.random_range(20..50)));
+    }
+}
+
+fn other_pool(workloads: &Workloads, name: &str) -> &'static str {
+    let volume = workloads.objects.get(&workloads.volume(name));
+    if volume["spec"]["pool"] == "tank" {
+        "depot"
+    } else {
+        "tank"
     }
 }
 
@@ -111,9 +115,10 @@ fn fail_over(workloads: &Workloads, name: &str) {
     let objects = &workloads.objects;
     let path = workloads.volume(name);
     let before = objects.get(&path)["spec"]["arrival"].take();
+    let pool = other_pool(workloads, name);
     let began_at = now();
     let said = command(&format!(
-        "volume failover default/{name} --yes --timeout 90"
+        "volume failover default/{name} --to {pool} --yes --timeout 90"
     ));
     let after = objects.wait_for(&path, "failed over, or as it was", |volume| {
         settled_arrival(volume).map(|_| volume["spec"]["arrival"].clone())

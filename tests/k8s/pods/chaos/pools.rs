@@ -58,14 +58,14 @@ impl Pool {
 
     pub(super) fn prune(self, kept: usize) -> anyhow::Result<String> {
         self.run(&format!(
-            "zfs list -Hr -o name -t snapshot $pool | grep -o '@auto-.*' | sort -u | head -n -{kept} | xargs -I% zfs destroy -r $pool%"
+            "zfs list -Hr -o name -t snapshot $pool | grep -o '@auto-.*' | sort -u | head -n -{kept} | xargs -I% zfs destroy -d -r $pool%"
         ))
     }
 
     /// The datasets of volumes and their copies, each with whether it is in the trash.
     pub(super) fn datasets(self) -> Vec<(String, bool)> {
         let listed = self
-            .run(&format!("zfs list -Hr -o name,{DRIVER}:trash $pool/csi"))
+            .run(&format!("zfs list -Hr -o name,{DRIVER}:aside $pool/csi"))
             .unwrap();
         let all = listed.lines().filter_map(|line| line.split_once('\t'));
         let of_volumes = all.filter(|(name, _)| name.split('/').count() > 3);

@@ -36,8 +36,10 @@ pub(super) fn claim_fields(name: &str, mebibytes: usize) -> Value {
 
 fn class(name: &str, encryption: Option<&str>) -> Value {
     let mut parameters = match name {
-        "postgres" => json!({"csi.storage.k8s.io/fstype": "ext4"}),
-        "xfs" => json!({"csi.storage.k8s.io/fstype": "xfs"}),
+        "postgres" => json!({"csi.storage.k8s.io/fstype": "ext4", "trimInterval": "5m"}),
+        "xfs" => {
+            json!({"csi.storage.k8s.io/fstype": "xfs", "trimInterval": "5m", "attach": "pooled"})
+        }
         "raw" => json!({"sync": "standard"}),
         _ => {
             json!({"type": "filesystem", "nfsExportCIDRs": "10.77.0.0/24", "nfsRootSquash": "false"})
