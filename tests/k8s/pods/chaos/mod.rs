@@ -170,7 +170,7 @@ fn check_on_new_mounts(workloads: &Workloads) {
                 .objects
                 .wait_for(&workloads.volume(name), "detached and settled", |volume| {
                     let pending = [
-                        &volume["status"]["mappedInitiators"],
+                        &volume["status"]["mappedInitiators"][0],
                         &volume["status"]["move"],
                         &volume["spec"]["moveTo"],
                     ];
