@@ -114,8 +114,17 @@ pub(super) fn settled_arrival(volume: &Value) -> Option<u64> {
 fn fail_over(workloads: &Workloads, name: &str) {
     let objects = &workloads.objects;
     let path = workloads.volume(name);
-    let before = objects.get(&path)["spec"]["arrival"].take();
     let pool = other_pool(workloads, name);
+    let volume = objects.get(&path);
+    let before = &volume["spec"]["arrival"];
+    // With --to, the command would also take a former copy, and could not say what that lacks.
+    let mut copies = volume["status"]["copies"].as_array().into_iter().flatten();
+    if !copies.any(|copy| {
+        copy["pool"] == pool && copy["state"] == "Following" && copy["asOf"].is_string()
+    }) {
+        say("  it has no complete replica");
+        return;
+    }
     let began_at = now();
     let said = command(&format!(
         "volume failover default/{name} --to {pool} --yes --timeout 90"
