@@ -104,8 +104,8 @@ fn volume_move_under_a_pod_and_a_failover_to_the_replica_after_which_it_restarts
     objects.wait_until_gone(&pod_at(POD));
     objects.delete_claim(&bound);
     WAIT.until("the old copy is destroyed", || {
-        vm.ok("zvolt trash purge --all --yes").unwrap();
-        vm.ok("zfs list -Ho name -t volume").unwrap().is_empty()
+        vm.ok("zvolt trash purge --all --yes").is_ok()
+            && vm.ok("zfs list -Ho name -t volume").unwrap().is_empty()
     });
     cluster.assert_clean();
     // Otherwise the agent would outlive the cluster, and could report its host again.

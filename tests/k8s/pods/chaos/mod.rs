@@ -58,7 +58,8 @@ fn run(seed: u64, encryption: Option<&str>) {
     let mut second = SecondHost::prepare();
     let mut cluster = start_cluster(&mut second);
     let _other_data = OtherData::create(encryption.is_some());
-    let workloads = &Workloads::create(&cluster.objects, encryption);
+    // The pause before a pod is healed doubles each time, and kubelet's before it starts a killed driver comes on top.
+    let workloads = &Workloads::create(&Objects::with_timeout(2 * TIMEOUT), encryption);
     thread::scope(|scope| {
         let _counts = CONSUMERS.map(|node| repeat(scope, SAMPLING, || workloads.read_counts(node)));
         let _snapshots =
@@ -73,6 +74,11 @@ fn run(seed: u64, encryption: Option<&str>) {
         let operations = scope.spawn(move || operations::run_until(end, for_operations, workloads));
         faults::cause_until(end, random, &mut cluster, &second);
         operations.join().unwrap();
+        // A wait that fails below must not hide a loss.
+        for name in NAMES {
+            let losses = workloads.ledger(name).losses();
+            say(&format!("{name}: losses so far: {losses:?}"));
+        }
 
         wait_until_all_write(workloads);
         wait_for_fresh_replicas(&workloads.objects);
@@ -82,7 +88,10 @@ fn run(seed: u64, encryption: Option<&str>) {
     say("the trash is purged");
     for pool in Pool::BOTH {
         Wait::up_to(TIMEOUT).until("the snapshots are pruned", || pool.prune(0));
-        pool.host().ok("zvolt trash purge --all --yes").unwrap();
+        // This fails if the agent destroys an entry at the same time.
+        Wait::up_to(TIMEOUT).until("the purge is requested", || {
+            pool.host().ok("zvolt trash purge --all --yes")
+        });
     }
     wait_for_datasets("the trash is empty", |_| false);
     cluster.assert_clean();
