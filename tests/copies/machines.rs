@@ -67,7 +67,7 @@ pub(crate) fn reset(lab: &Lab, second: &str) -> Result<()> {
     Hung::remove_from(lab.vm("storage0"));
     lab.vm("storage0").ok(
         "zfs set quota=none tank/csi; zpool destroy -f extra; rm -f /var/tmp/extra.img; \
-         zfs get -Hr -s local -o property,name all tank | grep -E ':(unused-copy|unused-key|shared-key|key-in-pool|old-versions)' | xargs -r -n2 zfs inherit; true",
+         zfs get -Hr -s local -o property,name all tank | grep -E ':(unused-copy|unused-key|shared-key|key-in-pool|old-versions|held-key|last-withdrawn|foreign-snapshots)' | xargs -r -n2 zfs inherit; true",
     )?;
     remove_second_pool(lab.vm(second))
 }
