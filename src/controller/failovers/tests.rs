@@ -371,3 +371,28 @@ async fn a_failover_cannot_be_cancelled_once_a_volume_has_its_new_owner() {
     advance(&store, "c", None).await.unwrap();
     assert_failed_over_once(&store).await;
 }
+
+/// The volume after a failover to storage1, once storage0 has its new replica.
+fn failed_over(mut volume: Volume) -> Volume {
+    let number = volume.relocate(&place(1), ArrivalKind::Failover).number;
+    volume.status.arrival.number = number;
+    volume.end_arrival();
+    volume.status.copies[0].place = place(0);
+    volume
+}
+
+fn only(handle: &str) -> Request {
+    Request {
+        volume: Some(handle.into()),
+        ..Request::default()
+    }
+}
+
+#[test]
+fn a_resync_before_a_failover_does_not_let_a_repeated_command_fail_back() {
+    let mut volume = replicated("a", "", 0);
+    volume.spec.resyncs = 1;
+    volume.status.resyncs = 1;
+    let planned = plan::plan(&observed(vec![failed_over(volume)]), &only("a")).unwrap();
+    assert_eq!(planned.failovers[0].volume.place(), place(1));
+}
