@@ -42,6 +42,9 @@ impl Volume {
         if kind == ArrivalKind::Move {
             // A standalone host stores the spec that its peer has sent, and a peer may not order failovers.
             spec.failovers.clear();
+        } else {
+            // Earlier resyncs must not pass for one after this failover. The agent takes the lower count over when the volume arrives.
+            spec.resyncs = spec.resyncs.min(number.saturating_sub(1));
         }
         spec.arrival.insert(Arrival {
             number,
