@@ -396,3 +396,18 @@ fn a_resync_before_a_failover_does_not_let_a_repeated_command_fail_back() {
     let planned = plan::plan(&observed(vec![failed_over(volume)]), &only("a")).unwrap();
     assert_eq!(planned.failovers[0].volume.place(), place(1));
 }
+
+#[test]
+fn a_group_fails_back_whole_or_not_at_all() {
+    let mut members = ["a", "b"].map(|name| failed_over(replicated(name, "g", 0)));
+    members[0].spec.resyncs = 1;
+    let seen = observed(members.into());
+    let mut request = only("a");
+    let refusal = plan::plan(&seen, &request).unwrap_err();
+    assert!(refusal.to_string().contains("--host"), "{refusal}");
+    request.destination = Destination {
+        to: Some("tank".into()),
+        host: Some(place(0).node),
+    };
+    assert_eq!(plan::plan(&seen, &request).unwrap().failovers.len(), 2);
+}
