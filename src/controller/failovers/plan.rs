@@ -141,6 +141,9 @@ pub fn plan(seen: &Observed, request: &Request) -> Result<Plan> {
         .as_ref()
         .map(|name| seen.find(name))
         .transpose()?;
+    if let Some(named) = named {
+        check_group_follows(seen, named, request)?;
+    }
     let is_selected = |volume: &&Volume| match named {
         Some(named) if request.corrects_store(seen, named) && !is_outdated(seen, volume) => false,
         Some(named) => request.subject(named).goes_with(request.subject(volume)),
@@ -190,6 +193,26 @@ pub fn plan(seen: &Observed, request: &Request) -> Result<Plan> {
     }
     plan.failovers = assign(&chosen, &request.host_is_off);
     Ok(plan)
+}
+
+/// Fails if a member of the volume's group would stay behind only because the request looks like a repetition of its last failover.
+fn check_group_follows(seen: &Observed, named: &Volume, request: &Request) -> Result<()> {
+    let stays = |other: &Volume| {
+        other.replica_group() == named.replica_group()
+            && request.begun(other).is_some()
+            && other
+                .replica()
+                .is_some_and(|copy| copy.state == CopyState::Following && copy.as_of.is_some())
+    };
+    let is_split = named.replica_group().is_some()
+        && request.begun(named).is_none()
+        && seen.volumes.iter().any(stays);
+    require!(
+        !is_split,
+        "a part of the group of {} has already failed over: to fail all of it over again, pass --to and --host",
+        title(named)
+    );
+    Ok(())
 }
 
 /// Gives each volume its new owner. The first member of a group to be written decides the moment for all.
