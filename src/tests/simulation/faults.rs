@@ -126,7 +126,17 @@ fn end(cluster: &Arc<Cluster>, fault: Fault) {
             cluster.hosts[host].disks.leave_free(None);
             cluster.faults.locked().nearly_full.remove(&host);
         }
-        Fault::Hung(host) => cluster.hosts[host].disks.set_hung(false),
+        Fault::Hung(host) => {
+            for volume in cluster.api.volumes() {
+                let is_leaving = volume.pending_arrival().is_some_and(|arrival| {
+                    arrival.from.iter().any(|place| place.node == HOSTS[host])
+                });
+                if is_leaving {
+                    Known::FailoverEndsLate.may_end(cluster, &volume.metadata.name, &["failover"]);
+                }
+            }
+            cluster.hosts[host].disks.set_hung(false);
+        }
         Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], false),
         Fault::NfsTaken(host) => cluster.hosts[host].is_nfs_taken.store(false, Relaxed),
         _ => {}
@@ -184,6 +194,14 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
     }
     if let Some(host) = number_in(&HOSTS, machine) {
         cluster.hosts[host].boot();
+        for claim in cluster.claims.locked().iter() {
+            if cluster.modes.access.is_none()
+                && claim.class.kind == Kind::Nfs
+                && claim.state.locked().has_failed_over
+            {
+                Known::NfsPodHangsAfterFailover.may_end(cluster, &claim.name, &["recovery"]);
+            }
+        }
         let is_too_late = lateness > AWAIT_POOLS
             || cluster.faults.locked().sealed_until[host] > sim::elapsed() + AWAIT_POOLS;
         for volume in cluster

@@ -10,6 +10,10 @@ pub(super) enum Known {
     ForgottenArrival,
     /// A source loses its write cache in the switch. A pod with a connection of its own then hangs on its paused path to the destination.
     RebootInSwitch,
+    /// A failover waits for a pool that hangs without being suspended. When that recovers, it confirms writes before it cuts off its nodes.
+    FailoverEndsLate,
+    /// With the access mode `none`, no node is told of a failover. A pod then waits for the NFS server of the old host, which starts none.
+    NfsPodHangsAfterFailover,
     /// `--host-is-off` ends the connection of a pooled volume, also for the volumes that do not fail over.
     FailoverEndsNeighbours,
 }

@@ -82,6 +82,7 @@ fn rule_16_a_diverged_copy_stays_if_a_restored_store_takes_it_for_that_of_a_move
             ask(Move(2)),
             strike(Fault::KillAt("copy.set-aside", Side::Before), 15),
             ask(FailOver),
+            ask(Operation::Fill(0)),
         ],
         &[
             "pvc-0 is sent to depot",
