@@ -175,7 +175,7 @@ pub(super) async fn resync(options: &Resync) -> Result<Exit> {
         say(
             Output::Table,
             &format!(
-                "{} has no copy that has diverged, so there is nothing to do. For those in the trash, see zvolt trash list.",
+                "{} has no copy that has diverged, so there is nothing to destroy. For those in the trash, see zvolt trash list.",
                 title(seen.find(&name)?)
             ),
         )?;
