@@ -647,6 +647,87 @@ spec:
                 required:
                 - uid
                 type: object
+              failoverChecks:
+                description: The failovers to this host that its agent is asked to
+                  check. Whoever has asked removes the entry.
+                items:
+                  description: Asks whether volumes could fail over to this host now.
+                    It changes none of them.
+                  properties:
+                    id:
+                      description: Its result has the same ID.
+                      maxLength: 64
+                      type: string
+                    isDryRun:
+                      description: Whether no failover follows.
+                      type: boolean
+                    requestedAt:
+                      description: When it was asked for.
+                      maxLength: 64
+                      type: string
+                    volumes:
+                      description: The volumes.
+                      items:
+                        description: A volume, and the `spec.arrival` that its failover
+                          would give it.
+                        properties:
+                          arrival:
+                            description: The number of the arrival.
+                            format: int64
+                            minimum: 0
+                            type: integer
+                          asOf:
+                            description: The moment of its group.
+                            format: date-time
+                            type: string
+                          from:
+                            description: The places that must stop serving it.
+                            items:
+                              description: A pool of a storage host, or a dataset
+                                in it.
+                              properties:
+                                node:
+                                  description: The CSI node ID of the storage host.
+                                  maxLength: 256
+                                  minLength: 1
+                                  type: string
+                                pool:
+                                  description: The pool or the dataset, as in the
+                                    parameter `pool`.
+                                  maxLength: 80
+                                  minLength: 1
+                                  type: string
+                              required:
+                              - node
+                              - pool
+                              type: object
+                            maxItems: 16
+                            type: array
+                          hostsOff:
+                            description: The hosts that are declared to be off.
+                            items:
+                              maxLength: 256
+                              type: string
+                            maxItems: 256
+                            type: array
+                          name:
+                            description: The name of its Volume.
+                            maxLength: 63
+                            type: string
+                          pool:
+                            description: The pool or dataset with the copy.
+                            maxLength: 255
+                            type: string
+                          rebuilt:
+                            description: The Volume in JSON, if the store has none.
+                            maxLength: 65536
+                            type: string
+                        type: object
+                      maxItems: 256
+                      type: array
+                  type: object
+                maxItems: 16
+                type: array
               nodeName:
                 description: The CSI node ID of the host, as in a Volume's `ownerNode`.
                 maxLength: 256
@@ -755,6 +836,81 @@ spec:
                 - key
                 - addresses
                 type: object
+              failovers:
+                description: 'What the agent reports for failovers. Absent if it checks
+                  none: it is too old, or runs without `--copy-port`.'
+                properties:
+                  boot:
+                    description: The ID of the present boot, on a standalone host
+                      with peers.
+                    maxLength: 64
+                    type: string
+                  forgotten:
+                    description: The volumes that have come to this host, which a
+                      restored store has forgotten. Their former hosts do not serve
+                      them again.
+                    items:
+                      description: A volume that this host has, although the store
+                        names another.
+                      properties:
+                        arrival:
+                          description: The number in `spec.arrival` that the store
+                            has gone back to. The entry is void once that changes.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        name:
+                          description: The name of its Volume.
+                          maxLength: 63
+                          type: string
+                        pool:
+                          description: The pool or dataset that has it.
+                          maxLength: 255
+                          type: string
+                        uid:
+                          description: The UID of its Volume.
+                          maxLength: 64
+                          type: string
+                      type: object
+                    maxItems: 8192
+                    type: array
+                  results:
+                    description: The results of `spec.failoverChecks`.
+                    items:
+                      description: What a check has found.
+                      properties:
+                        id:
+                          description: The ID of the check.
+                          maxLength: 64
+                          type: string
+                        obstacles:
+                          description: The volumes that cannot fail over.
+                          items:
+                            description: Why a volume cannot fail over.
+                            properties:
+                              message:
+                                description: What is missing, and what to do.
+                                maxLength: 2048
+                                type: string
+                              name:
+                                description: The name of its Volume.
+                                maxLength: 63
+                                type: string
+                            type: object
+                          maxItems: 256
+                          type: array
+                      type: object
+                    maxItems: 16
+                    type: array
+                  unconfirmed:
+                    description: The UIDs of the volumes whose replicas have not answered
+                      since that boot.
+                    items:
+                      maxLength: 64
+                      type: string
+                    maxItems: 8192
+                    type: array
+                type: object
               networkDomain:
                 description: The network domain that reaches the host. If absent,
                   every node does.
@@ -778,6 +934,12 @@ spec:
                     available:
                       description: The bytes that the parent dataset of the block
                         volumes can still allocate, after quotas and reservations.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    commitLimit:
+                      description: The bytes to which the sizes of the pool's volumes
+                        may add up. Absent if the agent runs without `--overcommit-limit`.
                       format: int64
                       minimum: 0
                       type: integer
@@ -837,6 +999,12 @@ spec:
                       description: Since when this host serves the pool.
                       format: date-time
                       type: string
+                    size:
+                      description: The bytes that the pool can hold, or a smaller
+                        quota above the block volumes.
+                      format: int64
+                      minimum: 0
+                      type: integer
                     tenure:
                       description: A counter in the pool that rises whenever the pool
                         gets another host. It is 0 before the first volume. If two
@@ -994,6 +1162,7 @@ spec:
                 enum:
                 - Delete
                 - Retain
+                - Trash
                 type: string
               fsType:
                 description: The filesystem that a zvol must have. If absent, both
@@ -1389,11 +1558,12 @@ spec:
                 type: string
               deletionPolicy:
                 default: Delete
-                description: Whether the dataset is destroyed or kept when the Volume
-                  is deleted.
+                description: Whether the dataset is destroyed, kept, or put into the
+                  trash when the Volume is deleted.
                 enum:
                 - Delete
                 - Retain
+                - Trash
                 type: string
               encryptionKeyRef:
                 description: 'The key: `transit/NAME` or `kv/PATH` in OpenBao, or
@@ -1417,6 +1587,10 @@ spec:
                         type: string
                       maxItems: 256
                       type: array
+                    isForced:
+                      description: Whether it goes ahead without a check by the agents
+                        of the new places.
+                      type: boolean
                     isReassigned:
                       description: Whether the volumes have got their new owners,
                         so that only the pods are left.
@@ -1559,7 +1733,8 @@ spec:
                       type: array
                     requestedAt:
                       description: When it was asked for. A failover that has not
-                        begun 15 minutes later is dropped.
+                        begun 2 minutes later is dropped, or 15 minutes later if its
+                        old hosts are off.
                       format: date-time
                       type: string
                   required:
@@ -1608,6 +1783,19 @@ spec:
                     minimum: 10
                     type: integer
                 type: object
+              keepDeleted:
+                description: How long the deleted volume can be restored, such as
+                  `7d`. It needs the `deletionPolicy` `Trash`, which without it sets
+                  no limit.
+                maxLength: 10
+                pattern: ^[0-9]{1,9}[smhd]$
+                type: string
+              keepDeletedKey:
+                description: How long the key outlives the deletion of the volume,
+                  such as `30d`. It needs the `deletionPolicy` `Trash`.
+                maxLength: 10
+                pattern: ^[0-9]{1,9}[smhd]$
+                type: string
               keyRetention:
                 description: How long a key stays usable after it was replaced, in
                   hours or days, such as `30d`. If absent, it is not kept.
@@ -1808,6 +1996,13 @@ spec:
                 enum:
                 - nvme-tcp
                 type: string
+              trimInterval:
+                description: How often nodes trim the filesystem of a block volume,
+                  such as `12h` or `7d`, or `off`. If absent, their `--trim-interval`
+                  decides.
+                maxLength: 8
+                pattern: ^(off|[0-9]{1,7}[smhd])$
+                type: string
               tuningBefore:
                 description: The values of the changeable properties before the change
                   that is in progress. They are restored if ZFS rejects the change.
@@ -1851,6 +2046,19 @@ spec:
                         minimum: 10
                         type: integer
                     type: object
+                  keepDeleted:
+                    description: How long the deleted volume can be restored, such
+                      as `7d`. It needs the `deletionPolicy` `Trash`, which without
+                      it sets no limit.
+                    maxLength: 10
+                    pattern: ^[0-9]{1,9}[smhd]$
+                    type: string
+                  keepDeletedKey:
+                    description: How long the key outlives the deletion of the volume,
+                      such as `30d`. It needs the `deletionPolicy` `Trash`.
+                    maxLength: 10
+                    pattern: ^[0-9]{1,9}[smhd]$
+                    type: string
                   keyRetention:
                     description: How long a key stays usable after it was replaced,
                       in hours or days, such as `30d`. If absent, it is not kept.
@@ -1911,6 +2119,13 @@ spec:
                     - standard
                     - always
                     - disabled
+                    type: string
+                  trimInterval:
+                    description: How often nodes trim the filesystem of a block volume,
+                      such as `12h` or `7d`, or `off`. If absent, their `--trim-interval`
+                      decides.
+                    maxLength: 8
+                    pattern: ^(off|[0-9]{1,7}[smhd])$
                     type: string
                 type: object
               type:
@@ -2142,6 +2357,11 @@ spec:
                       maxLength: 256
                       minLength: 1
                       type: string
+                    obstacle:
+                      description: Why the host of a replica could not serve it, as
+                        of the last round.
+                      maxLength: 2048
+                      type: string
                     pool:
                       description: The pool or the dataset, as in the parameter `pool`.
                       maxLength: 80
@@ -2169,6 +2389,25 @@ spec:
                       format: int64
                       minimum: 0
                       type: integer
+                    space:
+                      description: The space that it takes. Absent until its first
+                        transfer is tried.
+                      properties:
+                        dataBytes:
+                          description: The bytes of the volume's data, without its
+                            snapshots.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                        missingBytes:
+                          description: The bytes that must be freed in the copy's
+                            pool before it can be updated.
+                          format: int64
+                          minimum: 0
+                          type: integer
+                      required:
+                      - dataBytes
+                      type: object
                     state:
                       description: What it is for.
                       enum:
@@ -3389,7 +3628,7 @@ spec:
         request.operation != "CREATE" || !(has(object.spec.replica) || has(object.spec.moveTo) || has(object.spec.arrival))
       message: an agent may not create a Volume that has copies in other pools
       reason: Forbidden
-    - expression: request.operation != "CREATE" || !(has(object.spec.failovers) || has(object.spec.drain))
+    - expression: request.operation != "CREATE" || !(has(object.spec.failovers) || has(object.spec.failoverChecks) || has(object.spec.drain))
       message: an agent may not ask for a failover or a drain
       reason: Forbidden
     - expression: request.operation == "CREATE" || object.spec == oldObject.spec
