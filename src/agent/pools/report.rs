@@ -113,8 +113,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 tracing::warn!(%error, pool = pool.name, "whose pool this is cannot be read or written");
             }
             if pool.is_usable() {
-                self.add_limits(pool);
-                self.keep_reserves(pool);
+                self.complete_space(pool);
             }
         }
         let mut standby = Vec::new();

@@ -1,25 +1,74 @@
 //! Completes the space in the report of a pool, and looks after its working reserves.
 
+use std::time::Duration;
+
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::NAMESPACES;
 use crate::agent::host::{Host, reserve};
 use crate::agent::reconcile::Reconciler;
 use crate::model::names;
 use crate::model::storage_node::PoolStatus;
+use crate::ops::{Locked as _, clock};
 use crate::store::Store;
 
 /// Fewer free bytes count as none. A full pool often has a few, since its metadata comes and goes.
 const LEAST_REPORTED: u64 = 1 << 20;
 
+/// A base with so many free bytes is not about to need its reserve.
+const AMPLE: u64 = 1 << 30;
+/// For how long the limits and reserves of a pool with ample room are not read again.
+const REST: Duration = Duration::from_secs(300);
+
+/// The free bytes of the pool, and of each base that has volumes.
+fn room_of(pool: &PoolStatus) -> Vec<u64> {
+    let in_use = pool
+        .datasets
+        .iter()
+        .flatten()
+        .filter(|dataset| dataset.used > 0);
+    in_use
+        .map(|dataset| dataset.available)
+        .chain([pool.available])
+        .collect()
+}
+
+/// Whether each base still has ample room, and about as much as before.
+fn is_steady(before: &[u64], now: &[u64]) -> bool {
+    let is_near = |(before, now): (&u64, &u64)| *now >= AMPLE && before.abs_diff(*now) <= now / 50;
+    before.len() == now.len() && before.iter().zip(now).all(is_near)
+}
+
 impl<S: Store, H: Host> Reconciler<S, H> {
-    pub(super) fn add_limits(&self, pool: &mut PoolStatus) {
+    /// This reads some twenty datasets, and each new or deleted volume causes a report. So it is left out while little changes.
+    pub(super) fn complete_space(&self, pool: &mut PoolStatus) {
+        let room = room_of(pool);
+        if let Some((before, at)) = self.measured_pools.locked().get(&pool.name)
+            && before.guid == pool.guid
+            && clock::since(*at) < REST
+            && is_steady(&room_of(before), &room)
+        {
+            pool.size = before.size;
+            pool.commit_limit = before.commit_limit;
+            return;
+        }
+        self.add_limits(pool);
+        self.keep_reserves(pool);
+        let has_no_loan = room_of(pool) == room;
+        let mut measured = self.measured_pools.locked();
+        match has_no_loan && pool.size > 0 {
+            true => measured.insert(pool.name.clone(), (pool.clone(), clock::now())),
+            false => measured.remove(&pool.name),
+        };
+    }
+
+    fn add_limits(&self, pool: &mut PoolStatus) {
         pool.size = reserve::limit_of(&self.host, &names::block_parent(&pool.name)).unwrap_or(0);
         pool.commit_limit = self.commit_limit(&pool.name).unwrap_or(None);
     }
 
     /// Deducts what is lent from the free space, so that it neither attracts new volumes nor lets healing restart the pods that have filled
     /// the pool. Then takes back and raises the reserves.
-    pub(super) fn keep_reserves(&self, pool: &mut PoolStatus) {
+    fn keep_reserves(&self, pool: &mut PoolStatus) {
         let Some(_entered) = self.pool_gates.enter(&pool.name) else {
             return;
         };

@@ -18,7 +18,7 @@ pub(crate) mod steps;
 pub(crate) mod trash;
 mod withheld;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ use crate::agent::keys::elsewhere::OtherHosts;
 use crate::agent::keys::keeper::KeyKeeper;
 use crate::model::host_access::AccessStatus;
 use crate::model::names;
-use crate::model::storage_node::{CopyEndpoint, StorageNode};
+use crate::model::storage_node::{CopyEndpoint, PoolStatus, StorageNode};
 use crate::model::volume::reason;
 use crate::ops::{Journal, Locked, Step as _};
 use crate::store::Store;
@@ -120,6 +120,8 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) changed_blocks_endpoint: Option<CopyEndpoint>,
     pub(crate) scans: Scans,
     pub(crate) reserve: WorkingReserve,
+    /// By name, each pool as it was when its limits and reserves were last read, and when that was.
+    pub(crate) measured_pools: Mutex<HashMap<String, (PoolStatus, Instant)>>,
     pub(crate) filesystems: KnownFilesystems,
     pub(crate) pool_gates: PoolGates,
     pub(crate) claims: Claims,
@@ -165,6 +167,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             changed_blocks_endpoint: None,
             scans: Scans::default(),
             reserve: WorkingReserve::default(),
+            measured_pools: Mutex::default(),
             filesystems: KnownFilesystems::default(),
             pool_gates: PoolGates::default(),
             claims: Claims::default(),
