@@ -19,14 +19,14 @@ fn bytes(property: &str, dataset: &str) -> u64 {
     text.trim().parse().unwrap()
 }
 
-/// The pool `brim`, of 1 GiB.
-struct Pool;
+/// The pool `brim`.
+pub(crate) struct Pool;
 
 impl Pool {
-    fn create() -> Self {
-        on_host(
-            "truncate -s 1G /var/tmp/brim.img && zpool create -f -O compression=off brim /var/tmp/brim.img",
-        );
+    pub(crate) fn create(gibibytes: u32) -> Self {
+        on_host(&format!(
+            "truncate -s {gibibytes}G /var/tmp/brim.img && zpool create -f -O compression=off brim /var/tmp/brim.img"
+        ));
         Self
     }
 }
@@ -91,7 +91,7 @@ fn fill_and_empty(fleet: &Fleet, base: &str, reserve: &str, while_full: impl Fn(
 #[test]
 fn fault_files_are_deleted_and_keys_are_written_in_a_full_pool() {
     let fleet = Fleet::fresh();
-    let _pool = Pool::create();
+    let _pool = Pool::create(1);
     fill_and_empty(&fleet, "brim", "brim/csi/reserve", || {
         // The same calls as for the key of a new node.
         on_host(
@@ -112,7 +112,7 @@ fn fault_files_are_deleted_and_keys_are_written_in_a_full_pool() {
 #[test]
 fn fault_files_are_deleted_below_a_full_quota() {
     let fleet = Fleet::fresh();
-    let _pool = Pool::create();
+    let _pool = Pool::create(1);
     on_host("zfs create -o mountpoint=none -o quota=640M brim/k8s");
     fill_and_empty(&fleet, "brim/k8s", "brim/k8s/csi-.*/reserve", || {
         let findings = on_host("zvolt doctor; [ $? = 2 ]");
@@ -126,7 +126,7 @@ fn fault_files_are_deleted_below_a_full_quota() {
 #[test]
 fn a_pool_that_was_sent_to_new_disks_is_adopted_and_serves_its_volumes() {
     let fleet = Fleet::fresh();
-    let old = Pool::create();
+    let old = Pool::create(1);
     let wanted = Wanted::named("pvc-sent").size(64 << 20);
     let volume = fleet.create(&wanted.parameter("pool", "brim"));
     volume.attach_and_mount("node0");
@@ -137,7 +137,7 @@ fn a_pool_that_was_sent_to_new_disks_is_adopted_and_serves_its_volumes() {
     on_host("zfs snapshot -r brim/csi@sent && zfs send -R brim/csi@sent > /var/tmp/sent");
     drop(old);
 
-    let _new = Pool::create();
+    let _new = Pool::create(1);
     on_host(
         "zfs receive -u brim/csi < /var/tmp/sent && rm /var/tmp/sent && zfs destroy -r brim/csi@sent",
     );

@@ -6,6 +6,7 @@ use zvolt_lab::install::DRIVER;
 use zvolt_lab::orchestrator::Wanted;
 
 use crate::fleet::{Fleet, SOON, TestVolume};
+use crate::full_pool::Pool;
 
 const NODE: &str = "node0";
 const STORAGE: &str = "storage0";
@@ -122,7 +123,12 @@ fn a_restarted_driver_trims_in_the_background_as_the_classes_say() {
 fn a_trim_holds_up_no_unstage_no_other_volume_and_no_restart() {
     let mut fleet = Fleet::fresh();
     let node = fleet.vm(NODE);
-    let large = fleet.create(&Wanted::named("pvc-large").size(64 << 30));
+    let _pool = Pool::create(80);
+    let large = fleet.create(
+        &Wanted::named("pvc-large")
+            .size(64 << 30)
+            .parameter("pool", "brim"),
+    );
     large.attach_and_mount(NODE);
     assert_trim(&fleet, NODE, "pvc-large --wait 8s", 1, "running");
     node.ok(HELPER_RUNS).unwrap();
