@@ -7,9 +7,10 @@ use tonic::Code;
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::openbao::Fault;
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::accept;
 
 use super::{FOLDER, assert_keys_load, encrypted, forget_keys, start};
-use crate::fleet::{Fleet, assert_refused, retry_until_explained};
+use crate::fleet::{Fleet, SOON, assert_refused};
 use crate::snapshots::make_from;
 
 const BLOCK: &str = "tank/csi/block";
@@ -50,13 +51,16 @@ fn rule_15_a_key_stays_for_datasets_that_were_renamed_or_promoted_by_hand() {
         &fleet,
         &format!("zfs snapshot {own}@mine && zfs clone {own}@mine tank/mine"),
     );
-    let hasty = fleet.controller.within(Duration::from_secs(4));
-    let waiting = retry_until_explained(|| hasty.delete(&source.id));
-    assert_refused(waiting, Code::DeadlineExceeded, &["zfs promote tank/mine"]);
-    on_storage(&fleet, "zfs promote tank/mine");
     source.delete();
-    let log = fleet.storage.log().unwrap();
-    assert!(log.contains("tank/mine is encrypted with it"), "{log}");
+    let listed = on_storage(&fleet, "zvolt trash list pvc-source");
+    assert!(listed.contains("zfs promote tank/mine"), "{listed}");
+    on_storage(&fleet, "zfs promote tank/mine");
+    crate::trash::wait_until_empty(&fleet);
+    SOON.until("the agent keeps the key", || {
+        accept(fleet.storage.log().unwrap(), |log| {
+            log.contains("tank/mine is encrypted with it")
+        })
+    });
     forget_keys(&fleet);
     assert!(load_by_hand(
         &fleet,
