@@ -285,7 +285,10 @@ fn measure_rounds(hosts: &Hosts) {
             });
         }
     };
-    let tiny = hosts.replicated("", RAW).size(16 << 20);
+    let tiny = hosts
+        .replicated("", RAW)
+        .size(16 << 20)
+        .parameter("attach", "pooled");
     let [few, many] = [20, 200].map(|count| {
         hosts.scene(&format!("creating {count} volumes and their replicas"));
         crate::for_each(count, 8, |number| {

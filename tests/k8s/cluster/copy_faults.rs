@@ -429,7 +429,7 @@ fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
     let writer = held.assert_writes(writer);
     stays.attach_and_mount();
     let writer = held.assert_writes(writer);
-    // A snapshot tool keeps the old copy from being destroyed, but not the volume from growing.
+    // A snapshot tool keeps the old copy in the trash, but holds up neither the expansion nor the move.
     let foreign = "tank/csi/block/pvc-held@hourly";
     hosts.ok(
         FIRST,
@@ -438,8 +438,16 @@ fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
     WAIT.until("the disk grows", || {
         held.on_node(&format!("blockdev --getsize64 {}", held.target())) == format!("{size}\n")
     });
-    hosts.ok(FIRST, &format!("zfs destroy {foreign}"));
     held.wait_for_arrival(SECOND);
+    let spared = WAIT.until("the old copy is in the trash", || {
+        let list = "zfs list -Ho name -t snapshot -r tank/csi | grep '@hourly$'";
+        accept(hosts.ok(FIRST, list), |name| {
+            name.starts_with("tank/csi/block/pvc-held.")
+        })
+    });
+    let listed = hosts.ok(FIRST, "zvolt trash list pvc-held");
+    assert!(listed.contains("@hourly"), "{listed}");
+    hosts.ok(FIRST, &format!("zfs destroy {spared}"));
     held.finish_writer(writer);
 
     hosts.scene("its snapshot is restored with the old class, after the volume is deleted");

@@ -102,7 +102,10 @@ fn slow_replica_of_a_hung_pool_takes_over_from_a_full_queue_and_a_silent_host() 
 fn fail_over_from_a_hung_pool(patience: Duration, worsen: fn(&Vm, &Copied<'_>)) {
     let hosts = start();
     let hung = Hung::make(hosts.vm(FIRST));
-    let wanted = hosts.replicated("pvc-stuck", RAW).parameter("pool", "hung");
+    let wanted = hosts
+        .replicated("pvc-stuck", RAW)
+        .parameter("pool", "hung")
+        .parameter("attach", "pooled");
     WAIT.until("the pool is known", || {
         hosts.controller(FIRST).create(&wanted)
     });
