@@ -16,7 +16,7 @@ mod snapshot_moves;
 mod stale_mounts;
 pub(crate) mod steps;
 pub(crate) mod trash;
-mod withheld;
+pub(crate) mod withheld;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,10 +5,9 @@ use std::sync::Mutex;
 
 use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
-use crate::agent::volumes::plan::preconditions;
 use crate::model::failover_check::Forgotten;
 use crate::model::names;
-use crate::model::volume::copies::{CopyState, Place};
+use crate::model::volume::copies::{CopyState, Place, gone_to};
 use crate::model::volume::{Volume, reason};
 use crate::ops::Locked as _;
 
@@ -36,7 +35,7 @@ impl Withheld {
                 node: node.clone(),
                 base: entry.pool.clone(),
             };
-            return Err(preconditions::not_served(volume, Some(&place), site));
+            return Err(not_served(volume, Some(&place), site));
         }
         let could_take_over = volume
             .replica()
@@ -57,4 +56,15 @@ impl Withheld {
             self.unconfirmed.locked().remove(&volume.metadata.uid);
         }
     }
+}
+
+/// The failure of a volume whose copy in the place `now` is served instead of its dataset.
+pub(crate) fn not_served(volume: &Volume, now: Option<&Place>, site: &Site) -> Failure {
+    let gone = now.map_or(gone_to("another pool"), gone_to);
+    let message = format!(
+        "{} on {} is not served, because {gone}",
+        volume.dataset(),
+        site.node
+    );
+    Failure::permanent(reason::NOT_SERVED, message)
 }

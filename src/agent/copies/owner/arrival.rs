@@ -11,6 +11,7 @@ use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::properties::{ARRIVAL, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::reconcile::operation;
+use crate::agent::reconcile::withheld::not_served;
 use crate::agent::volumes::plan::preconditions;
 use crate::agent::volumes::status::{self, Changes, Exported};
 use crate::model::volume::copies::{Arrival, ArrivalKind, CopyState, CopyStatus, parse_moment};
@@ -72,7 +73,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             let successor = copies.find_successor(volume, &record);
             let was_refused = volume.completed_arrival() > arrival.number;
             if successor.is_some() || was_refused {
-                return Err(preconditions::not_served(
+                return Err(not_served(
                     volume,
                     successor.as_ref(),
                     &copies.reconciler.site,

@@ -14,6 +14,7 @@ use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role, label};
 use crate::agent::host::failure::Failure;
 use crate::agent::reconcile::operation;
+use crate::agent::reconcile::withheld::not_served;
 use crate::agent::volumes::plan::preconditions;
 use crate::agent::volumes::status;
 use crate::model::volume::copies::{CopyState, Place};
@@ -169,8 +170,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         place: &Place,
     ) -> Result<Failure, Failure> {
         let source = theirs.source.clone().unwrap_or_else(|| place.clone());
-        let failure =
-            preconditions::not_served(volume, Some(&source), &self.copies.reconciler.site);
+        let failure = not_served(volume, Some(&source), &self.copies.reconciler.site);
         tracing::warn!(volume = volume.metadata.name, "{failure}");
         self.update(&mut volume.clone(), |v| {
             v.status = status::failed(v, &failure, &time::now())

@@ -11,8 +11,8 @@ use crate::agent::host::dataset::{Dataset, Format, Storage};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nvme::NO_NODE_SECRETS;
 use crate::agent::host::site::Site;
+use crate::agent::reconcile::withheld::not_served;
 use crate::model::names;
-use crate::model::volume::copies::{Place, gone_to};
 use crate::model::volume::{DeletionPolicy, Provenance, Volume, VolumeMode, VolumeType, reason};
 
 /// Rejects a spec that this version cannot serve correctly, such as a ZFS filesystem with volumeMode Block.
@@ -129,17 +129,6 @@ pub(crate) fn check_served(volume: &Volume, dataset: &Dataset, site: &Site) -> R
         Some(record) => Err(not_served(volume, record.source.as_ref(), site)),
         None => Ok(()),
     }
-}
-
-/// The failure of a volume whose copy in the place `now` is served instead of its dataset.
-pub(crate) fn not_served(volume: &Volume, now: Option<&Place>, site: &Site) -> Failure {
-    let gone = now.map_or(gone_to("another pool"), gone_to);
-    let message = format!(
-        "{} on {} is not served, because {gone}",
-        volume.dataset(),
-        site.node
-    );
-    Failure::permanent(reason::NOT_SERVED, message)
 }
 
 /// Checks that the pool and the dataset belong to this volume, which is not being deleted. Returns `None` for the dataset if it has to be

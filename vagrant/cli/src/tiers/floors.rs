@@ -26,7 +26,14 @@ const FLOORS: [(&[&str], &[&[&str]]); 3] = [
         &["agent"],
         &[
             &["event_loop", "fuzz"],
-            &["access", "adopt", "changed_blocks", "copies", "inventory"],
+            &[
+                "access",
+                "adopt",
+                "changed_blocks",
+                "copies",
+                "inventory",
+                "usage",
+            ],
             &["pools", "imports", "snapshots"],
             &["volumes"],
             &["reconcile"],
@@ -38,11 +45,11 @@ const FLOORS: [(&[&str], &[&[&str]]); 3] = [
         &["controller"],
         &[
             &["intents", "server"],
-            &["drains", "failovers"],
+            &["drains", "failovers", "forget"],
             &["attach", "changed_blocks", "moves", "snapshots"],
             &["channel", "healing", "volumes"],
             &["metrics", "owners", "placement"],
-            &["context", "requests"],
+            &["context", "deletions", "requests"],
             &[
                 "attach_limit",
                 "errors",
