@@ -1,15 +1,13 @@
 //! A deleted claim comes back from the trash.
 
 use serde_json::json;
-use zvolt_lab::chart::NAMESPACE;
 use zvolt_lab::wait::Wait;
 
 use super::fixture::Cluster;
 use super::kubelet::Pod;
 use crate::cluster::adopt::{ADMIN, install_admin_kubeconfig};
-use crate::fixture::kubernetes::DRIVER;
+use crate::fixture::kubernetes::{DRIVER, NAMESPACE};
 use crate::fixture::machines::lab;
-use crate::fixture::objects::USERS;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 
@@ -30,7 +28,7 @@ fn trash_brings_a_deleted_claim_back_bound() {
 
     let storage = lab().vm("storage0");
     install_admin_kubeconfig(storage);
-    storage.ok(&format!("zvolt trash restore {USERS}/undone --namespace {NAMESPACE} --kubeconfig {ADMIN} && rm {ADMIN}")).unwrap();
+    storage.ok(&format!("zvolt trash restore default/undone --namespace {NAMESPACE} --kubeconfig {ADMIN} && rm {ADMIN}")).unwrap();
     let pod = Pod::run(&cluster, "undone", "node1");
     assert_eq!(pod.read(), sum);
     pod.stop();
@@ -38,7 +36,7 @@ fn trash_brings_a_deleted_claim_back_bound() {
     objects.delete_claim(&objects.bound("undone"));
     objects.delete(&format!("{CLASSES}/zvolt-trash"));
     storage
-        .ok(&format!("zvolt trash purge {USERS}/undone --yes"))
+        .ok("zvolt trash purge default/undone --yes")
         .unwrap();
     Wait::seconds(90).until("the trash is empty", || {
         storage.ok("zvolt trash list -o json").unwrap().trim() == "[]"
