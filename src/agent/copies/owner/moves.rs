@@ -115,7 +115,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         self.switch(route, &admissions).map(|()| Attempt::Switched)
     }
 
-    /// Destroys what is left of an earlier copy, as of a cancelled move, if no increment fits it. The replica waits for a resync instead.
+    /// Destroys what is left of an earlier copy, as of a cancelled move, if no increment fits it. The replica goes to the trash instead.
     fn start_over_if_useless(&self, route: &mut Route) -> Result<(), Failure> {
         let base = route.base().ok().flatten().map(|base| base.guid);
         let newest = route
@@ -189,7 +189,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     }
 
     /// Sends one snapshot to both the destination and a replica in a third pool, so that the replica can follow the moved volume. A replica
-    /// that is away does not hold up the move, but needs a resync afterwards.
+    /// that is away does not hold up the move, but is sent anew afterwards.
     fn share_base_with_replica(&self, route: &mut Route) -> Result<(), Failure> {
         let Some(place) = route
             .volume
@@ -218,7 +218,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         };
         if let Err(error) = share() {
             self.check_time()?;
-            tracing::warn!(%error, volume = route.subject.handle, "the replica is not up to date, so it will need a resync after the move");
+            tracing::warn!(%error, volume = route.subject.handle, "the replica is not up to date, so it will be sent anew after the move");
         }
         route.source.bookmarks = self.observe_source(&route.volume)?.bookmarks;
         self.catch_up(route)
