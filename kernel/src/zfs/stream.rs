@@ -71,14 +71,15 @@ impl Zfs {
         .map_err(|code| self.comparison_failed(call, snapshot, from, code))
     }
 
-    /// The bytes of data and metadata that were written since `base`, the full name of a snapshot or bookmark. Counts only transaction
-    /// groups that have ended, so call [`Self::sync_pool`] first. A bookmark needs the pool's feature `bookmark_written`.
+    /// The bytes of data and metadata that a dataset or snapshot has gained since `base`, the full name of a snapshot or bookmark.
+    /// Counts only transaction groups that have ended, so call [`Self::sync_pool`] first.
+    /// A bookmark needs the pool's feature `bookmark_written`.
     pub fn written_since(&self, dataset: &str, base: &str) -> Result<u64, Error> {
         let (call, checked) = (
             "zfs_prop_get_written_int",
             name::snapshot_or_bookmark(base)?,
         );
-        self.with_dataset(call, name::dataset(dataset)?, move |open| {
+        self.with_dataset(call, name::dataset_or_snapshot(dataset)?, move |open| {
             Ok(open.written_since(&checked))
         })?
         .map_err(|code| self.comparison_failed(call, dataset, Some(base), code))

@@ -346,6 +346,23 @@ fn replicas_stay_fresh_and_moves_end_beside_a_snapshot_tool() {
 }
 
 #[test]
+fn rule_15_a_foreign_snapshot_of_a_replica_stays_if_it_has_data_of_its_own() {
+    play(&[REPLICATED], async |s| {
+        let pool = s.pool(1);
+        pool.allow_destroying_foreign_snapshots();
+        pool.write_by_hand(COPY, &[(9, 1)].into());
+        pool.snapshot_recursively("rescue");
+        pool.write_by_hand(COPY, &[(9, 2)].into());
+        s.until_fresh().await;
+        let has_it = |name: &String| {
+            pool.blocks(&format!("{name}@rescue"))
+                .is_some_and(|found| found.get(&9) == Some(&1))
+        };
+        s.require("it is kept", pool.datasets().iter().any(has_it));
+    });
+}
+
+#[test]
 fn a_move_ends_after_foreign_snapshots_during_its_first_and_last_streams() {
     play(&[ALONE], async |s| {
         s.ask(Fill(100)).await;

@@ -74,11 +74,21 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         };
         // A volume's last snapshot before it moves is that of a round. Without that evidence, the newer ones must have no data.
         let is_round = Some(own.guid) == base && owner(own) == Owner::Copy;
-        let is_unchanged = || matches!(self.zfs().written_since(name, &own.name), Ok(0));
-        if newer.is_empty() || !may_destroy(host, name)? || !(is_round || is_unchanged()) {
+        let are_equal =
+            |newer: &str, older: &str| matches!(self.zfs().written_since(newer, older), Ok(0));
+        if newer.is_empty()
+            || !may_destroy(host, name)?
+            || !(is_round || are_equal(name, &own.name))
+        {
             return Ok(snapshots);
         }
-        for snapshot in newer.iter().filter(|s| s.holds == 0 && s.clones.is_empty()) {
+        // Somebody may have written to the copy by hand. A snapshot between two such writes has data that is nowhere else.
+        let is_dispensable = |s: &&SnapshotAndClones| {
+            s.holds == 0
+                && s.clones.is_empty()
+                && (are_equal(name, &s.name) || are_equal(&s.name, &own.name))
+        };
+        for snapshot in newer.iter().filter(is_dispensable) {
             let destroyed = host.act_on_snapshots(&SnapshotAct::Destroy {
                 snapshot: snapshot.name.clone(),
                 when: Destroy::Now,

@@ -14,6 +14,7 @@ use crate::agent::host::dataset::is_deleted;
 use crate::agent::host::properties::property_name;
 use crate::model::names;
 use crate::tests::simulation::cluster::Cluster;
+use crate::tests::simulation::io::Blocks;
 
 const SETTING: &str = "foreign-snapshots";
 
@@ -79,6 +80,16 @@ impl Disks {
     pub(crate) fn damage(&self, dataset: &str, block: u64) {
         let write = self.blocks(dataset).unwrap()[&block];
         self.state().unreadable = Some((block, write));
+    }
+
+    /// Gives a replica a device, and writes to it.
+    pub(crate) fn write_by_hand(&self, dataset: &str, blocks: &Blocks) {
+        let pool = &mut self.state().pool;
+        pool.apply(&Change::set(dataset, "volmode", "dev")).unwrap();
+        let device = pool.open_device(dataset).unwrap();
+        pool.write(&device, blocks).unwrap();
+        pool.close(&device);
+        pool.apply(&Change::Sync).unwrap();
     }
 
     pub(crate) fn destroy_replica(&self, dataset: &str) {

@@ -78,10 +78,11 @@ impl Pool {
 
     /// The bytes that were written since a snapshot or bookmark, without those of the open transaction group.
     pub fn written_since(&self, name: &str, base: &str) -> Result<u64, Error> {
-        Ok(bytes_after(
-            self.dataset(name)?.on_disk(),
-            self.base(base, name, u64::MAX)?.txg,
-        ))
+        let (dataset, data) = match name.split_once('@') {
+            Some((dataset, _)) => (dataset, &self.snapshot(name)?.data),
+            None => (name, self.dataset(name)?.on_disk()),
+        };
+        Ok(bytes_after(data, self.base(base, dataset, u64::MAX)?.txg))
     }
 
     /// The size of a stream, in bytes.

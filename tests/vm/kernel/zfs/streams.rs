@@ -429,6 +429,14 @@ fn replica_is_current_until_the_source_is_written_or_discarded() {
             must("blkdiscard", &["-f", "-l", length, path.to_str().unwrap()]);
             assert_ne!(written(&bookmark), 0);
         }
+        pair.snapshot(3);
+        pair.snapshot(4);
+        let between = |base: &str| {
+            zfs.written_since(&format!("{source}@4"), &format!("{source}{base}"))
+                .unwrap()
+        };
+        assert_eq!(between("@3"), 0);
+        assert_ne!(between("#2"), 0);
         assert_fails(
             zfs.written_since(source, &format!("{source}#0")).map(drop),
             "#0 does not exist",
