@@ -66,5 +66,9 @@ pub(crate) fn not_served(volume: &Volume, now: Option<&Place>, site: &Site) -> F
         volume.dataset(),
         site.node
     );
-    Failure::permanent(reason::NOT_SERVED, message)
+    match volume.status.was_ready {
+        true => Failure::permanent(reason::NOT_SERVED, message),
+        // The controller would replace a new volume that has failed for good.
+        false => Failure::transient(reason::NOT_SERVED, message),
+    }
 }

@@ -16,12 +16,13 @@ mod trash;
 mod unheard_fences;
 
 use self::plan::{Plan, ended};
-use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::{Host, departures};
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::object::{Planned, Reconciled};
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeAct, Work};
+use crate::agent::reconcile::withheld::not_served;
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::event::{self, Event};
 use crate::model::forgotten::Forgettable as _;
@@ -153,6 +154,12 @@ impl Reconciled for Volume {
                     return Ok(pass.answer_probe(self)?);
                 }
                 Plan::Run(operation, mut steps) => {
+                    if operation == operation::CREATE
+                        && seen.storage.as_ref().is_some_and(|it| it.dataset.is_none())
+                        && departures::includes(&reconciler.host, self)?
+                    {
+                        return Err(not_served(self, None, &reconciler.site).into());
+                    }
                     reconciler.check_commitment(self, &seen, operation, &steps)?;
                     pass.track_unheard_fences(self, &mut steps)?;
                     let allowed = pass

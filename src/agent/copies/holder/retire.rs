@@ -10,6 +10,7 @@ use crate::agent::host::aside::Cause;
 use crate::agent::host::checks::is_for_check;
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::Role;
+use crate::agent::host::departures;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::real::zfs::bookmarks::is_for_deltas;
@@ -18,6 +19,7 @@ use crate::agent::host::snapshots::{Dependents, Owner, owner};
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::volumes::plan::delete::{self, Next};
+use crate::model::names;
 use crate::model::volume::copies::CopyState;
 use crate::store::Store;
 
@@ -192,6 +194,12 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         self.demote(copy.as_ref(), role.unwrap_or(Role::Diverged))?;
         self.forget_volume()?;
         let Some(copy) = copy else { return Ok(None) };
+        // A volume must be able to leave a full pool.
+        if copy.role() != Role::Replica
+            && let Err(error) = self.copies.note_departure(&copy)
+        {
+            tracing::warn!(%error, copy.name, "its pool does not remember that the volume has left");
+        }
         if self.is_from_foreign_peer() {
             let snapshots = self.copies.host().snapshots(&copy.name)?;
             let mut moved = snapshots
@@ -208,6 +216,14 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
 }
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
+    fn note_departure(&self, copy: &Held) -> Result<(), Failure> {
+        let Some(uid) = &copy.dataset.uid else {
+            return Ok(());
+        };
+        let _pool = self.lock_pool_of(&copy.name)?;
+        departures::note(self.host(), names::pool_of(&copy.name), uid)
+    }
+
     /// Whether a snapshot is needed in this pool, although its volume has left.
     pub(super) fn stays(&self, snapshot: &Snapshot) -> Result<bool, Failure> {
         Ok(match plan::describe(snapshot).purpose {
