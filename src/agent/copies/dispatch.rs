@@ -25,6 +25,7 @@ pub(super) async fn run<S: Store, H: CopyHost>(copies: Arc<Copies<S, H>>) {
     tokio::select! {
         Err(error) = follow(&copies) => tracing::error!(%error, "no volume is copied any more: restart the agent"),
         () = repeat(&copies, |c| !c.unsent.locked().is_empty(), owner::free_space) => {}
+        () = repeat(&copies, |c| !c.leaving.overdue().is_empty(), Copies::fence_overdue) => {}
         () = repeat(&copies, |c| !c.holds.is_empty(), Copies::release_idle_holds) => {}
         () = repeat(&copies, |c| c.bookings.has_interrupted(), Copies::drop_partial_data) => {}
         () = repeat(&copies, |c| c.has_notes.swap(false, Ordering::Relaxed), owner::discard_noted) => {}
@@ -124,6 +125,7 @@ fn note<S: Store, H: CopyHost>(
         copies.peers.make_way();
     }
     copies.note_if_forgotten(&change);
+    copies.leaving.note(&change, copies.node());
     let handle = match change {
         Change::Stored(volume) if concerns(&volume, copies.node()) => {
             copies

@@ -10,12 +10,14 @@
 //! | `holder` | what an agent does with a copy in one of its pools |
 //! | `peers`, `protocol` | how agents find each other, and what they say |
 //! | `failovers` | checks a failover before it begins, and reports what a restored store has forgotten |
+//! | `former_host` | ends the I/O of a failed-over volume's nodes, without its pool |
 //! | `key_search` | asks other agents for the users of a key |
 //! | `leftovers` | removes what the records of deletions name |
 //! | `plan` | what to send, and what to keep; pure |
 
 mod dispatch;
 mod failovers;
+mod former_host;
 mod holder;
 mod key_search;
 mod leftovers;
@@ -36,6 +38,7 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 
+use self::former_host::Leaving;
 use self::holder::{Bookings, RecentChecks, RequestOrder};
 use self::owner::{Attempts, Holds};
 use self::peers::Peers;
@@ -96,6 +99,7 @@ struct Copies<S, H> {
     bookings: Bookings,
     attempts: Attempts,
     holds: Holds,
+    leaving: Leaving,
     /// The snapshots that are kept only until they are sent.
     unsent: Mutex<BTreeSet<String>>,
     /// The datasets whose intent logs this agent has had replayed.
@@ -131,6 +135,7 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             bookings: Bookings::default(),
             attempts: Attempts::default(),
             holds: Holds::default(),
+            leaving: Leaving::default(),
             unsent: Mutex::default(),
             replayed: Mutex::default(),
             syncs: Mutex::default(),

@@ -124,7 +124,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
     /// The acts that remove all exports of a volume from this host: those that cut off the nodes, and those that wait for the pool.
-    pub(super) fn plan_cut_off(
+    pub(in crate::agent::copies) fn plan_cut_off(
         &self,
         volume: &Volume,
         place: &Place,

@@ -105,8 +105,10 @@ impl<'a, S: Store, H: CopyHost> Job<'a, S, H> {
                     volumes.push(volume)
                 }
                 Some(volume) => {
+                    let refused = self.copies.refuse_former_clients(&volume);
                     self.step_down_for_arrival(&volume)?;
                     self.step_down_if_failed_over(&volume)?;
+                    refused?;
                 }
                 None => {}
             }
