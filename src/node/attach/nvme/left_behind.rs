@@ -1,6 +1,5 @@
 //! Deletes the controllers that a move or a failover has left behind. The kernel would reconnect them for ever if their host is dead, if
-//! they use TLS, or before Linux 6.12. A live controller stays, unless a failed pool keeps its host from removing a namespace that has
-//! failed over.
+//! they use TLS, or before Linux 6.12. A live controller stays, unless its host does not remove a namespace that has failed over.
 
 use std::iter;
 use std::time::Instant;
@@ -67,12 +66,30 @@ impl Connection {
         let is_shared =
             self.is_pooled() && (self.is_live() || !self.paths.iter().all(has_failed_over));
         list.values().any(|known| {
-            (!is_shared || self.may_lead_to(&known.hosts_off))
+            let is_off = self.may_lead_to(&known.hosts_off);
+            // If a host that was declared off still serves, a pod would go on writing to the copy that was given up.
+            let is_unfit = |path: &NamespacePath| (is_off && !self.is_pooled()) || is_slow(path);
+            (!is_shared || is_off)
                 && known
                     .lost
                     .as_ref()
-                    .is_some_and(|lost| self.stalls(lost, &is_slow))
+                    .is_some_and(|lost| self.stalls(lost, is_unfit))
         })
+    }
+
+    /// Whether it is down, and has a paused path to a disk that no live connection has. A write cache that is lost during a move leads to that.
+    pub(crate) fn strands_a_disk(&self, all: &[Self]) -> bool {
+        let is_last = |path: &NamespacePath| {
+            all.iter()
+                .filter(|other| other.is_live())
+                .flat_map(|other| &other.paths)
+                .all(|other| other.uuid != path.uuid)
+        };
+        !self.is_live()
+            && self
+                .paths
+                .iter()
+                .any(|path| !path.is_optimized && is_last(path))
     }
 
     /// Whether its host has nothing to serve through it any more, and no disk depends on it. `all` are the connections of its subsystem.
@@ -171,6 +188,13 @@ impl Node {
                     subsystem = nqn,
                     "its volumes have left its host, so it is deleted"
                 );
+            } else if alone.is_ok()
+                && connection.strands_a_disk(&all)
+                && let Some(live) = all.iter().find(|other| other.is_live())
+                && self.keeps_only_replaced_disks(controller, &live.controller)?
+            {
+                self.drop_for_successor(controller, &live.controller)?;
+                continue;
             } else {
                 continue;
             }
@@ -269,7 +293,9 @@ mod tests {
     fn replica_failover_ends_a_shared_connection_only_if_its_host_is_off() {
         for (nqn, state, off, is_lost) in [
             (own_nqn("v"), "connecting", None, true),
-            (own_nqn("v"), "live", Some("a"), false),
+            (own_nqn("v"), "live", Some("a"), true),
+            (own_nqn("v"), "live", None, false),
+            (pooled_nqn(), "live", Some("a"), false),
             (own_nqn("v"), "live but slow", None, true),
             (pooled_nqn(), "live but slow", None, false),
             (pooled_nqn(), "live but slow", Some("a"), true),

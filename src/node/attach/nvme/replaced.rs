@@ -34,22 +34,32 @@ impl Node {
                     && nvme::observe_again(&self.config.roots.sys, live)?
                         .is_some_and(|c| c.state == "live")
                 {
-                    tracing::warn!(
-                        controller = down.name,
-                        subsystem = nqn,
-                        "this path is down, and keeps a disk whose write cache was lost: it is deleted until its portal answers"
-                    );
-                    disconnect(self, std::slice::from_ref(down))?;
-                    nvme::rescan(&self.config.roots.sys, &live.name)?;
+                    self.drop_for_successor(down, live)?;
                 }
             }
         }
         Ok(())
     }
 
+    /// Deletes `down`, so that `live` can add the namespaces that have replaced its disks.
+    pub(super) fn drop_for_successor(
+        &self,
+        down: &Controller,
+        live: &Controller,
+    ) -> Result<(), Error> {
+        tracing::warn!(
+            controller = down.name,
+            subsystem = down.subsystem_nqn,
+            "this path is down, and keeps a disk whose write cache was lost: it is deleted until its portal answers"
+        );
+        disconnect(self, std::slice::from_ref(down))?;
+        nvme::rescan(&self.config.roots.sys, &live.name)?;
+        Ok(())
+    }
+
     /// Whether `down` keeps a replaced disk, and no disk in use that could work again. It is no evidence that `live` lacks a namespace,
     /// since the agent may still be adding it. The target must serve the same NGUID under another ID.
-    fn keeps_only_replaced_disks(
+    pub(super) fn keeps_only_replaced_disks(
         &self,
         down: &Controller,
         live: &Controller,

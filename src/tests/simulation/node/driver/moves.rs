@@ -171,6 +171,16 @@ impl Driver {
                 && connection.is_useless(&all, &list, |uuid| self.is_disk_unused(uuid))
             {
                 self.disconnect([number], "its volumes have left its host");
+            } else if alone.is_ok()
+                && connection.strands_a_disk(&all)
+                && let Some(live) = all.iter().find(|other| other.controller.state == "live")
+                && self
+                    .kernel
+                    .state()
+                    .nvme
+                    .has_replaced_all(number_of(&live.controller), number)
+            {
+                self.disconnect([number], "it kept a disk whose write cache was lost");
             }
         }
     }

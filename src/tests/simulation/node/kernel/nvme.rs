@@ -315,6 +315,24 @@ impl Nvme {
         Some(active.into_iter().map(|(nsid, _)| nsid).collect())
     }
 
+    /// Whether the target of `live` has another ID for each disk to which only `down` leads.
+    pub(crate) fn has_replaced_all(&self, live: u32, down: u32) -> bool {
+        let listed = self
+            .controllers
+            .get(&live)
+            .and_then(|c| Some(c.target.namespaces(c.answering(self.node)?)))
+            .unwrap_or_default();
+        let mut stranded = self
+            .disks
+            .values()
+            .filter(|disk| disk.paths.contains_key(&down) && !disk.paths.contains_key(&live));
+        stranded.all(|disk| {
+            listed
+                .iter()
+                .any(|(nsid, found)| found.nguid == disk.nguid && *nsid != disk.nsid)
+        })
+    }
+
     /// Whether a request for this disk is in flight on the controller, and gets no answer.
     pub(crate) fn is_stuck(&self, number: u32, disk: &Disk) -> bool {
         let is_silent = |c: &Controller| {
