@@ -6,37 +6,32 @@ use super::history::Operation::{Create, FailOver, Move, RunOn};
 use super::history::{Action, Class, Fault, History, Kind, Modes, Operation};
 use super::network::API;
 use super::node::Attach;
+use super::recipes::{self, ask, strike};
 use super::run::{Report, run_history};
 use crate::model::host_access::AccessLevel;
 use crate::ops::fault::Side;
 
 const REPLICATED: Class = Class {
-    kind: Kind::Raw,
-    host: 0,
-    has_replica: true,
-    is_encrypted: false,
-    is_write_back: false,
     is_pooled: false,
-    is_thick: false,
-    is_grouped: false,
-    keeps_deleted: false,
+    ..recipes::REPLICATED
 };
-
-fn ask(operation: Operation) -> Action {
-    Action::Operation(0, operation)
-}
-
-fn strike(fault: Fault, seconds: u64) -> Action {
-    Action::Fault(fault, Duration::from_secs(seconds))
-}
 
 /// Starts a pod, and takes each action after its pause in milliseconds.
 fn run(seed: u64, class: Class, actions: &[(u64, Action)]) -> Report {
+    run_with(Some(AccessLevel::Closed), seed, class, actions)
+}
+
+fn run_with(
+    access: Option<AccessLevel>,
+    seed: u64,
+    class: Class,
+    actions: &[(u64, Action)],
+) -> Report {
     let all = [&[(0, ask(Create(class))), (5000, ask(RunOn(0)))], actions].concat();
     let history = History {
         modes: Modes {
             attach: Attach::Direct,
-            access: Some(AccessLevel::Closed),
+            access,
             hosts_differ: false,
         },
         actions: Vec::from_iter(
@@ -78,7 +73,7 @@ fn rule_17_a_failover_from_a_host_that_is_off_spares_the_neighbours() {
 }
 
 #[test]
-fn an_nfs_pod_is_replaced_after_a_failover_although_the_old_host_starts_no_server() {
+fn an_nfs_pod_is_replaced_after_a_failover_although_the_old_host_has_no_share_left() {
     let class = Class {
         kind: Kind::Nfs,
         ..REPLICATED
@@ -92,6 +87,11 @@ fn an_nfs_pod_is_replaced_after_a_failover_although_the_old_host_starts_no_serve
         ),
     ];
     assert!(says(&run(0, class, &actions), "shut down by the driver"));
+    // Here nobody tells the node.
+    assert!(says(
+        &run_with(None, 0, class, &actions),
+        "stale file handle"
+    ));
 }
 
 #[test]

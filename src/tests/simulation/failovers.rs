@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::history::Operation::{
-    CancelFailover, Create, DeclareOff, FailOver, Fill, Move, Snapshot, StopPods,
+    CancelFailover, Create, DeclareOff, FailOver, Fill, Move, RunOn, Snapshot, StopPods,
 };
 use super::history::{Action, Class, Fault, Kind};
 use super::network::HOSTS;
@@ -229,19 +229,66 @@ fn rule_16_a_move_is_not_repeated_to_a_host_that_has_missed_a_failover() {
 }
 
 #[test]
-fn a_pod_is_healed_if_the_source_of_its_pooled_volume_loses_its_write_cache_in_the_switch() {
+fn a_pod_is_healed_if_the_source_loses_its_write_cache_in_the_switch() {
     for step in ["move.pause", "move.send", "move.release"] {
+        for is_pooled in [true, false] {
+            assert_passes(
+                Class {
+                    is_write_back: true,
+                    is_pooled,
+                    ..REPLICATED
+                },
+                &[
+                    strike(Fault::PowerCutAt(step, Side::After), 5),
+                    ask(Move(1)),
+                    WAIT,
+                ],
+                &["end of PowerCut", "is MoveArrived"],
+            );
+        }
+    }
+}
+
+#[test]
+fn a_host_whose_pool_hangs_cuts_off_its_nodes_before_it_recovers() {
+    for (class, fence) in [(REPLICATED, "is inaccessible"), (NFS, "is withdrawn")] {
+        // By the time of the failover, a round hangs too.
         assert_passes(
-            Class {
-                is_write_back: true,
-                ..REPLICATED
-            },
+            class,
+            &[strike(Fault::Hung(0), 150), WAIT, WAIT, WAIT, ask(FailOver)],
             &[
-                strike(Fault::PowerCutAt(step, Side::After), 5),
-                ask(Move(1)),
-                WAIT,
+                "is FailoverArriving",
+                fence,
+                "end of Hung",
+                "is FailoverArrived",
             ],
-            &["end of PowerCut", "is MoveArrived"],
+        );
+    }
+}
+
+#[test]
+fn rule_02_a_volume_that_has_left_is_not_created_again_from_a_backup_of_its_first_moment() {
+    for (has_replica, departure) in [(false, Move(1)), (true, Move(2)), (true, FailOver)] {
+        let class = Class {
+            has_replica,
+            ..ENCRYPTED
+        };
+        let [create, run, leave] =
+            [Create(class), RunOn(0), departure].map(|it| Action::Operation(1, it));
+        assert_passes(
+            REPLICATED,
+            &[
+                strike(Fault::StoreRestoredTo("zfs.create"), 50),
+                create,
+                run,
+                leave,
+            ],
+            &[
+                "Arrived",
+                "the store is restored",
+                "pvc-1 is sent to",
+                "is FailoverArrived",
+            ],
         );
     }
 }

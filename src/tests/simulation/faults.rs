@@ -10,7 +10,6 @@ use tokio::sim;
 use super::cluster::{Cluster, number_in};
 use super::history::{Fault, Kind};
 use super::io::BLOCK;
-use super::known::Known;
 use super::network::{self, CONTROLLERS, HOSTS, NODES};
 use super::{restores, safety};
 use crate::model::volume::Volume;
@@ -126,17 +125,7 @@ fn end(cluster: &Arc<Cluster>, fault: Fault) {
             cluster.hosts[host].disks.leave_free(None);
             cluster.faults.locked().nearly_full.remove(&host);
         }
-        Fault::Hung(host) => {
-            for volume in cluster.api.volumes() {
-                let is_leaving = volume.pending_arrival().is_some_and(|arrival| {
-                    arrival.from.iter().any(|place| place.node == HOSTS[host])
-                });
-                if is_leaving {
-                    Known::FailoverEndsLate.may_end(cluster, &volume.metadata.name, &["failover"]);
-                }
-            }
-            cluster.hosts[host].disks.set_hung(false);
-        }
+        Fault::Hung(host) => cluster.hosts[host].disks.set_hung(false),
         Fault::KeyMissing(host) => cluster.keys.set_sealed_for(HOSTS[host], false),
         Fault::NfsTaken(host) => cluster.hosts[host].is_nfs_taken.store(false, Relaxed),
         _ => {}
@@ -194,14 +183,6 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
     }
     if let Some(host) = number_in(&HOSTS, machine) {
         cluster.hosts[host].boot();
-        for claim in cluster.claims.locked().iter() {
-            if cluster.modes.access.is_none()
-                && claim.class.kind == Kind::Nfs
-                && claim.state.locked().has_failed_over
-            {
-                Known::NfsPodHangsAfterFailover.may_end(cluster, &claim.name, &["recovery"]);
-            }
-        }
         let is_too_late = lateness > AWAIT_POOLS
             || cluster.faults.locked().sealed_until[host] > sim::elapsed() + AWAIT_POOLS;
         for volume in cluster
@@ -218,12 +199,6 @@ fn boot(cluster: &Arc<Cluster>, machine: &'static str, lateness: Duration) {
                     .is_some_and(|v| v.spec.owner_node == machine)
             {
                 claim.allow_failure(lateness);
-            }
-            let is_source = volume
-                .switch()
-                .is_some_and(|switch| !switch.admissions.is_empty() && switch.to.node != machine);
-            if is_source && claim.class.is_write_back && !claim.class.is_pooled {
-                Known::RebootInSwitch.may_end(cluster, &claim.name, &["recovery"]);
             }
             if is_too_late || (claim.class.is_write_back && claim.class.kind != Kind::Nfs) {
                 claim.allow_failure(lateness);

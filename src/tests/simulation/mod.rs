@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `history`, `scenarios`, `run` | turn a seed into operations and faults, and run them |
 //! | `recipes`, `leftovers` | histories that are written by hand |
-//! | `safety`, `recovery`, `ledger`, `known`, `steps` | judge a history |
+//! | `safety`, `recovery`, `ledger`, `steps` | judge a history |
 //! | `operations`, `faults`, `restores`, `claims`, `pods` | play users, accidents and Kubernetes |
 //! | `cluster` | starts and kills the product's processes |
 //! | `disks`, `storage`, `node`, `store`, `network`, `grpc`, `peers` | the models |
@@ -19,7 +19,6 @@ mod full_pools;
 pub(crate) mod grpc;
 mod history;
 mod io;
-mod known;
 mod ledger;
 mod leftovers;
 mod network;

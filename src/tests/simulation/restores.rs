@@ -11,7 +11,6 @@ use super::cluster::{Cluster, POOLS};
 use super::disks::Disks;
 use super::faults::later;
 use super::history::Kind;
-use super::known::Known;
 use super::node::Attach;
 use super::operations::fail_over;
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
@@ -51,16 +50,6 @@ pub(super) fn back_up(cluster: &Arc<Cluster>, age: Duration) {
         api.restore(&backup);
         for (claim, before) in claims.iter().zip(volumes) {
             let after = api.volume(&claim.name);
-            let is_new_again =
-                before
-                    .as_ref()
-                    .zip(after.as_ref())
-                    .is_some_and(|(before, after)| {
-                        before.spec.has_relocated() && !after.status.was_ready
-                    });
-            if is_new_again {
-                Known::ForgottenArrival.may_end(cluster, &claim.name, &["rule 16", "lost write"]);
-            }
             let spec = |volume: &Option<Arc<Volume>>| {
                 volume.as_ref().map(|v| {
                     (

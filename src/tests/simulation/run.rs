@@ -1,6 +1,6 @@
 //! Runs histories, and sums up what they have found.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +9,6 @@ use tokio::sim::{self, Outcome};
 
 use super::cluster::Cluster;
 use super::history::{self, Action, Fault, History};
-use super::known::Known;
 use super::network::HOSTS;
 use super::steps::Counts;
 use super::{faults, operations, recovery, safety};
@@ -20,11 +19,8 @@ use crate::ops::fault::Planted;
 #[derive(Default)]
 pub(super) struct Report {
     pub steps: Counts,
-    pub known: BTreeSet<Known>,
     /// Only its data was checked at the end, because a restored store needs a person.
     pub is_only_safe: bool,
-    /// See [`Known::may_end`].
-    pub possible_ends: Vec<(Known, String, &'static [&'static str])>,
     pub outcome: Outcome,
 }
 
@@ -77,20 +73,10 @@ pub(super) fn run_history(seed: u64, history: History, planted: Option<Planted>)
         sim::note("* all faults have ended");
         recovery::check(&cluster, running).await;
     });
-    let mut report = Report {
+    Report {
         outcome,
         ..std::mem::take(&mut *report.locked())
-    };
-    if let Some(found) = &report.outcome.violation
-        && let Some((known, ..)) = report
-            .possible_ends
-            .iter()
-            .find(|(_, claim, rules)| rules.contains(&found.rule) && found.message.contains(claim))
-    {
-        report.known.insert(*known);
-        report.outcome.violation = None;
     }
-    report
 }
 
 #[derive(Default)]
@@ -98,8 +84,6 @@ pub(super) struct Summary {
     histories: usize,
     only_safe: usize,
     pub steps: Counts,
-    /// The seeds of each expected failure.
-    pub known: BTreeMap<Known, BTreeSet<u64>>,
     /// By seed: the violation and the history.
     pub failures: BTreeMap<u64, String>,
 }
@@ -140,9 +124,6 @@ impl Summary {
                 ),
             );
         }
-        for known in report.known {
-            self.known.entry(known).or_default().insert(seed);
-        }
         for (step, count) in report.steps {
             let sum = self.steps.entry(step).or_default();
             sum.reached += count.reached;
@@ -160,17 +141,9 @@ impl fmt::Display for Summary {
         for (seed, failure) in &self.failures {
             writeln!(f, "\nZVOLT_SEED={seed} violates {failure}")?;
         }
-        for (known, seeds) in &self.known {
-            writeln!(
-                f,
-                "expected failure {known:?}: {} histories, such as {:?}",
-                seeds.len(),
-                Vec::from_iter(seeds.iter().take(5))
-            )?;
-        }
         writeln!(
             f,
-            "{} histories, {} unexpected failures. In {}, a restored store needed a person, so only safety and data were checked.",
+            "{} histories, {} failures. In {}, a restored store needed a person, so only safety and data were checked.",
             self.histories,
             self.failures.len(),
             self.only_safe

@@ -9,7 +9,6 @@ use tokio::sim;
 use super::claims::{Claim, State};
 use super::cluster::{Cluster, POOLS};
 use super::io::BLOCK;
-use super::known::Known;
 use super::ledger::moment;
 use super::network::CONTROLLERS;
 use super::{steps, storage};
@@ -99,16 +98,11 @@ pub(super) fn check_error(cluster: &Cluster, claim: &Claim, began: Duration, err
     if claim.state.locked().may_fail(began) {
         return;
     }
-    // Linux cannot fail the requests of one namespace, so a pooled volume takes its connection with it. The command warns of that.
+    // Linux cannot fail the requests of one namespace, so a pooled volume takes its connection with it. Rule 17 leaves that to healing.
     if claim.class.is_pooled
         && error.ends_with("has failed over from its host")
         && cluster.faults.locked().has_ended_pooled
     {
-        cluster
-            .report
-            .locked()
-            .known
-            .insert(Known::FailoverEndsNeighbours);
         claim.allow_failure(Duration::ZERO);
     } else {
         sim::violate(
