@@ -12,7 +12,7 @@ use super::history::Operation::{
     self, Create, Delete, DeleteSnapshot, FailOver, Fill, Move, RunOn, Snapshot, StopPods,
 };
 use super::history::{Class, Fault, Modes};
-use super::io::BLOCK;
+use super::io::{BLOCK, Request};
 use super::ledger::moment;
 use super::node::Attach;
 use super::peers::OldSenders;
@@ -359,6 +359,30 @@ fn rule_15_a_foreign_snapshot_of_a_replica_stays_if_it_has_data_of_its_own() {
                 .is_some_and(|found| found.get(&9) == Some(&1))
         };
         s.require("it is kept", pool.datasets().iter().any(has_it));
+    });
+}
+
+#[test]
+fn rule_15_a_foreign_snapshot_of_a_replica_stays_if_its_data_has_just_been_overwritten() {
+    play(&[REPLICATED], async |s| {
+        let pool = &s.0.hosts[1].disks;
+        pool.allow_destroying_foreign_snapshots();
+        s.until_fresh().await;
+        pass(10).await;
+        pool.write_by_hand(COPY, &[(9, 1)].into());
+        pool.snapshot_recursively("rescue");
+        while s.pool(0).snapshots_of(SOURCE).is_empty() {
+            sim::delay(Duration::from_millis(1)).await;
+        }
+        // A round has begun, and finds this write in the open transaction group.
+        let device = pool.open_device(COPY).unwrap();
+        let _ = device.request(&Request::Write([(9, 2)].into()));
+        s.until("it has diverged", || s.copy().state == CopyState::Diverged)
+            .await;
+        s.require(
+            "it is kept",
+            pool.blocks(&format!("{COPY}@rescue")).is_some(),
+        );
     });
 }
 
