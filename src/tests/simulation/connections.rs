@@ -95,6 +95,29 @@ fn an_nfs_pod_is_replaced_after_a_failover_although_the_old_host_has_no_share_le
 }
 
 #[test]
+fn a_host_that_refuses_a_repeated_failover_does_not_cut_off_its_nodes() {
+    let actions = [
+        (
+            10_000,
+            strike(Fault::StoreRestoredTo("arrival.confirm"), 100),
+        ),
+        (1000, ask(FailOver)),
+        (50_000, ask(Move(2))),
+        (40_000, strike(Fault::Kill("storage1"), 40)),
+    ];
+    let report = run(0, REPLICATED, &actions);
+    let mut log = report.log();
+    for text in [
+        "in tank on storage0 is MoveArrived",
+        "the store is restored",
+    ] {
+        assert!(log.any(|line| line.contains(text)), "{text}");
+    }
+    let mut meanwhile = log.take_while(|line| !line.contains("end of Kill"));
+    assert!(!meanwhile.any(|line| line.contains("is inaccessible")));
+}
+
+#[test]
 fn rule_17_a_volume_that_is_staged_anew_just_before_its_switch_keeps_its_disk() {
     let class = Class {
         has_replica: false,
