@@ -387,6 +387,30 @@ fn rule_15_a_foreign_snapshot_of_a_replica_stays_if_its_data_has_just_been_overw
 }
 
 #[test]
+fn rule_15_a_volume_that_has_left_keeps_its_key_if_its_creation_is_taken_back() {
+    play(&[], async |s| {
+        s.strike(Fault::StoreRestoredTo("zfs.create"), 60);
+        s.ask(Create(Class {
+            is_encrypted: true,
+            ..ALONE
+        }))
+        .await;
+        s.ask(RunOn(0)).await;
+        pass(10).await;
+        s.ask(Move(1)).await;
+        s.until_moved().await;
+        s.until("it is new again", || !s.volume().status.was_ready)
+            .await;
+        pass(5).await;
+        // CreateVolume does this after any permanent failure, such as a pool that is not imported.
+        let volume = s.volume();
+        s.0.api.client("").volumes().delete(&volume).await.unwrap();
+        pass(30).await;
+        s.require("the key stays", !s.0.keys.references().is_empty());
+    });
+}
+
+#[test]
 fn a_move_ends_after_foreign_snapshots_during_its_first_and_last_streams() {
     play(&[ALONE], async |s| {
         s.ask(Fill(100)).await;
