@@ -299,3 +299,18 @@ fn a_drain_counts_data_that_was_copied_ahead_only_once() {
         assert_eq!(plan_to_storage1(volumes).changed.len(), moving);
     }
 }
+
+#[test]
+fn a_drain_leaves_the_replica_of_a_volume_whose_pool_is_lost() {
+    let losses: [fn(&mut StorageNode); 2] = [
+        |host| host.status.pools.clear(),
+        |host| host.status.pools[0].health = "SUSPENDED".into(),
+    ];
+    for loss in losses {
+        let mut seen = observed(vec![replicated("d", "g", 0)]);
+        loss(&mut seen.hosts[0]);
+        let waiting = plan(&seen, "storage1", &Destination::default());
+        assert!(waiting.changed.is_empty() && waiting.is_unfinished);
+        assert!(waiting.staying[0].contains("a failover may need it"));
+    }
+}
