@@ -68,9 +68,10 @@ pub(super) async fn check(cluster: &Arc<Cluster>, operations: Vec<JoinHandle<()>
     // New pods check the data on new mounts.
     let started = for_all(Operation::RunOn(sim::random(0..4) as usize));
     require("recovery", || find_problem(since, &started)).await;
-    claims
-        .iter()
-        .for_each(|claim| check_snapshots(cluster, claim));
+    for claim in &claims {
+        check_snapshots(cluster, claim);
+        check_replica(cluster, claim);
+    }
     if cluster.faults.locked().has_foreign_snapshots {
         cluster
             .hosts
@@ -187,6 +188,34 @@ fn check_snapshots(cluster: &Cluster, claim: &Claim) {
         {
             sim::violate("lost write", format_args!("snapshot {id}: {lost}"));
         }
+    }
+}
+
+/// Checks that the replica has all writes up to the time that the status names.
+fn check_replica(cluster: &Cluster, claim: &Claim) {
+    let volume = cluster.api.volume(&claim.name);
+    let Some(copy) = volume.as_ref().and_then(|volume| volume.replica()) else {
+        return;
+    };
+    let Some(as_of) = copy.as_of.as_deref().and_then(parse_moment) else {
+        return;
+    };
+    let promised = claim.state.locked().ledger.as_of(as_of);
+    let disks = &cluster.hosts[number_in(&HOSTS, &copy.place.node).unwrap()].disks;
+    let has_all = disks
+        .datasets()
+        .iter()
+        .filter(|name| name.ends_with(&claim.name))
+        .filter_map(|name| disks.blocks(name))
+        .any(|found| promised.find_lost(&found).is_none());
+    if !has_all {
+        sim::violate(
+            "lost write",
+            format_args!(
+                "the replica of {} in {} is older than its status says",
+                claim.name, copy.place
+            ),
+        );
     }
 }
 
