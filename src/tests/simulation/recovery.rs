@@ -144,6 +144,9 @@ fn problem_of(cluster: &Cluster, claim: &Claim, since: i64) -> Option<String> {
             ));
         }
     }
+    if !volume.spec.failovers.is_empty() {
+        return Some("the intent of a failover stays".into());
+    }
     if volume.spec.replica.is_some() && volume.replica().is_none() {
         return Some("it has no replica".into());
     }
