@@ -16,7 +16,7 @@ use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::properties::property_name;
 use crate::model::names;
 use crate::model::volume::Volume;
-use crate::model::volume::copies::{ArrivalKind, parse_moment};
+use crate::model::volume::copies::{ArrivalKind, CopyState, parse_moment};
 use crate::ops::Locked as _;
 use crate::ops::fault::Side;
 
@@ -172,7 +172,7 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
             .extend(withdrawn);
     };
     let claim = cluster.claim(&new.metadata.name).unwrap();
-    follow_copies(&mut claim.state.locked(), new);
+    follow_copies(&mut claim.state.locked(), old, new);
     follow_failover(&claim, old, new);
     if let Some(why) = new
         .why_not_ready()
@@ -196,8 +196,10 @@ pub(super) fn check_write(old: Option<&Volume>, new: Option<&Volume>) {
     steps::pass(&cluster, &step, Side::After, &[&new.spec.owner_node]);
 }
 
-fn follow_copies(state: &mut State, new: &Volume) {
-    state.was_resynced |= new.spec.resyncs > 0;
+fn follow_copies(state: &mut State, old: &Volume, new: &Volume) {
+    // A restore can bring a resync back without a write.
+    state.was_resynced |=
+        new.spec.resyncs > old.spec.resyncs || (state.needs_person && new.spec.resyncs > 0);
     if new.is_deleting() {
         state
             .last_copies
@@ -228,6 +230,12 @@ fn follow_failover(claim: &Claim, old: &Volume, new: &Volume) {
                     .unwrap_or_else(moment),
             ));
             state.has_failed_over = true;
+            // A resync that has ended says nothing about the copy that is given up now.
+            state.was_resynced &= old
+                .status
+                .copies
+                .iter()
+                .any(|copy| copy.state != CopyState::Following);
         }
         None => {
             let Some((began, promised)) = state.failover.take() else {
