@@ -137,5 +137,6 @@ fn a_seed_repeats_the_order_of_steps() {
             .zip(second.log())
             .find(|(one, other)| one != other);
         assert_eq!(difference, None, "seed {seed}");
+        assert_eq!(first.log().count(), second.log().count(), "seed {seed}");
     }
 }
