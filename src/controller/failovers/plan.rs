@@ -413,6 +413,24 @@ fn choose_copy(seen: &Observed, volume: &Volume, request: &Request) -> Result<Pl
 }
 
 impl Plan {
+    /// Fails if this has a failover that the administrator has not seen in `shown`, and that no agent has checked.
+    pub fn check_within(&self, shown: &Plan) -> Result<()> {
+        for failover in &self.failovers {
+            let is_same = |other: &Failover| {
+                other.volume.metadata.name == failover.volume.metadata.name
+                    && other.from == failover.from
+                    && other.volume.place() == failover.volume.place()
+            };
+            require!(
+                !failover.needs_write || shown.failovers.iter().any(is_same),
+                "nothing was changed: {} or its copies have changed during the check. Run the command without --yes to see what \
+                 would be lost now",
+                title(&failover.volume)
+            );
+        }
+        Ok(())
+    }
+
     /// Why the failover could not end, if a host that has to confirm it is down.
     pub fn obstacle(&self, seen: &Observed) -> Option<String> {
         let host = self

@@ -9,7 +9,9 @@ use super::*;
 use crate::controller::drains;
 use crate::controller::requests::fixtures::{Interrupted, observed, place, replicated};
 use crate::controller::requests::{Destination, Setting};
-use crate::model::volume::copies::{ArrivalKind, CopyState, format_moment, gone_to};
+use crate::model::volume::copies::{
+    ArrivalKind, CopyState, MovePhase, MoveStatus, format_moment, gone_to,
+};
 use crate::model::volume::failover::Turn;
 use crate::model::volume::{Condition, Provenance, Relocation, reason};
 use crate::model::workload::Deletion;
@@ -410,4 +412,26 @@ fn a_group_fails_back_whole_or_not_at_all() {
         host: Some(place(0).node),
     };
     assert_eq!(plan::plan(&seen, &request).unwrap().failovers.len(), 2);
+}
+
+#[test]
+fn a_move_that_ends_during_the_check_does_not_send_the_volume_to_its_replica() {
+    let mut seen = observed(vec![replicated("a", "", 0)]);
+    seen.volumes[0].request_move(place(2));
+    seen.volumes[0].status.moving = Some(MoveStatus {
+        to: place(2),
+        phase: MovePhase::Released,
+        ..MoveStatus::default()
+    });
+    let shown = plan::plan(&seen, &only("a")).unwrap();
+    assert_eq!(shown.failovers[0].volume.place(), place(2));
+    shown.check_within(&shown).unwrap();
+
+    let volume = &mut seen.volumes[0];
+    let number = volume.relocate(&place(2), ArrivalKind::Move).number;
+    volume.status.arrival.number = number;
+    volume.status.moving = None;
+    let later = plan::plan(&seen, &only("a")).unwrap();
+    assert_eq!(later.failovers[0].volume.place(), place(1));
+    later.check_within(&shown).unwrap_err();
 }

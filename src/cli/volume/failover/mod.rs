@@ -149,6 +149,7 @@ pub(super) async fn run(options: &Options) -> Result<Exit> {
     let entries = Vec::from_iter(restarts.iter().filter_map(Restart::entry));
     let requested = loop {
         let seen = with_copies(observe(store, &seen.setting).await?, &copies);
+        plan::plan(&seen, &request)?.check_within(&plan)?;
         if let Some(requested) =
             with_store!(store, record(&**store, &seen, &request, &entries).await?)
         {
