@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use zvolt_lab::chart;
 use zvolt_lab::control_plane::{SUITE, SUITE_IN};
 use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
+use zvolt_lab::wait::Wait;
 
 use super::fixture::{Cluster, Mode};
 use super::pod::{Pod, PodVolume, create_pod, pod_spec};
@@ -59,7 +60,7 @@ fn check_plugin(cluster: &Cluster) -> Vec<String> {
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "zvolt-older"}, "provisioner": DRIVER,
         "parameters": {
-            "pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "authentication": "mutual-chap",
+            "pool": "tank", "csi.storage.k8s.io/fstype": "ext4", "authentication": "mutual-chap", "keepDeleted": "7d",
             "csi.storage.k8s.io/node-stage-secret-name": "zvolt-nodes", "csi.storage.k8s.io/node-stage-secret-namespace": NAMESPACE,
             "csi.storage.k8s.io/node-publish-secret-name": "zvolt-nodes", "csi.storage.k8s.io/node-publish-secret-namespace": NAMESPACE,
         },
@@ -76,6 +77,7 @@ fn check_plugin(cluster: &Cluster) -> Vec<String> {
     running.stop();
     objects.delete_claim(&data);
     objects.delete_claim(&site);
+    user.check_trash(objects);
     objects.delete(&format!("{CLASSES}/zvolt-files"));
     objects.delete(&format!("{CLASSES}/zvolt-older"));
     user.failures
@@ -233,9 +235,32 @@ impl Workstation {
         self.expect_output("trim pvc/data", &[0], &["node0 trimmed"]);
         self.expect_output("trim -A", &[0], &["node0 trimmed", "exempt"]);
         self.expect_output("trim pvc/nothing", &[4], &[]);
+        let uses = ["tank volumes", "claim default/", "tank working reserve"];
+        self.expect_output("space", &[0], &uses);
+        self.expect_output("space nowhere", &[4], &[]);
         // What the doctor finds depends on the lab's machines.
         let summaries = ["on node0 (node)", "on node1 (node)", "on storage0 (agent)"];
         self.expect_output("doctor", &[0, 1, 2], &summaries);
+    }
+
+    /// The claim `data` has been deleted.
+    fn check_trash(&mut self, objects: &Objects) {
+        let row = "default/data tank on storage0 deleted";
+        self.expect_output("trash list", &[0], &[row]);
+        self.expect_output("trash list -n kube-system", &[0], &["nothing found"]);
+        let earlier_failures = self.failures.len();
+        self.run("trash restore default/data", &[0]);
+        if self.failures.len() > earlier_failures {
+            return;
+        }
+        objects.delete_claim(&objects.bound("data"));
+        self.expect_output("trash purge default/data --yes", &[0], &[row]);
+        // The list can be incomplete while the agent destroys an entry.
+        let list = || self.run("trash list", &[0, 1]);
+        let left = Wait::seconds(120)
+            .every_ms(5000)
+            .repeat(list, |text| text.contains(row));
+        self.expect(left.contains("nothing found"), "an empty trash", &left);
     }
 
     fn check_bundle(&mut self, handle: &str, share: &Value) {
