@@ -126,6 +126,36 @@ async fn an_agent_creates_volumes_only_for_imports_and_these_can_be_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_controller_asks_for_failover_checks_and_an_agent_only_answers() {
+    let release = Release::install("failover-checks").await;
+    let agent = Api::with_token(&release.token_on("storage0").await).await;
+    let nodes = release.target("storagenodes");
+    let checks = json!([{"id": "a", "volumes": [{"name": "mine", "pool": "tank"}]}]);
+    let mut asking = storage_node("storage0");
+    asking["spec"]["failoverChecks"] = checks.clone();
+    let made = agent.try_send("POST", &nodes, Some(&asking)).await;
+    let refusal = made.expect_err("a new host with a check").message;
+    assert!(refusal.contains("may not ask for a failover"), "{refusal}");
+
+    agent.send("POST", &nodes, &storage_node("storage0")).await;
+    let host = format!("{nodes}/storage0");
+    let change = json!({"spec": {"failoverChecks": checks}});
+    let node = Api::with_token(&release.token("node").await).await;
+    for account in [&agent, &node] {
+        assert_refused(account, &host, &change, "cannot patch").await;
+    }
+    let controller = Api::with_token(&release.token("controller").await).await;
+    let ask = || patch(&controller, &host, change.clone());
+    let mut asked = PROPAGATION.until_async("the controller may ask", ask).await;
+
+    let answer = json!({"results": [{"id": "a"}]});
+    asked["status"] = json!({"failovers": answer});
+    let answered = agent.send("PUT", &format!("{host}/status"), &asked).await;
+    assert_eq!(answered["spec"]["failoverChecks"], checks);
+    assert_eq!(answered["status"]["failovers"], answer);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_agent_removes_its_finalizer_only_from_objects_that_are_being_deleted() {
     let release = Release::install("finalizers").await;
     release.volume("held", "storage0").await;
