@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use zvolt_lab::durability::Writer;
+use zvolt_lab::wait::Wait;
 
 use super::writer::start_writer;
 use super::{
@@ -34,6 +35,7 @@ fn slow_rule_04_a_volume_leaves_a_node_when_nothing_there_can_use_it() {
         a_pod_takes_no_volume_while_another_node_has_an_earlier_one,
         a_driver_serves_through_a_shutdown_but_not_through_an_update,
         an_ending_admission_is_fenced_only_when_its_node_is_silent,
+        a_mount_that_kubelet_has_left_goes_unless_its_pod_has_a_control_group,
     ];
     run_on(cluster, all);
 }
@@ -64,6 +66,36 @@ fn a_process_with_the_raw_device_open_keeps_it_and_is_named(cluster: &mut Cluste
     written.check(next.vm(), &next.target()).unwrap();
     next.stop();
     cluster.objects.delete_claim(&volume);
+}
+
+fn a_mount_that_kubelet_has_left_goes_unless_its_pod_has_a_control_group(cluster: &mut Cluster) {
+    const GROUPS: &str = "/sys/fs/cgroup/kubepods";
+    let volumes = ["living", "orphan"].map(|name| new_claim(cluster, name));
+    let [living, orphan] = ["living", "orphan"].map(|name| Pod::run(cluster, name, "node0"));
+    let sum = orphan.write();
+    let node = orphan.vm();
+    let group = format!("{GROUPS}/pod{}", living.uid);
+    node.ok(&format!("mkdir -p {group}")).unwrap();
+    living.remove_object();
+    orphan.remove_object();
+    let is_gone = format!("! grep -F ' {} ' /proc/self/mountinfo", orphan.target());
+    // kubelet gets five minutes.
+    let removed = Wait::seconds(400)
+        .every_ms(5000)
+        .try_until("the mount is removed", || node.ok(&is_gone));
+    // The release of the other volume gets another look.
+    thread::sleep(3 * A_WHILE);
+    node.ok(&format!("rmdir {group} {GROUPS}")).unwrap();
+    removed.unwrap();
+    node.ok(&format!("mountpoint {}", living.target())).unwrap();
+
+    wait_until_fenced(&cluster.objects, &orphan.volume.handle, "node0");
+    let next = Pod::run(cluster, "orphan", "node1");
+    assert_eq!(next.read(), sum);
+    next.stop();
+    living.unmount();
+    wait_until_fenced(&cluster.objects, &living.volume.handle, "node0");
+    volumes.iter().for_each(|v| cluster.objects.delete_claim(v));
 }
 
 fn a_pod_takes_no_volume_while_another_node_has_an_earlier_one(cluster: &mut Cluster) {
