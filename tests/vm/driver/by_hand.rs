@@ -6,7 +6,8 @@ use serde_json::Value;
 use tonic::Code;
 use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::Wanted;
-use zvolt_lab::quote;
+use zvolt_lab::wait::{Wait, accept};
+use zvolt_lab::{Vm, quote};
 
 use crate::fleet::{Fleet, assert_refused, retry_until_explained};
 use crate::{has_linux, shares};
@@ -192,13 +193,42 @@ fn commits_in<const N: usize>(report: &str) -> [Value; N] {
     std::array::from_fn(|number| rows[number].clone())
 }
 
+fn zvols_and_exports(storage: &Vm) -> String {
+    storage
+        .ok("zfs list -H -o name -t volume; echo /sys/kernel/config/nvmet/*/* /sys/class/nvme/*")
+        .unwrap()
+}
+
+/// Starts a benchmark. While its first job runs, this tries a second benchmark, and then sends the signal to the first.
+fn stop_a_benchmark(storage: &Vm, signal: &str) -> String {
+    let script = format!(
+        "log=$(mktemp); {DRIVER} bench --io --pool tank --size 4Mi --duration 1m >$log 2>&1 & pid=$!; \
+         while kill -0 $pid && ! grep -q measuring $log; do sleep 1; done; \
+         {DRIVER} {BENCH_IO} --pool tank 2>&1 || true; kill -{signal} $pid; wait $pid || true; cat $log; rm $log"
+    );
+    storage.ok(&script).unwrap()
+}
+
+#[test]
+fn slow_the_agent_removes_what_a_killed_benchmark_has_left() {
+    let fleet = Fleet::fresh();
+    let storage = fleet.vm(STORAGE);
+    let state = || zvols_and_exports(storage);
+    let before = state();
+    let text = stop_a_benchmark(storage, "KILL");
+    assert!(state().contains("tank/zvolt-bench-raw"), "{text}");
+    // It takes two looks, five minutes apart.
+    Wait::seconds(660)
+        .every_ms(10_000)
+        .until("nothing is left", || accept(state(), |now| *now == before));
+    fleet.assert_clean();
+}
+
 #[test]
 fn bench_io_measures_every_path_and_leaves_nothing() {
     let fleet = Fleet::fresh();
     let (storage, node) = (fleet.vm(STORAGE), fleet.vm(NODE));
-    let state = || {
-        storage.ok("zfs list -H -o name -t volume; echo /sys/kernel/config/nvmet/*/* /sys/class/nvme/*").unwrap()
-    };
+    let state = || zvols_and_exports(storage);
     let before = state();
     for (options, status, advice) in [
         ("--pool tank --size 512", 2, "such as 512Mi"),
@@ -217,15 +247,7 @@ fn bench_io_measures_every_path_and_leaves_nothing() {
     storage.ok("zfs destroy tank/zvolt-bench-raw").unwrap();
     assert!(text.contains("not marked as a scratch zvol"), "{text}");
 
-    // While the first job runs, this tries a second benchmark, and then sends the signal to the first.
-    let stopped_by = |signal: &str| {
-        let script = format!(
-            "log=$(mktemp); {DRIVER} bench --io --pool tank --size 4Mi --duration 1m >$log 2>&1 & pid=$!; \
-             while kill -0 $pid && ! grep -q measuring $log; do sleep 1; done; \
-             {DRIVER} {BENCH_IO} --pool tank 2>&1 || true; kill -{signal} $pid; wait $pid || true; cat $log; rm $log"
-        );
-        storage.ok(&script).unwrap()
-    };
+    let stopped_by = |signal: &str| stop_a_benchmark(storage, signal);
     let text = stopped_by("KILL");
     assert!(state().contains("tank/zvolt-bench-raw"), "{text}");
     let doctor = format!("{DRIVER} doctor --output json || true");
