@@ -82,11 +82,17 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         {
             return Ok(snapshots);
         }
+        // ZFS does not count the writes of the open transaction group.
+        let equals_copy = |snapshot: &str| {
+            are_equal(name, snapshot)
+                && self.zfs().sync_pool(names::pool_of(name)).is_ok()
+                && are_equal(name, snapshot)
+        };
         // Somebody may have written to the copy by hand. A snapshot between two such writes has data that is nowhere else.
         let is_dispensable = |s: &&SnapshotAndClones| {
             s.holds == 0
                 && s.clones.is_empty()
-                && (are_equal(name, &s.name) || are_equal(&s.name, &own.name))
+                && (are_equal(&s.name, &own.name) || equals_copy(&s.name))
         };
         for snapshot in newer.iter().filter(is_dispensable) {
             let destroyed = host.act_on_snapshots(&SnapshotAct::Destroy {
