@@ -20,28 +20,50 @@ use crate::store::{Change, Objects as _, Store};
 /// How long the usual way may take. It comes first because it refuses a failover that a restored store repeats.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The volumes for which this host has yet to step down, each with the time since when.
+/// The volumes for which this host has yet to step down.
 #[derive(Default)]
-pub(super) struct Leaving(Mutex<BTreeMap<String, Instant>>);
+pub(super) struct Leaving(Mutex<BTreeMap<String, Stage>>);
+
+enum Stage {
+    WaitingSince(Instant),
+    /// The pool knows that the pending arrival with this number is over.
+    Refused(u64),
+}
 
 impl Leaving {
     pub(super) fn note(&self, change: &Change<Volume>, node: &str) {
         let mut all = self.0.locked();
         match change {
             Change::Stored(volume) if place_to_leave(volume, node).is_some() => {
-                all.entry(volume.metadata.name.clone())
-                    .or_insert_with(clock::now);
+                let pending = volume.pending_arrival().map(|arrival| arrival.number);
+                let is_known = match all.get(&volume.metadata.name) {
+                    Some(Stage::Refused(number)) => pending == Some(*number),
+                    other => other.is_some(),
+                };
+                if !is_known {
+                    all.insert(
+                        volume.metadata.name.clone(),
+                        Stage::WaitingSince(clock::now()),
+                    );
+                }
             }
             Change::Stored(volume) => drop(all.remove(&volume.metadata.name)),
             Change::Removed(handle) => drop(all.remove(handle)),
         }
     }
 
+    pub(super) fn note_refusal(&self, handle: &str, arrival: u64) {
+        if let Some(stage) = self.0.locked().get_mut(handle) {
+            *stage = Stage::Refused(arrival);
+        }
+    }
+
     pub(super) fn overdue(&self) -> Vec<String> {
         let all = self.0.locked();
-        let overdue = all
-            .iter()
-            .filter(|(_, since)| clock::since(**since) > PATIENCE);
+        let overdue = all.iter().filter(|(_, stage)| match stage {
+            Stage::WaitingSince(since) => clock::since(*since) > PATIENCE,
+            Stage::Refused(_) => false,
+        });
         overdue.map(|(handle, _)| handle.clone()).collect()
     }
 }

@@ -156,7 +156,15 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 .and_then(|copy| copy.record)
                 .filter(|it| it.role == Role::Served)
             {
-                copies.step_down(&Subject::new(volume, &record, place), volume)?;
+                copies
+                    .step_down(&Subject::new(volume, &record, place), volume)
+                    .inspect_err(|failure| {
+                        if failure.reason == reason::NOT_SERVED {
+                            copies
+                                .leaving
+                                .note_refusal(&volume.metadata.name, arrival.number);
+                        }
+                    })?;
             }
         }
         Ok(())
