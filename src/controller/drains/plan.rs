@@ -79,8 +79,7 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
         {
             let pinned = &before.spec.tuning.replica_host;
             // A failover finds the common moment of a group only in its current replicas.
-            let is_needed =
-                seen.awaits_failover(before) || seen.setting.down.contains(&before.spec.owner_node);
+            let is_needed = seen.awaits_failover(before) || is_pool_away(seen, before);
             // Nothing would bring a replica back from its volume's own host.
             let away = planner.host_that_is_away(&to, replica);
             let place = planner.place_replica(&volume, replica).filter(|place| {
@@ -91,7 +90,7 @@ pub fn plan(seen: &Observed, host: &str, wanted: &Destination) -> Plan {
                 Some(place) => volume.spec.replica = Some(place),
                 None if is_needed => plan.staying.push(format!(
                     "the replica of {name}: a failover may need it. It can leave when {} is back or the volume has failed over",
-                    before.spec.owner_node
+                    before.place()
                 )),
                 None if !pinned.is_empty() && *pinned != to.node => plan.staying.push(format!(
                     "the replica of {name}: its replicaHost allows only {pinned}. That is fine for maintenance: it catches up when {host} \
@@ -176,6 +175,16 @@ pub fn lack_of_space(volume: &Volume, host: &str) -> Option<String> {
     Some(format!(
         "{to} has no space for it: free at least {bytes} bytes there, and it is copied without another command"
     ))
+}
+
+/// Whether the volume's agent is down, or reports its pool as missing or unusable.
+fn is_pool_away(seen: &Observed, volume: &Volume) -> bool {
+    let owner = &volume.spec.owner_node;
+    seen.setting.down.contains(owner)
+        || seen.host(owner).is_some_and(|host| {
+            let mut pools = host.status.pools.iter();
+            !pools.any(|pool| pool.name == volume.spec.pool && pool.is_usable())
+        })
 }
 
 fn future_place(volume: &Volume) -> Place {
