@@ -46,7 +46,9 @@ pub(crate) fn from_other_pools(
         for user in &pool.users {
             // The copies of a volume that has an object share its fate, and its status says which versions they need.
             let handle = user.dataset.rsplit('/').next().unwrap_or_default();
-            if referrers.volumes.iter().any(|v| v.metadata.name == handle) {
+            // One that was never Ready has no copies. Its object is then from a backup, and this may be the volume itself.
+            let is_owner = |v: &Volume| v.metadata.name == handle && v.status.was_ready;
+            if referrers.volumes.iter().any(is_owner) {
                 continue;
             }
             let why = format!("{} on {} is encrypted with it", user.dataset, pool.host);
