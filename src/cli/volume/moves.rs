@@ -168,6 +168,9 @@ pub(super) fn warnings(seen: &Observed, volume: &Volume, to: &Place) -> Vec<Stri
             volume.place()
         ));
     }
+    if volume.spec.replica.as_ref() == Some(to) && may_share_key(seen, volume) {
+        warnings.push("if it shares its key with a clone or with its source, its replica is sent anew afterwards: wait for that with zvolt volume copies".into());
+    }
     let mut moved = volume.clone();
     moved.relocate(to, ArrivalKind::Move);
     if moved
@@ -181,6 +184,16 @@ pub(super) fn warnings(seen: &Observed, volume: &Volume, to: &Place) -> Vec<Stri
         ));
     }
     warnings
+}
+
+fn may_share_key(seen: &Observed, volume: &Volume) -> bool {
+    volume.is_encrypted()
+        && seen.volumes.iter().any(|other| {
+            other.spec.encryption_key_ref == volume.spec.encryption_key_ref
+                && other.place() == volume.place()
+                && (other.spec.source_volume_id.is_some()
+                    || other.spec.source_snapshot_id.is_some())
+        })
 }
 
 /// How far the move to `to` has come.

@@ -38,3 +38,14 @@ fn a_volume_move_prefers_the_replica_and_is_not_repeated() {
         "{refusal}"
     );
 }
+
+#[test]
+fn a_move_to_the_replica_warns_if_an_encrypted_volume_has_a_clone() {
+    let mut seen = observed(vec![replicated("a", "", 0), replicated("b", "", 0)]);
+    seen.volumes[1].spec.source_volume_id = Some("a".into());
+    assert!(moves::warnings(&seen, &seen.volumes[0], &place(1)).is_empty());
+    for volume in &mut seen.volumes {
+        volume.spec.encryption_key_ref = Some("file/key".into());
+    }
+    assert!(moves::warnings(&seen, &seen.volumes[0], &place(1))[0].contains("sent anew"));
+}
