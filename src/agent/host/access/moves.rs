@@ -122,7 +122,7 @@ impl Access {
             answer,
         };
         self.tell_driver(node, Notice::ConfirmPath(Box::new(question)));
-        let moving = volume.status.moving.as_ref();
+        let moving = volume.relocation().move_status();
         let is_destination =
             moving.is_some_and(|moving| names::node_label(&moving.to.node) == self.node);
         let why = match threads::receive(&answered, deadline) {
