@@ -17,6 +17,7 @@ mod copies;
 mod gitops;
 mod modes;
 mod rollout;
+mod space;
 
 /// Sets of values for which every rendered object must be right: the defaults, each example, and the switches of a cluster.
 pub(crate) fn value_sets() -> Vec<Vec<String>> {

@@ -76,6 +76,50 @@ fn replica_of_a_hung_pool_takes_over_before_the_nodes_requests_time_out() {
     fail_over_from_a_hung_pool(Duration::from_secs(90), |_, _| {});
 }
 
+#[test]
+fn replica_takes_over_from_a_host_that_hangs_or_reboots_and_that_host_refuses_its_nodes() {
+    let hosts = start();
+    let hung = Hung::make(hosts.vm(FIRST));
+    let wanted = hosts.replicated("pvc-stuck", RAW).parameter("pool", "hung");
+    WAIT.until("the pool is known", || {
+        hosts.controller(FIRST).create(&wanted)
+    });
+    let volume = hosts.create(&wanted);
+    volume.attach_and_mount();
+    let writer = volume.start_writer();
+    volume.round();
+    hung.hang();
+    kill_after_intent("volume failover pvc-stuck --yes --force");
+    WAIT.until("the node is cut off", || {
+        !volume.is_open_on(FIRST) && hosts.agents[FIRST].log().unwrap().contains("cut off now")
+    });
+    hung.resume();
+    volume.wait_for_arrival(SECOND);
+    writer.write_slowly().unwrap();
+    writer.wait_for_failure().unwrap();
+    volume.wait_for_divergence();
+    volume.unmount_and_detach();
+    volume.delete();
+    hosts.assert_clean();
+    hung.undo();
+
+    hosts.scene("a host without any share starts its NFS server");
+    let files = hosts.create(&hosts.replicated("pvc-files", SHARED));
+    files.attach_and_mount();
+    files.round();
+    hosts.vm(FIRST).kill().unwrap();
+    kill_after_intent("volume failover pvc-files --host-is-off storage0 --yes");
+    files.wait_for_arrival(SECOND);
+    hosts.power_on(FIRST);
+    WAIT.until("it listens", || {
+        !hosts.ok(FIRST, "ss -Hltn sport = :2049").is_empty()
+    });
+    files.wait_for_divergence();
+    files.unmount_and_detach();
+    files.delete();
+    hosts.assert_clean();
+}
+
 /// The node's reconnect takes two minutes to fail, and leaves requests in a stopped queue.
 #[test]
 fn slow_replica_of_a_hung_pool_takes_over_from_a_full_queue_and_a_silent_host() {

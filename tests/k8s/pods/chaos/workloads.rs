@@ -51,6 +51,8 @@ fn class(name: &str, encryption: Option<&str>) -> Value {
     };
     parameters["pool"] = pool.into();
     parameters["replicaPool"] = replica.into();
+    // As in most pools. An emulated machine cannot send the zeros of a new log between two snapshots.
+    parameters["compression"] = "lz4".into();
     parameters["replicaInterval"] = "1m".into();
     if let Some(encryption) = encryption {
         parameters["encryption"] = encryption.into();
