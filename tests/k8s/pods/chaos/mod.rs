@@ -31,6 +31,9 @@ use workloads::{NAMES, Workloads};
 
 /// How often the counts of the pods' programs are read.
 const SAMPLING: Duration = Duration::from_secs(3);
+/// Linux's NVMe/TCP worker spins while a task that is sending waits for the CPU. A machine with only one then stands still for minutes.
+const SEND_FROM_WORKERS: &str = "[ $(nproc) -gt 1 ] || { echo options nvme-tcp wq_unbound=Y > /etc/modprobe.d/chaos.conf && \
+                                 modprobe nvme-tcp && echo Y > /sys/module/nvme_tcp/parameters/wq_unbound; }";
 const KEY_FILES: &str = "/etc/zvolt-chaos-keys";
 
 #[test]
@@ -101,6 +104,7 @@ fn run(seed: u64, encryption: Option<&str>) {
 /// Both agents get the same key file.
 fn start_cluster(second: &mut SecondHost) -> Cluster {
     let cluster = Cluster::bare();
+    machine::on_all(|vm| drop(vm.ok(SEND_FROM_WORKERS).unwrap()));
     let key = "0123456789abcdef".repeat(4);
     create_namespace(&cluster.objects);
     let secret = json!({"metadata": {"name": "chaos"}, "stringData": {"chaos": key}});
