@@ -119,6 +119,9 @@ fn planted_faults_are_found() {
                 .then_some((seed, violation))
         };
         let (seed, violation) = (0..HISTORIES)
+            .filter(|seed| {
+                fault != Planted::ArrivalRepeated || scenarios::repeats_an_arrival(*seed)
+            })
             .find_map(find)
             .unwrap_or_else(|| panic!("{fault:?} was not found"));
         print(format_args!(

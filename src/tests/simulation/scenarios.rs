@@ -10,14 +10,20 @@ use super::history::{Action, Class, Fault, Generator, Kind};
 use super::network::HOSTS;
 use super::steps::{FAILOVER_STEPS, MOVE_STEPS};
 
+/// It has no factor in common with the periods of the modes.
+const PERIOD: u64 = 13;
+const REPEATED_ARRIVAL: u64 = 1;
+
+pub(super) fn repeats_an_arrival(seed: u64) -> bool {
+    seed % PERIOD == REPEATED_ARRIVAL
+}
+
 /// Returns the actions for the first two claims, each with the seconds before it, and adapts their classes. Some seeds get none.
 pub(super) fn choose(
     seed: u64,
     random: &mut Generator,
     [first, second]: &mut [Class; 2],
 ) -> Vec<(u64, Action)> {
-    // The number has no factor in common with the periods of the modes.
-    const PERIOD: u64 = 13;
     let strike = |fault, seconds| Strike(fault, Duration::from_secs(seconds));
     let power_cut = Fault::PowerCut(HOSTS[first.host], Duration::ZERO);
     let of_replica = (first.host + 1) % HOSTS.len();
@@ -29,7 +35,7 @@ pub(super) fn choose(
             vec![(5, strike(power_cut, 3))]
         }
         // The store goes back to a move or failover that has since been reversed.
-        1 => {
+        REPEATED_ARRIVAL => {
             first.kind = block;
             let (step, away) = random.pick(&[
                 ("FailoverRequested", FailOver),
