@@ -95,6 +95,7 @@ impl Needs {
                 "mixed_versions",
                 "moves",
                 "moved_keys",
+                "forget",
                 "replicas",
                 "copy_faults",
                 "bench",
