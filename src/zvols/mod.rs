@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 use std::sync::{Condvar, Mutex};
 
+use rustix::fs::{Access, access};
 use zvolt_kernel::SysError;
 use zvolt_kernel::block::{self, DevId};
 use zvolt_kernel::error::Errno;
@@ -52,17 +53,20 @@ pub fn open(device: &Path) -> Result<Opened, SysError> {
     })
 }
 
-/// Opens the zvol with this kernel name (`zd16`). Returns `None` if the device is not a zvol or has disappeared.
+/// Opens the zvol with this kernel name (`zd16`). Returns `None` if the device is not a zvol, has disappeared, or is locked.
 pub fn identify(dev: &Path, name: &str) -> Result<Option<Opened>, SysError> {
     if !name.starts_with(PREFIX) {
         return Ok(None);
     }
-    match open(&dev.join(name)) {
+    let device = dev.join(name);
+    match open(&device) {
         Ok(zvol) => Ok(Some(zvol)),
         Err(error) => match error.errno {
             Errno::ENOENT | Errno::ENXIO | Errno::ENODEV | Errno::ENOTBLK | Errno::ENOTTY => {
                 Ok(None)
             }
+            // A locked zvol has no device, unless a promotion has locked it. ZFS refuses only a first open, so nobody uses this one.
+            Errno::EACCES if access(&device, Access::READ_OK).is_ok() => Ok(None),
             _ => Err(error),
         },
     }

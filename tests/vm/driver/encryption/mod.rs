@@ -195,6 +195,37 @@ fn a_family_of_encrypted_volumes_keeps_its_key_until_the_last_is_deleted() {
     fleet.assert_clean();
 }
 
+/// A promotion locks a family of zvols, and leaves them devices that cannot be opened.
+#[test]
+fn clones_can_be_used_and_deleted_after_a_promotion() {
+    let (server, fleet) = start();
+    let on_host = |command: &str| fleet.vm("storage0").ok(command).unwrap();
+    let source = fleet.create(&encrypted("pvc-source"));
+    source.attach_and_mount("node0");
+    let sum = source.write("node0");
+    source.unmount_and_detach("node0");
+    let clone_of = |id, name| make_from(&fleet, &encrypted(name), ContentSource::Volume(id));
+    let first = clone_of(&source.id, "pvc-first");
+    source.delete();
+    assert_eq!(key_status(&first), "available");
+
+    let second = clone_of(&first.id, "pvc-second");
+    on_host(
+        "udevadm settle; zfs promote tank/csi/block/pvc-second && zfs snapshot tank/csi/block/pvc-first@theirs",
+    );
+    assert_eq!(key_status(&first), "unavailable");
+    first.delete();
+    second.attach_and_mount("node0");
+    assert_eq!(second.read("node0"), sum);
+    second.unmount_and_detach("node0");
+
+    on_host("zvolt trash purge --all --foreign-snapshots --yes");
+    crate::trash::wait_until_empty(&fleet);
+    second.delete();
+    assert_eq!(server.keys(), [""; 0]);
+    fleet.assert_clean();
+}
+
 #[test]
 fn a_key_is_changed_under_io_and_all_sources_give_theirs_again() {
     let (server, fleet) = start();

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use zvolt_kernel::error::Errno;
 use zvolt_kernel::helper as process;
 
 use self::job::{Job, JobRequest, Outcomes, Problem, ProblemKind};
@@ -97,7 +98,14 @@ impl KeyJobs {
         let input = serde_json::to_vec(&order).map_err(Failure::kernel)?;
         // The helper enforces its own time limit. This deadline is for a helper that is stuck in the kernel.
         let output = process::run(HELPER, &input, Instant::now() + time + GRACE);
-        serde_json::from_slice(&output.map_err(Failure::kernel)?).map_err(Failure::kernel)
+        let output = output.map_err(|error| match error.errno {
+            Errno::ETIMEDOUT => Failure::kernel(format!(
+                "the process that handles keys has not ended within {} s: see whether the pool hangs, or this host is overloaded",
+                (time + GRACE).as_secs()
+            )),
+            _ => Failure::kernel(error),
+        })?;
+        serde_json::from_slice(&output).map_err(Failure::kernel)
     }
 
     fn has_source(&self) -> bool {

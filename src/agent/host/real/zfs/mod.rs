@@ -229,7 +229,7 @@ impl Datasets for KernelHost {
                 local_use::destroy(self, dataset, *guid, deadline)
             }
             DatasetAct::Clone { spec, thick } => self.clone_dataset(spec, *thick, deadline),
-            DatasetAct::Promote { from, clone } => self.promote(from, clone),
+            DatasetAct::Promote { from, clone } => self.promote_with_key(from, clone, deadline),
             DatasetAct::Unreserve { dataset } => self
                 .zfs
                 .set_property(dataset, "refreservation", "none")

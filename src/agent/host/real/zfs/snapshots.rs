@@ -6,6 +6,7 @@ use zvolt_kernel::zfs::{self, CloneSpec, SnapshotAndClones};
 
 use crate::agent::host::dataset::{pool_of, volume_parents};
 use crate::agent::host::failure::Failure;
+use crate::agent::host::keys::KeyHost as _;
 use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::{succeed_if_gone, zfs_failure};
 use crate::agent::host::snapshots::{SnapshotAct, Snapshots, is_ours};
@@ -126,7 +127,25 @@ impl KernelHost {
         }
     }
 
-    pub(crate) fn promote(&self, from: &str, clone: &str) -> Result<(), Failure> {
+    /// ZFS files a loaded key under its encryption root. So if the clone becomes that root, its whole family is locked until we load the
+    /// key again.
+    pub(crate) fn promote_with_key(
+        &self,
+        from: &str,
+        clone: &str,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let loses_key = self.dataset(clone)?.is_some_and(|found| {
+            found.locked_by.is_none() && found.encryption_root.as_deref() == Some(from)
+        });
+        self.promote(from, clone)?;
+        if loses_key && let Err(error) = self.load_keys(vec![clone.to_owned()], deadline) {
+            tracing::warn!(%error, dataset = clone, "its key will be loaded when a node needs the volume");
+        }
+        Ok(())
+    }
+
+    fn promote(&self, from: &str, clone: &str) -> Result<(), Failure> {
         // Lock the key, because the clone may become the encryption root, which would confuse a concurrent key rotation.
         let _lock = self.lock_key_of(clone)?;
         self.record_key(clone)?;
