@@ -184,6 +184,9 @@ pub const FOREIGN: &str = "FOREIGN";
 /// A pool or a quota is nearly full when this many percent are used or reserved. The alert `ZvoltPoolNearlyFull` has the same figure.
 pub const NEARLY_FULL: u64 = 80;
 
+/// The default port for block volumes that are encrypted at rest.
+pub const ENCRYPTED_PORT: u16 = 4421;
+
 /// The most datasets that are reported for one pool.
 pub const DATASETS_MAX: usize = 128;
 

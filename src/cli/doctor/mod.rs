@@ -6,6 +6,7 @@ mod auto_assembled;
 mod channel;
 mod cluster;
 mod kernels;
+mod layout;
 mod machine;
 mod nfs;
 mod node;
@@ -45,6 +46,12 @@ pub(super) struct Options {
     /// listens on, are always tried
     #[arg(long = "portal", value_name = "ADDR:PORT", value_delimiter = ',', value_parser = parse_portal)]
     portals: Vec<SocketAddr>,
+    /// Another TCP port that this machine must reach; can be given several times
+    #[arg(long = "port", value_name = "ADDR:PORT", value_delimiter = ',', value_parser = parse_portal)]
+    ports: Vec<SocketAddr>,
+    /// Also check that the pools are built for production: redundant, with a fast log, and apart from the operating system
+    #[arg(long)]
+    production: bool,
     #[command(flatten)]
     kubelet: Kubelet,
     #[command(flatten)]
@@ -71,6 +78,9 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
         findings.extend(cluster::findings(&machine));
         cached = write_caches::cached_zvols(&machine);
         findings.extend(write_caches::findings(&machine, &cached));
+        if options.production {
+            findings.extend(layout::findings(&machine));
+        }
     }
     if roles.contains(&Role::Node) {
         findings.extend(node::findings(&machine));
@@ -79,6 +89,12 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     let channel = options.socket.channel(&machine.kubelet_dir);
     findings.extend(channel.as_ref().and_then(channel::finding));
     findings.extend(probes.iter().filter_map(portals::PortalProbe::finding));
+    let ports = portals::probe_all(&options.ports);
+    findings.extend(
+        ports
+            .iter()
+            .filter_map(portals::PortalProbe::finding_of_port),
+    );
     let access = access::check(&machine, &roles);
     findings.extend(access.warnings);
     let mut notes = access.notes;

@@ -136,6 +136,20 @@ impl PortalProbe {
         }
     }
 
+    /// The same for a port that is not a portal.
+    pub(super) fn finding_of_port(&self) -> Option<Finding> {
+        let error = self.connect.err()?;
+        let port = self.portal.port();
+        Some(Finding::fault(
+            "port.unreachable",
+            format!("{} cannot be reached from here: {error}", self.portal),
+            "what needs this port waits; docs/production.md says what each port is for",
+            format!(
+                "ss -ltn sport = :{port}  # there: does anything listen?\nnft list ruleset  # there: does it let TCP port {port} in?"
+            ),
+        ))
+    }
+
     /// The report's entry for this portal, if it answers.
     pub(super) fn reachable(&self) -> Option<ReachablePortal> {
         let (Ok(route), Ok(took)) = (&self.route, self.connect) else {

@@ -13,6 +13,7 @@ use super::lists::{CLAIMS, DRIVER_PODS, EVENTS, HOSTS, NODES, PODS, Scope, Sessi
 use super::machines::{self, Answer, Task};
 use super::objects::Role;
 use super::problems::{self, Problem};
+use super::production;
 use super::show::FOR_PROBLEMS;
 use super::subject::{Error, Machine, Subject};
 use super::views::{AttachmentRow, Row, VolumeRow};
@@ -39,6 +40,9 @@ pub(super) struct Doctor {
     /// Default: all
     #[arg(value_name = "MACHINE")]
     machines: Vec<String>,
+    /// Also check what production needs: safe settings, redundant pools, every port, and that a cold start can end
+    #[arg(long, conflicts_with = "machines")]
+    production: bool,
 }
 
 /// The result of `explain`.
@@ -142,6 +146,9 @@ pub(super) fn explain(common: &Common, options: &Explain) -> Result<Exit> {
 }
 
 pub(super) fn doctor(common: &Common, options: &Doctor) -> Result<Exit> {
+    if options.production {
+        return production::run(common);
+    }
     let session = common.connect()?;
     let cluster = session.read(&[DRIVER_PODS, HOSTS, NODES, VOLUMES], &Scope::All);
     if let Some(why) = cluster.gaps.get(&DRIVER_PODS) {
@@ -175,15 +182,7 @@ pub(super) fn doctor(common: &Common, options: &Doctor) -> Result<Exit> {
         Output::Table => print(&Vec::from_iter(answers.iter().map(Answer::render)).join("\n"))?,
         Output::Json => print_json(&answers)?,
     }
-    let worst = answers
-        .iter()
-        .map(|answer| answer.exit_status.unwrap_or(1))
-        .max();
-    Ok(match worst {
-        None | Some(0) => Exit::Success,
-        Some(1) => Exit::WARNINGS,
-        Some(_) => Exit::FAULTS,
-    })
+    Ok(machines::verdict(&answers))
 }
 
 /// The machine of this name, in each of its roles.

@@ -118,6 +118,12 @@ pub(super) const VOLUME_SNAPSHOTS: Kind =
     kind!("volumesnapshots" in "snapshot.storage.k8s.io", Workloads).optional();
 pub(super) const CLAIMS: Kind = kind!("persistentvolumeclaims", Workloads);
 pub(super) const PODS: Kind = kind!("pods", Workloads);
+pub(super) const ALL_SERVICES: Kind = Kind::new("all-services", "services", Place::Workloads);
+pub(super) const WEBHOOKS: [Kind; 2] = [
+    kind!("mutatingwebhookconfigurations" in "admissionregistration.k8s.io", Cluster),
+    kind!("validatingwebhookconfigurations" in "admissionregistration.k8s.io", Cluster),
+];
+pub(super) const NAMESPACES: Kind = kind!("namespaces", Cluster);
 pub(super) const EVENTS: Kind = kind!("events", Workloads);
 
 /// The objects of each kind that was asked for, or why they could not be read.

@@ -1,7 +1,6 @@
 //! Runs a command of zvolt on a machine, in the driver's pod there.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -10,6 +9,7 @@ use super::client::{Failure, Finished};
 use super::cluster::Cluster;
 use super::lists::{self, Session};
 use super::objects::{CONTAINER, DriverPod, Role};
+use super::ports;
 use super::subject::Machine;
 use crate::cli::Exit;
 use crate::cli::output::{Output, wrap};
@@ -19,6 +19,8 @@ use crate::cli::output::{Output, wrap};
 pub(super) enum Task<'a> {
     Version,
     Doctor,
+    /// The doctor, with its checks for production.
+    Production,
     Space,
     Volumes,
     Trace,
@@ -33,6 +35,7 @@ impl Task<'_> {
             Self::Version => &["zvolt", "--version"],
             Self::Space => &["zvolt", "space"],
             Self::Doctor => &["zvolt", "doctor", "--role", role.as_str()],
+            Self::Production => &["zvolt", "doctor", "--role", role.as_str(), "--production"],
             Self::Volumes => &["zvolt", "volumes"],
             Self::Trace => &["zvolt", "trace"],
             Self::Explain(handle) => &["zvolt", "explain", handle],
@@ -46,30 +49,24 @@ impl Task<'_> {
         let options: &[&str] = match (self, pod.role) {
             (Self::Trace, _) => &["--endpoint"],
             (Self::Volumes, Role::Node) => &["--kubelet-dir"],
-            (Self::Doctor | Self::Explain(_), Role::Node) => &["--kubelet-dir", "--endpoint"],
+            (Self::Doctor | Self::Production | Self::Explain(_), Role::Node) => {
+                &["--kubelet-dir", "--endpoint"]
+            }
             _ => &[],
         };
         let option = |name: &&str| Some(format!("{name}={}", pod.option(name)?));
         let mut words = self.words(pod.role);
         words.extend(options.iter().filter_map(option));
-        if (self, pod.role) == (Self::Doctor, Role::Node) {
-            let portals = portals_for(cluster, pod).into_iter();
+        if matches!(self, Self::Doctor | Self::Production) && pod.role == Role::Node {
+            let portals = ports::portals_for(cluster, pod).into_iter();
             words.extend(portals.map(|portal| format!("--portal={portal}")));
+        }
+        if self == Self::Production {
+            let ports = ports::others_for(cluster, pod).into_iter();
+            words.extend(ports.map(|port| format!("--port={port}")));
         }
         words
     }
-}
-
-/// The portals that a node must reach, even if it has not used them yet: the first one of each storage host in its network domain. A pool
-/// with an address of its own is not reached through them.
-fn portals_for(cluster: &Cluster, pod: &DriverPod) -> Vec<SocketAddr> {
-    let domain = pod.option("--network-domain");
-    let hosts = cluster.hosts.iter().map(|host| &host.status);
-    hosts
-        .filter(|host| host.network_domain.is_none() || host.network_domain.as_deref() == domain)
-        .filter(|host| host.pools.iter().any(|pool| pool.address.is_empty()))
-        .filter_map(|host| host.portals.first()?.parse().ok())
-        .collect()
 }
 
 /// All nodes that have the driver or a volume, and all storage hosts.
@@ -205,6 +202,16 @@ impl Answer {
             text.push_str(&wrap("", &self.message));
         }
         text
+    }
+}
+
+/// The exit status for the answers of doctors. A machine that could not be asked counts as a warning.
+pub(super) fn verdict(answers: &[Answer]) -> Exit {
+    let statuses = answers.iter().map(|answer| answer.exit_status.unwrap_or(1));
+    match statuses.max() {
+        None | Some(0) => Exit::Success,
+        Some(1) => Exit::WARNINGS,
+        Some(_) => Exit::FAULTS,
     }
 }
 

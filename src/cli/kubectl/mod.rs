@@ -14,7 +14,9 @@ mod lists;
 mod machines;
 mod mounts;
 mod objects;
+mod ports;
 mod problems;
+mod production;
 mod redact;
 mod show;
 mod space;
@@ -132,7 +134,8 @@ such object, or it has nothing to do with zvolt.")]
     #[command(after_help = "\
 Examples:
     kubectl zvolt doctor
-    kubectl zvolt doctor node0 storage0
+    kubectl zvolt doctor --production
+  kubectl zvolt doctor node0 storage0
     kubectl zvolt doctor pod/web-0 -n shop
 
 Exit status: 0 nothing is wrong, 1 there are warnings or a machine could not be asked, 2 there are

@@ -204,6 +204,11 @@ impl DriverPod {
         containers.any(|container| container.name == CONTAINER && container.is_running)
     }
 
+    /// Whether the driver was started with a switch, such as `--heal`.
+    pub(super) fn has_switch(&self, name: &str) -> bool {
+        self.arguments.iter().any(|argument| argument == name)
+    }
+
     /// The value of one of the driver's options, such as `--endpoint`.
     pub(super) fn option(&self, name: &str) -> Option<&str> {
         let mut arguments = self.arguments.iter();

@@ -9,7 +9,7 @@ use super::cluster::Cluster;
 use super::objects::{Claim, DriverPod, Id, Pod, Role, seconds};
 use super::views::{format_age, round_size};
 use super::{lists, mounts};
-use crate::cli::output::wrap;
+use crate::cli::output::{escape_control, wrap};
 use crate::model::object::{Condition, Object};
 use crate::model::snapshot::SnapshotState;
 use crate::model::storage_node::{NEARLY_FULL, PoolStatus};
@@ -35,7 +35,7 @@ pub(super) enum Severity {
 #[derive(Debug, Serialize)]
 pub(super) struct Problem {
     pub(super) severity: Severity,
-    /// What has the problem: `driver`, `host`, `node`, `pool`, `volume`, `snapshot`, `import`, `claim`, `pod` or `list`.
+    /// What has the problem: `driver`, `host`, `node`, `pool`, `volume`, `snapshot`, `import`, `class`, `claim`, `pod` or `list`.
     pub(super) kind: &'static str,
     /// Its name. That of a pool is `HOST/POOL`.
     pub(super) name: String,
@@ -46,7 +46,12 @@ pub(super) struct Problem {
     pub(super) next: Option<String>,
 }
 
-fn fault(kind: &'static str, name: impl Display, reason: &str, message: impl Display) -> Problem {
+pub(super) fn fault(
+    kind: &'static str,
+    name: impl Display,
+    reason: &str,
+    message: impl Display,
+) -> Problem {
     Problem {
         severity: Severity::Fault,
         kind,
@@ -58,12 +63,12 @@ fn fault(kind: &'static str, name: impl Display, reason: &str, message: impl Dis
 }
 
 impl Problem {
-    fn warning(mut self) -> Self {
+    pub(super) fn warning(mut self) -> Self {
         self.severity = Severity::Warning;
         self
     }
 
-    fn next(mut self, command: String) -> Self {
+    pub(super) fn next(mut self, command: String) -> Self {
         self.next = Some(command);
         self
     }
@@ -78,7 +83,7 @@ impl Problem {
         let message = truncate(&self.message, MESSAGE_MAX);
         let mut text = wrap(severity, &head) + &wrap("         ", &message);
         if let Some(next) = &self.next {
-            text.push_str(&format!("   next  {}\n", next.escape_debug()));
+            text.push_str(&format!("   next  {}\n", escape_control(next)));
         }
         text + "\n"
     }

@@ -7,6 +7,7 @@ use http::Uri;
 
 use super::values::{parse_directory, parse_file};
 use crate::agent::{KeySettings, Login, OpenBao};
+use crate::model::storage_node::ENCRYPTED_PORT;
 
 /// Options for keys.
 #[derive(Debug, Args)]
@@ -58,7 +59,7 @@ pub struct KeyOptions {
     openbao_kv: String,
     /// TCP port for encrypted volumes, on each portal's address. After a boot, it does not answer until their keys are loaded. Used
     /// only if a key source is configured
-    #[arg(long, value_name = "PORT", default_value_t = 4421, env = "ZVOLT_ENCRYPTED_PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = ENCRYPTED_PORT, env = "ZVOLT_ENCRYPTED_PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub encrypted_port: u16,
     /// TCP port for volumes with `authentication: tls`, on each portal's address. Volumes that are also encrypted at rest use the
     /// next port. The kernel needs tlshd for the handshakes

@@ -3,6 +3,7 @@
 mod client;
 mod machines;
 mod problems;
+mod production;
 mod redact;
 mod views;
 
