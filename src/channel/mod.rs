@@ -20,6 +20,8 @@ pub use self::tls::{PublicKey, ServerKey};
 
 /// The gRPC metadata key under which a node sends its node ID.
 pub const NODE_ID_KEY: &str = "zvolt-node-bin";
+/// The gRPC metadata key of a node's long-lived token, which counts if the one in `authorization` is rejected.
+pub const SPARE_TOKEN_KEY: &str = "zvolt-spare-authorization";
 /// The gRPC metadata key under which a node sends its IP addresses, separated by commas.
 pub const ADDRESSES_KEY: &str = "zvolt-addresses";
 /// The timeout for connecting, including the TLS handshake.

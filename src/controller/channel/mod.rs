@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use crate::channel::{NODE_ID_KEY, ServerKey};
+use crate::channel::{NODE_ID_KEY, SPARE_TOKEN_KEY, ServerKey};
 use crate::model::quote;
 use crate::store::agents::Agents;
 use crate::store::{Cluster, TokenNode};
@@ -99,13 +99,18 @@ impl<S: Cluster> Reviews<S> {
 
     /// Verifies the caller's token, and returns its node.
     pub(super) async fn authenticate(&self, metadata: &MetadataMap) -> Result<TokenNode, Status> {
-        let header = metadata.get("authorization");
-        let token = header.and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        let token = token.ok_or_else(|| Status::unauthenticated("the call has no token"))?;
+        let token_at = |key: &str| metadata.get(key)?.to_str().ok()?.strip_prefix("Bearer ");
+        let token = token_at("authorization")
+            .ok_or_else(|| Status::unauthenticated("the call has no token"))?;
         let _turn = timeout(WELCOME_TIMEOUT, self.turns.acquire())
             .await
             .map_err(|_| Status::unavailable("too many nodes connect at once"))?;
-        let node = (self.store.node_of_token(token).await)
+        let mut review = self.store.node_of_token(token).await;
+        // The short-lived token comes first, because it is the first to name a Node that was created again.
+        if let (Ok(Err(_)), Some(spare)) = (&review, token_at(SPARE_TOKEN_KEY)) {
+            review = self.store.node_of_token(spare).await;
+        }
+        let node = review
             .map_err(|error| Status::unavailable(format!("the token cannot be checked: {error}")))?
             .map_err(Status::unauthenticated)?;
         let id = metadata.get_bin(NODE_ID_KEY);

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::time::{Instant, sleep_until};
 use tonic::Request;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use uuid::Uuid;
 
-use crate::channel::{self, NODE_ID_KEY};
+use crate::channel::{self, NODE_ID_KEY, SPARE_TOKEN_KEY};
 
 /// How long a server may take to accept the node.
 pub(super) const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,15 +28,18 @@ pub(super) async fn connect<T>(
     let address = address.context("the file `address` has no ADDR:PORT")?;
     let key = read(folder, "key").await?.parse();
     let key = key.context("the file `key` has no public key")?;
-    let token = format!("Bearer {}", read(folder, "token").await?);
-    let mut token = MetadataValue::try_from(token).context("the file `token` has no token")?;
-    token.set_sensitive(true);
+    let token = read_token(folder, "token").await?;
+    // Older charts provide none.
+    let spare = read_token(folder, "spare-token").await.ok();
 
     let connection = channel::connect(address, &key).await;
     let connection = connection.with_context(|| format!("connect to {address}"))?;
     let mut request = Request::new(message);
     let metadata = request.metadata_mut();
     metadata.insert("authorization", token);
+    if let Some(spare) = spare {
+        metadata.insert(SPARE_TOKEN_KEY, spare);
+    }
     metadata.insert_bin(NODE_ID_KEY, MetadataValue::from_bytes(node_id.as_bytes()));
     Ok((address, connection, request))
 }
@@ -53,6 +56,14 @@ fn random_byte() -> u8 {
         return tokio::sim::random(0..256) as u8;
     }
     Uuid::new_v4().as_bytes()[0]
+}
+
+async fn read_token(folder: &Path, name: &str) -> Result<AsciiMetadataValue> {
+    let header = format!("Bearer {}", read(folder, name).await?);
+    let mut token = AsciiMetadataValue::try_from(header)
+        .with_context(|| format!("the file `{name}` has no token"))?;
+    token.set_sensitive(true);
+    Ok(token)
 }
 
 async fn read(folder: &Path, name: &str) -> Result<String> {

@@ -94,6 +94,15 @@ fn address_of(service: &Value) -> Option<SocketAddr> {
 fn node_in_review(status: &Value, namespace: &str) -> Result<TokenNode, String> {
     let (user, audience) = (&status["user"], audience());
     let mut audiences = status["audiences"].as_array().into_iter().flatten();
+    if status["error"]
+        .as_str()
+        .is_some_and(|error| error.contains("expired"))
+    {
+        return Err(
+            "the token has expired: kubelet renews it by the node's clock, so check that clock"
+                .into(),
+        );
+    }
     if status["authenticated"] != true || !audiences.any(|one| *one == audience) {
         return Err(format!(
             "the token is not valid, or not made for the audience {audience}"
@@ -124,6 +133,12 @@ mod tests {
         let node = node_in_review(&status, "zvolt").unwrap();
         assert_eq!([node.name, node.uid], ["a", "1"]);
         assert!(node_in_review(&status, "other").is_err());
+        let expired = json!({"error": "[invalid bearer token, service account token has expired]"});
+        assert!(
+            node_in_review(&expired, "zvolt")
+                .unwrap_err()
+                .contains("clock")
+        );
         for (field, value) in [
             ("/authenticated", json!(false)),
             ("/audiences", json!(["https://kubernetes.default.svc"])),

@@ -39,6 +39,7 @@ fn a_node_gets_nothing_of_another_nodes_over_the_channel() {
         a_node_learns_and_releases_only_its_own_admissions,
         only_the_token_of_a_nodes_own_pod_is_accepted,
         a_node_refuses_a_server_with_another_key,
+        a_node_whose_token_is_rejected_gets_its_volume_with_the_spare_one,
     ]);
 }
 
@@ -280,4 +281,27 @@ fn a_node_refuses_a_server_with_another_key(cluster: &mut Cluster) {
     pod.mount();
     pod.stop();
     cluster.objects.delete_claim(&volume);
+}
+
+fn a_node_whose_token_is_rejected_gets_its_volume_with_the_spare_one(cluster: &mut Cluster) {
+    let volume = new_claim(cluster, "spare");
+    let objects = &cluster.objects;
+    let driver = &cluster.drivers["node1"];
+    let own = pod_on(objects, "node", "node1");
+    // No token expires in less than ten minutes, so this one is for another audience.
+    let rejected = token_of(objects, &own, &["other"]);
+    write_channel_files(
+        driver.vm(),
+        &[("token", rejected.clone()), ("spare-token", rejected)],
+    );
+    driver.stop().unwrap();
+    driver.start().unwrap();
+    let pod = Pod::placed(cluster, "spare", "spare", "node1");
+    assert_stage_waits(&pod);
+
+    let valid = token_of(objects, &own, &[channel_audience(&own).unwrap()]);
+    write_channel_files(driver.vm(), &[("spare-token", valid)]);
+    pod.mount();
+    pod.stop();
+    objects.delete_claim(&volume);
 }
