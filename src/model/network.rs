@@ -4,6 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+/// The networks of a volume whose class names none. Each of its shares then answers only the addresses that its node reports, also on an
+/// open host. No client is in these networks, so an older agent serves nobody.
+pub const OF_NODES: [&str; 2] = ["0.0.0.0/32", "::/128"];
+
 /// A network: an address and the number of its leading bits that all addresses of the network share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network {

@@ -22,6 +22,7 @@ pub use self::table::{Given, Known, TABLE, help};
 use super::authentication;
 use super::encryption::{Encryption, retention_seconds};
 use super::mkfs;
+use super::network::OF_NODES;
 use super::values::{
     any_case, one_of, parse_block_size, parse_compression, parse_id, parse_label, parse_mode,
     parse_networks, parse_object_name, parse_pools, parse_stored_block_size, parse_variant,
@@ -87,13 +88,11 @@ impl Sharing {
         if volume_type == VolumeType::Block {
             return Self::default();
         }
-        given.require(
-            NETWORKS,
-            "is missing: a volume of type filesystem needs the networks of the nodes, such as 10.0.0.0/24",
-        );
         let default = RootDirectory::default();
         Self {
-            networks: given.parse(NETWORKS, parse_networks).unwrap_or_default(),
+            networks: given
+                .parse(NETWORKS, parse_networks)
+                .unwrap_or_else(|| OF_NODES.map(str::to_owned).into()),
             is_read_only: given
                 .parse(ACCESS, one_of(&["rw", "ro"]))
                 .is_some_and(|mode| mode == "ro"),

@@ -9,6 +9,7 @@ use super::{Export, Fence, HostPhase};
 use crate::agent::host::nfs::{NfsAct, ObservedShares, SharedVolume};
 use crate::agent::host::site::Site;
 use crate::model::names;
+use crate::model::network::OF_NODES;
 use crate::model::share::Share;
 use crate::model::volume::{Admission, NfsRootUser, ShareAdmission, Volume, VolumeSpec};
 
@@ -59,7 +60,8 @@ impl<'a> NfsExport<'a> {
                 .unwrap_or_default(),
             node: names::node_of(&admission.initiator_id).to_owned(),
             // Skip a network that cannot be parsed, so that it gives nobody access.
-            networks: networks.filter_map(|text| text.parse().ok()).collect(),
+            networks: (spec.nfs_export_cidrs != OF_NODES)
+                .then(|| networks.filter_map(|text| text.parse().ok()).collect()),
             rights: match reads || spec.nfs_export_access_mode != "rw" {
                 true => Rights::ReadOnly,
                 false => Rights::ReadWrite,

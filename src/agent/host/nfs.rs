@@ -33,8 +33,8 @@ pub struct SharedVolume {
     pub pool_guid: u64,
     /// The label of the node that the share was made for.
     pub node: String,
-    /// The client networks that may mount it.
-    pub networks: Vec<Network>,
+    /// The client networks that may mount it. If `None`, only the addresses of the node may.
+    pub networks: Option<Vec<Network>>,
     /// Whether the node may write.
     pub rights: Rights,
     /// Who the node's root user is on the server.

@@ -247,7 +247,8 @@ impl Draft {
         };
         self.require("pool", NAME_PLACEHOLDER, pool);
         if self.volume_type == VolumeType::Filesystem {
-            let networks = "the networks of your nodes";
+            let networks =
+                "the networks of your nodes, or remove it if your storage hosts are closed";
             self.require("nfsExportCIDRs", NETWORK_PLACEHOLDER, networks);
         }
         // A class that was encrypted must not silently become one that is not.

@@ -157,8 +157,14 @@ fn explain_nothing_found(documents: &[Node], others: &BTreeSet<String>) -> Strin
     };
     let reason = if documents.iter().all(is_empty) {
         "the file is empty, or has only comments".to_owned()
-    } else if has("storageClasses") || has("attributesClasses") {
+    } else if has("pool") || has("storageClasses") || has("attributesClasses") {
         "these are the values of a chart: check what it renders, as in `helm template … | zvolt check -`".to_owned()
+    } else if others.contains("HelmRelease") {
+        "a HelmRelease has only the values of a chart: check what it renders, as in \
+         `yq .spec.values FILE | helm template CHART --values - | zvolt check -`"
+            .to_owned()
+    } else if others.contains("Application") {
+        "an Application only names a chart: check what it renders, as in `argocd app manifests NAME | zvolt check -`".to_owned()
     } else if has("job") {
         "this is a Nomad job: check the file for `nomad volume create` instead".to_owned()
     } else {

@@ -67,10 +67,6 @@ fn every_fault_is_reported_on_its_line_with_the_name_of_the_class() {
     assert_errors(
         sample("faults.yaml"),
         &[
-            (
-                6,
-                "StorageClass faulty: parameter nfsExportCIDRs: is missing",
-            ),
             (9, "write \"off\""),
             (10, "write \"0770\""),
             (11, "power of two"),
@@ -78,6 +74,11 @@ fn every_fault_is_reported_on_its_line_with_the_name_of_the_class() {
             (15, "bind"),
             (16, "Delete or Retain"),
         ],
+    );
+    assert!(
+        check(&sample("faults.yaml"))
+            .lines()
+            .contains(":11: error: StorageClass faulty: ")
     );
 }
 
@@ -155,7 +156,11 @@ fn what_kubernetes_refuses_or_misreads_is_an_error() {
             "secret-namespace",
         ),
         ("  csi.storage.k8s.io/fstype: btrfs", 8, "write ext4"),
-        ("  csi.storage.k8s.io/fstype: zfs", 6, "nfsExportCIDRs"),
+        (
+            "  csi.storage.k8s.io/fstype: zfs\n  mkfsOptions: -m 1",
+            9,
+            "type block",
+        ),
         ("  fstype: XFS\n  mkfsoptions: -m 1", 9, "mkfsOptions"),
         ("  pool: fast", 8, "twice, also on line 7"),
         ("  <<: {pool: fast}", 8, "twice"),
@@ -203,6 +208,8 @@ fn a_file_that_cannot_be_checked_fails_with_its_cause() {
         ("kind: Pod\n---\nkind: Secret".into(), 0, "only Pod, Secret"),
         ("kind: List\nitems: []".into(), 0, "nothing to check"),
         ("storageClasses:\n- name: a".into(), 0, "helm template"),
+        ("kind: HelmRelease".into(), 0, "yq .spec.values"),
+        ("kind: Application".into(), 0, "argocd app manifests"),
         ("job \"a\" {\n}".into(), 0, "Nomad job"),
         (
             "type = \"host\"\nplugin_id = \"mkdir\"".into(),

@@ -156,6 +156,7 @@ impl<S: Store> Controller<S> {
             if host.spec.unschedulable && wanted.source.is_none() {
                 return Err(Error::new(ErrorKind::ResourceExhausted, drained(node)));
             }
+            wanted.check_networks(host)?;
             replica_from(node, pool, host.status.network_domain.clone()).map(drop)
         };
         let reserved = self.reserve(handle, &demand, check, deadline).await;

@@ -183,10 +183,6 @@ fn two_spellings_of_a_key_with_different_values_are_refused() {
 #[test]
 fn one_error_has_every_fault_with_what_to_write() {
     assert_refused(
-        "poolname=tank;fstype=zfs;recordsize=128k;dedup=off",
-        &[(NETWORKS, "10.0.0.0/24")],
-    );
-    assert_refused(
         "fstype=btrfs;recordsize=4k;dedup=on;encryption=on;keyformat=raw;compresion=lz4;vol_block_size=4k;\
          thinprovision=maybe;refreservation=auto;mountOptions=ro;sync=;colour=blue",
         &[

@@ -119,7 +119,9 @@ fn assert_hostile_creations_are_refused(fleet: &Fleet) {
             "type",
         ),
         (
-            wanted().parameter("type", "filesystem"),
+            wanted()
+                .parameter("type", "filesystem")
+                .parameter("nfsExportCIDRs", "lan"),
             Code::InvalidArgument,
             "nfsExportCIDRs",
         ),

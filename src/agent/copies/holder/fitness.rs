@@ -108,7 +108,10 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         let reachable = match volume.is_zvol() {
             true => services(),
             false => recent.get_or_run(
-                format!("NFS {:?}", volume.spec.authentication),
+                format!(
+                    "NFS {:?} {:?}",
+                    volume.spec.authentication, volume.spec.nfs_export_cidrs
+                ),
                 SHORT_MEMORY,
                 services,
             ),
@@ -128,7 +131,10 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     pub(in crate::agent::copies) fn check_services(&self, volume: &Volume) -> Result<(), Failure> {
         match volume.is_zvol() {
             true => preconditions::check_node_secrets(volume, &self.reconciler.site),
-            false => self.host().check_nfs(volume),
+            false => {
+                preconditions::check_networks(volume, &self.reconciler.site)?;
+                self.host().check_nfs(volume)
+            }
         }
     }
 

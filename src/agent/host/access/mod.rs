@@ -31,7 +31,7 @@ use crate::agent::host::config::{AccessSettings, AgentConfig};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
 use crate::agent::host::machine::{HostEvent, HostEventSender};
-use crate::agent::host::nfs::Clients;
+use crate::agent::host::nfs::{Clients, SharedVolume};
 use crate::model::authentication::{Authentication, Guest, KeyMaterial, Method};
 use crate::model::host_access::AccessLevel;
 use crate::model::login::Login;
@@ -391,8 +391,18 @@ impl Access {
         })
     }
 
-    /// Who may use the shares that a pool has for a node.
-    pub(crate) fn clients(&self, guid: u64, node: &str) -> Clients {
+    /// Who may use a share.
+    pub(crate) fn clients(&self, volume: &SharedVolume) -> Clients {
+        match self.recorded_clients(volume.pool_guid, &volume.node) {
+            // An open pool records no addresses, so the share waits while its node's driver is not connected.
+            Clients::Anybody if volume.networks.is_none() => {
+                Clients::Only(self.addresses_of_driver(&volume.node))
+            }
+            clients => clients,
+        }
+    }
+
+    fn recorded_clients(&self, guid: u64, node: &str) -> Clients {
         if !self.settings.is_closed() {
             return Clients::Anybody;
         }

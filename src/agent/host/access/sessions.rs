@@ -252,6 +252,16 @@ impl Access {
         state.sessions.values().filter_map(reported).collect()
     }
 
+    /// The addresses that the newest driver of a node has reported; none if it is not connected.
+    pub(super) fn addresses_of_driver(&self, node: &str) -> BTreeSet<IpAddr> {
+        let state = self.state.locked();
+        let newest = state.sessions.values().rfind(|s| s.is_driver_of(node));
+        let hello = newest.and_then(|session| session.hello.as_ref());
+        hello
+            .map(|hello| hello.addresses.clone())
+            .unwrap_or_default()
+    }
+
     /// Sends a notice to the newest driver of a node. If none is connected, the notice is dropped.
     pub(super) fn tell_driver(&self, node: &str, notice: Notice) {
         let mut state = self.state.locked();

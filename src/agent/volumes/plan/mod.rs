@@ -168,6 +168,7 @@ fn plan_creation(
 ) -> Result<Plan, Failure> {
     preconditions::check_base(volume, seen.base.as_ref(), site)?;
     preconditions::check_node_secrets(volume, site)?;
+    preconditions::check_networks(volume, site)?;
     let kind = kind::of(volume);
     kind.check_flushes_work(None, site)?;
     let act = match (source::has_source(volume), &seen.source) {

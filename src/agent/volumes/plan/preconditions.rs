@@ -13,6 +13,7 @@ use crate::agent::host::nvme::NO_NODE_SECRETS;
 use crate::agent::host::site::Site;
 use crate::agent::reconcile::withheld::not_served;
 use crate::model::names;
+use crate::model::network::OF_NODES;
 use crate::model::volume::{DeletionPolicy, Provenance, Volume, VolumeMode, VolumeType, reason};
 
 /// Rejects a spec that this version cannot serve correctly, such as a ZFS filesystem with volumeMode Block.
@@ -191,6 +192,17 @@ pub(crate) fn check_node_secrets(volume: &Volume, site: &Site) -> Result<(), Fai
             "this storage host has no port with TLS, and the volume asks for it: set --tls-port"
                 .into(),
         ));
+    }
+    Ok(())
+}
+
+/// Refuses a filesystem volume without networks on a host that would serve it to nobody.
+pub(crate) fn check_networks(volume: &Volume, site: &Site) -> Result<(), Failure> {
+    if volume.spec.nfs_export_cidrs == OF_NODES && !site.learns_addresses {
+        return Err(bad_property(format!(
+            "the volume has no nfsExportCIDRs, and {} does not know the addresses of nodes: start its agent with --access",
+            site.node
+        )));
     }
     Ok(())
 }

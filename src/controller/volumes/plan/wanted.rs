@@ -10,11 +10,14 @@ use crate::model::capability::{Capabilities, agree_on_fs_type};
 use crate::model::capacity::{self, Range};
 use crate::model::encryption::Encryption;
 use crate::model::error::Error;
+use crate::model::host_access::AccessLevel;
 use crate::model::mount_options::Filesystem;
+use crate::model::network::OF_NODES;
 use crate::model::parameters::{
     Changes, DEFAULT_BLOCK, Parameters, Sharing, check_mkfs_options, vol_block_size,
 };
 use crate::model::placement::{Demand, Reach};
+use crate::model::storage_node::StorageNode;
 use crate::model::volume::{
     AttachMode, Claim, DeletionPolicy, FINALIZER, FsType, Metadata, NfsRootUser, RootDirectory,
     Tuning, Volume, VolumeMode, VolumeSpec, VolumeStatus, VolumeType,
@@ -184,6 +187,21 @@ impl WantedVolume {
             // `zvolt standalone` also tries a pool that its agent has not reported yet.
             None => class.new_reference(&self.handle),
         })
+    }
+
+    /// Only a closed host is sure to know the addresses of its nodes.
+    pub fn check_networks(&self, host: &StorageNode) -> Result<(), Error> {
+        let access = host.status.access.as_ref();
+        if self.sharing.networks == OF_NODES
+            && access.is_none_or(|access| access.mode == AccessLevel::Open)
+        {
+            return Err(Error::invalid(format!(
+                "parameter nfsExportCIDRs: is missing, and storage host {} is open: write the networks of the nodes, such as \
+                 10.0.0.0/24, or close the host",
+                host.spec.node_name
+            )));
+        }
+        Ok(())
     }
 
     pub fn demand<'a>(

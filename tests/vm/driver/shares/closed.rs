@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 
+use tonic::Code;
 use zvolt_lab::fleet::{Member, scrub};
 
 use super::host::{A_MINUTE, SERVER};
 use super::wanted;
-use crate::fleet::{Fleet, lab};
+use crate::fleet::{Fleet, assert_refused, lab};
 
 /// A fleet whose NFS server is stopped, because a running one keeps its listeners.
 fn fleet_without_server(access: Option<&'static str>) -> Fleet {
@@ -115,5 +116,53 @@ fn closed_shares_are_closed_and_opened_under_a_running_writer() {
     assert_eq!(read_by_hand("node1", &context), Ok(sum));
     writer.finish_and_check(lab()).unwrap();
     volume.unmount_and_delete_by(&fleet.storage.csi().unwrap(), "node0");
+    fleet.assert_clean();
+}
+
+#[test]
+fn closed_a_share_without_networks_serves_only_its_node_also_when_the_host_is_opened() {
+    let fleet = fleet_without_server(Some("closed"));
+    let without_networks = |name| {
+        let mut wanted = wanted(name);
+        wanted.parameters.remove("nfsExportCIDRs");
+        wanted
+    };
+    let volume = fleet.create(&without_networks("pvc-shared"));
+    let context = volume.attach_and_mount("node0");
+    let sum = volume.write("node0");
+    let writer = volume.start_writer("node0");
+    let assert_refuses_stranger = || {
+        let refused = read_by_hand("node1", &context).unwrap_err();
+        assert!(refused.contains("No such file"), "{refused}");
+    };
+    assert_refuses_stranger();
+
+    restart_agent(&fleet, "open");
+    writer.wait_for_progress().unwrap();
+    assert_refuses_stranger();
+    fleet.node0.stop().unwrap();
+    A_MINUTE.until_ok(
+        fleet.vm("storage0"),
+        "! grep -q '^[^#].*pvc-shared' /proc/net/rpc/nfsd.fh/content",
+    );
+    assert_refuses_stranger();
+    fleet.node0.start().unwrap();
+    writer.finish_and_check(lab()).unwrap();
+    assert_eq!(read_by_hand("node0", &context), Ok(sum));
+
+    let controller = fleet.storage.csi().unwrap();
+    let refused = controller.create(&without_networks("pvc-late"));
+    assert_refused(
+        refused,
+        Code::InvalidArgument,
+        &["nfsExportCIDRs", "is open"],
+    );
+    let driver = fleet.node0.csi().unwrap();
+    driver.unpublish(&volume.id, &volume.target()).unwrap();
+    driver.unstage(&volume.id, &volume.staging()).unwrap();
+    controller
+        .controller_unpublish(&volume.id, "node0")
+        .unwrap();
+    controller.delete(&volume.id).unwrap();
     fleet.assert_clean();
 }

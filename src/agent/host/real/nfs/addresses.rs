@@ -48,7 +48,7 @@ impl AddressCheck for KnownAddresses {
         if client.is_loopback() || self.portals.contains(&client) {
             return Some(true);
         }
-        match self.access.clients(volume.pool_guid, &volume.node) {
+        match self.access.clients(volume) {
             Clients::Anybody => Some(true),
             Clients::Only(addresses) if addresses.contains(&client) => Some(true),
             // This host may report no addresses to itself. If a portal is a secondary address, it connects from the primary one.

@@ -58,7 +58,7 @@ pub fn has_shares() -> bool {
 /// Fails for an export whose clients are not known yet.
 pub(crate) fn check_clients(access: &Access, act: &NfsAct) -> Result<(), Failure> {
     if let NfsAct::Export(volume) = act
-        && access.clients(volume.pool_guid, &volume.node) == Clients::Unknown
+        && access.clients(volume) == Clients::Unknown
     {
         return Err(Failure::transient(
             reason::BUSY,

@@ -488,7 +488,7 @@ mod tests {
             dataset: "tank/csi/fs/pvc-1".into(),
             pool_guid: 77,
             node: NODE.into(),
-            networks: Vec::new(),
+            networks: None,
             rights: nfsd::Rights::ReadWrite,
             root: nfsd::RootMapping::NOBODY,
             needs_tls: true,

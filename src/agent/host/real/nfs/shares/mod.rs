@@ -434,6 +434,7 @@ pub(super) fn client_in(domain: &str) -> Option<IpAddr> {
 
 impl SharedVolume {
     fn admits(&self, client: IpAddr) -> bool {
-        self.networks.iter().any(|network| network.contains(client))
+        let networks = self.networks.as_ref();
+        networks.is_none_or(|all| all.iter().any(|network| network.contains(client)))
     }
 }

@@ -44,7 +44,7 @@ fn exported(share: &Share, network: &str) -> SharedVolume {
         dataset: "tank/csi/fs/v".into(),
         pool_guid: 77,
         node: "host".into(),
-        networks: vec![network.parse().unwrap()],
+        networks: Some(vec![network.parse().unwrap()]),
         rights: Rights::ReadWrite,
         root: RootMapping::NOBODY,
         needs_tls: false,
