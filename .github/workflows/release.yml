@@ -59,7 +59,9 @@ jobs:
           .github/scripts/in-debian-12 cargo run --locked --package zvolt-release -- --folder dist
           sudo chown --recursive "$(id -u):$(id -g)" dist
       - name: Package the chart
-        run: helm package deploy/chart --destination dist
+        env:
+          REGISTRY: ${{ vars.REGISTRY }}
+        run: .github/scripts/package-chart dist "$REGISTRY"
       - name: Write the checksums again, with the chart
         working-directory: dist
         run: |
@@ -78,7 +80,9 @@ jobs:
 
   # The two jobs that can publish do not check out the source, and run none of it.
   publish:
-    needs: [gate, build]
+    # The chart names the pushed images, so they come first. Without a registry, that job is skipped.
+    needs: [gate, build, push]
+    if: ${{ !failure() && !cancelled() }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -101,7 +105,7 @@ jobs:
           gh release create "$GITHUB_REF_NAME" "${options[@]}" dist/*
 
   push:
-    needs: publish
+    needs: [gate, build]
     if: vars.REGISTRY != ''
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -1,7 +1,11 @@
 # The values of the chart. values.schema.json rejects all others. docs/kubernetes.md explains the installation.
 
-# The image for the controller and the agents. It includes the ZFS libraries, mkfs.xfs and e2fsck. `cargo lab image` builds this
-# image and nodeImage. With the default names, both must already be on the nodes, because `localhost/` is not a public registry.
+# The ZFS pool, or a dataset in it, for the StorageClass `zvolt`. That class becomes the default one if Helm finds no other. With
+# snapshots, there is also a VolumeSnapshotClass of that name. If empty, the chart creates only the classes that you list.
+pool: ""
+
+# The image for the controller and the agents. It includes the ZFS libraries, mkfs.xfs and e2fsck. A released chart names the images
+# that were published with it. From a checkout, `cargo lab image --push REGISTRY` builds this image and nodeImage.
 image:
   repository: localhost/zvolt
   # If empty, the chart's appVersion.
@@ -49,6 +53,9 @@ attach:
   # Must be at least 30, and needs direct attach. 0 turns this off: the pods then wait for the node or for an administrator.
   # `auto` is 300 if `unattended` is on, and otherwise 0. With `auto`, zvolt deletes only pods that Kubernetes has evicted.
   failoverAfterSeconds: auto
+  # Whether the sidecar csi-attacher still runs in the mode `direct`, to clean up after the other modes. With `auto`, it runs while a
+  # VolumeAttachment or PersistentVolume needs it, and where the chart is only rendered.
+  keepAttacher: auto
 
 # Whether pods come back without a person (docs/healing.md). zvolt then deletes the pods of dead mounts and of dead nodes, and fences
 # a dead node that has not released a volume after six minutes. `true` needs direct attach. With `auto`, `helm install` turns it on,
@@ -88,7 +95,8 @@ copies:
 # The controller answers the CSI sidecars, and records their requests in the Kubernetes API. It runs without root or other
 # privileges.
 controller:
-  replicas: 2
+  # `auto` is 2, or 1 if Helm finds only one node that can run the controller.
+  replicas: auto
   # Additional options for `zvolt controller`.
   extraArgs: []
   # The timeout for the sidecars' calls, in seconds. Creating or destroying a zvol can take a long time on a busy pool.
@@ -99,7 +107,9 @@ controller:
   resources:
     requests: {cpu: 50m, memory: 32Mi}
   nodeSelector: {}
+  # The chart adds tolerations for the control plane, and of 15 s for a dead node, unless you have your own for those taints.
   tolerations: []
+  # If empty, the replicas run on different nodes, and prefer those outside the control plane.
   affinity: {}
 
 # Where the keys of encrypted volumes come from (docs/encryption.md). Only the agents use these settings.
@@ -214,9 +224,9 @@ openshift:
   enabled: auto
 
 # Snapshots need the snapshot controller and its custom resource definitions. All drivers of a cluster share these, so the chart
-# does not include them. Install them first, or disable snapshots here.
+# does not include them. With `auto`, snapshots are on if the cluster has their API, or if the chart is not told the cluster's APIs.
 snapshots:
-  enabled: true
+  enabled: auto
 
 # Tells backup tools which blocks of a snapshot have changed (docs/backups.md). This needs the custom resource definition of
 # SnapshotMetadataService, which all drivers of a cluster share. Install it first.
@@ -236,9 +246,9 @@ changedBlocks:
 
 # The CSI sidecars that Kubernetes publishes.
 sidecars:
-  # Set this to the registry in which Kubernetes publishes the images, or to a mirror of it. With the default, the images must
-  # already be on the nodes, like the driver's own.
-  repository: localhost/sig-storage
+  # The registry and path of the images. If empty, `helm upgrade` keeps those that run, and in all other cases it is
+  # registry.k8s.io/sig-storage.
+  repository: ""
   pullPolicy: IfNotPresent
   tags:
     provisioner: v6.4.0
@@ -294,8 +304,7 @@ metrics:
   # Labels for the ServiceMonitor and the PrometheusRule, so that your Prometheus selects them.
   labels: {}
 
-# The classes to create. There are none by default, because the chart does not know your pools. examples/classes.yaml has one of
-# each kind.
+# More classes to create. examples/classes.yaml has one of each kind.
 storageClasses: []
 snapshotClasses: []
 groupSnapshotClasses: []

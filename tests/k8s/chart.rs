@@ -15,6 +15,7 @@ mod changed_blocks;
 mod clusters;
 mod copies;
 mod gitops;
+mod install;
 mod modes;
 mod rollout;
 mod space;
@@ -249,6 +250,7 @@ fn wrong_values_are_refused_by_name() {
         ),
         ("agent.sets[0].zfs=0.8", "/agent/sets/0/zfs", "2.4"),
         ("image.digest=sha256:12", "/image/digest", "pattern"),
+        ("pool=/tank", "/pool", "pattern"),
         ("log.format=yaml", "/log/format", "json"),
         (
             "sidecars.tags.attacher=latest",
@@ -412,9 +414,12 @@ fn custom_resource_definitions_are_those_of_the_store_and_outlive_a_release() {
 
 #[test]
 fn the_plain_manifests_are_rendered_from_the_chart() {
-    let rendered = Helm::from_env().unwrap().manifests().unwrap();
-    assert!(
-        chart::written_manifests().unwrap() == rendered,
-        "deploy/manifests differs from what deploy/chart renders: run `cargo lab manifests`"
-    );
+    for manifests in chart::MANIFESTS {
+        let rendered = manifests.render(&Helm::from_env().unwrap()).unwrap();
+        assert!(
+            manifests.read().unwrap() == rendered,
+            "{} differs from what deploy/chart renders: run `cargo lab manifests`",
+            manifests.file
+        );
+    }
 }

@@ -21,6 +21,7 @@ mod fixture;
 #[path = "../hung_pool/mod.rs"]
 mod hung_pool;
 mod outage;
+mod placement;
 mod plane;
 mod pods;
 mod release;

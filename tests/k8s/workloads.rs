@@ -535,7 +535,7 @@ fn controllers_and_agents_have_the_token_of_their_pod() {
 }
 
 #[test]
-fn images_come_from_no_registry_unless_one_is_configured() {
+fn only_the_sidecars_come_from_a_registry_by_default() {
     let images = |values: &[&str]| -> Vec<String> {
         let values: Vec<String> = values.iter().map(|&value| value.to_owned()).collect();
         let objects = objects(&values);
@@ -546,19 +546,18 @@ fn images_come_from_no_registry_unless_one_is_configured() {
         containers.map(image).collect()
     };
     let by_default = images(&[]);
-    assert!(
-        by_default
-            .iter()
-            .all(|image| image.starts_with("localhost/")),
-        "{by_default:?}"
-    );
+
     let named = images(&["--set", "sidecars.repository=example.com/sidecars"]);
     let count_from = |images: &[String], registry: &str| {
         let all = images.iter().filter(|image| image.starts_with(registry));
         all.count()
     };
-    let sidecars = count_from(&by_default, "localhost/sig-storage/");
+    let sidecars = count_from(&by_default, "registry.k8s.io/sig-storage/");
     assert_eq!(sidecars, 4, "every sidecar of the controller");
+    assert_eq!(
+        count_from(&by_default, "localhost/"),
+        by_default.len() - sidecars
+    );
     assert_eq!(count_from(&named, "example.com/sidecars/"), sidecars);
-    assert_eq!(count_from(&named, "localhost/sig-storage/"), 0);
+    assert_eq!(count_from(&named, "registry.k8s.io/sig-storage/"), 0);
 }

@@ -1,4 +1,4 @@
-# A first try, with a pool `tank` (docs/tutorial.md).
+# A first try with a pool `tank`, on nodes that get the image by hand (docs/kubernetes.md).
 
 # The image of the controller and the agents has all that nodes need, too. So every machine needs only this one.
 nodeImage: {repository: localhost/zvolt}

@@ -12,6 +12,8 @@ mode of releases that had no other. */}}
 {{- $mode = and $isNew (ne $current "tls") | ternary "closed" $current }}
 {{- else if and (eq $mode "none") (or .cluster.direct .cluster.others) (or (has $current (list "closed" "tls")) (include "zvolt.has-keys-in-use" .)) }}
 {{- fail (printf "access.mode cannot change from %s to none while volumes are in use, because their nodes connect with keys. Set access.mode=open first, and wait until every StorageNode shows that mode and no gap." $current) }}
+{{- else if and (eq $mode "none") (ne $current "none") .cluster.sharesOfNodes }}
+{{- fail (printf "access.mode cannot be none, because these volumes have no nfsExportCIDRs and need the addresses that nodes report: %s. Use access.mode=open, or set spec.nfsExportCIDRs in each Volume." (include "zvolt.some-names" .cluster.sharesOfNodes)) }}
 {{- end }}
 {{- $_ := set . "accessMode" $mode }}
 {{- end }}

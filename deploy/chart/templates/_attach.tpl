@@ -53,6 +53,7 @@ of releases that had no other, and nothing is checked. */}}
 {{/* Renders nothing, and sets `.cluster`: the driver's CSIDriver, Deployment, VolumeAttachments and admissions, and the mode that they show.
 That is empty if there is no installation, and none has left a volume attached. */}}
 {{- define "zvolt.read-cluster" -}}
+{{- if not (hasKey . "cluster") }}
 {{- $name := include "zvolt.driver" . }}
 {{- $driver := lookup "storage.k8s.io/v1" "CSIDriver" "" $name }}
 {{- $controller := lookup "apps/v1" "Deployment" .Release.Namespace "zvolt-controller" }}
@@ -68,9 +69,13 @@ That is empty if there is no installation, and none has left a volume attached. 
 {{- end }}
 {{- $direct := list }}
 {{- $others := list }}
+{{- $sharesOfNodes := list }}
 {{- /* A lookup of a kind that is not defined fails. */}}
 {{- if lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" (printf "volumes.%s" $name) }}
 {{- range $volume := (lookup (printf "%s/v1alpha1" $name) "Volume" .Release.Namespace "").items }}
+{{- if eq (join "," $volume.spec.nfsExportCIDRs) "0.0.0.0/32,::/128" }}
+{{- $sharesOfNodes = append $sharesOfNodes $volume.metadata }}
+{{- end }}
 {{- range dig "status" "mappedInitiators" list $volume }}
 {{- $admission := dict "handle" $volume.spec.volumeID "node" .nodeName "name" (printf "%s on %s" $volume.metadata.name .nodeName) }}
 {{- if .direct }}
@@ -101,7 +106,8 @@ That is empty if there is no installation, and none has left a volume attached. 
 {{- $mode = "attacher" }}
 {{- end }}
 {{- $isReal := not (empty (lookup "v1" "Namespace" "" "kube-system")) }}
-{{- $_ := set . "cluster" (dict "isReal" $isReal "mode" $mode "driver" $driver "controller" $controller "attachments" $attachments "direct" $direct "others" $others) }}
+{{- $_ := set . "cluster" (dict "isReal" $isReal "mode" $mode "driver" $driver "controller" $controller "attachments" $attachments "direct" $direct "others" $others "sharesOfNodes" $sharesOfNodes) }}
+{{- end }}
 {{- end }}
 
 {{/* Renders nothing, and fails with the next step if the cluster cannot safely go to the mode `wanted` now. The request to delete
@@ -221,7 +227,9 @@ may exist, with the default of earlier releases. */}}
 {{- $existing := (lookup "storage.k8s.io/v1" "StorageClass" "" .class.name).volumeBindingMode }}
 {{- $isDirect := eq (include "zvolt.attach-mode" .root) "direct" }}
 {{- $hasTopology := or $values.node.networkDomains (has "--topology" $values.controller.extraArgs) }}
-{{- $default := and $isDirect .root.cluster.isReal (not $hasTopology) | ternary "Immediate" "WaitForFirstConsumer" }}
+{{- /* The class of `pool` does not follow the attach mode, which rendered manifests could then not change. */}}
+{{- $mayBindAtOnce := or (hasKey .class "isOfPool") (and $isDirect .root.cluster.isReal) }}
+{{- $default := and $mayBindAtOnce (not $hasTopology) | ternary "Immediate" "WaitForFirstConsumer" }}
 {{- $mode := .class.volumeBindingMode | default $existing | default $default }}
 {{- if and $existing (ne $mode $existing) }}
 {{- fail (printf "storageClasses: %s has the volumeBindingMode %s, which is immutable. To change it, run `kubectl delete storageclass %[1]s` first; its volumes stay." .class.name $existing) }}

@@ -18,8 +18,8 @@
 
 {{/* Renders nothing, and fails if the cluster lacks something that changed blocks need. */}}
 {{- define "zvolt.check-changed-blocks" -}}
-{{- if not .Values.snapshots.enabled }}
-{{- fail "changedBlocks.enabled needs snapshots.enabled." }}
+{{- if not (include "zvolt.has-snapshots" .) }}
+{{- fail "changedBlocks.enabled needs snapshots.enabled, and the custom resource definitions of snapshots." }}
 {{- end }}
 {{- /* This sets `.cluster`. */}}
 {{- $_ := include "zvolt.attach-mode" . }}

@@ -57,12 +57,6 @@ app.kubernetes.io/component: {{ .component }}
 {{- end -}}
 {{- end }}
 
-{{- define "zvolt.sidecar" -}}
-image: {{ .root.Values.sidecars.repository }}/{{ .name }}:{{ .tag }}
-imagePullPolicy: {{ .root.Values.sidecars.pullPolicy }}
-resources: {{ toJson .root.Values.sidecars.resources }}
-{{- end }}
-
 {{/* The security context of containers that need no privileges. */}}
 {{- define "zvolt.confined" -}}
 allowPrivilegeEscalation: false

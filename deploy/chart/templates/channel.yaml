@@ -1,13 +1,15 @@
 {{- /* For changed blocks, the agents need the controllers' key even if no node uses the channel. */}}
 {{- if or (include "zvolt.has-channel" .) (include "zvolt.has-changed-blocks" .) }}
 {{- $labels := include "zvolt.labels" . }}
-# The address at which nodes reach the controller, for their admissions (docs/direct-attach.md) and tickets (docs/access.md).
+# The address at which nodes reach the controller, for their admissions (docs/direct-attach.md) and tickets (docs/access.md). It
+# outlives the release, like the key, so that nodes find both unchanged after a reinstall.
 apiVersion: v1
 kind: Service
 metadata:
   name: zvolt-channel
   namespace: {{ .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
+  annotations: {{ include "zvolt.keep" . }}
 spec:
   # A pod is not ready while one of its sidecars restarts, which must keep no node from the controller. A node that reaches a
   # replica that does not serve tries again.
@@ -23,6 +25,7 @@ metadata:
   name: zvolt-channel
   namespace: {{ .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
+  annotations: {{ include "zvolt.keep" . }}
 type: Opaque
 ---
 # The address of the Service and the public key, for the nodes. The controllers write this `data`, too.
@@ -32,6 +35,7 @@ metadata:
   name: zvolt-channel
   namespace: {{ .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
+  annotations: {{ include "zvolt.keep" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -1,4 +1,4 @@
-{{- range .Values.storageClasses }}
+{{- range include "zvolt.storage-classes" . | fromJsonArray }}
 {{- $parameters := .parameters }}
 {{- /* The driver reads parameters in any letter case. */}}
 {{- $lower := dict }}
@@ -34,8 +34,8 @@ driverName: {{ include "zvolt.driver" $ }}
 parameters: {{ toJson .parameters }}
 {{- end }}
 {{- end }}
-{{- if .Values.snapshots.enabled }}
-{{- range .Values.snapshotClasses }}
+{{- if include "zvolt.has-snapshots" . }}
+{{- range include "zvolt.snapshot-classes" . | fromJsonArray }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass

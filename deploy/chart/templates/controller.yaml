@@ -1,6 +1,9 @@
 {{- $hasChannel := include "zvolt.has-channel" . -}}
 {{- $isDirect := include "zvolt.has-direct-attach" . -}}
 {{- $hasChangedBlocks := include "zvolt.has-changed-blocks" . -}}
+{{- $nodes := int (include "zvolt.controller-nodes" .) -}}
+{{- $isChosen := ne (toString .Values.controller.replicas) "auto" -}}
+{{- $replicas := $isChosen | ternary .Values.controller.replicas (eq $nodes 1 | ternary 1 2) | int -}}
 {{- $modes := dict -}}
 {{- if $isDirect -}}
 {{- $_ := set $modes (printf "%s/attach-mode" (include "zvolt.driver" .)) (include "zvolt.attach-mode" .) -}}
@@ -24,7 +27,7 @@ metadata:
   annotations: {{ toJson . }}
   {{- end }}
 spec:
-  replicas: {{ .Values.controller.replicas }}
+  replicas: {{ $replicas }}
   {{- with int (include "zvolt.min-ready-seconds" $) }}
   minReadySeconds: {{ . }}
   {{- end }}
@@ -57,20 +60,25 @@ spec:
       {{- with .Values.controller.nodeSelector }}
       nodeSelector: {{ toJson . }}
       {{- end }}
-      {{- with .Values.controller.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- end }}
+      tolerations: {{ include "zvolt.controller-tolerations" . }}
       {{- with .Values.controller.affinity }}
       affinity: {{ toJson . }}
       {{- else }}
       affinity:
-        podAntiAffinity:
+        nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 20 }}
+              preference:
+                matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}]
+      # A drained node still counts, so its replica waits for it and does not join the other one. Unlike an anti-affinity, this lets
+      # a cluster of one node run both.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: {{ le $replicas ($nodes | default 2) | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          matchLabelKeys: [pod-template-hash]
+          labelSelector:
+            matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 14 }}
       {{- end }}
       containers:
         - name: zvolt
@@ -168,7 +176,7 @@ spec:
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
-        {{- /* Also with direct attach: only it removes its finalizers from VolumeAttachments and PersistentVolumes. */}}
+        {{- if include "zvolt.has-attacher" . }}
         - name: csi-attacher
           {{- include "zvolt.sidecar" (dict "root" . "name" "csi-attacher" "tag" .Values.sidecars.tags.attacher) | nindent 10 }}
           args:
@@ -178,6 +186,7 @@ spec:
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
+        {{- end }}
         - name: csi-resizer
           {{- include "zvolt.sidecar" (dict "root" . "name" "csi-resizer" "tag" .Values.sidecars.tags.resizer) | nindent 10 }}
           args:
@@ -189,7 +198,7 @@ spec:
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
-        {{- if .Values.snapshots.enabled }}
+        {{- if include "zvolt.has-snapshots" . }}
         - name: csi-snapshotter
           {{- include "zvolt.sidecar" (dict "root" . "name" "csi-snapshotter" "tag" .Values.sidecars.tags.snapshotter) | nindent 10 }}
           args:
@@ -229,6 +238,8 @@ spec:
         - name: tls
           secret: {secretName: {{ (.Values.changedBlocks.tls | default dict).secret | default "zvolt-snapshot-metadata" | quote }}}
         {{- end }}
+{{- /* On a single node, the successor of one replica would stay Pending, and the budget would keep the other from leaving. */}}
+{{- if or (gt $nodes 1) (and $isChosen (eq $nodes 0)) }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -242,6 +253,7 @@ spec:
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 6 }}
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1

@@ -148,9 +148,13 @@ spec:
           projected:
             defaultMode: 0400
             sources:
-              - configMap: {name: zvolt-channel}
+              # With the items named, the pod starts only when the controller has written them. kubelet would need up to two minutes
+              # to add them to a pod that runs.
+              - configMap: {name: zvolt-channel, items: [{key: address, path: address}, {key: key, path: key}]}
               # The API server does not accept a token of this audience.
               {{- /* A Node that was created again gets tickets only with its next token, so tokens are as short-lived as they can be. */}}
               - serviceAccountToken: {path: token, audience: {{ include "zvolt.driver" $ }}/channel, expirationSeconds: {{ empty $hasTickets | ternary 3600 600 }}}
+              # For when kubelet has not renewed the first in time, because its clock is slow or the API server was down.
+              - serviceAccountToken: {path: spare-token, audience: {{ include "zvolt.driver" $ }}/channel, expirationSeconds: 31536000}
         {{- end }}
 {{- end }}

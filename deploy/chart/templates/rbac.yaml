@@ -142,7 +142,7 @@ subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: {{ $namespace }}}
   {{- include "zvolt.external-accounts" . }}
 # A ClusterRole for each sidecar, with the rights that its documentation lists.
-{{- range list "provisioner" "attacher" "resizer" (ternary "snapshotter" "" .Values.snapshots.enabled) | compact }}
+{{- range list "provisioner" "attacher" "resizer" (and (include "zvolt.has-snapshots" .) "snapshotter") | compact }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -165,7 +165,7 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, volumeattributesclasses, csinodes, volumeattachments], verbs: [get, list, watch]}
-  {{- if .Values.snapshots.enabled }}
+  {{- if include "zvolt.has-snapshots" . }}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list]}
   {{- end }}
@@ -192,7 +192,7 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get, list, watch]}
-{{- if .Values.snapshots.enabled }}
+{{- if include "zvolt.has-snapshots" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -112,6 +112,6 @@ fn argo_cd_keeps_what_helm_keeps_and_applies_the_csi_driver_first() {
             );
         }
     }
-    // The definitions, and the policy zvolt-data with its binding.
-    assert_eq!(kept, crate::plane::KINDS.len() + 2);
+    // The definitions, the policy zvolt-data with its binding, and the three objects of the channel.
+    assert_eq!(kept, crate::plane::KINDS.len() + 5);
 }

@@ -113,7 +113,12 @@ fn nodes_reach_the_channel_through_the_service_and_the_network_policy() {
     let option = format!("--channel={}", mount["mountPath"].as_str().unwrap());
     assert!(has_option(driver, &option));
     let sources = &channel(&node["volumes"])["projected"]["sources"];
-    assert_eq!(sources[0], json!({"configMap": {"name": "zvolt-channel"}}));
+    let items = ["address", "key"].map(|name| json!({"key": name, "path": name}));
+    assert_eq!(
+        sources[0],
+        json!({"configMap": {"name": "zvolt-channel", "items": items}})
+    );
+    assert_eq!(sources[2]["serviceAccountToken"]["path"], "spare-token");
     let token = &sources[1]["serviceAccountToken"];
     assert_eq!(token["path"], "token");
     assert_eq!(token["audience"], format!("{DRIVER_NAME}/channel"));

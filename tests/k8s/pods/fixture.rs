@@ -122,6 +122,7 @@ impl Cluster {
             &node,
         ];
         install(objects, attach, &[&values, more].concat());
+        self.start_replicas(&controller_pods(objects, 1));
         neighbours::create(objects);
         self.assert_mode(mode);
         self.wait_for_drivers(&[]);
@@ -138,9 +139,11 @@ impl Cluster {
             |node| (!node["status"]["pools"].is_null()).then_some(()),
         );
         neighbours::wait_until_running(objects);
-        // The controller starts last, because external-provisioner asks for the capacity of network domains when it starts,
-        // and then only once a minute.
-        self.start_replicas(&controller_pods(objects, 1));
+        // external-provisioner asks for the capacity of network domains when it starts, and then only once a minute.
+        let driver = objects.get(&format!("/apis/storage.k8s.io/v1/csidrivers/{DRIVER}"));
+        if driver["spec"]["storageCapacity"] == true {
+            self.replicas[0].restart_sidecar("csi-provisioner", &[]);
+        }
         self.controllers.iter_mut().for_each(Process::assert_runs);
         self
     }

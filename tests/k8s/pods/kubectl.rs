@@ -53,7 +53,7 @@ fn check_plugin(cluster: &Cluster) -> Vec<String> {
     // The only class of the example for filesystem volumes needs certificates.
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "zvolt-files"}, "provisioner": DRIVER,
-        "parameters": {"pool": "tank", "type": "filesystem", "nfsExportCIDRs": "10.0.0.0/8,fd00::/8"},
+        "parameters": {"pool": "tank", "type": "filesystem"},
     });
     objects.create(CLASSES, &class);
     // The classes of a closed installation name no Secret. This one does, so that the node's driver gets a secret that it could leak.
@@ -241,6 +241,13 @@ impl Workstation {
         // What the doctor finds depends on the lab's machines.
         let summaries = ["on node0 (node)", "on node1 (node)", "on storage0 (agent)"];
         self.expect_output("doctor", &[0, 1, 2], &summaries);
+        let findings = [
+            "pool tank has disks without a mirror",
+            "NoMetrics",
+            "UnprotectedLabel",
+            "node0 and 1 more: NoGracefulShutdown",
+        ];
+        self.expect_output("doctor --production", &[1, 2], &findings);
     }
 
     /// The claim `data` has been deleted.

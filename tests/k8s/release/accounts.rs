@@ -5,7 +5,8 @@ use zvolt::model::DRIVER_NAME;
 use super::fixture::{PROPAGATION, Release, chart_folder};
 
 /// The values with the fewest rights. `access.rs` tests what the access modes add.
-const NO_CHANNEL: &str = "--set=dataPolicy.enabled=false,attach.mode=attacher,access.mode=none";
+const NO_CHANNEL: &str =
+    "--set=dataPolicy.enabled=false,attach.mode=attacher,access.mode=none,snapshots.enabled=true";
 
 fn pairs<'a>(verbs: &'a str, resources: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let verbs = verbs.split(' ');

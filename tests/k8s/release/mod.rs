@@ -6,6 +6,7 @@ mod classes;
 mod events;
 mod external_hosts;
 pub(crate) mod fixture;
+mod install;
 mod modes;
 mod policies;
 mod pools;
@@ -46,7 +47,7 @@ async fn the_api_server_accepts_every_object_unchanged() {
     let version = [format!("--kube-version={}", api.version().await)];
     let render = |values: &Vec<String>| objects(&[&values[..], &version].concat());
     let mut sets: Vec<_> = value_sets().iter().map(render).collect();
-    sets.push(parse(&chart::written_manifests().unwrap()));
+    sets.extend(chart::MANIFESTS.map(|manifests| parse(&manifests.read().unwrap())));
     for object in sets.iter().flatten() {
         let applied = api.apply(object, "&dryRun=All").await;
         let applied = applied.unwrap_or_else(|refusal| panic!("{refusal}\n{object:#}"));

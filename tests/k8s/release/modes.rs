@@ -92,7 +92,7 @@ impl Release {
         }
     }
 
-    async fn delete(&self, target: &str) {
+    pub(super) async fn delete(&self, target: &str) {
         let now = json!({"gracePeriodSeconds": 0});
         let deleted = self.api.try_send("DELETE", target, Some(&now)).await;
         deleted.unwrap();
@@ -192,10 +192,16 @@ async fn an_upgrade_can_reuse_the_values_of_a_release_that_had_no_modes() {
     release.helm("upgrade", &[&chart_folder(), "--reuse-values", switch]);
     assert_eq!(release.mode().await, "switching");
     assert_eq!(release.access_mode().await, "closed");
+    assert!(
+        release
+            .preview()
+            .contains("image: localhost/sig-storage/csi-provisioner:"),
+        "the images keep their names"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_key_and_the_address_of_the_channel_outlive_upgrades() {
+async fn the_key_and_the_address_of_the_channel_outlive_upgrades_and_a_reinstall() {
     let release = Release::in_mode("keys", "switching").await;
     let [secret, map, service] = ["secrets", "configmaps", "services"]
         .map(|plural| release.core(&format!("{plural}/zvolt-channel")));
@@ -210,6 +216,8 @@ async fn the_key_and_the_address_of_the_channel_outlive_upgrades() {
     // Releases that Helm 3 has installed are upgraded without server-side apply.
     let again = [&chart_folder(), "--reuse-values", "--server-side=false"];
     release.helm("upgrade", &again);
+    release.helm("uninstall", &[]);
+    release.choose("install", "auto").unwrap();
     for target in [&secret, &map] {
         assert_eq!(release.api.get(target).await["data"], data["data"]);
     }

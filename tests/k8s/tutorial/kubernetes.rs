@@ -166,10 +166,8 @@ fn published_images() -> Vec<ProgramImage> {
         manifests += &fs::read_to_string(entry.unwrap().path()).unwrap();
     }
     let mut images = images_in(&manifests, &programs);
-    let (repository, _) = images[0].reference.rsplit_once('/').unwrap();
-    let repository = format!("sidecars.repository={repository}");
     let helm = Helm::from_env().unwrap();
-    let rendered = helm.template(chart::NAMESPACE, &["--set", &repository]);
+    let rendered = helm.template(chart::NAMESPACE, &["--set=pool=tank"]);
     images.extend(images_in(&rendered.unwrap(), &programs));
     assert_eq!(images.len(), 5, "{images:?}");
     images

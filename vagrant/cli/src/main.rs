@@ -138,12 +138,15 @@ enum Verb {
     #[command(
         after_help = "The same program and packages give the same digests. `cargo lab clean` removes the packages from the \
                       cache, so that the next build fetches the newest.\n\n\
-                      Examples:\n  cargo lab image\n  ctr --namespace k8s.io images import target/image/zvolt-0.1.0.oci.tar"
+                      Examples:\n  cargo lab image --push registry.example.com/team\n  cargo lab image\n  ctr --namespace k8s.io images import target/image/zvolt-0.1.0.oci.tar"
     )]
     Image {
         /// Folder for the images
         #[arg(long, value_name = "DIR", default_value = "target/image")]
         folder: PathBuf,
+        /// Push the images to this HOST/PATH, and print the command that installs them. Write http://HOST for a registry without TLS
+        #[arg(long, value_name = "REGISTRY")]
+        push: Option<container::Registry>,
         #[command(flatten)]
         output: Output,
     },
@@ -381,12 +384,11 @@ fn run(verb: Verb) -> Result<ExitCode> {
             output,
             ..
         } => return Ok(exit_code(run_bench(&size, &folder, output.output)?)),
-        Verb::Image { folder, output } => {
-            let images = container::build(&folder)?;
-            print(&images, output.output, || {
-                images.iter().map(lines_of).collect()
-            })?;
-        }
+        Verb::Image {
+            folder,
+            push,
+            output,
+        } => image(&folder, push.as_ref(), output.output)?,
         Verb::Release { folder, output } => {
             let files = zvolt_release::build(&folder)?;
             print(&files, output.output, || lines_of_paths(&files))?;
@@ -397,7 +399,12 @@ fn run(verb: Verb) -> Result<ExitCode> {
                 println!("{}", vagrant::make_cluster_archive(&folder)?.display());
             }
         }
-        Verb::Manifests => progress::note(format!("wrote {}", chart::write_manifests()?)),
+        Verb::Manifests => {
+            for manifests in chart::MANIFESTS {
+                manifests.write()?;
+                progress::note(format!("wrote {}", manifests.file));
+            }
+        }
         Verb::Clean => progress::note(format!("removed {}", cache::clean()?.display())),
         Verb::Keep { plan } => {
             keeper::run(serde_json::from_str(&plan).context("read the plan of the lab")?)?;
@@ -549,6 +556,21 @@ fn names_by_tier(tests: &BTreeMap<String, Vec<String>>) -> String {
         }
     }
     text
+}
+
+fn image(folder: &Path, registry: Option<&container::Registry>, format: Format) -> Result<()> {
+    let mut images = container::build(folder)?;
+    let Some(registry) = registry else {
+        return print(&images, format, || images.iter().map(lines_of).collect());
+    };
+    registry.push(&mut images)?;
+    print(&images, format, || {
+        format!(
+            "helm install zvolt deploy/chart --namespace {} --create-namespace --wait --timeout 15m \\\n  {} \\\n  --set pool=tank\n",
+            chart::NAMESPACE,
+            registry.helm_options(&images).join(" \\\n  ")
+        )
+    })
 }
 
 fn lines_of(image: &container::Built) -> String {

@@ -20,13 +20,34 @@ pub const NAMESPACE: &str = "zvolt-system";
 const PROGRAM: &str = "helm";
 /// The definitions of snapshots, which a cluster has once and not from this chart.
 const SNAPSHOT_DEFINITIONS: &str = "snapshot-definitions";
-const MANIFESTS: &str = "deploy/manifests/zvolt.yaml";
-const HEAD: &str = "\
-# `cargo lab manifests` renders this file from deploy/chart: do not edit it. These manifests leave the storage hosts open.
-# docs/kubernetes.md says how to render closed ones, and explains the installation.
-#
-# In short: put the images on all nodes, those of the sidecars as localhost/sig-storage/… (or set other names in a copy of this
-# file), install the snapshot controller, and run:
+
+/// A file of plain manifests.
+#[derive(Debug)]
+pub struct Manifests {
+    /// Its path in the workspace.
+    pub file: &'static str,
+    /// Its values, in the chart's folder.
+    values: &'static str,
+    purpose: &'static str,
+}
+
+/// The plain manifests. Each has a folder of its own, because people apply whole folders.
+pub const MANIFESTS: [Manifests; 2] = [
+    Manifests {
+        file: "deploy/install/zvolt.yaml",
+        values: "examples/rendered.yaml",
+        purpose: "It is for a new installation with a pool `tank`. Never apply it over the manifests of deploy/manifests.",
+    },
+    Manifests {
+        file: "deploy/manifests/zvolt.yaml",
+        values: "values.yaml",
+        purpose: "It leaves the storage hosts open, and uses the attacher. For a new installation, take deploy/install instead.",
+    },
+];
+
+const INSTRUCTIONS: &str = "\
+# Replace localhost/ with the registry of zvolt's images in a copy of this file (docs/kubernetes.md), install the snapshot
+# controller, and run:
 #
 #     kubectl create namespace zvolt-system
 #     kubectl label namespace zvolt-system pod-security.kubernetes.io/enforce=privileged
@@ -49,18 +70,33 @@ const PROGRAMS: Programs = Programs {
     ..Programs::NONE
 };
 
-/// Writes the plain manifests, and gives the file's path in the workspace.
-pub fn write_manifests() -> Result<&'static str> {
-    let text = Helm::ensure()?.manifests()?;
-    let file = workspace().join(MANIFESTS);
-    fs::write(&file, text).with_context(|| format!("write {}", file.display()))?;
-    Ok(MANIFESTS)
-}
+impl Manifests {
+    /// What the file should contain.
+    pub fn render(&self, helm: &Helm) -> Result<String> {
+        let [flag, file] = values(Path::new(self.values));
+        // Every supported release of Kubernetes must accept them.
+        let text = helm.template(NAMESPACE, &["--kube-version", OLDEST_RELEASE, &flag, &file])?;
+        // Releases of Helm differ in whether they leave a line empty before the next document.
+        let text = text
+            .replace("\n\n---\n", "\n---\n")
+            .replace("\n---\n", "\n\n---\n");
+        Ok(format!(
+            "# `cargo lab manifests` renders this file from deploy/chart: do not edit it.\n# {}\n#\n{INSTRUCTIONS}{text}",
+            self.purpose
+        ))
+    }
 
-/// The plain manifests as they are in the workspace.
-pub fn written_manifests() -> Result<String> {
-    let file = workspace().join(MANIFESTS);
-    fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))
+    /// Brings the file up to date.
+    pub fn write(&self) -> Result<()> {
+        let text = self.render(&Helm::ensure()?)?;
+        fs::write(workspace().join(self.file), text).with_context(|| format!("write {}", self.file))
+    }
+
+    /// What the file contains.
+    pub fn read(&self) -> Result<String> {
+        fs::read_to_string(workspace().join(self.file))
+            .with_context(|| format!("read {}", self.file))
+    }
 }
 
 /// The chart's folder.
@@ -113,15 +149,6 @@ impl Helm {
         let mut arguments = vec!["template", "zvolt", &chart, "--namespace", namespace];
         arguments.extend(more.iter().map(AsRef::as_ref));
         self.run(&arguments)
-    }
-
-    /// The plain manifests.
-    pub fn manifests(&self) -> Result<String> {
-        // Every supported release of Kubernetes must accept them.
-        let text = self.template(NAMESPACE, &["--kube-version", OLDEST_RELEASE])?;
-        // Releases of Helm differ in whether they leave a line empty before the next document.
-        let text = text.replace("\n\n---\n", "\n---\n");
-        Ok(format!("{HEAD}{}", text.replace("\n---\n", "\n\n---\n")))
     }
 
     /// Runs Helm, and gives its standard output. If it fails, the error has all that it printed.

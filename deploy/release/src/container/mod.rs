@@ -6,6 +6,7 @@
 pub mod debian;
 pub mod layout;
 pub mod newer_zfs;
+mod registry;
 mod sbom;
 
 use std::fs;
@@ -22,6 +23,7 @@ use zvolt_support::{host, progress};
 
 use crate::{Architecture, VERSION, program};
 use debian::{Package, packages};
+pub use registry::Registry;
 pub(crate) use sbom::crates;
 
 /// The registry in the images' names, as the chart has it. No container runtime looks for a server of that name.
@@ -48,6 +50,8 @@ pub struct Recipe {
     pub name: &'static str,
     /// The file in `deploy/image` that lists its packages.
     pub list: &'static str,
+    /// The chart's value that names it.
+    chart_value: &'static str,
     /// Whether it also has [`newer_zfs`].
     has_zfs: bool,
 }
@@ -78,11 +82,13 @@ pub const RECIPES: [Recipe; 2] = [
     Recipe {
         name: "zvolt",
         list: "full.txt",
+        chart_value: "image",
         has_zfs: true,
     },
     Recipe {
         name: "zvolt-node",
         list: "node.txt",
+        chart_value: "nodeImage",
         has_zfs: false,
     },
 ];

@@ -15,7 +15,7 @@ use zvolt_support::folders::TemporaryFolder;
 use zvolt_support::host;
 use zvolt_support::host::{Tool, tool};
 
-use super::{Check, Counts, run_checks};
+use super::{Check, Counts, registry, run_checks};
 
 /// The programs with which the checks read the images.
 const TOOLS: &[Tool] = &[
@@ -61,7 +61,9 @@ struct Images {
 
 /// The names of the checks.
 pub(super) fn names() -> Vec<String> {
-    CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
+    let of_registry = registry::CHECKS.map(|(name, _)| name);
+    let all = CHECKS.map(|(name, _)| name).into_iter().chain(of_registry);
+    all.map(str::to_owned).collect()
 }
 
 /// Runs the checks whose names have `filter` in them.
@@ -71,7 +73,8 @@ pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
         let dir = TemporaryFolder::new("image")?;
         let (inputs, built) = build(&dir.path().join("first"))?;
         Ok(Images { dir, inputs, built })
-    })
+    })?;
+    run_checks(&registry::CHECKS, filter, counts, registry::Server::start)
 }
 
 /// Builds the images in a new folder, from packages that are fetched anew.

@@ -9,6 +9,7 @@ mod k8s;
 mod libtest;
 mod lint;
 mod packages;
+mod registry;
 mod resume;
 #[cfg(test)]
 mod rules;

@@ -102,7 +102,7 @@ impl Needs {
             ]
             .iter()
             .any(|module| has(&format!("cluster::{module}::"))),
-            controllers,
+            controllers: controllers || has("placement::"),
             changed_blocks: controllers && test.contains("changed_blocks_"),
             kubelets: tutorial || pods,
             driver: pods || has("claims::") || has("cluster::"),

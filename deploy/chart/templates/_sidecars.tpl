@@ -1,0 +1,41 @@
+{{/* Which sidecars run, and where their images come from. */}}
+
+{{- define "zvolt.sidecar" -}}
+image: {{ include "zvolt.sidecar-repository" .root }}/{{ .name }}:{{ .tag }}
+imagePullPolicy: {{ .root.Values.sidecars.pullPolicy }}
+resources: {{ toJson .root.Values.sidecars.resources }}
+{{- end }}
+
+{{/* A cluster whose images were imported by hand may reach no registry, so an upgrade keeps their names. */}}
+{{- define "zvolt.sidecar-repository" -}}
+{{- include "zvolt.read-cluster" . }}
+{{- $repository := "registry.k8s.io/sig-storage" }}
+{{- range dig "spec" "template" "spec" "containers" list .cluster.controller }}
+{{- if and (eq .name "csi-provisioner") (contains "/csi-provisioner:" .image) }}
+{{- $repository = dir .image }}
+{{- end }}
+{{- end }}
+{{- .Values.sidecars.repository | default $repository }}
+{{- end }}
+
+{{/* Not empty if snapshots are on. Helm and Argo CD list the kinds that a cluster has. A plain `helm template` lists none. */}}
+{{- define "zvolt.has-snapshots" -}}
+{{- $wanted := toString .Values.snapshots.enabled }}
+{{- $apis := .Capabilities.APIVersions }}
+{{- $isMissing := and ($apis.Has "apps/v1/Deployment") (not ($apis.Has "snapshot.storage.k8s.io/v1")) }}
+{{- if or (eq $wanted "true") (and (eq $wanted "auto") (not $isMissing)) }}yes{{ end }}
+{{- end }}
+
+{{/* Not empty if csi-attacher runs. With direct attach, its only job is to remove the finalizers that it has set in another mode. */}}
+{{- define "zvolt.has-attacher" -}}
+{{- $wanted := toString (dig "keepAttacher" "auto" (.Values.attach | default dict)) }}
+{{- if or (ne (include "zvolt.attach-mode" .) "direct") (eq $wanted "true") }}yes
+{{- else if eq $wanted "false" }}
+{{- else if or (not .cluster.isReal) .cluster.attachments (has .cluster.mode (list "attacher" "switching")) }}yes
+{{- else }}
+{{- $finalizer := printf "external-attacher/%s" (include "zvolt.driver" . | replace "." "-") }}
+{{- range (lookup "v1" "PersistentVolume" "" "").items }}
+{{- if has $finalizer (.metadata.finalizers | default list) }}yes{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,96 @@
+//! What `helm install --set pool=tank` chooses by looking at the cluster.
+
+use serde_json::json;
+use zvolt::model::DRIVER_NAME;
+use zvolt::model::network::OF_NODES;
+
+use super::define_snapshots;
+use super::fixture::{Release, chart_folder};
+
+const VALUES: &str = "--set=dataPolicy.enabled=false,pool=tank";
+const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
+const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_class_of_the_pool_is_the_default_only_if_there_was_none() {
+    let release = Release::install_with("one-value", &[VALUES]).await;
+    let is_default = async || {
+        let class = release.api.get(&format!("{CLASSES}/zvolt")).await;
+        class["metadata"]["annotations"][IS_DEFAULT] == "true"
+    };
+    define_snapshots(&release.api).await;
+    release.helm("upgrade", &[&chart_folder(), VALUES]);
+    assert!(is_default().await);
+    release
+        .api
+        .get("/apis/snapshot.storage.k8s.io/v1/volumesnapshotclasses/zvolt")
+        .await;
+    let error = release
+        .try_helm("upgrade", &[&chart_folder(), VALUES, "--set=pool=other"])
+        .unwrap_err();
+    assert!(
+        error.contains("kubectl delete storageclass zvolt"),
+        "{error}"
+    );
+
+    release.helm("uninstall", &[]);
+    let other = json!({"metadata": {"name": "other", "annotations": {IS_DEFAULT: "true"}}, "provisioner": "example.com/other"});
+    release.api.send("POST", CLASSES, &other).await;
+    release.helm("install", &[&chart_folder(), VALUES]);
+    release.delete(&format!("{CLASSES}/other")).await;
+    release.helm("upgrade", &[&chart_folder(), VALUES]);
+    assert!(!is_default().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_attacher_runs_only_while_one_of_its_finalizers_is_left() {
+    let release = Release::install("no-attacher").await;
+    let has_attacher = || release.preview().contains("name: csi-attacher");
+    assert!(!has_attacher());
+    let volume = json!({
+        "metadata": {"name": "once-attached", "finalizers": ["external-attacher/zfs-csi-randomvariable-co-uk"]},
+        "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": {"driver": DRIVER_NAME, "volumeHandle": "a"}},
+    });
+    release
+        .api
+        .send("POST", "/api/v1/persistentvolumes", &volume)
+        .await;
+    let was_kept = has_attacher();
+    let target = "/api/v1/persistentvolumes/once-attached";
+    release
+        .api
+        .send("PATCH", target, &json!({"metadata": {"finalizers": null}}))
+        .await;
+    release.delete(target).await;
+    assert!(was_kept);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_keep_reporting_their_addresses_while_a_share_has_no_networks() {
+    let release = Release::install("no-networks").await;
+    let volume = json!({
+        "apiVersion": format!("{DRIVER_NAME}/v1alpha1"), "kind": "Volume", "metadata": {"name": "shared"},
+        "spec": {
+            "pool": "tank", "capacity": 1 << 30, "ownerNode": "storage0", "volName": "shared", "volumeID": "shared",
+            "type": "filesystem", "nfsExportCIDRs": OF_NODES,
+        },
+    });
+    release
+        .api
+        .send("POST", &release.target("volumes"), &volume)
+        .await;
+    let drop_keys = || {
+        release.try_helm(
+            "upgrade",
+            &[&chart_folder(), "--reuse-values", "--set=access.mode=none"],
+        )
+    };
+    let error = drop_keys().unwrap_err();
+    assert!(error.contains("that nodes report: shared."), "{error}");
+    let networks = json!({"spec": {"nfsExportCIDRs": ["192.0.2.0/24"]}});
+    release
+        .api
+        .send("PATCH", &release.target("volumes/shared"), &networks)
+        .await;
+    drop_keys().unwrap();
+}
