@@ -1,8 +1,11 @@
 # The values of the chart. values.schema.json rejects all others. docs/kubernetes.md explains the installation.
 
-# The ZFS pool, or a dataset in it, for the StorageClass `zvolt`. That class becomes the default one if Helm finds no other. With
-# snapshots, there is also a VolumeSnapshotClass of that name. If empty, the chart creates only the classes that you list.
+# The ZFS pool, or a dataset in it, for the StorageClass `zvolt`. With snapshots, there is also a VolumeSnapshotClass of that name.
+# If empty, the chart creates only the classes that you list.
 pool: ""
+
+# Whether that StorageClass is the cluster's default. With `auto`, it becomes the default if Helm finds no other.
+defaultClass: auto
 
 # The image for the controller and the agents. It includes the ZFS libraries, mkfs.xfs and e2fsck. A released chart names the images
 # that were published with it. From a checkout, `cargo lab image --push REGISTRY` builds this image and nodeImage.
@@ -53,9 +56,9 @@ attach:
   # Must be at least 30, and needs direct attach. 0 turns this off: the pods then wait for the node or for an administrator.
   # `auto` is 300 if `unattended` is on, and otherwise 0. With `auto`, zvolt deletes only pods that Kubernetes has evicted.
   failoverAfterSeconds: auto
-  # Whether the sidecar csi-attacher still runs in the mode `direct`, to clean up after the other modes. With `auto`, it runs while a
-  # VolumeAttachment or PersistentVolume needs it, and where the chart is only rendered.
-  keepAttacher: auto
+  # Whether a chart that is only rendered has the sidecar csi-attacher in the mode `direct`. It cleans up after the other modes, so
+  # an installation that never had one can do without. Helm keeps it only while a VolumeAttachment or PersistentVolume needs it.
+  keepAttacher: true
 
 # Whether pods come back without a person (docs/healing.md). zvolt then deletes the pods of dead mounts and of dead nodes, and fences
 # a dead node that has not released a volume after six minutes. `true` needs direct attach. With `auto`, `helm install` turns it on,
@@ -107,7 +110,8 @@ controller:
   resources:
     requests: {cpu: 50m, memory: 32Mi}
   nodeSelector: {}
-  # The chart adds tolerations for the control plane, and of 15 s for a dead node, unless you have your own for those taints.
+  # The chart adds tolerations of 15 s for a dead node, and one for the control plane if all images come from registries. Your own
+  # tolerations of those taints replace them.
   tolerations: []
   # If empty, the replicas run on different nodes, and prefer those outside the control plane.
   affinity: {}

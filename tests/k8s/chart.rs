@@ -29,6 +29,7 @@ pub(crate) fn value_sets() -> Vec<Vec<String>> {
         file("classes.yaml"),
         file("first.yaml"),
         file("rendered.yaml"),
+        file("gitops.yaml"),
         set("attach.mode=switching,metrics.enabled=true"),
         set("attach.mode=direct,attach.failoverAfterSeconds=30"),
         set("access.mode=tls,access.keyRotation=2027-01,authentication.tlsPort=4422"),

@@ -31,7 +31,11 @@ impl Cluster {
         install(
             &objects,
             Attach::Auto,
-            &[values, &["--set=snapshots.enabled=false"]].concat(),
+            &[
+                values,
+                &["--set=snapshots.enabled=false,image.repository=example.com/zvolt"],
+            ]
+            .concat(),
         );
         let logs = tempfile::tempdir().unwrap();
         Self {

@@ -1,10 +1,10 @@
-# For a new installation whose manifests are only rendered, as by Argo CD or `helm template`. The chart cannot see the cluster
-# there, so these values say what `helm install` chooses by itself. An existing installation changes its attach mode by the steps in
-# docs/direct-attach.md.
-pool: tank
+# For the rendered installations that were made with this file. A new one starts from gitops.yaml.
 attach:
   mode: direct
-  keepAttacher: false
 unattended: true
 access:
   mode: closed
+storageClasses:
+  - name: zvolt
+    volumeBindingMode: Immediate
+    parameters: {pool: tank}

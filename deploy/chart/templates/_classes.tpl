@@ -21,6 +21,8 @@
 {{- end }}
 {{- $isDefault = and $isDefault (not .default) }}
 {{- end }}
+{{- $wanted := toString $.Values.defaultClass }}
+{{- $isDefault = or (eq $wanted "true") (and $isDefault (ne $wanted "false")) }}
 {{- $classes = prepend $classes (dict "name" "zvolt" "parameters" $parameters "default" $isDefault "isOfPool" true) }}
 {{- end }}
 {{- toJson $classes }}

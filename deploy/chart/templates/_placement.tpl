@@ -4,10 +4,14 @@
 {{- define "zvolt.controller-tolerations" -}}
 {{- $given := .Values.controller.tolerations }}
 {{- $all := $given }}
-{{- range list
-  (dict "key" "node-role.kubernetes.io/control-plane" "effect" "NoSchedule")
+{{- $own := list
   (dict "key" "node.kubernetes.io/not-ready" "effect" "NoExecute" "tolerationSeconds" 15)
   (dict "key" "node.kubernetes.io/unreachable" "effect" "NoExecute" "tolerationSeconds" 15) }}
+{{- /* Images that were imported by hand may be missing on the control plane. */}}
+{{- if not (or (hasPrefix "localhost/" .Values.image.repository) (hasPrefix "localhost/" (include "zvolt.sidecar-repository" .))) }}
+{{- $own = append $own (dict "key" "node-role.kubernetes.io/control-plane" "effect" "NoSchedule") }}
+{{- end }}
+{{- range $own }}
 {{- if not (include "zvolt.tolerates" (dict "tolerations" $given "taint" .)) }}
 {{- $all = append $all (set . "operator" "Exists") }}
 {{- end }}
@@ -24,22 +28,28 @@
 {{- end }}
 {{- end }}
 
-{{/* How many nodes can run the controller; 0 if that is not known. Kubernetes' own taints, such as that of a cordon, do not last. */}}
+{{/* How many nodes can run the controller, as JSON: `usually`, and `now`, when some may be cordoned or down. Both are 0 if the chart is
+only rendered. */}}
 {{- define "zvolt.controller-nodes" -}}
 {{- $tolerations := include "zvolt.controller-tolerations" . | fromJsonArray }}
-{{- $count := 0 }}
+{{- $usually := 0 }}
+{{- $now := 0 }}
 {{- range $node := (lookup "v1" "Node" "" "").items }}
 {{- $fits := true }}
+{{- $isFree := true }}
 {{- range $key, $value := $.Values.controller.nodeSelector }}
 {{- $fits = and $fits (eq (dig "metadata" "labels" $key "?" $node) $value) }}
 {{- end }}
 {{- range dig "spec" "taints" list $node }}
-{{- $isHarmless := or (eq .effect "PreferNoSchedule") (hasPrefix "node.kubernetes.io/" .key) }}
-{{- $fits = and $fits (or $isHarmless (include "zvolt.tolerates" (dict "tolerations" $tolerations "taint" .))) }}
+{{- if not (or (eq .effect "PreferNoSchedule") (include "zvolt.tolerates" (dict "tolerations" $tolerations "taint" .))) }}
+{{- $fits = and $fits (hasPrefix "node.kubernetes.io/" .key) }}
+{{- $isFree = false }}
+{{- end }}
 {{- end }}
 {{- if $fits }}
-{{- $count = add1 $count }}
+{{- $usually = add1 $usually }}
+{{- $now = add $now (ternary 1 0 $isFree) }}
 {{- end }}
 {{- end }}
-{{- $count }}
+{{- toJson (dict "usually" $usually "now" $now) }}
 {{- end }}

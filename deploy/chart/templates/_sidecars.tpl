@@ -28,10 +28,9 @@ resources: {{ toJson .root.Values.sidecars.resources }}
 
 {{/* Not empty if csi-attacher runs. With direct attach, its only job is to remove the finalizers that it has set in another mode. */}}
 {{- define "zvolt.has-attacher" -}}
-{{- $wanted := toString (dig "keepAttacher" "auto" (.Values.attach | default dict)) }}
-{{- if or (ne (include "zvolt.attach-mode" .) "direct") (eq $wanted "true") }}yes
-{{- else if eq $wanted "false" }}
-{{- else if or (not .cluster.isReal) .cluster.attachments (has .cluster.mode (list "attacher" "switching")) }}yes
+{{- if or (ne (include "zvolt.attach-mode" .) "direct") .cluster.attachments (has .cluster.mode (list "attacher" "switching")) }}yes
+{{- else if not .cluster.isReal }}
+{{- if dig "keepAttacher" true (.Values.attach | default dict) }}yes{{ end }}
 {{- else }}
 {{- $finalizer := printf "external-attacher/%s" (include "zvolt.driver" . | replace "." "-") }}
 {{- range (lookup "v1" "PersistentVolume" "" "").items }}

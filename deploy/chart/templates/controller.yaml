@@ -1,9 +1,15 @@
 {{- $hasChannel := include "zvolt.has-channel" . -}}
 {{- $isDirect := include "zvolt.has-direct-attach" . -}}
 {{- $hasChangedBlocks := include "zvolt.has-changed-blocks" . -}}
-{{- $nodes := int (include "zvolt.controller-nodes" .) -}}
-{{- $isChosen := ne (toString .Values.controller.replicas) "auto" -}}
-{{- $replicas := $isChosen | ternary .Values.controller.replicas (eq $nodes 1 | ternary 1 2) | int -}}
+{{- $nodes := include "zvolt.controller-nodes" . | fromJson -}}
+{{- $replicas := eq (int $nodes.usually) 1 | ternary 1 2 -}}
+{{- if ne (toString .Values.controller.replicas) "auto" -}}
+{{- $replicas = int .Values.controller.replicas -}}
+{{- if not $nodes.usually -}}
+{{- /* The nodes are not known, but whoever asks for several replicas has two. */ -}}
+{{- $nodes = dict "usually" (min 2 $replicas) "now" (min 2 $replicas) -}}
+{{- end -}}
+{{- end -}}
 {{- $modes := dict -}}
 {{- if $isDirect -}}
 {{- $_ := set $modes (printf "%s/attach-mode" (include "zvolt.driver" .)) (include "zvolt.attach-mode" .) -}}
@@ -70,12 +76,11 @@ spec:
             - weight: 100
               preference:
                 matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}]
-      # A drained node still counts, so its replica waits for it and does not join the other one. Unlike an anti-affinity, this lets
-      # a cluster of one node run both.
+      # With DoNotSchedule, the replica of a drained node does not join the other one. That needs a node for each, or no rollout ends.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
-          whenUnsatisfiable: {{ le $replicas ($nodes | default 2) | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          whenUnsatisfiable: {{ le $replicas (int $nodes.now) | ternary "DoNotSchedule" "ScheduleAnyway" }}
           matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 14 }}
@@ -239,7 +244,7 @@ spec:
           secret: {secretName: {{ (.Values.changedBlocks.tls | default dict).secret | default "zvolt-snapshot-metadata" | quote }}}
         {{- end }}
 {{- /* On a single node, the successor of one replica would stay Pending, and the budget would keep the other from leaving. */}}
-{{- if or (gt $nodes 1) (and $isChosen (eq $nodes 0)) }}
+{{- if gt (int $nodes.usually) 1 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -70,7 +70,7 @@ async fn read(folder: &Path, name: &str) -> Result<String> {
     let path = folder.join(name);
     let text = tokio::fs::read_to_string(&path).await.with_context(|| {
         format!(
-            "read {}, which kubelet provides up to two minutes after the controller's first start",
+            "read {}, which kubelet provides once the controller has started",
             path.display()
         )
     })?;

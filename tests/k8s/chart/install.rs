@@ -15,7 +15,7 @@ fn snapshots_follow_the_apis_that_argo_cd_reports() {
         ("apps/v1/Deployment", false),
         ("apps/v1/Deployment,snapshot.storage.k8s.io/v1", true),
     ] {
-        let mut values = chart::values(Path::new("examples/rendered.yaml")).to_vec();
+        let mut values = chart::values(Path::new("examples/gitops.yaml")).to_vec();
         values.push(format!("--api-versions={apis}"));
         let objects = objects(&values);
         let controller = pod(&objects, "Deployment", "zvolt-controller").to_string();

@@ -35,8 +35,8 @@ pub struct Manifests {
 pub const MANIFESTS: [Manifests; 2] = [
     Manifests {
         file: "deploy/install/zvolt.yaml",
-        values: "examples/rendered.yaml",
-        purpose: "It is for a new installation with a pool `tank`. Never apply it over the manifests of deploy/manifests.",
+        values: "examples/gitops.yaml",
+        purpose: "It is for a new installation with a pool `tank` and at least two workers. Never apply it over deploy/manifests.",
     },
     Manifests {
         file: "deploy/manifests/zvolt.yaml",

@@ -46,7 +46,9 @@ fn measure(mode: Attach, variant: &str) {
     cluster.objects = Objects::with_timeout(TIMEOUT);
     // The attacher's own limits, which the chart left as they are before it had direct attach.
     let limits = ["--kube-api-qps=5", "--kube-api-burst=10"];
-    cluster.replicas[0].restart_sidecar("csi-attacher", &limits);
+    if mode == Attach::Attacher {
+        cluster.replicas[0].restart_sidecar("csi-attacher", &limits);
+    }
     let objects = &cluster.objects;
     let small = json!({"resources": {"requests": {"storage": "32Mi"}}});
     for_each(PODS, PARALLEL / 2, |number| {
