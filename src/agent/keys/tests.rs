@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::MutexGuard;
 use std::time::Instant;
 
+use super::elsewhere::{FoundUser, SearchedPool};
 use super::notes::{self, OldVersions};
-use super::verdict::{KeyReferrers, Verdict};
+use super::verdict::{self, KeyReferrers, Verdict};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost;
 use crate::agent::host::properties::{KEY_RETENTION, property_name};
@@ -510,4 +511,28 @@ fn rule_15_a_volume_that_leaves_a_held_key_behind_notes_that_pool() {
 fn rule_15_a_received_pool_takes_over_the_retention_of_old_versions() {
     assert!(notes::names_other_user(&notes::old_name(KEY)));
     assert!(!notes::names_other_user(&notes::unused_name("a")));
+}
+
+/// A store that was restored does not know that the volume has moved.
+#[test]
+fn rule_15_a_volume_keeps_its_key_in_a_pool_that_its_object_does_not_name() {
+    let mut volume = encrypted("a");
+    volume.status.was_ready = true;
+    let referrers = KeyReferrers {
+        volumes: vec![volume],
+        ..KeyReferrers::default()
+    };
+    for is_copy in [false, true] {
+        let searched = SearchedPool {
+            host: "other".into(),
+            guid: "2".into(),
+            users: vec![FoundUser {
+                dataset: "depot/csi/block/a".into(),
+                is_copy,
+            }],
+            noted: Vec::new(),
+        };
+        let verdict = verdict::from_other_pools(&[searched], &[], &referrers);
+        assert_eq!(verdict == Verdict::Delete, is_copy);
+    }
 }

@@ -46,8 +46,17 @@ pub(crate) fn from_other_pools(
         for user in &pool.users {
             // The copies of a volume that has an object share its fate, and its status says which versions they need.
             let handle = user.dataset.rsplit('/').next().unwrap_or_default();
-            // One that was never Ready has no copies. Its object is then from a backup, and this may be the volume itself.
-            let is_owner = |v: &Volume| v.metadata.name == handle && v.status.was_ready;
+            // But an object from a backup may not know that its volume was created, or has moved there.
+            let is_owner = |v: &Volume| {
+                let is_listed = v
+                    .status
+                    .copies
+                    .iter()
+                    .any(|copy| copy.place.node == pool.host);
+                v.metadata.name == handle
+                    && v.status.was_ready
+                    && (user.is_copy || is_listed || v.is_deleting())
+            };
             if referrers.volumes.iter().any(is_owner) {
                 continue;
             }

@@ -226,6 +226,41 @@ fn clones_can_be_used_and_deleted_after_a_promotion() {
     fleet.assert_clean();
 }
 
+/// The source hands the encryption root to its clone, and gets it back with another key.
+#[test]
+fn a_snapshot_of_a_deleted_source_is_restored_after_a_promotion_and_a_change_of_its_key() {
+    let (server, fleet) = start();
+    let source = fleet.create(&encrypted("pvc-source"));
+    let clone = make_from(
+        &fleet,
+        &encrypted("pvc-clone"),
+        ContentSource::Volume(&source.id),
+    );
+    source.attach_and_mount("node0");
+    let sum = source.write("node0");
+    source.unmount_and_detach("node0");
+    let snapshot = fleet
+        .controller
+        .create_snapshot("snap-1", &source.id)
+        .unwrap()
+        .snapshot_id;
+    source.delete();
+    clone.modify("keyRotation", "2026-12").unwrap();
+    clone.delete();
+
+    let restored = make_from(
+        &fleet,
+        &encrypted("pvc-restored"),
+        ContentSource::Snapshot(&snapshot),
+    );
+    restored.attach_and_mount("node0");
+    assert_eq!(restored.read("node0"), sum);
+    restored.unmount_and_delete_by(&fleet.controller, "node0");
+    fleet.controller.delete_snapshot(&snapshot).unwrap();
+    assert_eq!(server.keys(), [""; 0]);
+    fleet.assert_clean();
+}
+
 #[test]
 fn a_key_is_changed_under_io_and_all_sources_give_theirs_again() {
     let (server, fleet) = start();

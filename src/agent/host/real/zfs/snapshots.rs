@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use zvolt_kernel::zfs::{self, CloneSpec, SnapshotAndClones};
 
+use crate::agent::host::aside::is_renamed;
 use crate::agent::host::dataset::{pool_of, volume_parents};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::KeyHost as _;
@@ -135,11 +136,20 @@ impl KernelHost {
         clone: &str,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let loses_key = self.dataset(clone)?.is_some_and(|found| {
-            found.locked_by.is_none() && found.encryption_root.as_deref() == Some(from)
-        });
+        let new_root = self
+            .dataset(clone)?
+            .filter(|found| found.encryption_root.as_deref() == Some(from));
+        if new_root.is_some() && is_renamed(clone) {
+            // A former root still has the key of that time, which ZFS would take for the present one. If it is busy, it is the present one.
+            match self.zfs.unload_key(clone) {
+                Ok(()) | Err(zfs::Error::Busy { .. }) => {}
+                Err(error) => return Err(zfs_failure(error)),
+            }
+        }
         self.promote(from, clone)?;
-        if loses_key && let Err(error) = self.load_keys(vec![clone.to_owned()], deadline) {
+        if new_root.is_some_and(|found| found.locked_by.is_none())
+            && let Err(error) = self.load_keys(vec![clone.to_owned()], deadline)
+        {
             tracing::warn!(%error, dataset = clone, "its key will be loaded when a node needs the volume");
         }
         Ok(())
