@@ -15,8 +15,10 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::{
     Dependents, Owner, SnapshotAct, is_taken_for, owner, user_property,
 };
+use crate::agent::host::zfs::DatasetAct;
 use crate::agent::host::{Host, foreign_snapshots};
 use crate::agent::reconcile::pass::Pass;
+use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::trash::State;
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::deletions::Deleted;
@@ -158,6 +160,11 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             }
             let dependents = Dependents::observe(&reconciler.host, name)?;
             match trash::next(name, &found, &record, &dependents, late) {
+                // If the turn ended here, the clone could be promoted back before this dataset is destroyed.
+                (Next::Act(act @ VolumeAct::Dataset(DatasetAct::Promote { .. })), _) => {
+                    self.act(&act)?;
+                    continue;
+                }
                 (Next::Act(act), _) => self.act(&act)?,
                 (Next::Destroy, _) => self.destroy(pool, name, &found)?,
                 (Next::Wait(_), state) => return Ok(state),

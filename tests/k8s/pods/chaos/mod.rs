@@ -97,6 +97,7 @@ fn run(seed: u64, encryption: Option<&str>) {
         });
     }
     wait_for_datasets("the trash is empty", |_| false);
+    CONSUMERS.into_iter().for_each(machine::wait_for_no_volumes);
     cluster.assert_clean();
     second.agent.stop().unwrap();
 }
@@ -230,10 +231,14 @@ fn delete_all(workloads: &Workloads) {
 
 fn wait_for_datasets(what: &str, may_stay: impl Fn(bool) -> bool) {
     Wait::up_to(TIMEOUT).every_ms(5000).until(what, || {
-        let left = Pool::BOTH.map(Pool::datasets).concat();
-        accept(left, |left| {
-            left.iter().all(|(_, is_in_trash)| may_stay(*is_in_trash))
-        })
+        for pool in Pool::BOTH {
+            let left = pool.datasets()?;
+            anyhow::ensure!(
+                left.iter().all(|(_, is_in_trash)| may_stay(*is_in_trash)),
+                "{left:?}"
+            );
+        }
+        anyhow::Ok(())
     });
 }
 

@@ -63,15 +63,13 @@ impl Pool {
     }
 
     /// The datasets of volumes and their copies, each with whether it is in the trash.
-    pub(super) fn datasets(self) -> Vec<(String, bool)> {
-        let listed = self
-            .run(&format!("zfs list -Hr -o name,{DRIVER}:aside $pool/csi"))
-            .unwrap();
+    pub(super) fn datasets(self) -> anyhow::Result<Vec<(String, bool)>> {
+        let listed = self.run(&format!("zfs list -Hr -o name,{DRIVER}:aside $pool/csi"))?;
         let all = listed.lines().filter_map(|line| line.split_once('\t'));
         let of_volumes = all.filter(|(name, _)| name.split('/').count() > 3);
-        of_volumes
+        Ok(of_volumes
             .map(|(name, mark)| (name.to_owned(), mark != "-"))
-            .collect()
+            .collect())
     }
 }
 
@@ -97,7 +95,8 @@ impl Drop for OtherData {
             if std::thread::panicking() {
                 eprintln!(
                     "{}",
-                    pool.run("zfs list -r -t all $pool").unwrap_or_default()
+                    pool.run("zvolt trash list; zfs list -r -t all $pool")
+                        .unwrap_or_default()
                 );
             }
             let _ = pool.run(&format!(
