@@ -1,8 +1,8 @@
-# `cargo lab manifests` renders this file from deploy/chart: do not edit it. These manifests leave the storage hosts open.
-# docs/kubernetes.md says how to render closed ones, and explains the installation.
+# `cargo lab manifests` renders this file from deploy/chart: do not edit it.
+# It leaves the storage hosts open, and uses the attacher. For a new installation, take deploy/install instead.
 #
-# In short: put the images on all nodes, those of the sidecars as localhost/sig-storage/… (or set other names in a copy of this
-# file), install the snapshot controller, and run:
+# Replace localhost/ with the registry of zvolt's images in a copy of this file (docs/kubernetes.md), install the snapshot
+# controller, and run:
 #
 #     kubectl create namespace zvolt-system
 #     kubectl label namespace zvolt-system pod-security.kubernetes.io/enforce=privileged
@@ -37,29 +37,6 @@ spec:
         - {port: 6443, protocol: TCP}
         - {port: 8443, protocol: TCP}
         - {port: 16443, protocol: TCP}
-
----
-# Source: zvolt/templates/controller.yaml
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: zvolt-controller
-  namespace: zvolt-system
-  labels:
-    app.kubernetes.io/name: zvolt
-    app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
-    app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
-spec:
-  maxUnavailable: 1
-  # A replica that is not ready serves nobody, and must not block a drain.
-  unhealthyPodEvictionPolicy: AlwaysAllow
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: zvolt
-      app.kubernetes.io/instance: zvolt
-      app.kubernetes.io/component: controller
 
 ---
 # Source: zvolt/templates/rbac.yaml
@@ -1853,7 +1830,8 @@ spec:
                 type: string
               nfsExportCIDRs:
                 description: The networks, IPv4 or IPv6, from which a filesystem volume
-                  may be mounted.
+                  may be mounted. If the class names none, these are the two unspecified
+                  addresses, which stand for those that the admitted nodes report.
                 items:
                   format: cidr
                   maxLength: 43
@@ -3411,17 +3389,24 @@ spec:
         fsGroup: 65532
         seccompProfile: {type: RuntimeDefault}
       terminationGracePeriodSeconds: 30
+      tolerations: [{"effect":"NoExecute","key":"node.kubernetes.io/not-ready","operator":"Exists","tolerationSeconds":15},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":15}]
       affinity:
-        podAntiAffinity:
+        nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    app.kubernetes.io/name: zvolt
-                    app.kubernetes.io/instance: zvolt
-                    app.kubernetes.io/component: controller
+              preference:
+                matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}]
+      # With DoNotSchedule, the replica of a drained node does not join the other one. That needs a node for each, or no rollout ends.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          matchLabelKeys: [pod-template-hash]
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: zvolt
+              app.kubernetes.io/instance: zvolt
+              app.kubernetes.io/component: controller
       containers:
         - name: zvolt
           image: localhost/zvolt:0.1.0
@@ -3453,7 +3438,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         - name: csi-provisioner
-          image: localhost/sig-storage/csi-provisioner:v6.4.0
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.4.0
           imagePullPolicy: IfNotPresent
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           # Topology and VolumeAttributesClass need no option: the sidecar uses them if the driver has the capability.
@@ -3475,7 +3460,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         - name: csi-attacher
-          image: localhost/sig-storage/csi-attacher:v4.13.0
+          image: registry.k8s.io/sig-storage/csi-attacher:v4.13.0
           imagePullPolicy: IfNotPresent
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           args:
@@ -3494,7 +3479,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         - name: csi-resizer
-          image: localhost/sig-storage/csi-resizer:v2.3.0
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.3.0
           imagePullPolicy: IfNotPresent
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           args:
@@ -3515,7 +3500,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
         - name: csi-snapshotter
-          image: localhost/sig-storage/csi-snapshotter:v8.7.0
+          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.0
           imagePullPolicy: IfNotPresent
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           args:

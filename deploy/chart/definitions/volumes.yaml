@@ -515,7 +515,10 @@ spec:
                 - ro
                 type: string
               nfsExportCIDRs:
-                description: The networks, IPv4 or IPv6, from which a filesystem volume may be mounted.
+                description: >-
+                  The networks, IPv4 or IPv6, from which a filesystem volume may be mounted. If
+                  the class names none, these are the two unspecified addresses, which stand for
+                  those that the admitted nodes report.
                 items:
                   format: cidr
                   maxLength: 43

@@ -157,7 +157,7 @@ fn what_kubernetes_refuses_or_misreads_is_an_error() {
         ),
         ("  csi.storage.k8s.io/fstype: btrfs", 8, "write ext4"),
         (
-            "  csi.storage.k8s.io/fstype: zfs\n  mkfsOptions: -m 1",
+            "  csi.storage.k8s.io/fstype: zfs\n  readIOPS: \"100\"",
             9,
             "type block",
         ),

@@ -298,7 +298,7 @@ pub const TABLE: [Known; 40] = [
     },
     Known {
         key: NETWORKS,
-        values: "networks such as 10.0.0.0/24, with commas; default on a closed host: the addresses of the nodes",
+        values: "networks such as 10.0.0.0/24, with commas; required on an open host",
         meaning: "the networks from which a filesystem volume can be mounted",
         given: Given::AtCreation,
         note: "",

@@ -225,7 +225,7 @@ fn a_change_keeps_the_properties_that_are_not_given() {
 }
 
 #[test]
-fn a_filesystem_volume_needs_networks_and_has_an_owner() {
+fn a_filesystem_volume_has_networks_and_an_owner() {
     let with = |given: &[(&str, &str)]| {
         parse(
             &[
@@ -235,7 +235,10 @@ fn a_filesystem_volume_needs_networks_and_has_an_owner() {
             .concat(),
         )
     };
-    assert_eq!(parse(&[(TYPE, "filesystem")]).unwrap_err().key, NETWORKS);
+    assert_eq!(
+        parse(&[(TYPE, "filesystem")]).unwrap().sharing.networks,
+        OF_NODES
+    );
     let sharing = with(&[]).unwrap().sharing;
     assert_eq!(sharing.networks, ["10.0.0.0/24", "fd00::/8"]);
     assert_eq!(sharing.root_directory, RootDirectory::default());

@@ -320,8 +320,8 @@ pub struct VolumeSpec {
     )]
     #[cfg_attr(test, schemars(length(max = 128)))]
     pub source_volume_id: Option<String>,
-    /// The networks, IPv4 or IPv6, from which a filesystem volume may be mounted. The pair `0.0.0.0/32` and `::/128` stands for the
-    /// addresses that the admitted nodes report.
+    /// The networks, IPv4 or IPv6, from which a filesystem volume may be mounted. If the class names none, these are the two
+    /// unspecified addresses, which stand for those that the admitted nodes report.
     #[serde(
         rename = "nfsExportCIDRs",
         default,

@@ -15,7 +15,7 @@ mod subsystems;
 pub(crate) mod volume_io;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -86,6 +86,8 @@ struct State {
     new_guids: BTreeMap<u64, u64>,
     sessions: BTreeMap<u64, Session>,
     sessions_begun: u64,
+    /// What each member has last reported. Its mounts outlive its session.
+    addresses: BTreeMap<String, BTreeSet<IpAddr>>,
     io: volume_io::Table,
     /// By subsystem NQN.
     offers: BTreeMap<String, Offer>,
@@ -394,9 +396,10 @@ impl Access {
     /// Who may use a share.
     pub(crate) fn clients(&self, volume: &SharedVolume) -> Clients {
         match self.recorded_clients(volume.pool_guid, &volume.node) {
-            // An open pool records no addresses, so the share waits while its node's driver is not connected.
+            // An open pool records no addresses, so after our start the share waits until its node's driver has connected.
             Clients::Anybody if volume.networks.is_none() => {
-                Clients::Only(self.addresses_of_driver(&volume.node))
+                let reported = self.state.locked().addresses.get(&volume.node).cloned();
+                Clients::Only(reported.unwrap_or_default())
             }
             clients => clients,
         }

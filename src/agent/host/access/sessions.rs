@@ -164,6 +164,7 @@ impl Access {
             state
                 .sessions
                 .retain(|_, s| members.get(&s.node) == Some(&s.member));
+            state.addresses.retain(|node, _| members.contains_key(node));
             state.members = Some(members);
         });
     }
@@ -185,6 +186,11 @@ impl Access {
             let mut newest_first = state.sessions.iter().rev().filter(|(_, s)| s.node == node);
             if let Some((&oldest, _)) = newest_first.nth(SESSIONS_OF_A_NODE - 1) {
                 state.sessions.remove(&oldest);
+            }
+            if let Some(hello) = &hello {
+                state
+                    .addresses
+                    .insert(node.clone(), hello.addresses.clone());
             }
             let (mut session, receiver) = Session::new(node.clone(), member, hello, flushes);
             for (nqn, offer) in &state.offers {
@@ -217,6 +223,9 @@ impl Access {
     pub(crate) fn note_hello(&self, number: u64, hello: Hello) {
         self.change(|state| {
             if let Some(session) = state.sessions.get_mut(&number) {
+                state
+                    .addresses
+                    .insert(session.node.clone(), hello.addresses.clone());
                 session.hello = Some(hello);
             }
         });
@@ -250,16 +259,6 @@ impl Access {
         let state = self.state.locked();
         let reported = |s: &Session| Some((s.node.clone(), s.hello.as_ref()?.addresses.clone()));
         state.sessions.values().filter_map(reported).collect()
-    }
-
-    /// The addresses that the newest driver of a node has reported; none if it is not connected.
-    pub(super) fn addresses_of_driver(&self, node: &str) -> BTreeSet<IpAddr> {
-        let state = self.state.locked();
-        let newest = state.sessions.values().rfind(|s| s.is_driver_of(node));
-        let hello = newest.and_then(|session| session.hello.as_ref());
-        hello
-            .map(|hello| hello.addresses.clone())
-            .unwrap_or_default()
     }
 
     /// Sends a notice to the newest driver of a node. If none is connected, the notice is dropped.

@@ -85,11 +85,10 @@ fn the_filesystem_type_is_taken_as_people_write_it() {
     let wanted = parse(&[], writer("XFS", &[])).unwrap();
     assert_eq!(wanted.fs_type.map(|fs_type| fs_type.as_str()), Some("xfs"));
     for name in ["nfs", "nfs4", "zfs"] {
-        let outcome = parse(&[], writer(name, &[]));
-        assert_refused(
-            outcome,
-            ErrorKind::InvalidArgument,
-            "type filesystem needs the networks",
+        let wanted = parse(&[], writer(name, &[])).unwrap();
+        assert_eq!(
+            wanted.volume_type,
+            crate::model::volume::VolumeType::Filesystem
         );
     }
 }

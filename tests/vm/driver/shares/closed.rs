@@ -141,10 +141,8 @@ fn closed_a_share_without_networks_serves_only_its_node_also_when_the_host_is_op
     writer.wait_for_progress().unwrap();
     assert_refuses_stranger();
     fleet.node0.stop().unwrap();
-    A_MINUTE.until_ok(
-        fleet.vm("storage0"),
-        "! grep -q '^[^#].*pvc-shared' /proc/net/rpc/nfsd.fh/content",
-    );
+    // The new agent knows no address, and has to let the node wait.
+    restart_agent(&fleet, "open");
     assert_refuses_stranger();
     fleet.node0.start().unwrap();
     writer.finish_and_check(lab()).unwrap();

@@ -53,7 +53,9 @@ impl Server {
             address,
             folder,
         };
-        Wait::seconds(60).try_until("the registry listens", || TcpStream::connect(address))?;
+        Wait::seconds(60)
+            .try_until("the registry listens", || TcpStream::connect(address))
+            .map_err(anyhow::Error::msg)?;
         Ok(server)
     }
 }
