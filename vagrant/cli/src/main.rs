@@ -173,7 +173,7 @@ enum Verb {
         #[arg(long)]
         kubernetes: bool,
     },
-    /// Write the plain manifests in deploy/manifests from the chart in deploy/chart
+    /// Write the plain manifests in deploy/install and deploy/manifests from the chart in deploy/chart
     #[command(after_help = "Example:\n  cargo lab manifests")]
     Manifests,
     /// Remove the machines' disk image and all else that is cached
