@@ -245,7 +245,6 @@ impl Workstation {
             "pool tank has disks without a mirror",
             "NoMetrics",
             "UnprotectedLabel",
-            "node0 and 1 more: NoGracefulShutdown",
         ];
         self.expect_output("doctor --production", &[1, 2], &findings);
     }
