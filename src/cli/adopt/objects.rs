@@ -2,6 +2,7 @@
 
 use super::{State, restored};
 use crate::agent::adopt::BackingDataset;
+use crate::model::marks::YES;
 use crate::model::object::Object;
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::{Admission, Volume, VolumeStatus, WriteProtect};
@@ -70,8 +71,11 @@ impl Adopter {
         snapshots: &impl Objects<Snapshot>,
         snapshot: &Snapshot,
     ) -> Result<Outcome, store::Error> {
+        // An object is created without its status. Without the mark, a running agent would take a snapshot of today's data for it.
+        let mut marked = snapshot.clone();
+        marked.metadata.annotations.had_data = Some(YES.to_owned());
         let compare = |stored: Option<&Snapshot>| match stored {
-            None => Action::Write(None, Box::new(snapshot.clone())),
+            None => Action::Write(None, Box::new(marked.clone())),
             Some(stored) => compare_snapshots(snapshot, stored),
         };
         self.converge(snapshots, &snapshot.metadata.name, compare)
@@ -509,6 +513,24 @@ mod tests {
         let refused = adopt(&store, WRITE_REPLICAS, &other).await;
         assert!(refused.reason.unwrap().contains("not its dataset"));
         assert_eq!(stored(&store).await, before);
+    }
+
+    #[tokio::test]
+    async fn an_adopted_snapshot_never_looks_like_a_request_for_a_new_one() {
+        let (_dir, store) = store();
+        let mut snapshot = full::snapshot("s");
+        snapshot.metadata.annotations = Default::default();
+        snapshot.metadata.labels = Default::default();
+        snapshot.status.was_ready = true;
+        let mut watch = store.snapshots().watch(None);
+        WRITE
+            .adopt_snapshot(store.snapshots(), &snapshot)
+            .await
+            .unwrap();
+        let Some(store::Change::Stored(first)) = watch.next().await else {
+            panic!("nothing was stored");
+        };
+        assert!(first.metadata.had_data());
     }
 
     #[tokio::test]
