@@ -194,6 +194,15 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn delete(&self, object: &T) -> impl Future<Output = Result<(), Error>> + Send;
     /// Watches all objects (`None`) or one, from now on. A state that cannot be parsed is reported and skipped.
     fn watch(&self, name: Option<&str>) -> Watch<T>;
+    /// Reads an object, and watches it. The watch reports its removal, however soon that comes.
+    fn get_and_watch(
+        &self,
+        name: &str,
+    ) -> impl Future<Output = Result<(Option<T>, Watch<T>), Error>> + Send {
+        let watch = self.watch(Some(name));
+        let found = self.get(name);
+        async move { Ok((found.await?, watch)) }
+    }
 }
 
 /// A store with all kinds of objects that controller and agents share.

@@ -86,8 +86,8 @@ impl<S: Store> Controller<S> {
         deadline: Instant,
     ) -> Result<(), Error> {
         let snapshots = self.store.snapshots();
-        let mut watch = snapshots.watch(Some(object));
-        let Some(snapshot) = within(deadline, snapshots.get(object)).await? else {
+        let (Some(snapshot), mut watch) = within(deadline, snapshots.get_and_watch(object)).await?
+        else {
             return Ok(());
         };
         if !is_wanted(&snapshot)? {

@@ -26,8 +26,7 @@ impl<S: Store> Controller<S> {
         deadline: Instant,
     ) -> Result<(), Error> {
         let volumes = self.store.volumes();
-        let mut watch = volumes.watch(Some(handle));
-        let mut found = within(deadline, volumes.get(handle)).await?;
+        let (mut found, mut watch) = within(deadline, volumes.get_and_watch(handle)).await?;
         if found
             .as_ref()
             .is_some_and(|volume| self.is_being_released(volume))

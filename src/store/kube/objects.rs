@@ -161,7 +161,20 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
 
     fn watch(&self, name: Option<&str>) -> Watch<T> {
         let (endpoint, closed) = (self.endpoint.clone(), self.open.subscribe());
-        watch::start(&self.runtime, endpoint, name, closed)
+        watch::start(&self.runtime, endpoint, name, None, closed)
+    }
+
+    /// A watch begins with a list, and a whole deletion can take less time than that. So the watch is told what was there.
+    async fn get_and_watch(&self, name: &str) -> Result<(Option<T>, Watch<T>), Error> {
+        let found = self.get(name).await?;
+        let watch = watch::start(
+            &self.runtime,
+            self.endpoint.clone(),
+            Some(name),
+            found.as_ref(),
+            self.open.subscribe(),
+        );
+        Ok((found, watch))
     }
 }
 

@@ -33,19 +33,27 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// HTTP status if the server no longer has the version from which the watch should resume.
 const GONE: u16 = 410;
 
-/// Watches all objects or one. The watch ends with the store (`closed`), or when its receiver is dropped.
+/// Watches all objects or one. The watch ends with the store (`closed`), or when its receiver is dropped. If `known` is
+/// gone before the watch has begun, that is reported too.
 pub(super) fn start<T: Resource>(
     runtime: &Handle,
     endpoint: Arc<Endpoint<T>>,
     name: Option<&str>,
+    known: Option<&T>,
     mut closed: Receiver<()>,
 ) -> Watch<T> {
+    let known = known.map(Object::metadata).map(|known| {
+        (
+            known.name.clone(),
+            (known.uid.clone(), known.resource_version.clone()),
+        )
+    });
     let (sender, receiver) = mpsc::unbounded_channel();
     let mut task = WatchTask::new(Changes {
         endpoint,
         name: name.map(str::to_owned),
         sender: sender.clone(),
-        last: LastReported::default(),
+        last: LastReported(known.into_iter().collect()),
     });
     runtime.spawn(async move {
         tokio::select! {
@@ -321,7 +329,9 @@ mod tests {
 
     use super::*;
     use crate::model::volume::Volume;
+    use crate::store::Objects as _;
     use crate::store::conformance::{unreadable_status, volume};
+    use crate::store::kube::objects::KubeObjects;
 
     fn object(name: &str, uid: &str, version: &str) -> Value {
         let mut volume = volume(name);
@@ -468,6 +478,16 @@ mod tests {
             assert!(received[1].contains("resourceVersion=100"), "{received:?}");
             assert!(!received[2].contains("watch=true"), "{received:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_removal_before_the_first_list_is_reported() {
+        let (client, _) = server(vec![object("v", "1", "30"), list("40", &[])], vec![]);
+        let volumes = KubeObjects::<Volume>::new(&client, "ns");
+        let (found, mut watch) = volumes.get_and_watch("v").await.unwrap();
+        assert!(found.is_some());
+        let change = timeout(Duration::from_secs(10), watch.next()).await;
+        assert_eq!(describe(change.unwrap().unwrap()), "v gone");
     }
 
     #[tokio::test]
