@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tonic::Code;
 use zvolt_bench::job::RAW;
-use zvolt_lab::fleet::Member;
+use zvolt_lab::fleet::{Member, STORE};
 use zvolt_lab::openbao::{Mode, OpenBao, ROOT_TOKEN};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
@@ -257,6 +257,38 @@ fn a_snapshot_of_a_deleted_source_is_restored_after_a_promotion_and_a_change_of_
     assert_eq!(restored.read("node0"), sum);
     restored.unmount_and_delete_by(&fleet.controller, "node0");
     fleet.controller.delete_snapshot(&snapshot).unwrap();
+    assert_eq!(server.keys(), [""; 0]);
+    fleet.assert_clean();
+}
+
+/// The same for a source that comes back from the trash in between.
+#[test]
+fn a_source_from_the_trash_is_read_after_a_promotion_and_a_change_of_its_key() {
+    let (server, fleet) = start();
+    let on_host = |command: &str| fleet.vm("storage0").ok(command).unwrap();
+    let source = fleet.create(&encrypted("pvc-source"));
+    let clone = make_from(
+        &fleet,
+        &encrypted("pvc-clone"),
+        ContentSource::Volume(&source.id),
+    );
+    source.attach_and_mount("node0");
+    let sum = source.write("node0");
+    source.unmount_and_detach("node0");
+    on_host("zfs snapshot tank/csi/block/pvc-source@theirs");
+    fleet.controller.delete(&source.id).unwrap();
+    Wait::seconds(90).until("the clone is promoted", || {
+        on_host("zfs get -H -o value origin tank/csi/block/pvc-clone").trim() == "-"
+    });
+    on_host(&format!(
+        "zvolt trash restore pvc-source --store {STORE} && zfs destroy tank/csi/block/pvc-source@theirs"
+    ));
+    clone.modify("keyRotation", "2026-12").unwrap();
+    clone.delete();
+
+    source.attach_and_mount("node0");
+    assert_eq!(source.read("node0"), sum);
+    source.unmount_and_delete_by(&fleet.controller, "node0");
     assert_eq!(server.keys(), [""; 0]);
     fleet.assert_clean();
 }

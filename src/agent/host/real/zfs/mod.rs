@@ -240,6 +240,9 @@ impl Datasets for KernelHost {
                 self.when_released(|| self.zfs.rollback_to(snapshot))
             }
             DatasetAct::Rename { from, to } => {
+                if is_renamed(from) && !is_renamed(to) {
+                    self.unload_former_key(from)?;
+                }
                 match names::is_filesystem(to) {
                     _ if is_renamed(to) => {}
                     true => self.ensure_filesystem_parent(names::base_of(to))?,

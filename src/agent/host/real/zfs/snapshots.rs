@@ -155,6 +155,19 @@ impl KernelHost {
         Ok(())
     }
 
+    /// Unloads the key that a dataset in the trash still has from its time as an encryption root. Once it is a volume again, that would
+    /// take its device away.
+    pub(super) fn unload_former_key(&self, name: &str) -> Result<(), Failure> {
+        let root = self.dataset(name)?.and_then(|found| found.encryption_root);
+        let Some(root) = root.filter(|root| root != name) else {
+            return Ok(());
+        };
+        self.zfs.unload_key(name).map_err(|error| match error {
+zfs::Error::Busy { .. } => Failure::transient(reason::BUSY, format!("it comes back when {root} and its clones have let go of its former key: stop their pods for a moment")),
+error => zfs_failure(error),
+})
+    }
+
     fn promote(&self, from: &str, clone: &str) -> Result<(), Failure> {
         // Lock the key, because the clone may become the encryption root, which would confuse a concurrent key rotation.
         let _lock = self.lock_key_of(clone)?;
