@@ -162,10 +162,15 @@ impl KernelHost {
         let Some(root) = root.filter(|root| root != name) else {
             return Ok(());
         };
-        self.zfs.unload_key(name).map_err(|error| match error {
-zfs::Error::Busy { .. } => Failure::transient(reason::BUSY, format!("it comes back when {root} and its clones have let go of its former key: stop their pods for a moment")),
-error => zfs_failure(error),
-})
+        match self.zfs.unload_key(name) {
+            Err(zfs::Error::Busy { .. }) => {
+                let message = format!(
+                    "{root} or one of its clones still uses its former key: stop their pods for a moment"
+                );
+                Err(Failure::transient(reason::BUSY, message))
+            }
+            outcome => outcome.map_err(zfs_failure),
+        }
     }
 
     fn promote(&self, from: &str, clone: &str) -> Result<(), Failure> {
