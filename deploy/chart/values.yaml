@@ -185,6 +185,9 @@ agent:
   healthPort: 9814
   # To how many percent of a pool the sizes of its volumes may add up, such as 150 (docs/space.md). 0 sets no limit.
   overcommitLimit: 0
+  # Whether a small pod on each host with data keeps autoscalers and Cluster API from removing it (docs/maintenance.md). `auto` is on
+  # with `unattended`, unless admissionPolicy is off: without that, the controller could create any pod in the release's namespace.
+  guard: auto
   # Additional options for `zvolt agent`.
   extraArgs: []
   # The CPU request decides the agent's share of a busy host (docs/kubernetes.md).

@@ -146,6 +146,9 @@ Example, on every machine that uses volumes:
 
 Needs root and the kernel module nvme-tcp.")]
     Node(serve::options::NodeCommand),
+    /// Wait for a signal, in the pod that guards a storage host
+    #[command(hide = true)]
+    Guard,
     /// Rebuild or update the Volume and Snapshot objects from this host's pools. Use it after losing a cluster, moving a pool or
     /// running zpool reguid, or to switch to a replica
     #[command(after_help = "\
@@ -348,6 +351,7 @@ pub fn run() -> ExitCode {
         Command::Controller(options) => serve::controller(options).map(served::report),
         Command::Agent(options) => serve::agent(*options).map(served::report),
         Command::Node(options) => serve::node(options).map(served::report),
+        Command::Guard => serve::guard().map(served::report),
         Command::Adopt(options) => adopt::run(&options),
         Command::Import(options) => import::run(&options),
         Command::Pool(options) => pool::run(&options),

@@ -113,6 +113,9 @@ pub mod reason {
         /// A volume, a replica or a snapshot cannot leave a [drained host](moving-volumes.md), or not yet.
         DRAIN_INCOMPLETE = "DrainIncomplete", on "StorageNode",
             remedy "read the message; `zvolt host drain` lists everything that stays";
+        /// A storage host with data was cordoned, so it may be about to be [rebooted or removed](maintenance.md#automatic-reboots-and-removals).
+        HOST_CORDONED = "StorageHostCordoned", on "Node",
+            remedy "nothing for a reboot; before a removal, run `zvolt host drain`";
         /// A pool is not imported any more.
         POOL_MISSING = "PoolMissing", on "StorageNode",
             remedy "import it: `zpool import`";
@@ -439,6 +442,19 @@ pub fn still_held<'a>(
     subjects
         .map(|subject| Event::warning("Release", reason::STILL_HELD, note.clone(), subject))
         .collect()
+}
+
+/// The Event for a cordoned Node that has data of the driver in this namespace.
+pub fn host_cordoned(node: &str, uid: &str, namespace: &str) -> Event {
+    let note = format!(
+        "its pools hold volumes, whose pods wait while it is down. Before you remove it, run zvolt host drain {node} --namespace {namespace}"
+    );
+    let subject = Subject {
+        kind: Kind::Node,
+        name: node.to_owned(),
+        uid: uid.to_owned(),
+    };
+    Event::warning("Guard", reason::HOST_CORDONED, note, subject)
 }
 
 /// The Event for a pod that waits for a volume, with direct attach.

@@ -16,6 +16,7 @@ pub(crate) mod error;
 pub mod event;
 pub mod failover_check;
 pub mod forgotten;
+pub mod guards;
 pub mod healing;
 pub mod host_access;
 pub mod io_limits;

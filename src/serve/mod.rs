@@ -217,6 +217,10 @@ pub fn controller(options: options::Controller) -> Result<Ended> {
             let store = store.clone();
             tokio::spawn(async move { store.publish_portals(&name).await });
         }
+        if let Some(name) = options.guard_template {
+            let store = store.clone();
+            tokio::spawn(async move { store.guard_hosts(&name).await });
+        }
         tokio::spawn(follow_owners(store.clone()));
         // The chart lets the controller delete pods only with one of these options.
         let deletes_pods = options.heal || options.failover_after.is_some();
@@ -343,6 +347,14 @@ pub fn agent(options: options::Agent) -> Result<Ended> {
         }
         tokio::spawn(scratch::keep_sweeping());
         server.run(signals, Some(agent), side_services).await
+    })
+}
+
+/// Waits for a signal, which is all that a [guard](crate::model::guards) does.
+pub fn guard() -> Result<Ended> {
+    run_until_signal(async |signals| {
+        signals.next().await;
+        Ok(())
     })
 }
 

@@ -46,3 +46,9 @@ request.userInfo.username.startsWith("{{ $prefix }}")
 {{- end }}
 {{- $taken | compact | uniq | join " " }}
 {{- end }}
+
+{{/* Not empty if storage hosts with data get a guard. Values that an upgrade reuses may be older than this one. */}}
+{{- define "zvolt.has-guards" -}}
+{{- $wanted := toString (dig "guard" "auto" .Values.agent) }}
+{{- if or (eq $wanted "true") (and (eq $wanted "auto") .Values.admissionPolicy.enabled (include "zvolt.is-unattended" .)) }}yes{{ end }}
+{{- end }}

@@ -125,6 +125,9 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env: {{- include "zvolt.log" . | nindent 12 }}
+            {{- if include "zvolt.has-guards" . }}
+            - {name: ZVOLT_GUARD_TEMPLATE, value: zvolt-guard}
+            {{- end }}
             {{- if $hasChangedBlocks }}
             - {name: ZVOLT_CHANGED_BLOCKS, value: "true"}
             {{- end }}

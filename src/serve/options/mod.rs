@@ -73,6 +73,9 @@ pub struct Controller {
     /// exist. Default: none
     #[arg(long, value_name = "NAME", env = "ZVOLT_PORTALS_CONFIG_MAP", value_parser = parse_config_map)]
     pub portals_config_map: Option<String>,
+    /// PodTemplate of the pods that keep autoscalers and Cluster API from removing storage hosts with data. Default: no such pods
+    #[arg(long, value_name = "NAME", env = "ZVOLT_GUARD_TEMPLATE", value_parser = parse_config_map)]
+    pub guard_template: Option<String>,
     /// Turn on direct attach, and listen for the nodes' channel connections on this address (:PORT means every address). A node
     /// then gets access as soon as a pod is bound to it, without Kubernetes' attach step. Needs the Service, Secret and ConfigMap
     /// named zvolt-channel. Default: off

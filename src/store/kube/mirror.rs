@@ -70,7 +70,7 @@ impl KubeStore {
         self.mirror(&target, Detail::Whole, of_item, copy).await;
     }
 
-    async fn mirror<T: PartialEq + Send + Sync>(
+    pub(super) async fn mirror<T: PartialEq + Send + Sync>(
         &self,
         target: &str,
         detail: Detail,
@@ -108,7 +108,7 @@ struct Mirror<T, F> {
 
 impl<T: PartialEq + Send + Sync, F: Fn(&Value) -> T + Send + Sync> Follower for Mirror<T, F> {
     type Item = Value;
-    const KIND: &'static str = "list for access keys";
+    const KIND: &'static str = "mirrored list";
 
     async fn list(&mut self, _: &str) -> Result<String, Error> {
         let (mut all, mut next) = (BTreeMap::new(), String::new());

@@ -13,6 +13,7 @@ mod cluster;
 #[cfg(test)]
 pub(crate) mod definitions;
 mod events;
+mod guards;
 mod imports;
 mod leases;
 mod mirror;

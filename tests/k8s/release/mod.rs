@@ -6,6 +6,7 @@ mod classes;
 mod events;
 mod external_hosts;
 pub(crate) mod fixture;
+mod guards;
 mod install;
 mod modes;
 mod policies;

@@ -71,7 +71,7 @@ impl Release {
         format!("/apis/apps/v1/namespaces/{namespace}/{plural}/{name}")
     }
 
-    fn core(&self, path: &str) -> String {
+    pub(super) fn core(&self, path: &str) -> String {
         format!("/api/v1/namespaces/{}/{path}", self.namespace)
     }
 

@@ -1,0 +1,142 @@
+//! The guards of storage hosts, kept by two controllers with the rights that the chart gives them.
+
+use serde_json::{Value, json};
+use zvolt::store::kube::{KubeStore, Reporter};
+
+use super::fixture::{PROPAGATION, Release, chart_folder, kubeconfig_of};
+use crate::plane::Api;
+
+impl Release {
+    /// Waits until exactly these pods are not terminating.
+    async fn wait_for_guards(&self, expected: &[&str]) {
+        let look = || async {
+            let pods = self.api.get(&self.core("pods")).await;
+            let pods = pods["items"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|pod| &pod["metadata"]);
+            let names = Vec::from_iter(
+                pods.filter(|pod| pod["deletionTimestamp"].is_null())
+                    .map(|pod| pod["name"].clone()),
+            );
+            if names == expected {
+                Ok(())
+            } else {
+                Err(names)
+            }
+        };
+        PROPAGATION
+            .until_async(&format!("the guards are {expected:?}"), look)
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_has_a_guard_through_a_drain_and_an_upgrade_until_its_last_volume_is_gone() {
+    let release = Release::install("guards").await;
+    let api = &release.api;
+    for name in ["used", "empty"] {
+        api.send(
+            "POST",
+            "/api/v1/nodes",
+            &json!({"metadata": {"name": name}}),
+        )
+        .await;
+    }
+    release.volume("data", "used").await;
+    release.volume("other", "beside-the-cluster").await;
+    let kubeconfig = kubeconfig_of(&release.token("controller").await);
+    for name in ["first", "second"] {
+        let store = KubeStore::open(release.namespace, Some(&kubeconfig))
+            .await
+            .unwrap()
+            .with_events(Reporter::controller(name.into()));
+        tokio::spawn(async move { store.guard_hosts("zvolt-guard").await });
+    }
+    release.wait_for_guards(&["zvolt-guard-used-0"]).await;
+
+    api.send(
+        "PATCH",
+        "/api/v1/nodes/used",
+        &json!({"spec": {"unschedulable": true}}),
+    )
+    .await;
+    let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "zvolt-guard-used-0"}});
+    api.send(
+        "POST",
+        &release.core("pods/zvolt-guard-used-0/eviction"),
+        &eviction,
+    )
+    .await;
+    release.wait_for_guards(&["zvolt-guard-used-1"]).await;
+    let events = "/api/v1/events?fieldSelector=reason=StorageHostCordoned";
+    let is_told = || async {
+        api.get(events)
+            .await
+            .to_string()
+            .contains("zvolt host drain used")
+    };
+    PROPAGATION
+        .until_async("the Node has an Event", is_told)
+        .await;
+
+    release.helm(
+        "upgrade",
+        &[&chart_folder(), "--reuse-values", "--set=image.tag=next"],
+    );
+    release.wait_for_guards(&["zvolt-guard-used-2"]).await;
+
+    release.delete(&release.target("volumes/data")).await;
+    release.wait_for_guards(&[]).await;
+    for name in ["used", "empty"] {
+        release.delete(&format!("/api/v1/nodes/{name}")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_controller_can_create_no_pod_with_privileges_or_secrets() {
+    let release = Release::install("only-guards").await;
+    let controller = Api::with_token(&release.token("controller").await).await;
+    let template = release
+        .api
+        .get(&release.core("podtemplates/zvolt-guard"))
+        .await;
+    let create = async |at: &str, key: &str, value: &Value| {
+        let mut pod = json!({"metadata": {"name": "pod"}, "spec": template["template"]["spec"]});
+        pod["spec"].pointer_mut(at).unwrap()[key] = value.clone();
+        controller
+            .try_send("POST", &release.core("pods?dryRun=All"), Some(&pod))
+            .await
+    };
+    let secret = json!({"secretKeyRef": {"name": "keys", "key": "tank"}});
+    for (at, key, value) in [
+        ("", "hostPID", json!(true)),
+        ("", "serviceAccountName", json!("zvolt-agent")),
+        ("", "automountServiceAccountToken", json!(true)),
+        (
+            "",
+            "volumes",
+            json!([{"name": "root", "hostPath": {"path": "/"}}]),
+        ),
+        (
+            "/containers/0",
+            "securityContext",
+            json!({"privileged": true, "runAsNonRoot": true}),
+        ),
+        (
+            "/containers/0",
+            "env",
+            json!([{"name": "KEY", "valueFrom": secret}]),
+        ),
+    ] {
+        let look = || async {
+            match create(at, key, &value).await {
+                Err(refusal) if refusal.message.contains("only guards") => Ok(()),
+                other => Err(other),
+            }
+        };
+        PROPAGATION.until_async(key, look).await;
+    }
+    create("", "nodeName", &json!("storage0")).await.unwrap();
+}
