@@ -140,6 +140,26 @@ impl Kubectl {
         kubeconfig.chain(named).collect()
     }
 
+    /// The same options for Helm; `None` if it lacks one of them.
+    pub(super) fn helm_options(&self) -> Option<Vec<OsString>> {
+        let mut options = Vec::new();
+        if let Some(file) = &self.kubeconfig {
+            options.extend(["--kubeconfig".into(), file.into()]);
+        }
+        for (name, values) in [
+            ("context", self.context.as_slice()),
+            ("as-user", self.as_user.as_slice()),
+            ("as-group", self.as_group.as_slice()),
+        ] {
+            options.extend(
+                values
+                    .iter()
+                    .map(|value| OsString::from(format!("--kube-{name}={value}"))),
+            );
+        }
+        (self.cluster.is_none() && self.user.is_none()).then_some(options)
+    }
+
     fn run(&self, arguments: &[&str], stderr: Stdio, limit: Duration) -> Result<Finished, Failure> {
         run_within(self.command(arguments, stderr), limit)
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 use super::lists::{self, Kind, Lists};
@@ -155,6 +156,18 @@ impl Cluster {
     /// Whether an object of this kind that is not here is known not to exist.
     pub(super) fn knows_all(&self, kind: Kind) -> bool {
         !self.gaps.contains_key(&kind) && self.unreadable.iter().all(|u| u.plural != kind.name)
+    }
+
+    /// The volumes, for a decision that must miss none.
+    pub(super) fn all_volumes(&self) -> Result<impl Iterator<Item = &Volume>> {
+        if let Some(why) = self.gaps.get(&lists::VOLUMES) {
+            bail!("cannot list the volumes: {why}");
+        }
+        ensure!(
+            self.knows_all(lists::VOLUMES),
+            "some volumes cannot be read: see kubectl zvolt status"
+        );
+        Ok(self.volumes.values())
     }
 
     /// The seconds since a time; 0 if it is unknown or in the future.

@@ -1,9 +1,10 @@
 //! `kubectl zvolt`: the commands that this program has when it is started under the name `kubectl-zvolt`. They run on a workstation, and
-//! change nothing in the cluster, except for `trash` and `trim`.
+//! change nothing in the cluster, except for `attach-mode`, `trash` and `trim`.
 //!
 //! `client` runs kubectl, and `lists` reads objects with it. `cluster` holds what was read. `views`, `problems` and `subject` are pure
 //! functions of that. `machines` runs a command in the driver's pods, for `examine` and `bundle`.
 
+mod attach_mode;
 mod bundle;
 mod client;
 mod cluster;
@@ -14,6 +15,7 @@ mod lists;
 mod machines;
 mod mounts;
 mod objects;
+mod patience;
 mod ports;
 mod problems;
 mod production;
@@ -26,6 +28,7 @@ mod tests;
 mod trash;
 mod trim;
 mod views;
+mod wait;
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -53,9 +56,9 @@ const PROGRAM: &str = "kubectl-zvolt";
     version,
     max_term_width = 100,
     after_help = "\
-Without a command, it runs status. Only trim, trash restore and trash purge change anything, and no
-command reads a Secret. They need kubectl, and use its configuration and its login. docs/kubectl.md
-lists the rights that they need."
+Without a command, it runs status. Only attach-mode, trim, trash restore and trash purge change
+anything. All commands need kubectl, and use its configuration and its login. docs/kubectl.md lists
+the rights that they need."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -152,6 +155,22 @@ A trim that takes longer than --request-timeout goes on.
 Exit status: 0 each volume is trimmed or exempt, 1 one was skipped or is still running, 4 there is no
 such object.")]
     Trim(trim::Options),
+    /// Wait until a drained node has released its volumes, so that it can be switched off
+    #[command(after_help = "\
+Example:
+  kubectl drain node0 --ignore-daemonsets --delete-emptydir-data && kubectl zvolt wait node0
+
+Exit status: 1 the time is up, 4 there is no such node.")]
+    Wait(wait::Options),
+    /// Change between direct attach and the attacher while pods run
+    #[command(after_help = "\
+Examples:
+  kubectl zvolt attach-mode direct --chart deploy/chart
+  kubectl zvolt attach-mode attacher --chart deploy/chart \\
+    --restart-kubelet 'ssh root@$NODE systemctl restart kubelet'
+
+Needs helm, and the rights to upgrade the release. If it is interrupted, run it again.")]
+    AttachMode(attach_mode::Options),
     /// Collect versions, objects, Events, logs, checks and traces in an archive for a bug report, without secrets
     #[command(after_help = "\
 Examples:
@@ -211,6 +230,8 @@ pub(super) fn run() -> Exit {
         Command::Explain(options) => examine::explain(&common, &options),
         Command::Doctor(options) => examine::doctor(&common, &options),
         Command::Trim(options) => trim::run(&common, &options),
+        Command::Wait(options) => wait::run(&common, &options),
+        Command::AttachMode(options) => attach_mode::run(&common, &options),
         Command::Bundle(options) => bundle::run(&common, &options),
     };
     outcome.unwrap_or_else(|error| {

@@ -3,6 +3,7 @@
 mod access;
 mod accounts;
 mod classes;
+mod commands;
 mod events;
 mod external_hosts;
 pub(crate) mod fixture;

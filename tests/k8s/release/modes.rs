@@ -8,20 +8,20 @@ use zvolt_lab::chart::Helm;
 use super::fixture::{Release, chart_folder};
 use crate::plane::plane;
 
-const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
-const NODE: &str = "worker";
+pub(super) const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
+pub(super) const NODE: &str = "worker";
 const INITIATOR: &str = "nqn.2014-08.org.example:worker";
-const VOLUME: &str = "data";
+pub(super) const VOLUME: &str = "data";
 const DELETE_DRIVER: &str = "All else is ready, but attachRequired of the CSIDriver is immutable";
 
 #[derive(Clone, Copy)]
-enum Admission {
+pub(super) enum Admission {
     ByAttacher,
     Direct,
     Ending,
 }
 
-fn driver() -> String {
+pub(super) fn driver() -> String {
     format!("/apis/storage.k8s.io/v1/csidrivers/{DRIVER_NAME}")
 }
 
@@ -76,7 +76,7 @@ impl Release {
     }
 
     /// The mode by what Kubernetes and the driver's programs are told.
-    async fn mode(&self) -> &'static str {
+    pub(super) async fn mode(&self) -> &'static str {
         let has = async |plural, name, option| {
             let workload = self.api.get(&self.workload(plural, name)).await;
             workload["spec"].to_string().contains(option)
@@ -98,12 +98,12 @@ impl Release {
         deleted.unwrap();
     }
 
-    async fn set_status(&self, target: &str, status: Value) {
+    pub(super) async fn set_status(&self, target: &str, status: Value) {
         let (target, body) = (format!("{target}/status"), json!({"status": status}));
         self.api.send("PATCH", &target, &body).await;
     }
 
-    async fn admit(&self, admission: Admission) {
+    pub(super) async fn admit(&self, admission: Admission) {
         let mut entry = json!({
             "nodeName": NODE, "initiatorID": INITIATOR, "attachedAt": "2026-01-01T00:00:00Z",
         });
@@ -119,7 +119,7 @@ impl Release {
     }
 
     /// Writes the VolumeAttachment, as the attach-detach controller and csi-attacher do.
-    async fn attach(&self, status: Value) {
+    pub(super) async fn attach(&self, status: Value) {
         let object = json!({
             "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": attachment()},
             "spec": {"attacher": DRIVER_NAME, "nodeName": NODE, "source": {"persistentVolumeName": VOLUME}},
@@ -129,7 +129,7 @@ impl Release {
             .await;
     }
 
-    async fn detach(&self) {
+    pub(super) async fn detach(&self) {
         self.delete(&format!("{ATTACHMENTS}/{}", attachment()))
             .await;
     }

@@ -52,6 +52,8 @@ pub const SIDECARS_IN: &str = "ZVOLT_K8S_SIDECARS";
 pub const SNAPSHOT_MANIFESTS_IN: &str = "ZVOLT_K8S_SNAPSHOT_MANIFESTS";
 /// The variable with the folder of [`METADATA_SIDECAR`], [`METADATA_VERIFIER`] and [`METADATA_DEFINITIONS`].
 pub const METADATA_IN: &str = "ZVOLT_K8S_SNAPSHOT_METADATA";
+/// The variable with the folder of kubectl.
+pub const KUBECTL_IN: &str = "ZVOLT_K8S_KUBECTL";
 /// The variable with the folder of kubelet.
 pub const KUBELET_IN: &str = "ZVOLT_K8S_KUBELET";
 /// The variable with the folder of [`SUITE`].

@@ -18,12 +18,13 @@ use zvolt_support::{host, progress};
 
 use crate::chart::{HELM_IN, Helm};
 use crate::control_plane::{
-    CONTROLLERS_IN, DATA, IMAGES, KUBELET_IN, METADATA_IN, PROGRAMS_IN, RUNC, RUNTIME_IN,
-    SIDECARS_IN, SNAPSHOT_MANIFESTS_IN, SUITE_IN,
+    CONTROLLERS_IN, DATA, IMAGES, KUBECTL_IN, KUBELET_IN, METADATA_IN, PROGRAMS_IN, RUNC,
+    RUNTIME_IN, SIDECARS_IN, SNAPSHOT_MANIFESTS_IN, SUITE_IN,
 };
 use crate::install::{DRIVER, install_everywhere};
 use crate::kubernetes::programs::{
-    AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, METADATA, RUNTIMES, SERVERS, SIDECARS, SUITES,
+    ADMINISTRATION, AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, METADATA, RUNTIMES, SERVERS,
+    SIDECARS, SUITES,
 };
 use crate::kubernetes::{oldest, standing};
 use crate::machine::{large_machines, machines_that_fit};
@@ -76,6 +77,7 @@ pub(super) struct Needs {
     /// The image for the pods of those tests.
     agnhost: bool,
     tutorial: bool,
+    kubectl: bool,
     /// Large machines, and the driver as it is released, because the tests measure it.
     release: bool,
 }
@@ -113,6 +115,7 @@ impl Needs {
                     .any(has),
             agnhost: has("pods::suite::"),
             tutorial,
+            kubectl: has("release::commands::"),
             release: tutorial || (pods && test != standing::ENTRY) || measures(test),
         }
     }
@@ -193,6 +196,9 @@ pub(super) fn prepare(
     }
     if needs.changed_blocks {
         command.env(METADATA_IN, METADATA.ensure()?);
+    }
+    if needs.kubectl {
+        command.env(KUBECTL_IN, ADMINISTRATION.ensure()?);
     }
     if !needs.machines {
         return Ok(None);
