@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::attach_mode::verdict::Verdict;
 use super::cluster::Cluster;
 use super::lists::{Lists, Scope};
 use super::show::{FOR_PROBLEMS, Status};
@@ -14,6 +15,9 @@ use crate::model::names;
 pub fn kubectl(data: &[u8]) {
     let text: &str = &String::from_utf8_lossy(data);
     assert!(client::parse_timeout(text) != Ok(std::time::Duration::ZERO));
+    drop(Verdict::of_refusal(&format!(
+        "attach.mode cannot change from {text}"
+    )));
     let token = "0123456789abcdef0123456789abcdef";
     if !text.contains(token) {
         let log = redact::text(&format!("{text} /pvc-1.{token} {text}"));
