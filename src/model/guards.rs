@@ -70,16 +70,17 @@ pub fn plan(hosts: &BTreeSet<&str>, guards: &BTreeMap<String, Guard>, version: &
                 }),
         );
     }
+    let mut with_ended = BTreeSet::new();
     for (name, guard) in guards {
-        let is_due = match guard.state {
-            State::Active => {
-                !hosts.contains(&*guard.node)
-                    || successor_on(&guard.node).is_some_and(|other| other != guard)
+        // Cluster API waits for an ended pod too, but one is enough.
+        let is_needed = match successor_on(&guard.node) {
+            Some(successor) => successor == guard,
+            None => {
+                guard.state == State::Active
+                    || (guard.state == State::Ended && with_ended.insert(&guard.node))
             }
-            State::Ended => true,
-            State::Terminating => false,
         };
-        if is_due {
+        if guard.state != State::Terminating && !(is_needed && hosts.contains(&*guard.node)) {
             steps.push(Step::Delete {
                 name: name.clone(),
                 uid: guard.uid.clone(),
@@ -126,8 +127,8 @@ mod tests {
     fn a_guard_that_was_evicted_or_stopped_is_replaced_at_once() {
         assert_eq!(steps(&["a"], &[("new", Terminating)]), ["create a-1"]);
         assert_eq!(
-            steps(&["a"], &[("new", Ended)]),
-            ["create a-1", "delete a-0"]
+            steps(&["a"], &[("new", Ended); 2]),
+            ["create a-2", "delete a-1"]
         );
     }
 

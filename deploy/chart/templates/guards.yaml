@@ -25,7 +25,8 @@ template:
     {{- with .Values.imagePullSecrets }}
     imagePullSecrets: {{ toJson . }}
     {{- end }}
-    tolerations: [{operator: Exists}]
+    # Karpenter waits for no pod that tolerates its NoSchedule taint. Such taints do not stop a pod that names its node.
+    tolerations: [{operator: Exists, effect: NoExecute}]
     containers:
       - name: guard
         image: {{ include "zvolt.image" (dict "root" . "image" .Values.image) }}

@@ -74,6 +74,14 @@ async fn rule_04_the_command_deletes_no_attachment_before_its_admission_is_adopt
     assert_eq!(release.mode().await, "direct");
     assert_eq!(attachments().await, 0);
 
+    // A rollback fails at the CSIDriver, but replaces the controller.
+    release.attach(json!({"attached": true})).await;
+    release.try_helm("rollback", &["1"]).unwrap_err();
+    release.run_pod("deployments", "zvolt-controller").await;
+    release.plugin(&command, 1, "still runs without direct attach");
+    assert_eq!(attachments().await, 1);
+    release.delete(&release.core("pods/zvolt-controller")).await;
+
     // As after an interruption.
     release.delete(&driver()).await;
     release.plugin(&command, 0, "Done");

@@ -143,12 +143,12 @@ impl Release {
     }
 
     /// Creates a running pod of a workload's present template.
-    async fn run_pod(&self, plural: &str, name: &str) {
+    pub(super) async fn run_pod(&self, plural: &str, name: &str) {
         let workload = self.api.get(&self.workload(plural, name)).await;
         let template = &workload["spec"]["template"];
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "spec": template["spec"],
-            "metadata": {"name": name, "annotations": template["metadata"]["annotations"]},
+            "metadata": {"name": name, "labels": template["metadata"]["labels"], "annotations": template["metadata"]["annotations"]},
         });
         self.api.send("POST", &self.core("pods"), &pod).await;
         let pod = self.core(&format!("pods/{name}"));

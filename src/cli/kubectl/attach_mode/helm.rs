@@ -10,13 +10,13 @@ use serde_json::Value;
 use super::Mode;
 use super::verdict::Verdict;
 use crate::cli::kubectl::lists::Session;
-use crate::cli::kubectl::objects::text;
+use crate::cli::kubectl::objects::{items, text};
 use crate::model::DRIVER_NAME;
 
 const BY_HAND: &str = "change the mode in your values, by the steps in docs/direct-attach.md";
 
 pub(super) struct Release<'a> {
-    /// Whether its mode is `direct` or `switching`.
+    /// Whether its mode was `direct` or `switching` when it was found.
     pub(super) has_direct_attach: bool,
     name: String,
     chart: &'a str,
@@ -52,14 +52,19 @@ impl<'a> Release<'a> {
             .helm_options()
             .context("Helm has neither --cluster nor --user: use --context")?;
         options.push(namespace.into());
-        let get = |what| {
-            anyhow::Ok(serde_json::from_str::<Value>(&helm(
-                &options,
-                &["get", what, name, "--output=json"],
-            )?)?)
+        let get = |arguments: &[&str]| -> Result<Value> {
+            let output = helm(&options, &[arguments, &[name, "--output=json"]].concat())?;
+            Ok(serde_json::from_str(&output)?)
         };
-        let version = text(&get("metadata")?, "/version");
-        let for_attacher = for_attacher(&get("values")?);
+        // An upgrade goes by the last revision that has succeeded. 0 stands for the newest.
+        let history = get(&["history"])?;
+        let deployed = items(&history, "")
+            .iter()
+            .rfind(|found| found["status"] == "deployed");
+        let revision = deployed.and_then(|found| found["revision"].as_u64());
+        let revision = format!("--revision={}", revision.unwrap_or(0));
+        let version = text(&get(&["get", "metadata", &revision])?, "/version");
+        let for_attacher = for_attacher(&get(&["get", "values", &revision])?);
         // Helm ignores --version for a folder or a file.
         let shown = helm(
             &options,

@@ -16,9 +16,10 @@ use self::helm::Release;
 use self::verdict::Verdict;
 use super::Common;
 use super::client::{in_parallel, parse_timeout};
+use super::cluster::Cluster;
 use super::lists::{DRIVER_PODS, NODES, Scope, Session, VOLUMES};
 use super::machines::{self, Task};
-use super::objects::{Role, items, text};
+use super::objects::{DriverPod, Role, items, text};
 use super::patience::Patience;
 use crate::cli::Exit;
 use crate::model::DRIVER_NAME;
@@ -62,6 +63,7 @@ struct Change<'a> {
     options: &'a Options,
     session: Session<'a>,
     release: Release<'a>,
+    had_only_attacher: bool,
     patience: Patience,
     /// The nodes whose kubelets still have to be restarted.
     kubelets: BTreeSet<String>,
@@ -69,16 +71,25 @@ struct Change<'a> {
 
 pub(super) fn run(common: &Common, options: &Options) -> Result<Exit> {
     let session = common.connect()?;
+    let release = Release::find(&session, &options.chart)?;
+    // After a rollback, only the CSIDriver shows that direct attach was on.
+    let had_only_attacher = !release.has_direct_attach && attach_required(&session)? == Some(true);
     let mut change = Change {
         options,
-        release: Release::find(&session, &options.chart)?,
+        release,
+        had_only_attacher,
         session,
         patience: Patience::new(options.timeout),
         kubelets: BTreeSet::new(),
     };
     change.find_kubelets()?;
+    if options.mode == Mode::Direct && had_only_attacher {
+        // Even without volumes: only in this mode can the nodes show that they reach the controller.
+        change.reach(Mode::Switching)?;
+    }
     change.reach(options.mode)?;
     if options.mode == Mode::Direct {
+        change.wait_for_controllers()?;
         change.delete_attachments()?;
     }
     eprintln!(
@@ -106,7 +117,6 @@ impl Change<'_> {
                 }
                 Verdict::Switch => {
                     self.reach(Mode::Switching)?;
-                    self.release.has_direct_attach = true;
                     self.find_kubelets()?;
                 }
                 Verdict::DeleteDriver => self.delete_driver(mode)?,
@@ -119,7 +129,7 @@ impl Change<'_> {
 
     /// Finds the nodes that may have mounted a volume without Kubernetes' attach step.
     fn find_kubelets(&mut self) -> Result<()> {
-        if self.options.mode != Mode::Attacher || !self.release.has_direct_attach {
+        if self.options.mode != Mode::Attacher || self.had_only_attacher {
             return Ok(());
         }
         let cluster = self.session.read(&[VOLUMES], &Scope::All);
@@ -176,10 +186,7 @@ impl Change<'_> {
     /// Names a node that could start no pod with direct attach. The chart sees that only for nodes that have volumes.
     fn node_without_controller(&self) -> Result<Option<String>> {
         let session = &self.session;
-        let cluster = session.read(&[DRIVER_PODS, NODES], &Scope::All);
-        if let Some((kind, why)) = cluster.gaps.first_key_value() {
-            bail!("cannot list the {}: {why}", kind.name);
-        }
+        let cluster = self.read_drivers()?;
         let pods = cluster
             .driver_pods
             .iter()
@@ -205,18 +212,34 @@ impl Change<'_> {
         Ok(answers.into_iter().flatten().next())
     }
 
+    /// A controller without direct attach would fence the nodes of the VolumeAttachments that are deleted.
+    fn wait_for_controllers(&mut self) -> Result<()> {
+        let is_old = |pod: &DriverPod| {
+            pod.role == Role::Controller && pod.option("--direct-attach").is_none()
+        };
+        while let Some(old) = self.read_drivers()?.driver_pods.into_iter().find(is_old) {
+            self.patience.wait(&format!(
+                "Pod {} still runs without direct attach.",
+                old.name
+            ))?;
+        }
+        Ok(())
+    }
+
+    fn read_drivers(&self) -> Result<Cluster> {
+        let cluster = self.session.read(&[DRIVER_PODS, NODES], &Scope::All);
+        match cluster.gaps.first_key_value() {
+            Some((kind, why)) => bail!("cannot list the {}: {why}", kind.name),
+            None => Ok(cluster),
+        }
+    }
+
     /// Kubernetes may leave these for ever, and csi-attacher would admit their nodes again.
     fn delete_attachments(&self) -> Result<()> {
         const KIND: &str = "volumeattachments.storage.k8s.io";
         let kubectl = self.session.kubectl;
-        let is_required = kubectl.output(&[
-            "get",
-            "csidrivers.storage.k8s.io",
-            DRIVER_NAME,
-            "--output=jsonpath={.spec.attachRequired}",
-        ])?;
         ensure!(
-            is_required == "false",
+            attach_required(&self.session)? == Some(false),
             "another tool has put the old CSIDriver back: pause it, and run this command again"
         );
         let ours = format!(
@@ -236,4 +259,17 @@ impl Change<'_> {
         }
         Ok(())
     }
+}
+
+/// The field `attachRequired` of the CSIDriver; `None` if there is no such object.
+fn attach_required(session: &Session<'_>) -> Result<Option<bool>> {
+    let field = "--output=jsonpath={.spec.attachRequired}";
+    let found = session.kubectl.output(&[
+        "get",
+        "csidrivers.storage.k8s.io",
+        DRIVER_NAME,
+        "--ignore-not-found",
+        field,
+    ])?;
+    Ok(found.parse().ok())
 }
