@@ -65,6 +65,21 @@ spec:
       app.kubernetes.io/component: controller
 
 ---
+# Source: zvolt/templates/guards.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: zvolt-guard
+  namespace: zvolt-system
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+automountServiceAccountToken: false
+
+---
 # Source: zvolt/templates/rbac.yaml
 apiVersion: v1
 kind: ServiceAccount
@@ -3004,6 +3019,22 @@ rules:
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
 
 ---
+# Source: zvolt/templates/guards.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: zvolt-guard
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
+  - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
+
+---
 # Source: zvolt/templates/rbac.yaml
 # Events about claims, which can be in any namespace. The admission policy allows an agent only Events in its own name.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -3147,6 +3178,22 @@ subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
 
 ---
+# Source: zvolt/templates/guards.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: zvolt-guard
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-guard}
+subjects:
+  - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
+
+---
 # Source: zvolt/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -3260,6 +3307,23 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [services], resourceNames: [zvolt-channel], verbs: [get]}
   - {apiGroups: [""], resources: [secrets, configmaps], resourceNames: [zvolt-channel], verbs: [get, patch]}
+
+---
+# Source: zvolt/templates/guards.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: zvolt-guard
+  namespace: zvolt-system
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+rules:
+  - {apiGroups: [""], resources: [podtemplates], resourceNames: [zvolt-guard], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete]}
 
 ---
 # Source: zvolt/templates/rbac.yaml
@@ -3389,6 +3453,23 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: zvolt-0.1.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-channel}
+subjects:
+  - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
+
+---
+# Source: zvolt/templates/guards.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: zvolt-guard
+  namespace: zvolt-system
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-guard}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
 
@@ -3722,6 +3803,7 @@ spec:
           env:
             - {name: ZVOLT_LOG_FORMAT, value: text}
             - {name: RUST_LOG, value: "info"}
+            - {name: ZVOLT_GUARD_TEMPLATE, value: zvolt-guard}
           livenessProbe:
             httpGet: {path: /healthz, port: 9808}
             periodSeconds: 10
@@ -3847,6 +3929,54 @@ spec:
   # The driver has nothing to refresh in a running pod. It also requests no token of the pod, because tokens in the volume
   # context end up in logs.
   requiresRepublish: false
+
+---
+# Source: zvolt/templates/guards.yaml
+# The controller runs this pod on each storage host with data (docs/maintenance.md). It has no disruption budget, so that a drain
+# for a reboot ends.
+apiVersion: v1
+kind: PodTemplate
+metadata:
+  name: zvolt-guard
+  namespace: zvolt-system
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+template:
+  metadata:
+    labels:
+      app.kubernetes.io/name: zvolt
+      app.kubernetes.io/instance: zvolt
+      app.kubernetes.io/component: guard
+      cluster.x-k8s.io/drain: wait-completed
+      sidecar.istio.io/inject: "false"
+    annotations:
+      cluster-autoscaler.kubernetes.io/safe-to-evict: "false"
+      karpenter.sh/do-not-disrupt: "true"
+      linkerd.io/inject: disabled
+  spec:
+    serviceAccountName: zvolt-guard
+    automountServiceAccountToken: false
+    priorityClassName: system-node-critical
+    # Karpenter waits for no pod that tolerates its NoSchedule taint. Such taints do not stop a pod that names its node.
+    tolerations: [{operator: Exists, effect: NoExecute}]
+    containers:
+      - name: guard
+        image: localhost/zvolt:0.1.0
+        imagePullPolicy: IfNotPresent
+        args: [guard]
+        resources:
+          requests: {cpu: 1m, memory: 8Mi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+          runAsNonRoot: true
+          runAsUser: 65532
+          seccompProfile: {type: RuntimeDefault}
 
 ---
 # Source: zvolt/templates/admission.yaml
@@ -4113,6 +4243,42 @@ spec:
       reason: Forbidden
 
 ---
+# Source: zvolt/templates/guards.yaml
+# This namespace allows privileged pods and has the agents' Secrets. The controller must get at neither through a pod.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-guard
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: "zvolt-system"}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
+  matchConditions:
+    - name: by-the-controller
+      expression: request.userInfo.username == "system:serviceaccount:zvolt-system:zvolt-controller"
+  validations:
+    - expression: >-
+        object.spec.serviceAccountName == "zvolt-guard"
+        && !has(object.spec.volumes) && !has(object.spec.initContainers) && !has(object.spec.resourceClaims)
+        && !object.spec.?hostNetwork.orValue(false) && !object.spec.?hostPID.orValue(false) && !object.spec.?hostIPC.orValue(false)
+        && object.spec.containers.all(c,
+        !has(c.ports) && !has(c.envFrom) && c.?env.orValue([]).all(e, !e.?valueFrom.?secretKeyRef.hasValue())
+        && !has(c.lifecycle) && !has(c.startupProbe) && !has(c.readinessProbe) && !has(c.livenessProbe)
+        && c.?securityContext.?runAsNonRoot.orValue(false) && !c.?securityContext.?allowPrivilegeEscalation.orValue(true)
+        && !c.?securityContext.?capabilities.?add.hasValue())
+      message: the controller may create only guards, which have no privileges, volumes, ports or Secrets
+      reason: Forbidden
+
+---
 # Source: zvolt/templates/admission.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -4191,6 +4357,22 @@ metadata:
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   policyName: zvolt-data
+  validationActions: [Deny]
+
+---
+# Source: zvolt/templates/guards.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-guard
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  policyName: zvolt-guard
   validationActions: [Deny]
 
 ---

@@ -24,6 +24,9 @@ use super::patience::Patience;
 use crate::cli::Exit;
 use crate::model::DRIVER_NAME;
 
+const DRIVER_IS_BACK: &str =
+    "another tool has put the old CSIDriver back: pause it, and run this command again";
+
 /// Options of `kubectl zvolt attach-mode`.
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -64,6 +67,7 @@ struct Change<'a> {
     session: Session<'a>,
     release: Release<'a>,
     had_only_attacher: bool,
+    has_deleted_driver: bool,
     patience: Patience,
     /// The nodes whose kubelets still have to be restarted.
     kubelets: BTreeSet<String>,
@@ -78,6 +82,7 @@ pub(super) fn run(common: &Common, options: &Options) -> Result<Exit> {
         options,
         release,
         had_only_attacher,
+        has_deleted_driver: false,
         session,
         patience: Patience::new(options.timeout),
         kubelets: BTreeSet::new(),
@@ -173,6 +178,8 @@ impl Change<'_> {
         {
             return self.patience.wait(&reason);
         }
+        ensure!(!self.has_deleted_driver, DRIVER_IS_BACK);
+        self.has_deleted_driver = true;
         eprintln!("Replacing the CSIDriver.");
         self.session.kubectl.output(&[
             "delete",
@@ -240,7 +247,7 @@ impl Change<'_> {
         let kubectl = self.session.kubectl;
         ensure!(
             attach_required(&self.session)? == Some(false),
-            "another tool has put the old CSIDriver back: pause it, and run this command again"
+            DRIVER_IS_BACK
         );
         let ours = format!(
             "--output=jsonpath={{.items[?(@.spec.attacher==\"{DRIVER_NAME}\")].metadata.name}}"
