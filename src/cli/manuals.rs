@@ -50,7 +50,8 @@ mod tests {
         let directory = parent.path().join("man1");
         let options = Man { directory };
         write_pages(&options).unwrap();
-        for command in super::super::command().get_subcommands() {
+        let root = super::super::command();
+        for command in root.get_subcommands().filter(|one| !one.is_hide_set()) {
             let page = options
                 .directory
                 .join(format!("zvolt-{}.1", command.get_name()));
