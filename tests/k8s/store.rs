@@ -189,13 +189,19 @@ async fn a_watch_of_one_volume_requests_no_other() {
     store.volumes().create(volume("w")).await.unwrap();
     store.volumes().create(volume("v")).await.unwrap();
     assert!(matches!(watch.next().await, Some(Change::Stored(v)) if v.metadata.name == "v"));
-    let requests = plane().audited("store").unwrap();
-    let watches: Vec<_> = requests
-        .iter()
-        .map(|event| event["requestURI"].as_str().unwrap())
-        .filter(|uri| uri.contains("/one/volumes?") && uri.contains("watch=true"))
-        .collect();
-    assert!(!watches.is_empty());
+    // The volume may have come with the list, before the watch was requested.
+    let look = || async {
+        let requests = plane().audited("store").unwrap();
+        let watches = requests
+            .iter()
+            .map(|event| event["requestURI"].as_str().unwrap().to_owned())
+            .filter(|uri| uri.contains("/one/volumes?") && uri.contains("watch=true"));
+        accept(Vec::from_iter(watches), |watches| !watches.is_empty())
+    };
+    let watches = Wait::seconds(10)
+        .every_ms(20)
+        .until_async("the server has the watch", look)
+        .await;
     assert!(
         watches
             .iter()
