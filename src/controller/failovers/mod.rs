@@ -115,11 +115,13 @@ pub async fn record(
 }
 
 impl Requested {
-    /// Gives the volumes their new owners, as a controller would. This works even if the store has not kept the intent. Returns the
-    /// volumes that are left out, because they have changed since the request.
+    /// Gives the volumes their new owners, as a controller would. This works even if the intent could not be recorded. Returns the
+    /// volumes that are left out, because they have changed since the request, or it was cancelled.
     pub async fn reassign(&self, store: &impl Store) -> Result<Vec<String>, store::Error> {
+        let holder = self.intent.members.last().filter(|_| self.is_recorded);
+        let holder = holder.map(|holder| holder.name.as_str());
         // The administrator has only just said which hosts are off, so their reports are not consulted.
-        let volumes = reassign(store, &self.intent, &[], None).await?;
+        let volumes = reassign(store, &self.intent, &[], holder).await?;
         self.forget_pods(store, &[]).await?;
         Ok(Situation {
             intent: &self.intent,

@@ -374,6 +374,21 @@ async fn a_failover_cannot_be_cancelled_once_a_volume_has_its_new_owner() {
     assert_failed_over_once(&store).await;
 }
 
+#[tokio::test]
+async fn a_command_that_was_slow_does_not_begin_a_cancelled_failover() {
+    let store = Interrupted::with(volumes()).await;
+    let requested = ask(&store, &[]).await;
+    assert!(
+        cancel(&store, &Setting::default(), &all_of())
+            .await
+            .unwrap()
+    );
+    assert_eq!(requested.reassign(&store).await.unwrap(), ["a", "b", "c"]);
+    for volume in store.seen().await.volumes {
+        assert_eq!(volume.place(), place(0));
+    }
+}
+
 /// The volume after a failover to storage1, once storage0 has its new replica.
 fn failed_over(mut volume: Volume) -> Volume {
     let number = volume.relocate(&place(1), ArrivalKind::Failover).number;

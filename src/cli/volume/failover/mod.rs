@@ -35,6 +35,8 @@ use crate::model::volume::failover::Turn;
 use crate::ops::fault::{Side, kill_point};
 use crate::store::Store;
 
+const LEFT_OUT: &str = "it or its copy has changed meanwhile, or the failover was cancelled: to fail over, run this command again";
+
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// A volume handle, or NAMESPACE/CLAIM
@@ -225,10 +227,7 @@ async fn watch(
     let mut is_fine = pods::delete(store.cluster(), &first, output).await?;
     let judge =
         |handle: &str, now: Option<&Volume>| match left_out.iter().any(|name| name == handle) {
-            true => (
-                Stage::Failed,
-                "it or its copy has changed meanwhile: run this command again".to_owned(),
-            ),
+            true => (Stage::Failed, LEFT_OUT.to_owned()),
             false => judge(plan, handle, now),
         };
     let mut following = pin!(follow(store, handles, Some(options.timeout), output, judge));
