@@ -27,6 +27,13 @@ pub enum PoolEvent {
     ContentLost(String),
     /// The property `sync` of this dataset was set to another value than `always`, or is inherited now.
     SyncRelaxed(String),
+    /// A user property of a dataset was set.
+    UserPropertySet {
+        /// The dataset's full name.
+        dataset: String,
+        /// The property's name.
+        property: String,
+    },
     /// This dataset was rolled back to a snapshot.
     RolledBack(String),
     /// A pool has got a checkpoint.
@@ -136,6 +143,15 @@ impl Listener {
             return Ok(Some(PoolEvent::SyncRelaxed(dataset)));
         }
         let operation = text("history_internal_name").unwrap_or_default();
+        if operation == "set"
+            && let Some(change) = text("history_internal_str")
+            && let Some((property, _)) = change.split_once('=')
+            && property.contains(':')
+            && let Some(dataset) = text("history_dsname").filter(|name| !name.contains('@'))
+        {
+            let property = property.to_owned();
+            return Ok(Some(PoolEvent::UserPropertySet { dataset, property }));
+        }
         if operation == "spa checkpoint" {
             return Ok(Some(PoolEvent::Checkpoint));
         }

@@ -66,7 +66,10 @@ pub fn make_received_properties_local(backing: &BackingDataset) -> Result<(), Fa
             set.map_err(Failure::kernel)?;
         }
     }
-    write_user_properties(&zfs, &backing.dataset, backing.received.iter()).map_err(Failure::kernel)
+    // A running agent may rename or destroy the dataset once it is in the trash, and needs the record of its key for that.
+    let mut properties = Vec::from_iter(&backing.received);
+    properties.sort_by_key(|(key, _)| **key == property_name(ASIDE));
+    write_user_properties(&zfs, &backing.dataset, properties.into_iter()).map_err(Failure::kernel)
 }
 
 /// Takes over the counter of namespace IDs, and the notes that keep a key. Notes that order a destruction may be out of date (rule 15).

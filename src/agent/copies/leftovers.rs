@@ -3,12 +3,13 @@
 use zvolt_kernel::zfs::{Destroy, PoolState, Snapshot};
 
 use super::{Copies, busy, deadline};
-use crate::agent::host::aside::{Aside, Cause};
+use crate::agent::host::aside::Aside;
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::dataset::{Dataset, Format};
+use crate::agent::host::departures;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::property_name;
-use crate::agent::host::snapshots::{Owner, SnapshotAct, is_taken_for, owner};
+use crate::agent::host::snapshots::{Owner, SnapshotAct, is_named_in, owner};
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::keys::acts::{DatasetFate, KeyAct, OwnKey};
 use crate::agent::reconcile::Effects;
@@ -20,8 +21,6 @@ use crate::store::{Objects as _, Store, time};
 
 /// The note with the UID of the last withdrawn volume that a pool has dealt with.
 const LAST_WITHDRAWN: &str = "last-withdrawn";
-/// How long a withdrawn volume stays in the trash unless it is surely empty. A restored store can take one that was used for a new one.
-const KEPT_SECONDS: u64 = 7 * 86_400;
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
     /// Destroys the deleted snapshots that a move or a failover has brought back to the volume.
@@ -38,10 +37,8 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             .iter()
             .filter(|s| owner(s) == Owner::Object && !s.is_deferred)
         {
-            let guid = snapshot.guid.to_string();
-            let names_it = |record: &Deleted| matches!(record, Deleted::Snapshot(id) if *id == guid || is_taken_for(snapshot, id));
             // One whose object is in this pool goes with that, which also leaves its bookmark.
-            if records.iter().any(names_it) && self.snapshot_object(snapshot)?.is_none() {
+            if is_named_in(&records, snapshot) && self.snapshot_object(snapshot)?.is_none() {
                 self.act(SnapshotAct::Destroy {
                     snapshot: snapshot.name.clone(),
                     when: Destroy::Deferred,
@@ -118,9 +115,13 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             }
             self.remove_unfinished(&name, &found)?;
         }
-        key.map_or(Ok(()), |key| {
-            self.act(KeyAct::Shred(key, DatasetFate::NeverUsed))
-        })
+        let Some(key) = key else { return Ok(()) };
+        // A volume that has moved since a backup of the store needs its key in a pool that may be away.
+        let fate = match departures::includes(self.host(), &pool.name, uid)? {
+            true => DatasetFate::Missing,
+            false => DatasetFate::NeverUsed,
+        };
+        self.act(KeyAct::Shred(key, fate))
     }
 
     fn remove_unfinished(&self, name: &str, found: &Dataset) -> Result<(), Failure> {
@@ -136,10 +137,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                 guid: found.guid,
             });
         }
-        let record = Aside {
-            seconds_left: Some(KEPT_SECONDS),
-            ..Aside::new(Cause::Deleted, name, &snapshots, &time::now())
-        };
+        let record = Aside::of_unfinished(name, &snapshots, &time::now());
         reconciler.set_aside(name, found, &record, deadline(), &mut Effects::default())?;
         reconciler.request_full_collection();
         Ok(())

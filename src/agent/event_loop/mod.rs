@@ -179,6 +179,10 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.imports
                     .reconcile_where(|import| import.status.state != ImportState::Ready);
             }
+            HostEvent::SetAside(dataset) => {
+                self.reconciler.trash.add_candidate(dataset);
+                self.report_within(report_schedule::PERIOD);
+            }
             HostEvent::SyncRelaxed(dataset) => self.recheck(dataset, Reconciler::note_sync_relaxed),
             HostEvent::RolledBack(dataset) => self.recheck(dataset, Reconciler::note_rolled_back),
             HostEvent::Checkpoint => {

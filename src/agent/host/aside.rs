@@ -101,6 +101,15 @@ impl Aside {
         }
     }
 
+    /// The record for the dataset of a creation that was given up. A restored store can take a used volume for a new one, so it waits for
+    /// a person.
+    pub(crate) fn of_unfinished(name: &str, snapshots: &[SnapshotAndClones], now: &str) -> Self {
+        Self {
+            seconds_left: None,
+            ..Self::new(Cause::Diverged, name, snapshots, now)
+        }
+    }
+
     /// The record of a dataset, if it is set aside.
     pub(crate) fn of(dataset: &Dataset) -> Option<Self> {
         dataset.property(ASIDE).map(Self::parse)
@@ -141,6 +150,12 @@ pub(crate) fn trash_parents(base: &str) -> impl Iterator<Item = String> + use<> 
     volume_parents(base)
         .into_iter()
         .chain([names::replica_parent(base)])
+}
+
+/// Whether a dataset is a child of one of those.
+pub(crate) fn can_be_in_trash(name: &str) -> bool {
+    let parent = name.rsplit_once('/').map_or("", |(parent, _)| parent);
+    trash_parents(names::base_of(name)).any(|own| own == parent)
 }
 
 /// Parses a text as a record ([`crate::fuzz`]).

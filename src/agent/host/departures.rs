@@ -5,7 +5,6 @@ use super::Host;
 use super::failure::Failure;
 use super::properties::property_name;
 use crate::model::names;
-use crate::model::volume::Volume;
 
 /// The note with the tags of their UIDs, newest first.
 const DEPARTED: &str = "departed";
@@ -36,7 +35,7 @@ pub(crate) fn note(host: &impl Host, pool: &str, uid: &str) -> Result<(), Failur
     host.write_key_note(pool, &property_name(DEPARTED), Some(&tags.join(" ")))
 }
 
-/// Whether the volume has left the pool that its spec names.
-pub(crate) fn includes(host: &impl Host, volume: &Volume) -> Result<bool, Failure> {
-    Ok(read(host, &volume.spec.pool)?.contains(&tag(&volume.metadata.uid)))
+/// Whether the volume with this UID has left the pool.
+pub(crate) fn includes(host: &impl Host, pool: &str, uid: &str) -> Result<bool, Failure> {
+    Ok(read(host, pool)?.contains(&tag(uid)))
 }

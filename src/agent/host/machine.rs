@@ -21,6 +21,8 @@ pub enum HostEvent {
     PoolHealth,
     /// Datasets of a pool have changed.
     Datasets,
+    /// This dataset has got the record of the trash, from this agent or from `zvolt adopt`.
+    SetAside(String),
     /// The property `sync` of this dataset may no longer be `always`.
     SyncRelaxed(String),
     /// This dataset was rolled back to a snapshot.

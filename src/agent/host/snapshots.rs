@@ -9,6 +9,7 @@ use super::dataset::{Dataset, volume_parents};
 use super::failure::Failure;
 use super::properties::property_name;
 use super::zfs::Datasets;
+use crate::model::deletions::Deleted;
 use crate::model::names;
 use crate::ops;
 
@@ -97,6 +98,14 @@ pub fn owner(snapshot: &zfs::Snapshot) -> Owner {
 /// Whether `snapshot` was taken for the Snapshot object with this uid.
 pub fn is_taken_for(snapshot: &zfs::Snapshot, uid: &str) -> bool {
     user_property(snapshot, "uid") == Some(uid)
+}
+
+/// Whether one of these records says that `snapshot` was deleted.
+pub fn is_named_in(records: &[Deleted], snapshot: &zfs::Snapshot) -> bool {
+    records.iter().any(|record| match record {
+        Deleted::Snapshot(id) => *id == snapshot.guid.to_string() || is_taken_for(snapshot, id),
+        _ => false,
+    })
 }
 
 /// Whether `snapshot` was taken internally, to make the volume with this uid from another volume.

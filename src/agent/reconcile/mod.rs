@@ -5,6 +5,7 @@ mod aside;
 pub(crate) mod error;
 pub(crate) mod filesystems;
 pub(crate) mod listing;
+mod new_volumes;
 pub(crate) mod object;
 pub(crate) mod operation;
 pub(crate) mod pass;
@@ -29,6 +30,7 @@ use tokio::task::spawn_blocking;
 
 use self::error::ReconcileError;
 use self::filesystems::KnownFilesystems;
+use self::new_volumes::NewVolumes;
 use self::object::Reconciled;
 use self::pass::Pass;
 use self::pool_gates::PoolGates;
@@ -127,6 +129,7 @@ pub(crate) struct Reconciler<S, H> {
     pub(crate) claims: Claims,
     pub(crate) progress: Progress,
     pub(crate) stale_mounts: StaleMounts,
+    pub(crate) new_volumes: NewVolumes,
     pub(crate) withheld: Withheld,
     /// The identity that distinguishes this store from those of other clusters; unset until it is known.
     pub(crate) store_identity: OnceLock<String>,
@@ -173,6 +176,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             claims: Claims::default(),
             progress: Progress::default(),
             stale_mounts: StaleMounts::default(),
+            new_volumes: NewVolumes::default(),
             withheld: Withheld::default(),
             store_identity: OnceLock::new(),
             snapshot_moves: SnapshotMoves::default(),

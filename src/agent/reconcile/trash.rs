@@ -61,6 +61,8 @@ pub(crate) struct Trash(Mutex<Known>);
 struct Known {
     items: BTreeMap<String, Item>,
     searched_pools: BTreeSet<String>,
+    /// The datasets that may have come into the trash since their pool was searched.
+    candidates: BTreeSet<String>,
     is_in_round: bool,
     pause_ends: Option<Instant>,
 }
@@ -119,6 +121,21 @@ impl Trash {
         self.0.locked().searched_pools.insert(pool.to_owned());
     }
 
+    /// Has the next search look at a dataset, unless it is known to be in the trash.
+    pub(crate) fn add_candidate(&self, name: &str) {
+        let mut known = self.0.locked();
+        if !known.items.contains_key(name) {
+            known.candidates.insert(name.to_owned());
+        }
+    }
+
+    pub(crate) fn take_candidates(&self, pool: &str) -> Vec<String> {
+        let candidates = &mut self.0.locked().candidates;
+        candidates
+            .extract_if(.., |name| pool_of(name) == pool)
+            .collect()
+    }
+
     /// Has all pools searched again, because one may have been on another host.
     pub(crate) fn forget_searches(&self) {
         self.0.locked().searched_pools.clear();
@@ -128,10 +145,11 @@ impl Trash {
     pub(crate) fn begin_round(&self, usable: &[String]) -> bool {
         let mut known = self.0.locked();
         known.searched_pools.retain(|pool| usable.contains(pool));
-        known
-            .items
-            .retain(|name, _| usable.iter().any(|pool| pool == pool_of(name)));
+        let is_usable = |name: &String| usable.iter().any(|pool| pool == pool_of(name));
+        known.items.retain(|name, _| is_usable(name));
+        known.candidates.retain(is_usable);
         let is_due = known.searched_pools.len() < usable.len()
+            || !known.candidates.is_empty()
             || (!known.items.is_empty() && known.pause_ends <= Some(clock::now()));
         is_due && !std::mem::replace(&mut known.is_in_round, true)
     }

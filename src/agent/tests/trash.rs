@@ -207,21 +207,30 @@ fn what_was_kept_for_a_snapshot_goes_to_the_trash_if_a_foreign_one_holds_it_back
 
 #[test]
 fn rule_15_the_restore_of_a_diverged_copy_keeps_a_snapshot_that_the_store_does_not_know() {
-    let (old, restored) = with_a("7d");
-    snapshot_a(&old);
-    assert_eq!(old.remove("a"), None);
-    let record = Aside {
-        cause: Cause::Diverged,
-        handle: "former".into(),
-        ..Aside::default()
-    };
-    for zvol in old.world().zvols.values_mut() {
-        zvol.properties
-            .insert(property_name(ASIDE), record.to_text());
+    for is_name_taken in [false, true] {
+        let (old, restored) = with_a("7d");
+        snapshot_a(&old);
+        let mut other = old.store.snapshots.find("s").unwrap();
+        assert_eq!(old.remove("a"), None);
+        let record = Aside {
+            cause: Cause::Diverged,
+            handle: "former".into(),
+            ..Aside::default()
+        };
+        for zvol in old.world().zvols.values_mut() {
+            zvol.properties
+                .insert(property_name(ASIDE), record.to_text());
+        }
+        let agent = SimAgent::on(old.host.clone());
+        if is_name_taken {
+            other.spec.pool = "depot".into();
+            other.spec.pool_guid = "1".into();
+            other.status.members[0].guid = "1".into();
+            agent.store.snapshots.put_as_is(other);
+        }
+        assert!(agent.make(restored).status.was_ready);
+        assert_eq!(snapshots(&agent).len(), 1);
     }
-    let agent = SimAgent::on(old.host.clone());
-    assert!(agent.make(restored).status.was_ready);
-    assert_eq!(snapshots(&agent).len(), 1);
 }
 
 #[test]

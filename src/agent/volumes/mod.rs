@@ -16,13 +16,12 @@ mod trash;
 mod unheard_fences;
 
 use self::plan::{Plan, ended};
+use crate::agent::host::Host;
 use crate::agent::host::failure::Failure;
-use crate::agent::host::{Host, departures};
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::object::{Planned, Reconciled};
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::{VolumeAct, Work};
-use crate::agent::reconcile::withheld::not_served;
 use crate::agent::reconcile::{Reconciler, operation};
 use crate::model::event::{self, Event};
 use crate::model::forgotten::Forgettable as _;
@@ -93,6 +92,7 @@ impl Reconciled for Volume {
     fn note_forgotten<S: Store, H: Host>(name: &str, reconciler: &Reconciler<S, H>) {
         reconciler.filesystems.forget(name);
         reconciler.stale_mounts.forget(name);
+        reconciler.new_volumes.forget(name);
         if let Some(access) = &reconciler.access {
             access.forget_volume(name);
         }
@@ -114,6 +114,9 @@ impl Reconciled for Volume {
             return Ok(None);
         }
         let reconciler = pass.reconciler;
+        if self.status.was_ready {
+            reconciler.new_volumes.forget(&self.metadata.name);
+        }
         reconciler.note_volume_io(self);
         // `agent::copies` has the volume meanwhile.
         if self.is_changing_pools() {
@@ -154,11 +157,12 @@ impl Reconciled for Volume {
                     return Ok(pass.answer_probe(self)?);
                 }
                 Plan::Run(operation, mut steps) => {
-                    if operation == operation::CREATE
-                        && seen.storage.as_ref().is_some_and(|it| it.dataset.is_none())
-                        && departures::includes(&reconciler.host, self)?
+                    if let Some(storage) = seen
+                        .storage
+                        .as_ref()
+                        .filter(|_| operation == operation::CREATE)
                     {
-                        return Err(not_served(self, None, &reconciler.site).into());
+                        reconciler.begin_creation(self, storage)?;
                     }
                     reconciler.check_commitment(self, &seen, operation, &steps)?;
                     pass.track_unheard_fences(self, &mut steps)?;

@@ -6,14 +6,16 @@ use super::plan::ended;
 use super::plan::observed::ObservedVolume;
 use super::plan::source::Source;
 use super::startup_pools::StartupPools;
-use crate::agent::host::Host;
+use crate::agent::host::dataset::{Format, Storage};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::host::properties::ENDED_MAX_ENTRIES;
 use crate::agent::host::snapshots::{Dependents, is_clone_source_for};
+use crate::agent::host::{Host, departures};
 use crate::agent::reconcile::Reconciler;
 use crate::agent::reconcile::error::ReconcileError;
 use crate::agent::reconcile::pass::Pass;
+use crate::agent::reconcile::withheld::not_served;
 use crate::model::snapshot::{self, Snapshot};
 use crate::model::volume::{Volume, VolumeType};
 use crate::model::{names, write_cache};
@@ -104,6 +106,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     self.check_progress(&pool.name, pool.guid)?;
                     self.observe_stale_mounts(volume, &mut seen);
                 }
+                if volume.is_deleting()
+                    && !volume.status.was_ready
+                    && !self.new_volumes.includes(volume)
+                {
+                    seen.may_be_used = has_finished_dataset(volume, &storage)
+                        || departures::includes(&self.host, &pool.name, &volume.metadata.uid)?;
+                }
                 seen.export.observe_backing_devices(&self.host)?;
                 if let Some(base) = volume
                     .spec
@@ -118,6 +127,19 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         })?;
         seen.storage = Some(storage);
         Ok(seen)
+    }
+
+    /// Comes before each step of a creation. Fails if the volume was created long ago, and has left this pool.
+    pub(super) fn begin_creation(&self, volume: &Volume, storage: &Storage) -> Result<(), Failure> {
+        if storage.dataset.is_none()
+            && departures::includes(&self.host, &volume.spec.pool, &volume.metadata.uid)?
+        {
+            return Err(not_served(volume, None, &self.site));
+        }
+        if !has_finished_dataset(volume, storage) {
+            self.new_volumes.add(volume);
+        }
+        Ok(())
     }
 
     /// Observes the storage. If a pending admission would reuse a namespace ID from the dataset's past, it is given a new one.
@@ -139,6 +161,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             "the pool gives only namespace IDs that this volume has had",
         ))
     }
+}
+
+/// Whether the volume has a dataset that a node could use. None gets one before it is formatted.
+fn has_finished_dataset(volume: &Volume, storage: &Storage) -> bool {
+    storage.dataset.as_ref().is_some_and(|found| {
+        found.uid.as_ref() == Some(&volume.metadata.uid) && found.format != Format::Pending
+    })
 }
 
 impl<S: Store, H: Host> Pass<'_, S, H> {

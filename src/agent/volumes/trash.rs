@@ -9,11 +9,11 @@ use super::collect::MAX_ACTS;
 use super::plan::delete::{self, Next};
 use super::plan::observed::ObservedVolume;
 use super::plan::trash::{self, LateSnapshots};
-use crate::agent::host::aside::{Aside, Cause, is_set_aside};
+use crate::agent::host::aside::{Aside, Cause, can_be_in_trash, is_set_aside};
 use crate::agent::host::dataset::{Dataset, Storage};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::{
-    Dependents, Owner, SnapshotAct, is_taken_for, owner, user_property,
+    Dependents, Owner, SnapshotAct, is_named_in, owner, user_property,
 };
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::host::{Host, foreign_snapshots};
@@ -21,7 +21,6 @@ use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::VolumeAct;
 use crate::agent::reconcile::trash::State;
 use crate::agent::reconcile::{Reconciler, operation};
-use crate::model::deletions::Deleted;
 use crate::model::names;
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
@@ -65,12 +64,16 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         moved_from
     }
 
-    /// Finds what is in a pool's trash, unless that is known.
+    /// Finds what is in a pool's trash, as far as that is not known.
     pub(crate) fn search_trash(&self, pool: &str) -> Result<(), Failure> {
-        if self.trash.is_searched(pool) {
-            return Ok(());
+        let mut names = self.trash.take_candidates(pool);
+        // A backup or a user's dataset can have the property too.
+        names.retain(|name| can_be_in_trash(name));
+        let is_whole = !self.trash.is_searched(pool);
+        if is_whole {
+            names = self.host.own_datasets(pool)?;
         }
-        for name in self.host.own_datasets(pool)? {
+        for name in names {
             match self
                 .host
                 .dataset(&name)
@@ -82,7 +85,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 Err(_) => drop(self.trash.note(&name, 0)),
             }
         }
-        self.trash.note_searched(pool);
+        if is_whole {
+            self.trash.note_searched(pool);
+        }
         Ok(())
     }
 
@@ -203,9 +208,13 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             return Ok(());
         }
         let reconciler = self.reconciler;
-        let is_here = |Snapshot { spec, .. }: Snapshot| {
+        let is_here = |Snapshot { spec, .. }: &Snapshot| {
             spec.pool_guid == pool.guid.to_string()
                 || (spec.pool == pool.name && spec.owner_node == reconciler.site.node)
+        };
+        let has_member = |object: &Snapshot, guid: u64| {
+            let mut members = object.status.members.iter();
+            members.any(|member| member.guid == guid.to_string())
         };
         for snapshot in reconciler.host.snapshots(name)? {
             let is_unneeded = match (owner(&snapshot), user_property(&snapshot, "handle")) {
@@ -216,8 +225,10 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                         .runtime
                         .block_on(reconciler.store.snapshots().get(handle));
                     match object.map_err(Failure::kernel)? {
-                        Some(object) => !is_here(object),
-                        None => is_given_up(&snapshot.snapshot),
+                        Some(object) if is_here(&object) => false,
+                        // A restored store may have taken another snapshot under the same name.
+                        Some(object) if has_member(&object, snapshot.guid) => true,
+                        _ => is_given_up(&snapshot.snapshot),
                     }
                 }
                 _ => false,
@@ -283,8 +294,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
                 };
                 let deletions = former.map(|v| v.metadata.deletions()).unwrap_or_default();
                 self.drop_duplicates(pool, &name, &record, |snapshot| {
- deletions.iter().any(|deleted| matches!(deleted, Deleted::Snapshot(id) if *id == snapshot.guid.to_string() || is_taken_for(snapshot, id)))
-})?;
+                    is_named_in(&deletions, snapshot)
+                })?;
                 reconciler.trash.note(&volume.dataset(), found.guid);
                 for act in trash::take_out(volume, &name, &found) {
                     self.act(&act.into())?;

@@ -132,6 +132,24 @@ impl Adopter {
         volume: &Volume,
         stored: &Volume,
     ) -> Action<Volume> {
+        let (old, new) = (&stored.status, &volume.status);
+        let pool_guid = old.pool_guid.as_deref().and_then(|guid| guid.parse().ok());
+        let is_same_dataset = pool_guid.is_some_and(|guid| {
+            Some(stored.identity(guid, backing.guid).nguid_hex()) == old.device_guid
+        });
+        let is_of_earlier_object = old.was_ready
+            && !is_same_dataset
+            && backing.received.is_empty()
+            && backing.uid.as_ref() != Some(&stored.metadata.uid)
+            && stored.place() != volume.place()
+            && !stored.former_places().contains(&volume.place());
+        if is_of_earlier_object {
+            return Action::Refuse(format!(
+                "it was made for an earlier Volume of this name, and the present one is in {}. It is an outdated copy of that, or the \
+                 first volume of a claim that a restored store has provisioned again (docs/recovery.md)",
+                stored.place()
+            ));
+        }
         // After a failover, the old dataset says that it is served until its host has been told.
         if stored.pending_arrival().is_some() || stored.copy_at(&volume.place()).is_some() {
             return Action::Refuse(format!(
@@ -139,7 +157,9 @@ impl Adopter {
                 stored.place()
             ));
         }
-        let (old, new) = (&stored.status, &volume.status);
+        if !old.was_ready && stored.is_deleting() {
+            return Action::Refuse(DELETING.into());
+        }
         if !old.was_ready {
             return if backing.uid.as_ref() == Some(&stored.metadata.uid) {
                 Action::Keep // The agent is creating the volume.
@@ -153,10 +173,6 @@ impl Adopter {
                 }
             };
         }
-        let pool_guid = old.pool_guid.as_deref().and_then(|guid| guid.parse().ok());
-        let is_same_dataset = pool_guid.is_some_and(|guid| {
-            Some(stored.identity(guid, backing.guid).nguid_hex()) == old.device_guid
-        });
         let is_replica = !is_same_dataset
             && (stored.spec.volume_mode, old.filesystem_uuid)
                 == (volume.spec.volume_mode, new.filesystem_uuid);
@@ -240,6 +256,7 @@ const REPLICA: &str = "it is a replica. If the volume's own dataset is lost, --r
 const EXPORTED: &str = ". This host does not serve it to its nodes any more, and it may be older than what they hold: delete the pods \
                         that use it, and their VolumeAttachments; with direct attach, start them again only when no node has the volume \
                         (docs/recovery.md)";
+const DELETING: &str = "a Volume object of this name is being deleted, and would take the data with it: try again when it is gone";
 const FOREIGN: &str = "a Volume object of this name exists, and this is not its dataset";
 
 /// Compares the stored Snapshot with `snapshot`, which was read from the pools.
@@ -293,7 +310,8 @@ async fn write<T: Object>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::volume::NamespaceAdmission;
+    use crate::model::volume::copies::{CopyState, CopyStatus};
+    use crate::model::volume::{FINALIZER, NamespaceAdmission};
     use crate::store::Store;
     use crate::store::dir::DirStore;
     use crate::store::{conformance, full};
@@ -379,6 +397,34 @@ mod tests {
         backing.uid = Some("lost".into());
         assert_eq!(adopt(&store, WRITE, &backing).await.state, State::Adopted);
         assert!(stored(&store).await.status.was_ready);
+    }
+
+    /// CreateVolume takes back the object of a volume whose name a dataset has, again and again.
+    #[tokio::test]
+    async fn rule_15_a_failed_creation_that_is_being_deleted_gets_no_dataset() {
+        let (_dir, store) = store();
+        let backing = backing(9, 7, "s0");
+        let mut volume = backing.volume.clone().unwrap();
+        volume.metadata.finalizers = vec![FINALIZER.into()];
+        let failed = store.volumes().create(volume).await.unwrap();
+        store.volumes().delete(&failed).await.unwrap();
+        assert_eq!(adopt(&store, WRITE, &backing).await.state, State::Refused);
+        assert!(!stored(&store).await.status.was_ready);
+    }
+
+    #[tokio::test]
+    async fn the_dataset_of_an_earlier_object_is_named_also_where_a_new_replica_is_to_go() {
+        let (_dir, store) = store();
+        let earlier = backing(10, 8, "s1");
+        let mut volume = published(&store).await;
+        volume.status.copies = vec![CopyStatus {
+            place: earlier.volume.as_ref().unwrap().place(),
+            state: CopyState::Following,
+            ..CopyStatus::default()
+        }];
+        store.volumes().update_status(volume).await.unwrap();
+        let why = adopt(&store, WRITE_REPLICAS, &earlier).await.reason;
+        assert!(why.unwrap().contains("an earlier Volume"));
     }
 
     #[tokio::test]

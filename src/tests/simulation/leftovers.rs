@@ -22,7 +22,7 @@ use crate::ops::Locked as _;
 use crate::ops::fault::Side;
 use crate::store::{Objects as _, Store as _};
 
-const PLAIN: Class = Class {
+pub(super) const PLAIN: Class = Class {
     kind: Kind::Ext4,
     host: 0,
     has_replica: false,
@@ -37,7 +37,7 @@ const REPLICATED: Class = Class {
     has_replica: true,
     ..PLAIN
 };
-const POWER_CUT: Fault = Fault::PowerCut("storage0", Duration::ZERO);
+pub(super) const POWER_CUT: Fault = Fault::PowerCut("storage0", Duration::ZERO);
 
 /// Whether this is what a withdrawn volume has left in the trash, for longer than a history lasts.
 pub(super) fn is_withdrawn_in_trash(cluster: &Cluster, disks: &Disks, name: &str) -> bool {
@@ -53,7 +53,7 @@ pub(super) fn is_withdrawn_in_trash(cluster: &Cluster, disks: &Disks, name: &str
 }
 
 #[track_caller]
-fn play(attach: Attach, script: impl AsyncFnOnce(&Arc<Cluster>)) {
+pub(super) fn play(attach: Attach, script: impl AsyncFnOnce(&Arc<Cluster>)) {
     let outcome = sim::run(0, async {
         let modes = Modes {
             attach,
@@ -72,12 +72,12 @@ fn play(attach: Attach, script: impl AsyncFnOnce(&Arc<Cluster>)) {
     assert_eq!(outcome.violation, None);
 }
 
-async fn pause(seconds: u64) {
+pub(super) async fn pause(seconds: u64) {
     sim::delay(Duration::from_secs(seconds)).await;
 }
 
 /// Waits up to two minutes. Unlike a panic, a violation keeps the log.
-async fn expect(what: &str, is_so: impl Fn() -> bool) {
+pub(super) async fn expect(what: &str, is_so: impl Fn() -> bool) {
     for _ in 0..120 {
         if is_so() {
             return;
@@ -87,7 +87,7 @@ async fn expect(what: &str, is_so: impl Fn() -> bool) {
     sim::violate("expected", what);
 }
 
-async fn ask(cluster: &Arc<Cluster>, claim: usize, all: &[Operation]) {
+pub(super) async fn ask(cluster: &Arc<Cluster>, claim: usize, all: &[Operation]) {
     for operation in all {
         let running = operations::begin(cluster, claim, *operation);
         expect(&format!("{operation:?} of {claim} ends"), || {
@@ -98,7 +98,7 @@ async fn ask(cluster: &Arc<Cluster>, claim: usize, all: &[Operation]) {
     }
 }
 
-fn strike(cluster: &Arc<Cluster>, fault: Fault, seconds: u64) {
+pub(super) fn strike(cluster: &Arc<Cluster>, fault: Fault, seconds: u64) {
     faults::begin(cluster, fault, Duration::from_secs(seconds));
 }
 

@@ -37,6 +37,7 @@ mod storage;
 mod store;
 mod transfers;
 mod trash;
+mod unbound_claims;
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};

@@ -7,7 +7,7 @@ use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::{Output, Vm};
 
 use crate::fleet::{Fleet, retry_while_busy};
-use crate::shares;
+use crate::{full_pool, shares};
 
 fn adopt(vm: &Vm, options: &str) -> Output {
     vm.run(&format!(
@@ -165,6 +165,36 @@ fn an_adopted_volume_is_destroyed_only_if_its_dataset_says_so() {
     assert!(!left.contains("pvc-plain"), "{left}");
     vm.ok("zfs destroy tank/csi/block/pvc-retained && zfs destroy tank/csi/block/pvc-old")
         .unwrap();
+    fleet.assert_clean();
+}
+
+/// A restored store can lack a volume whose claim it has. The claim is then provisioned again.
+#[test]
+fn a_volume_is_adopted_after_a_newer_one_has_taken_its_name() {
+    let mut fleet = Fleet::fresh();
+    let _pool = full_pool::Pool::create(1);
+    let wanted = |pool| shares::wanted("pvc-twice").parameter("pool", pool);
+    let first = fleet.create(&wanted("tank"));
+    first.attach_and_mount("node0");
+    let sum = first.write("node0");
+    first.unmount_and_detach("node0");
+    lose_the_store(&fleet);
+    fleet.controller = fleet.storage.csi().unwrap();
+    let vm = fleet.storage.vm();
+
+    let newer = fleet.create(&wanted("brim"));
+    for options in ["tank --yes", "tank --yes --replica"] {
+        let refused = adopt(vm, options).stdout;
+        let advice = "an earlier Volume of this name, and the present one is in brim on storage0";
+        assert!(refused.contains(advice), "{refused}");
+    }
+    newer.delete();
+    assert_eq!(adopt(vm, "tank --yes").status, 0);
+    let first = fleet.create(&wanted("tank"));
+    first.attach_and_mount("node1");
+    assert_eq!(first.read("node1"), sum);
+    first.unmount_and_detach("node1");
+    first.delete();
     fleet.assert_clean();
 }
 

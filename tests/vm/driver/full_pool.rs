@@ -1,7 +1,8 @@
-//! The way out of a full pool: delete files and trim, or send it to larger disks.
+//! The limit that keeps a pool from running full, and the way out of a full one: delete files and trim, or send it to larger disks.
 
 use serde_json::Value;
-use zvolt_lab::fleet::{REMOVE_EXPORTS, STORE, scrub};
+use tonic::Code;
+use zvolt_lab::fleet::{Member, REMOVE_EXPORTS, STORE, scrub};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::wait::accept;
 
@@ -150,5 +151,68 @@ fn a_pool_that_was_sent_to_new_disks_is_adopted_and_serves_its_volumes() {
     assert_eq!(volume.read("node1"), sum);
     volume.unmount_and_detach("node1");
     volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn a_running_agent_finds_the_trash_of_a_pool_that_was_sent_to_new_disks() {
+    let fleet = Fleet::fresh();
+    let old = Pool::create(1);
+    let wanted = |name| Wanted::named(name).size(64 << 20).parameter("pool", "brim");
+    let volume = fleet.create(&wanted("pvc-sent").parameter("keepDeleted", "7d"));
+    volume.attach_and_mount("node0");
+    let sum = volume.write("node0");
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    on_host("zfs snapshot -r brim/csi@sent && zfs send -R brim/csi@sent > /var/tmp/sent");
+    drop(old);
+
+    let _new = Pool::create(1);
+    on_host(
+        "zfs receive -u brim/csi < /var/tmp/sent && rm /var/tmp/sent && zfs destroy -r brim/csi@sent",
+    );
+    // The agent searches a pool for its trash when it has reported it.
+    let guid = on_host("zpool get -Hpo value guid brim");
+    WAIT.until("the new pool is reported", || {
+        let search = format!("grep -rq {} {STORE}/storagenodes", guid.trim());
+        lab().vm("storage0").ok(&search)
+    });
+    on_host(&format!(
+        "zvolt adopt brim --node-id storage0 --store {STORE} --replica --yes"
+    ));
+    on_host(&format!("zvolt trash restore pvc-sent --store {STORE}"));
+    volume.attach_and_mount("node1");
+    assert_eq!(volume.read("node1"), sum);
+    volume.unmount_and_detach("node1");
+    volume.delete();
+    on_host("zvolt trash purge --all --yes");
+    crate::trash::wait_until_empty(&fleet);
+    fleet.assert_clean();
+}
+
+#[test]
+fn the_limit_on_overcommitment_refuses_a_volume_and_an_expansion_until_another_is_deleted() {
+    let limited = Member::storage(lab()).with_options("--overcommit-limit 150");
+    let fleet = Fleet::fresh().with_storage(limited);
+    let _pool = Pool::create(1);
+    // The pool has a little over 800 MiB.
+    let wanted = |name, mebibytes: i64| {
+        let raw = Wanted::named(name).fs("raw");
+        raw.size(mebibytes << 20).parameter("pool", "brim")
+    };
+    let first = fleet.create(&wanted("pvc-first", 500));
+    let second = fleet.create(&wanted("pvc-second", 500));
+
+    let third = fleet.controller.create(&wanted("pvc-third", 500));
+    for refusal in [third.unwrap_err(), second.expand(1000 << 20).unwrap_err()] {
+        assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+        assert!(refusal.message().contains("overcommit"), "{refusal}");
+    }
+    assert!(!on_host("zfs list -r brim").contains("pvc-third"));
+    assert_eq!(bytes("volsize", "brim/csi/block/pvc-second"), 500 * MIB);
+
+    first.delete();
+    assert_eq!(second.expand(1000 << 20).unwrap(), 1000 << 20);
+    second.delete();
     fleet.assert_clean();
 }

@@ -32,6 +32,8 @@ use super::access::Access;
 use super::config::{AgentConfig, Roots};
 use super::failure::Failure;
 use super::machine::{HostEvent, HostEventSender, Machine};
+use crate::agent::host::aside::ASIDE;
+use crate::agent::host::properties::property_name;
 use crate::zvols::Zvols;
 
 /// ZFS, nvmet and the block devices of this host.
@@ -69,7 +71,14 @@ fn forward_pool_events(
         match event {
             Ok(PoolEvent::Presence) => host_events.send(HostEvent::Pools),
             Ok(PoolEvent::State) => host_events.send(HostEvent::PoolHealth),
-            Ok(PoolEvent::History) => host_events.send(HostEvent::Datasets),
+            Ok(PoolEvent::UserPropertySet { dataset, property })
+                if property == property_name(ASIDE) =>
+            {
+                host_events.send(HostEvent::SetAside(dataset));
+            }
+            Ok(PoolEvent::History | PoolEvent::UserPropertySet { .. }) => {
+                host_events.send(HostEvent::Datasets);
+            }
             Ok(PoolEvent::ContentLost(dataset)) => {
                 access.note_content_lost(&dataset);
                 host_events.send(HostEvent::Datasets);

@@ -207,12 +207,16 @@ pub(super) fn plan(volume: &Volume, seen: &ObservedVolume, site: &Site) -> Resul
     }
     let key = storage.pool.as_ref().and_then(|pool| own_key(volume, pool));
     let Some(found) = found else {
-        return Ok(Plan::Finish(finish_without_dataset(volume, key)));
+        return Ok(Plan::Finish(finish_without_dataset(volume, seen, key)));
     };
     let Some(dependents) = &seen.dependents else {
         return Ok(Plan::ObserveSnapshots);
     };
     let dataset = volume.dataset();
+    if seen.may_be_used {
+        let record = Aside::of_unfinished(&dataset, &dependents.snapshots, &seen.now);
+        return Ok(Plan::Finish(trash::set_aside(volume, found, record)));
+    }
     let seconds_left = trash::seconds_for_data(volume);
     let hold = key
         .clone()
@@ -274,9 +278,13 @@ pub(crate) fn destroy(name: &str, found: &Dataset, key: Option<OwnKey>) -> Vec<V
 
 /// The remaining acts for a volume whose dataset is missing. A missing dataset alone does not prove that the key can be deleted, so the act
 /// says what else is known.
-fn finish_without_dataset(volume: &Volume, key: Option<OwnKey>) -> Vec<VolumeAct> {
+fn finish_without_dataset(
+    volume: &Volume,
+    seen: &ObservedVolume,
+    key: Option<OwnKey>,
+) -> Vec<VolumeAct> {
     let status = &volume.status;
-    let fate = match (status.was_ready, &status.pool_guid) {
+    let fate = match (status.was_ready || seen.may_be_used, &status.pool_guid) {
         (true, _) => DatasetFate::Missing,
         (false, None) => return Vec::new(),
         (false, Some(_)) if is_key_unused(volume) => DatasetFate::NeverUsed,

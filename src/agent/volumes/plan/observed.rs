@@ -21,6 +21,8 @@ pub struct ObservedVolume {
     pub source: Option<Source>,
     /// Its zvol's snapshots; `None` when they were not observed, since only a deletion needs them.
     pub dependents: Option<Dependents>,
+    /// Whether a deleted volume may have data although it was never Ready, as after a restore of the store.
+    pub may_be_used: bool,
     /// Whether to observe the dataset even if the export is in order, because the write-cache state may differ from the status.
     pub must_check_write_cache: bool,
     /// Why the data may be older than what the admitted nodes have cached; `None` if it is not.

@@ -8,7 +8,7 @@ use super::source::has_source;
 use crate::agent::host::aside::is_set_aside;
 use crate::agent::host::copy_record::{CopyRecord, Role, is_served};
 use crate::agent::host::dataset::{Dataset, Format, Storage};
-use crate::agent::host::failure::Failure;
+use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::nvme::NO_NODE_SECRETS;
 use crate::agent::host::site::Site;
 use crate::agent::reconcile::withheld::not_served;
@@ -164,6 +164,10 @@ pub(crate) fn check_identity<'a>(
                 "if it is a replica and the volume's own zvol is lost, run zvolt adopt --replica {}",
                 volume.spec.pool
             ),
+            false if dataset.handle.as_ref() == Some(&volume.metadata.name) => format!(
+                "run zvolt adopt {} to give the claim that data, as after a restore of the store",
+                volume.spec.pool
+            ),
             false => "delete the claim".into(),
         };
         return Err(Failure::permanent(
@@ -228,7 +232,14 @@ pub(super) fn check_pool<'a>(
     site: &Site,
 ) -> Result<&'a PoolState, Failure> {
     let (name, guid) = (&volume.spec.pool, volume.status.pool_guid.as_deref());
-    usable(name, guid, storage.pool.as_ref(), site)
+    usable(name, guid, storage.pool.as_ref(), site).map_err(|failure| match storage.pool {
+        // Its creation has begun in that pool. After a permanent failure, the controller would give up what is there.
+        None if guid.is_some() && !volume.status.was_ready => Failure {
+            class: Class::Transient,
+            ..failure
+        },
+        _ => failure,
+    })
 }
 
 /// The pool called `name`, if it is imported, has this GUID (when one is given) and is not failed.

@@ -175,6 +175,7 @@ fn seen(export: Option<ObservedExport>, storage: Option<Storage>) -> ObservedVol
         storage,
         source: None,
         dependents: Some(Default::default()),
+        may_be_used: false,
         must_check_write_cache: false,
         stale_mounts: None,
         new_namespace_ids: Vec::new(),
