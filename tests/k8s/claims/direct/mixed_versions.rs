@@ -10,7 +10,8 @@ use super::{
 use crate::claims::admissions::volume_of;
 use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::Pod;
-use crate::fixture::kubernetes::Attach;
+use crate::fixture::drivers::{channel_audience, pod_on, write_channel_files};
+use crate::fixture::kubernetes::{Attach, token_of};
 use crate::fixture::machines::lab;
 
 const BUILD: &str = "ab42570";
@@ -29,6 +30,10 @@ fn slow_upgrade_leaves_older_controllers_and_agents_working() {
 }
 
 fn an_older_controller_takes_no_report_of_a_holder_for_a_release(cluster: &mut Cluster) {
+    // From now on this node also sends a spare token, which the older controller does not know.
+    let own = pod_on(&cluster.objects, "node", "node1");
+    let spare = token_of(&cluster.objects, &own, &[channel_audience(&own).unwrap()]);
+    write_channel_files(lab().vm("node1"), &[("spare-token", spare)]);
     let newer = cluster.replicas[0].restart_as(earlier::program(BUILD).unwrap());
     let volume = new_claim(cluster, "held");
     let first = Pod::run(cluster, "held", "node0");

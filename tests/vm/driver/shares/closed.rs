@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 
 use tonic::Code;
+use zvolt_lab::earlier::{self, EarlierDriver};
 use zvolt_lab::fleet::{Member, scrub};
+use zvolt_lab::orchestrator::Wanted;
 
 use super::host::{A_MINUTE, SERVER};
 use super::wanted;
@@ -20,6 +22,12 @@ fn restart_agent(fleet: &Fleet, access: &'static str) {
     fleet.storage.stop().unwrap();
     let agent = Member::storage(lab()).with_access(Some(access));
     agent.start().unwrap();
+}
+
+fn without_networks(name: &str) -> Wanted {
+    let mut wanted = wanted(name);
+    wanted.parameters.remove("nfsExportCIDRs");
+    wanted
 }
 
 /// Mounts a share with the stock program. Returns the checksum of its data, or the error message.
@@ -122,11 +130,6 @@ fn closed_shares_are_closed_and_opened_under_a_running_writer() {
 #[test]
 fn closed_a_share_without_networks_serves_only_its_node_also_when_the_host_is_opened() {
     let fleet = fleet_without_server(Some("closed"));
-    let without_networks = |name| {
-        let mut wanted = wanted(name);
-        wanted.parameters.remove("nfsExportCIDRs");
-        wanted
-    };
     let volume = fleet.create(&without_networks("pvc-shared"));
     let context = volume.attach_and_mount("node0");
     let sum = volume.write("node0");
@@ -162,5 +165,34 @@ fn closed_a_share_without_networks_serves_only_its_node_also_when_the_host_is_op
         .controller_unpublish(&volume.id, "node0")
         .unwrap();
     controller.delete(&volume.id).unwrap();
+    fleet.assert_clean();
+}
+
+#[test]
+fn upgrade_taken_back_serves_a_share_without_networks_to_no_stranger() {
+    let mut fleet = fleet_without_server(Some("closed"));
+    let volume = fleet.create(&without_networks("pvc-shared"));
+    volume.attach_and_mount("node0");
+    let sum = volume.write("node0");
+    volume.unmount_and_detach("node0");
+
+    let installed = EarlierDriver::install(lab(), "ab42570").unwrap();
+    restart_agent(&fleet, "open");
+    drop(installed);
+    assert!(earlier::runs_on(fleet.vm("storage0")).unwrap());
+    let older = fleet.storage.csi().unwrap();
+    let context = older
+        .controller_publish(&volume.id, "node0", &volume.fs_type)
+        .unwrap();
+    read_by_hand("node1", &context).unwrap_err();
+    older.controller_unpublish(&volume.id, "node0").unwrap();
+
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    let volume = fleet.create(&without_networks("pvc-shared"));
+    volume.attach_and_mount("node0");
+    assert_eq!(volume.read("node0"), sum);
+    volume.unmount_and_detach("node0");
+    volume.delete();
     fleet.assert_clean();
 }
