@@ -246,6 +246,10 @@ fn fault_an_ext4_beyond_repair_is_checked_once_and_waits_for_a_person() {
         id,
         fs_type,
     };
+    // The agent looks at the zvol again and again, and must never keep e2fsck from opening it.
+    let trace = "timeout 20 strace -f -e trace=openat,openat2,open -p $(pgrep -xo zvolt) 2>&1 | grep /dev/zd";
+    let opens = on_host(&volume, trace);
+    assert!(!opens.contains("O_EXCL"), "{opens}");
     assert_waits(&volume, &remedy);
     assert!(!on_host(&volume, "zvolt trace --output json").contains("zvol.e2fsck"));
     on_host(&volume, &format!("{remedy} -y || [ $? = 1 ]"));

@@ -86,12 +86,18 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
             let lent = reserve::lent_bytes(&reconciler.host, names::base_of(&name))?;
             space.available -= lent.min(space.unreserved());
         }
+        // The test opens the zvol exclusively. After the check, that could make the e2fsck fail that a person was asked to run.
+        let stage = snapshot
+            .as_ref()
+            .and_then(|it| Stage::of(it, filesystem.mount_stamp));
+        let is_used =
+            is_admitted || (stage != Some(Stage::Ended) && reconciler.host.is_held(&name)?);
         Ok(Some(Seen {
             filesystem,
             space,
             snapshot,
             can_roll_back,
-            is_used: is_admitted || reconciler.host.is_held(&name)?,
+            is_used,
             was_healed: restarted.is_some_and(|at| at >= filesystem.mount_stamp),
             too_little,
         }))
