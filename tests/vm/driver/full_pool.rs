@@ -195,24 +195,24 @@ fn the_limit_on_overcommitment_refuses_a_volume_and_an_expansion_until_another_i
     let limited = Member::storage(lab()).with_options("--overcommit-limit 150");
     let fleet = Fleet::fresh().with_storage(limited);
     let _pool = Pool::create(1);
-    // The pool has a little over 800 MiB.
+    // The pool has room for about 700 MiB.
     let wanted = |name, mebibytes: i64| {
         let raw = Wanted::named(name).fs("raw");
         raw.size(mebibytes << 20).parameter("pool", "brim")
     };
-    let first = fleet.create(&wanted("pvc-first", 500));
-    let second = fleet.create(&wanted("pvc-second", 500));
+    let first = fleet.create(&wanted("pvc-first", 650));
+    let second = fleet.create(&wanted("pvc-second", 300));
 
     let third = fleet.controller.create(&wanted("pvc-third", 500));
-    for refusal in [third.unwrap_err(), second.expand(1000 << 20).unwrap_err()] {
+    for refusal in [third.unwrap_err(), second.expand(650 << 20).unwrap_err()] {
         assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
         assert!(refusal.message().contains("overcommit"), "{refusal}");
     }
     assert!(!on_host("zfs list -r brim").contains("pvc-third"));
-    assert_eq!(bytes("volsize", "brim/csi/block/pvc-second"), 500 * MIB);
+    assert_eq!(bytes("volsize", "brim/csi/block/pvc-second"), 300 * MIB);
 
     first.delete();
-    assert_eq!(second.expand(1000 << 20).unwrap(), 1000 << 20);
+    assert_eq!(second.expand(650 << 20).unwrap(), 650 << 20);
     second.delete();
     fleet.assert_clean();
 }

@@ -54,6 +54,8 @@ pub(crate) trait AccessKernel: PortKernel {
     fn pool_state(&self, pool: &str) -> Result<Option<PoolState>, Failure>;
     /// Whether the parent dataset of all volumes exists in the pool.
     fn has_container(&self, pool: &str) -> Result<bool, Failure>;
+    /// Whether the container has come by `zfs receive`, and none of its volumes is adopted.
+    fn is_backup(&self, pool: &str) -> Result<bool, Failure>;
     /// A pool that was never closed has the default record.
     fn read_record(&self, pool: &str) -> Result<AccessRecord, Failure>;
     /// The record is on disk when this returns.

@@ -266,7 +266,8 @@ impl Access {
                 format!("pool {name} is suspended, or not imported any more"),
             ));
         }
-        if !self.kernel.has_container(name)? {
+        // Writing the keys into a backup would break the stream that is being received, or the next one.
+        if !self.kernel.has_container(name)? || (cached.is_none() && self.kernel.is_backup(name)?) {
             self.with_pool(guid, |pool| (pool.record, pool.is_applied) = (None, false));
             return Ok(());
         }

@@ -224,6 +224,10 @@ impl AccessKernel for StorageMachine {
         Ok(self.disks.datasets().contains(&names::container(pool)))
     }
 
+    fn is_backup(&self, _: &str) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
     fn read_record(&self, _: &str) -> Result<AccessRecord, Failure> {
         let text = self.disks.read_file(RECORD).map_err(record_failure)?;
         Ok(text

@@ -12,6 +12,7 @@ use zvolt_kernel::nvmet::{self, ObservedSubsystem, Outcome, PortSpec, SubsystemS
 use zvolt_kernel::zfs::{PoolState, Zfs};
 use zvolt_kernel::{SysError, authentication};
 
+use super::zfs::bases::is_unadopted;
 use super::zfs_errors::zfs_failure;
 use crate::agent::host::access::Access;
 use crate::agent::host::access::kernel::{Accepted, AccessKernel, PortKernel};
@@ -182,6 +183,10 @@ impl AccessKernel for Kernel {
 
     fn has_container(&self, pool: &str) -> Result<bool, Failure> {
         self.zfs.has_container(pool)
+    }
+
+    fn is_backup(&self, pool: &str) -> Result<bool, Failure> {
+        is_unadopted(&self.zfs, pool).map_err(zfs_failure)
     }
 
     fn read_record(&self, pool: &str) -> Result<AccessRecord, Failure> {

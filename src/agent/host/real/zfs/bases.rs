@@ -81,3 +81,23 @@ impl Bases {
         Ok(renamed)
     }
 }
+
+/// Whether the container of a pool was received, and no dataset in the pool has a record of its own yet. Blocks.
+pub(crate) fn is_unadopted(zfs: &Zfs, pool: &str) -> Result<bool, zfs::Error> {
+    let received = zfs.received_properties(&names::container(pool))?;
+    if !received
+        .keys()
+        .any(|key| key.starts_with(names::PROPERTY_PREFIX))
+    {
+        return Ok(false);
+    }
+    for name in Bases::find(zfs, pool).own_datasets(zfs)? {
+        if zfs
+            .properties(&name)?
+            .contains_key(&property_name("handle"))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
