@@ -178,10 +178,19 @@ pub async fn delete_and_wait<T: Reconciled>(
     may_delete: impl Fn(&T) -> Result<(), Error>,
     deadline: Instant,
 ) -> Result<(), Error> {
-    let uid = object.metadata().uid.clone();
-    let Some(deleting) = request_deletion(objects, object, may_delete, deadline).await? else {
+    let deleting = request_deletion(objects, object, may_delete, Cause::Call, deadline).await?;
+    wait_until_gone(watch, deleting, deadline).await
+}
+
+async fn wait_until_gone<T: Reconciled>(
+    watch: &mut Watch<T>,
+    deleting: Option<T>,
+    deadline: Instant,
+) -> Result<(), Error> {
+    let Some(deleting) = deleting else {
         return Ok(());
     };
+    let uid = deleting.metadata().uid.clone();
     let is_gone = |object: Option<&T>| {
         let is_there = object.is_some_and(|object| object.metadata().uid == uid);
         (!is_there).then_some(Ok(()))
@@ -204,7 +213,18 @@ pub async fn delete_failed<T: Reconciled>(
             T::KIND
         ))),
     };
-    delete_and_wait(objects, watch, object, was_never_ready, deadline).await
+    let cause = Cause::FailedCreation;
+    let deleting = request_deletion(objects, object, was_never_ready, cause, deadline).await?;
+    wait_until_gone(watch, deleting, deadline).await
+}
+
+/// Why an object is deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// A client has asked for that, and means whatever data there is.
+    Call,
+    /// The controller takes it back. If the store is from a backup, it may have data that somebody wants.
+    FailedCreation,
 }
 
 /// Requests the deletion, unless it is requested already. Returns the object, or `None` if it is gone.
@@ -212,11 +232,12 @@ async fn request_deletion<T: Reconciled>(
     objects: &impl Objects<T>,
     mut object: T,
     may_delete: impl Fn(&T) -> Result<(), Error>,
+    cause: Cause,
     deadline: Instant,
 ) -> Result<Option<T>, Error> {
     while !object.is_deleting() {
         may_delete(&object)?;
-        match answer(deadline, delete_with_data(objects, &object)).await? {
+        match answer(deadline, delete_with_data(objects, &object, cause)).await? {
             Ok(()) => break,
             Err(store::Error::NotFound(..)) => return Ok(None),
             // Another write came first, so read the object and check it again.
@@ -233,11 +254,13 @@ async fn request_deletion<T: Reconciled>(
 }
 
 /// Deletes the object, and tells its agent that the data is meant too (rule 15).
-async fn delete_with_data<T: Object>(
+async fn delete_with_data<T: Reconciled>(
     objects: &impl Objects<T>,
     object: &T,
+    cause: Cause,
 ) -> Result<(), store::Error> {
-    if !object.metadata().guards_data() {
+    let is_unfinished = cause == Cause::Call && !object.was_ready();
+    if !is_unfinished && !object.metadata().guards_data() {
         return objects.delete(object).await;
     }
     let mut meant = object.clone();

@@ -84,7 +84,12 @@ impl Metadata {
     /// Whether the data outlives a deletion of the object. An object without the mark is not guarded, because its controller may be too old
     /// to say that it means the data.
     pub fn guards_data(&self) -> bool {
-        self.annotations.had_data.is_some() && self.annotations.destroy_data.as_deref() != Some(YES)
+        self.annotations.had_data.is_some() && !self.gives_up_data()
+    }
+
+    /// Whether whoever deletes the object has said that the data is meant too.
+    pub fn gives_up_data(&self) -> bool {
+        self.annotations.destroy_data.as_deref() == Some(YES)
     }
 }
 

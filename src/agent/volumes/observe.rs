@@ -110,7 +110,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     && !volume.status.was_ready
                     && !self.new_volumes.includes(volume)
                 {
-                    seen.may_be_used = has_finished_dataset(volume, &storage)
+                    seen.may_be_used = (has_finished_dataset(volume, &storage)
+                        && !volume.metadata.gives_up_data())
                         || departures::includes(&self.host, &pool.name, &volume.metadata.uid)?;
                 }
                 seen.export.observe_backing_devices(&self.host)?;

@@ -11,8 +11,10 @@ use super::network::API;
 use super::node::Attach;
 use super::{operations, restores};
 use crate::agent::adopt::trash::State;
-use crate::ops::Locked as _;
+use crate::controller::wait::delete_failed;
 use crate::ops::fault::Side;
+use crate::ops::{Locked as _, clock};
+use crate::store::{Objects as _, Store as _};
 
 const CLAIM: &str = "pvc-0";
 
@@ -80,13 +82,32 @@ fn rule_15_a_used_volume_that_is_withdrawn_stays_in_the_trash() {
 }
 
 #[test]
-fn rule_15_a_used_volume_that_is_deleted_before_it_is_ready_again_stays_in_the_trash() {
+fn rule_15_a_used_volume_whose_creation_is_taken_back_stays_in_the_trash() {
+    play(Attach::Direct, async |cluster| {
+        let restore = use_after_backup(cluster, &[]).await;
+        strike(cluster, Fault::Cut("storage0", API), 20);
+        restore();
+        let store = cluster.api.client("");
+        let (found, mut watch) = store.volumes().get_and_watch(CLAIM).await.unwrap();
+        let deadline = clock::now() + Duration::from_secs(120);
+        let taken_back = delete_failed(store.volumes(), &mut watch, found.unwrap(), deadline);
+        taken_back.await.unwrap();
+        expect_in_trash(cluster).await;
+    });
+}
+
+#[test]
+fn a_used_volume_that_a_client_deletes_before_it_is_ready_again_is_destroyed() {
     play(Attach::Direct, async |cluster| {
         let restore = use_after_backup(cluster, &[]).await;
         strike(cluster, Fault::Cut("storage0", API), 20);
         restore();
         ask(cluster, 0, &[Delete]).await;
-        expect_in_trash(cluster).await;
+        expect("nothing is left", || {
+            let mut left = cluster.hosts[0].disks.datasets().into_iter();
+            !left.any(|name| name.contains(CLAIM))
+        })
+        .await;
     });
 }
 

@@ -12,6 +12,7 @@ use crate::agent::reconcile::object::Reconciled;
 use crate::agent::tests::sim::agent::SimAgent;
 use crate::agent::tests::sim::zfs::snapshot;
 use crate::agent::tests::sim::{Content, SimHost, World};
+use crate::model::marks::YES;
 use crate::model::names;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::volume::{State, Volume, reason};
@@ -350,6 +351,9 @@ impl SimAgent {
                 return Work::Snapshot(name);
             }
             Request::DeleteVolume(name) => {
+                self.store.volumes.change(name, |volume| {
+                    volume.metadata.annotations.destroy_data = Some(YES.to_owned());
+                });
                 self.store.volumes.ask_to_delete(name);
                 return Work::Volume(name.clone());
             }
