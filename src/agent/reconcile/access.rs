@@ -13,12 +13,15 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Reads a pool's keys, unless that was done since its import. A failure is reported by the act that needs the keys, so that other
     /// work on the pool goes on.
     pub(crate) fn load_access(&self, pool: &str, guid: u64) {
-        if self
+        let Some(access) = self
             .access
             .as_ref()
-            .is_some_and(|access| !access.is_loaded(guid))
-            && let Err(error) = self.update_access(pool, guid)
-        {
+            .filter(|access| !access.is_loaded(guid))
+        else {
+            return;
+        };
+        access.note_in_use(guid);
+        if let Err(error) = self.update_access(pool, guid) {
             tracing::warn!(%error, pool, "the keys of nodes are not loaded");
         }
     }

@@ -402,7 +402,7 @@ fn rule_15_a_volume_that_has_left_keeps_its_key_if_its_creation_is_taken_back() 
         s.until("it is new again", || !s.volume().status.was_ready)
             .await;
         pass(5).await;
-        // CreateVolume does this after any permanent failure, such as a pool that is not imported.
+        // CreateVolume does this after any permanent failure, such as a refusal by the key source.
         let volume = s.volume();
         s.0.api.client("").volumes().delete(&volume).await.unwrap();
         pass(30).await;

@@ -113,6 +113,8 @@ struct PoolAccess {
     is_applied: bool,
     /// Whether the dataset with the record was destroyed or rolled back, so that the record in force has to be written again.
     is_lost: bool,
+    /// Whether a volume has needed the pool's keys, so that the pool is no mere backup.
+    is_in_use: bool,
     /// Whether a removed node keeps its logins because it still has an admission.
     awaits_fences: bool,
     revocations_enforced: u64,
@@ -191,6 +193,10 @@ impl Access {
         }
     }
 
+    pub(crate) fn note_in_use(&self, guid: u64) {
+        self.with_pool(guid, |pool| pool.is_in_use = true);
+    }
+
     /// Whether the pool's record was read since the pool was imported.
     pub(crate) fn is_loaded(&self, guid: u64) -> bool {
         let state = self.state.locked();
@@ -267,7 +273,8 @@ impl Access {
             ));
         }
         // Writing the keys into a backup would break the stream that is being received, or the next one.
-        if !self.kernel.has_container(name)? || (cached.is_none() && self.kernel.is_backup(name)?) {
+        let may_be_backup = cached.is_none() && !self.with_pool(guid, |pool| pool.is_in_use);
+        if !self.kernel.has_container(name)? || (may_be_backup && self.kernel.is_backup(name)?) {
             self.with_pool(guid, |pool| (pool.record, pool.is_applied) = (None, false));
             return Ok(());
         }

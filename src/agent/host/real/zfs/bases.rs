@@ -82,22 +82,20 @@ impl Bases {
     }
 }
 
-/// Whether the container of a pool was received, and no dataset in the pool has a record of its own yet. Blocks.
+/// Whether the container of a pool or a dataset in it was received, and none has a record of its own yet. Blocks.
 pub(crate) fn is_unadopted(zfs: &Zfs, pool: &str) -> Result<bool, zfs::Error> {
-    let received = zfs.received_properties(&names::container(pool))?;
-    if !received
-        .keys()
-        .any(|key| key.starts_with(names::PROPERTY_PREFIX))
-    {
-        return Ok(false);
-    }
+    let is_received = |dataset: &str| {
+        let mut keys = zfs.received_properties(dataset)?.into_keys();
+        Ok::<_, zfs::Error>(keys.any(|key| key.starts_with(names::PROPERTY_PREFIX)))
+    };
+    let mut has_received = is_received(&names::container(pool))?;
     for name in Bases::find(zfs, pool).own_datasets(zfs)? {
-        if zfs
-            .properties(&name)?
-            .contains_key(&property_name("handle"))
-        {
-            return Ok(false);
+        match zfs.properties(&name) {
+            Ok(found) if found.contains_key(&property_name("handle")) => return Ok(false),
+            Ok(_) => has_received = has_received || is_received(&name).unwrap_or(false),
+            // A dataset that is gone or damaged must not cost the others their keys.
+            Err(_) => {}
         }
     }
-    Ok(true)
+    Ok(has_received)
 }
