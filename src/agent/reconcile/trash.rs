@@ -131,9 +131,10 @@ impl Trash {
 
     pub(crate) fn take_candidates(&self, pool: &str) -> Vec<String> {
         let candidates = &mut self.0.locked().candidates;
-        candidates
-            .extract_if(.., |name| pool_of(name) == pool)
-            .collect()
+        let mut taken = Vec::from_iter(candidates.iter().cloned());
+        taken.retain(|name| pool_of(name) == pool);
+        candidates.retain(|name| pool_of(name) != pool);
+        taken
     }
 
     /// Has all pools searched again, because one may have been on another host.
