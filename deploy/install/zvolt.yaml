@@ -4033,7 +4033,11 @@ spec:
     - expression: request.operation != "CREATE" || !(has(object.spec.failovers) || has(object.spec.failoverChecks) || has(object.spec.drain))
       message: an agent may not ask for a failover or a drain
       reason: Forbidden
-    - expression: request.operation == "CREATE" || object.spec == oldObject.spec
+    # An older agent drops the fields that it does not know when it removes its finalizer. If that is the last one, nothing is stored.
+    - expression: >-
+        request.operation == "CREATE" || object.spec == oldObject.spec
+        || (has(oldObject.metadata.deletionTimestamp) && size(object.metadata.?finalizers.orValue([])) == 0
+        && has(oldObject.spec.ownerNode) && oldObject.spec.ownerNode == variables.node)
       message: an agent may change the status, but never the spec
       reason: Forbidden
     - expression: >-

@@ -176,6 +176,29 @@ async fn an_agent_removes_its_finalizer_only_from_objects_that_are_being_deleted
     patch(&release.api, &held, finalizers(&[])).await.unwrap();
 }
 
+/// An older agent writes the spec as far as it knows it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_may_change_a_spec_only_with_the_last_finalizer_of_its_own_volume() {
+    let release = Release::install("older-agent").await;
+    let own = [format!("{DRIVER_NAME}/volume-protect")];
+    let at = |name| format!("{}/{name}", release.target("volumes"));
+    for (name, host) in [("mine", "storage0"), ("theirs", "storage1")] {
+        release.volume(name, host).await;
+        let held = json!({"metadata": {"finalizers": own}});
+        patch(&release.api, &at(name), held).await.unwrap();
+        let deleted = release.api.try_send("DELETE", &at(name), None).await;
+        deleted.unwrap();
+    }
+    let agent = Api::with_token(&release.token_on("storage0").await).await;
+    let mut change = json!({"spec": {"capacity": 2_u64 << 30, "ownerNode": "storage0"}});
+    assert_refused(&agent, &at("mine"), &change, "never the spec").await;
+    change["metadata"] = json!({"finalizers": []});
+    assert_refused(&agent, &at("theirs"), &change, "never the spec").await;
+    patch(&agent, &at("mine"), change).await.unwrap();
+    let gone = release.api.try_send("GET", &at("mine"), None).await;
+    gone.expect_err("the changed spec is not stored");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_token_without_a_pod_writes_nothing() {
     let release = Release::install("no-pod").await;
