@@ -199,7 +199,8 @@ fn volume_move_is_cancelled_swaps_with_the_replica_or_waits_for_the_detach() {
     volume.wait("a part is sent", |v| {
         v.status.copies.iter().any(|copy| copy.progress.is_some())
     });
-    assert_eq!(volume.roles(SECOND), ["Replica"]);
+    // The sender reports its progress before the receiver has made the dataset.
+    WAIT.until("a part has arrived", || volume.roles(SECOND) == ["Replica"]);
     hosts.zvolt(FIRST, "volume move pvc-block --cancel");
     volume.wait("the move is forgotten", |v| {
         v.status.moving.is_none() && v.status.copies.is_empty()
