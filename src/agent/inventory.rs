@@ -1,6 +1,7 @@
 //! Lists the volumes of this storage host as the kernel sees them: their zvols, their exports, and the nodes that may connect. This needs
 //! neither the agent nor libzfs. It opens no device, because that could hang on a suspended pool.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,7 +25,7 @@ use crate::zvols::linked_bases;
 pub struct Volume {
     /// The volume handle; `None` for a namespace that belongs to no known volume.
     pub volume: Option<String>,
-    /// Its zvol; `None` if udev has no link for it.
+    /// Its zvol; `None` if that has neither a link from udev nor an enabled namespace.
     pub zvol: Option<Zvol>,
     /// Its exports over the network.
     pub exports: Vec<Export>,
@@ -101,6 +102,7 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
     let by_tag: HashMap<Tag, String> = handles
         .map(|handle| (names::tag(handle), handle.clone()))
         .collect();
+    let active = LazyCell::new(|| active_datasets(proc));
     let target = Target::at(&roots.nvmet);
     let portals: HashMap<u16, SocketAddr> = target.tcp_ports()?.into_iter().collect();
     for nqn in target.subsystems()? {
@@ -136,7 +138,18 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
         }
         for found in subsystem.namespaces {
             let by_tag = || by_tag.get(&names::nguid_tag(&found.nguid)).cloned();
-            let handle = handle_in_nqn.clone().or_else(by_tag);
+            let mut handle = handle_in_nqn.clone().or_else(by_tag);
+            // udev may leave out links when a pool is imported, and the link of an imported volume can be anywhere.
+            if found.enabled && volumes.get(&handle).is_none_or(|v| v.zvol.is_none()) {
+                let tag = handle.as_deref().map(names::tag);
+                let datasets = active.get(&tag.unwrap_or_else(|| names::nguid_tag(&found.nguid)));
+                if let Some([dataset]) = datasets.map(Vec::as_slice) {
+                    let pool_state = zfs::imported_state(proc, pool_of(dataset))?;
+                    handle = names::handle_of_any_zvol(dataset);
+                    volumes.entry(handle.clone()).or_default().zvol =
+                        Zvol::read(roots, dataset.clone(), &found.device, pool_state)?;
+                }
+            }
             volumes.entry(handle).or_default().exports.push(Export {
                 namespace: Some(Namespace::from(&found)),
                 ..export.clone()
@@ -145,6 +158,26 @@ pub fn exports(roots: &Roots, proc: &Path, known: &[String]) -> Result<Vec<Volum
     }
     let named = |(volume, found)| Volume { volume, ..found };
     Ok(volumes.into_iter().map(named).collect())
+}
+
+impl Zvol {
+    /// Reads the size and the access of the device; `None` if it has gone.
+    fn read(
+        roots: &Roots,
+        dataset: String,
+        device: &Path,
+        pool_state: String,
+    ) -> Result<Option<Self>, SysError> {
+        let device = device.file_name().unwrap_or_default();
+        let device = device.to_string_lossy().into_owned();
+        Ok(block::extent(&roots.sys, &device)?.map(|extent| Self {
+            dataset,
+            device,
+            bytes: extent.bytes,
+            read_only: extent.access == Access::ReadOnly,
+            pool_state,
+        }))
+    }
 }
 
 impl From<&ObservedNamespace> for Namespace {
@@ -211,17 +244,9 @@ fn zvols(roots: &Roots, proc: &Path) -> Result<BTreeMap<Option<String>, Volume>,
             let Ok(link) = std::fs::read_link(links.join(&parent).join(&handle)) else {
                 continue; // The zvol has just gone.
             };
-            let device = link.file_name().unwrap_or_default();
-            let device = device.to_string_lossy().into_owned();
-            let Some(extent) = block::extent(&roots.sys, &device)? else {
+            let dataset = names::zvol(&base, &handle);
+            let Some(zvol) = Zvol::read(roots, dataset, &link, pool_state.clone())? else {
                 continue;
-            };
-            let zvol = Zvol {
-                dataset: names::zvol(&base, &handle),
-                device,
-                bytes: extent.bytes,
-                read_only: extent.access == Access::ReadOnly,
-                pool_state: pool_state.clone(),
             };
             let volume = Volume {
                 zvol: Some(zvol),
@@ -231,4 +256,15 @@ fn zvols(roots: &Roots, proc: &Path) -> Result<BTreeMap<Option<String>, Volume>,
         }
     }
     Ok(found)
+}
+
+/// The active datasets of this host, by the tag of the volume that each would be. A volume that moves between two pools has two.
+fn active_datasets(proc: &Path) -> HashMap<Tag, Vec<String>> {
+    let mut all = HashMap::<Tag, Vec<String>>::new();
+    for dataset in zfs::active_datasets(proc) {
+        if let Some(handle) = names::handle_of_any_zvol(&dataset) {
+            all.entry(names::tag(&handle)).or_default().push(dataset);
+        }
+    }
+    all
 }

@@ -22,6 +22,7 @@
 //! (`zfs_ioc_clone`), which then may still have the size of its origin. A snapshot is created together with its properties; promote,
 //! rename, rollback and destroy each are a single transaction group.
 
+mod active;
 mod bookmark;
 mod clone;
 mod counter;
@@ -54,6 +55,7 @@ use ffi::Libraries;
 use ffi::handle::Handle;
 use worker::{Lane, ThreadHandle, Workers};
 
+pub use active::active_datasets;
 pub use bookmark::Bookmark;
 pub use clone::CloneSpec;
 pub use counter::Counter;

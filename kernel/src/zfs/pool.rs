@@ -336,7 +336,7 @@ fn read_kstat(proc: &Path, pool: &str, name: &str) -> Result<String, SysError> {
     Ok(attr::read_if_present(&proc.join(KSTATS).join(pool).join(name))?.unwrap_or_default())
 }
 
-const KSTATS: &str = "spl/kstat/zfs";
+pub(super) const KSTATS: &str = "spl/kstat/zfs";
 
 /// What `/proc/spl/kstat/zfs` says about a pool. Reading it takes no ZFS lock.
 #[derive(Debug, PartialEq, Eq)]

@@ -280,6 +280,8 @@ fn an_imported_xfs_is_expanded_twice_in_a_row() {
         .unwrap();
     let volume = import_zvol(&fleet, "tank/xfs", "xfs");
     volume.attach_and_mount("node0");
+    let explained = vm.ok(&format!("zvolt explain {}", volume.id)).unwrap();
+    assert!(explained.contains("of pool tank"), "{explained}");
     for bytes in [340 * MIB, 360 * MIB] {
         assert_eq!(volume.expand(bytes).unwrap(), bytes);
         volume.expand_on_node("node0", bytes).unwrap();

@@ -189,6 +189,9 @@ fn an_agent_that_starts_exports_a_zvol_that_udev_has_not_linked() {
     for volume in &volumes {
         // The node compares the UUID of the filesystem with that of the volume.
         volume.attach_and_mount("node0");
+        let explain = format!("zvolt explain {}", volume.id);
+        let explained = fleet.storage.vm().ok(&explain).unwrap();
+        assert!(explained.contains("of pool tank"), "{explained}");
         volume.unmount_and_detach("node0");
         volume.delete();
     }
