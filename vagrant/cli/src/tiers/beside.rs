@@ -14,7 +14,7 @@ use zvolt_lab::{Lab, Started, logs};
 use zvolt_support::cleanup;
 use zvolt_support::threads::{in_parallel, lock};
 
-use super::Counts;
+use super::{Counts, failures};
 
 /// The most labs with several machines each. With more, two cores would always switch between machines.
 const MOST_LABS: usize = 2;
@@ -103,7 +103,7 @@ impl<J: Send> Queue<J> {
         while let Some(job) = self.next() {
             let mut counts = Counts::default();
             if let Err(error) = (plan.work)(lab, &job, &mut counts) {
-                println!("FAILED  {error:#}");
+                failures::show(&format!("FAILED  {error:#}"));
                 counts.failed += 1;
             }
             lock(&self.counts).add(counts);

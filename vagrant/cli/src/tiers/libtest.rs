@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use zvolt_support::{cleanup, progress};
 
-use super::{Counts, Selection};
+use super::{Counts, Selection, failures};
 
 /// What a test writes on standard output, with the reason behind it, when the machine's system lacks what it tests. It does not
 /// use `println!`, which shows nothing if a test passes.
@@ -113,7 +113,7 @@ fn number_of_tests(line: &str) -> Option<usize> {
 
 /// Runs a command that runs test programs.
 pub(super) fn run(command: Command, counts: &mut Counts) -> Result<()> {
-    run_with(command, "", counts, |line| println!("{line}"))
+    run_with(command, "", counts, failures::show)
 }
 
 /// Runs a program that runs one test at a time ([`zvolt_lab::test_programs::ONE_BY_ONE`]), and shows how long each took. The output of failed tests
@@ -143,7 +143,7 @@ pub(super) fn run_selected(
             details.push_str(line);
             details.push('\n');
         } else {
-            println!("{line} ({})", progress::duration(begin.elapsed()));
+            failures::show(&format!("{line} ({})", progress::duration(begin.elapsed())));
             begin = Instant::now();
         }
     });

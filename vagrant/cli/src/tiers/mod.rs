@@ -3,6 +3,7 @@
 
 mod beside;
 mod container;
+mod failures;
 mod floors;
 mod gate;
 mod k8s;
@@ -127,7 +128,10 @@ impl Counts {
                 self.passed += 1;
             }
             Err(error) => {
-                println!("FAILED  {name}: {}", indented(&format!("{error:#}")));
+                failures::show(&format!(
+                    "FAILED  {name}: {}",
+                    indented(&format!("{error:#}"))
+                ));
                 self.failed += 1;
             }
         }
@@ -251,6 +255,7 @@ pub fn run(scope: Scope<'_>) -> Result<bool> {
             all.add(counts);
         }
     });
+    failures::repeat();
     match passed {
         Some(passed) if all.bad() == 0 => passed.forget()?,
         Some(_) => progress::note(
@@ -302,12 +307,14 @@ fn run_tier(tier: Tier, scope: Scope<'_>, passed: Option<&Passed>) -> Counts {
     };
     cleanup::wait_if_interrupted();
     if let Err(error) = outcome {
-        println!("FAILED  tier {tier} could not run: {error:#}");
+        failures::show(&format!("FAILED  tier {tier} could not run: {error:#}"));
         counts.failed += 1;
     } else if counts.total() == 0
         && let Some(filter) = filter
     {
-        println!("FAILED  no test of tier {tier} has {filter:?} in its name");
+        failures::show(&format!(
+            "FAILED  no test of tier {tier} has {filter:?} in its name"
+        ));
         counts.failed += 1;
     }
     let time = progress::duration(begin.elapsed());
@@ -418,7 +425,7 @@ fn figures(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
             println!("ok      {figure}");
             counts.passed += 1;
         } else {
-            println!("FAILED  {figure}");
+            failures::show(&format!("FAILED  {figure}"));
             counts.failed += 1;
         }
     }

@@ -14,7 +14,7 @@ use zvolt_support::command::killed_with_parent;
 use zvolt_support::folders::workspace;
 use zvolt_support::progress;
 
-use super::{Counts, Selection, beside, libtest};
+use super::{Counts, Selection, beside, failures, libtest};
 
 /// The tests of the kernel crate, on storage0.
 const KERNEL_TESTS: &str = "/usr/local/bin/zvolt-kernel-tests";
@@ -50,7 +50,7 @@ enum Job {
 pub(super) fn run(selection: &Selection<'_>, counts: &mut Counts) -> Result<()> {
     run_selected(selection, running_lab, counts)?;
     if counts.skipped > 0 && System::requested()? == System::Debian13 {
-        println!("FAILED  the tests that were skipped must run on this system");
+        failures::show("FAILED  the tests that were skipped must run on this system");
         counts.failed += std::mem::take(&mut counts.skipped);
     }
     Ok(())
@@ -66,7 +66,7 @@ pub(super) fn run_selected(
     let mut built = |program: Result<PathBuf>| match program {
         Ok(program) => Some(program),
         Err(error) => {
-            println!("FAILED  {error:#}");
+            failures::show(&format!("FAILED  {error:#}"));
             counts.failed += 1;
             None
         }

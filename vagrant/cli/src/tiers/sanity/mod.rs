@@ -15,7 +15,7 @@ use zvolt_lab::{Lab, Vm, machines, quote, test_programs};
 use zvolt_support::command::run as run_command;
 use zvolt_support::progress;
 
-use super::{Counts, beside, is_wanted, libtest};
+use super::{Counts, beside, failures, is_wanted, libtest};
 use reader::Reader;
 
 /// The program with the checks, on storage0.
@@ -114,13 +114,13 @@ fn run_variant(
         let command = member.vm().interactive(&words);
         let status = libtest::for_each_line(command, |line| {
             if let Some(shown) = reader.line(line) {
-                println!("{shown}");
+                failures::show(&shown);
             }
         })?;
         let (counts_of_run, failure) = reader.finish(checks);
         counts.add(counts_of_run);
         if let Some(failure) = failure {
-            println!("{failure} ({status})");
+            failures::show(&format!("{failure} ({status})"));
         }
     }
     member.stop()?;
