@@ -141,8 +141,31 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         Ok(false)
     }
 
-    /// Runs the steps in order. Updates `object` after each write, so it is current even if a later step fails.
+    /// Runs the steps in order. The reconcile's time begins anew after mkfs, which can take all of it on a slow pool. Its result would
+    /// otherwise never be recorded, and each reconcile would format again.
     fn run<T: Reconciled>(
+        &mut self,
+        object: &mut Arc<T>,
+        steps: &[Step<T::Status, T::Act>],
+    ) -> Result<(), ReconcileError> {
+        let is_format = |step: &Step<T::Status, T::Act>| match step {
+            Step::Act(act) => matches!(
+                act.clone().into(),
+                VolumeAct::Dataset(DatasetAct::Format { .. })
+            ),
+            Step::Status(_) => false,
+        };
+        for part in steps.split_inclusive(is_format) {
+            self.run_by_deadline(object, part)?;
+            if part.last().is_some_and(is_format) {
+                self.deadline = clock::now() + DEADLINE;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates `object` after each write, so it is current even if a later step fails.
+    fn run_by_deadline<T: Reconciled>(
         &mut self,
         object: &mut Arc<T>,
         steps: &[Step<T::Status, T::Act>],

@@ -32,6 +32,7 @@ mod restores;
 mod run;
 mod safety;
 mod scenarios;
+mod slow_pools;
 pub(crate) mod steps;
 mod storage;
 mod store;

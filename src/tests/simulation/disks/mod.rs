@@ -13,7 +13,7 @@ mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{fmt, mem};
 
 use tokio::sim;
@@ -51,6 +51,8 @@ pub(crate) struct Disks {
 struct State {
     pool: Pool,
     is_hung: bool,
+    /// How long mkfs takes.
+    format_time: Duration,
     /// The changes that wait for the end of the hang.
     queued: Vec<Arc<calls::Queued>>,
     files: BTreeMap<String, Vec<u8>>,
@@ -133,6 +135,10 @@ impl Disks {
 
     pub(crate) fn is_imported(&self) -> bool {
         self.state.locked().pool.is_imported()
+    }
+
+    pub(crate) fn set_format_time(&self, time: Duration) {
+        self.state().format_time = time;
     }
 
     /// A hung pool still says `ONLINE` and shows its properties, but finishes no I/O.

@@ -96,6 +96,10 @@ impl DiskHost {
                 format_args!("{dataset} has data, and is formatted"),
             );
         }
+        let time = self.disks.state().format_time;
+        if !time.is_zero() {
+            sim::pause(time);
+        }
         let mut superblocks = self.disks.tables.superblocks.locked();
         let block = [(SUPERBLOCK, superblocks.len() as u64)].into();
         superblocks.push(Superblock {
