@@ -79,8 +79,12 @@ impl Case {
             _ => return Ok(()),
         };
         let zvol = format!("/dev/zvol/{pool}/csi/block/{}", self.wanted().name);
-        host.ok(&format!("blockdev --flushbufs {zvol} && {check} {zvol}"))
-            .map(drop)
+        // udev leaves out the link of a zvol that it could not open while the pool was being imported.
+        let link = format!("[ -e {zvol} ] || udevadm trigger --settle --sysname-match='zd*'");
+        host.ok(&format!(
+            "{link}; blockdev --flushbufs {zvol} && {check} {zvol}"
+        ))
+        .map(drop)
     }
 }
 
