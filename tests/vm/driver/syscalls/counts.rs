@@ -46,8 +46,14 @@ const NOT_COUNTED: [&str; 12] = [
     "brk",
 ];
 
-/// The agent reads these files every four seconds, to notice a pool that hangs. So their calls would count how long a trace takes.
-const READ_BY_A_TIMER: [&str; 2] = ["/proc/diskstats", "/proc/spl/kstat/zfs/tank/txgs"];
+/// The arguments of calls that timers make. They would count how long a trace takes.
+const BY_A_TIMER: [&str; 3] = [
+    // The agent reads these files every four seconds, to notice a pool that hangs.
+    "/proc/diskstats",
+    "/proc/spl/kstat/zfs/tank/txgs",
+    // The header of a TLS record of 34 bytes, which is the size of a keep-alive ping of HTTP/2 and of its answer.
+    r#""\27\3\3\0\""#,
+];
 
 /// Removes the exports of the storage host, as a reboot does.
 const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet && rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/* && \
@@ -187,7 +193,7 @@ pub(super) fn count(trace: &str) -> (u32, u32) {
         // The agent looks through all processes for another NFS daemon, and their number varies.
         let mut below_proc = arguments.split("/proc/").skip(1);
         let is_about_a_process = below_proc.any(|path| path.starts_with(char::is_numeric));
-        let is_periodic = READ_BY_A_TIMER.iter().any(|file| arguments.contains(file));
+        let is_periodic = BY_A_TIMER.iter().any(|text| arguments.contains(text));
         calls += u32::from(!NOT_COUNTED.contains(&name) && !is_about_a_process && !is_periodic);
         writes += u32::from(name.starts_with("rename") && arguments.contains(&volumes));
     }
