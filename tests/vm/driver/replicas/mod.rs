@@ -71,69 +71,76 @@ fn start() -> Hosts {
 }
 
 #[test]
-fn rule_16_replica_takes_over_and_the_old_host_serves_nothing() {
+fn rule_16_replica_of_a_zvol_takes_over_and_the_old_host_serves_nothing() {
+    fail_over_and_move_back("pvc-zvol", "ext4", "block");
+}
+
+#[test]
+fn rule_16_replica_of_a_share_takes_over_and_the_old_host_serves_nothing() {
+    fail_over_and_move_back("pvc-files", SHARED, "fs");
+}
+
+fn fail_over_and_move_back(id: &str, fs_type: &str, parent: &str) {
     let hosts = start();
-    for (id, fs_type, parent) in [("pvc-zvol", "ext4", "block"), ("pvc-files", SHARED, "fs")] {
-        hosts.scene(&format!(
-            "{id}: the first copy, an increment, and an idle round"
-        ));
-        let volume = hosts.create(
-            &hosts
-                .replicated(id, fs_type)
-                .parameter("compression", "lz4"),
-        );
-        volume.attach_and_mount();
-        let in_snapshot = volume.write(3);
-        let snapshot = volume.snapshot();
-        let full = volume.round();
-        let in_replica = volume.write(1);
-        volume.unmount_and_detach();
-        let sent = volume.round();
-        assert!(
-            full > 3 << 20 && (1 << 20..3 << 20).contains(&(sent - full)),
-            "{full} bytes, then {sent}"
-        );
-        assert_eq!(volume.round(), sent, "an idle volume costs no transfer");
-        assert_eq!(volume.kept('@'), "");
-        assert_eq!(volume.kept('#').lines().count(), 1);
+    hosts.scene(&format!(
+        "{id}: the first copy, an increment, and an idle round"
+    ));
+    let volume = hosts.create(
+        &hosts
+            .replicated(id, fs_type)
+            .parameter("compression", "lz4"),
+    );
+    volume.attach_and_mount();
+    let in_snapshot = volume.write(3);
+    let snapshot = volume.snapshot();
+    let full = volume.round();
+    let in_replica = volume.write(1);
+    volume.unmount_and_detach();
+    let sent = volume.round();
+    assert!(
+        full > 3 << 20 && (1 << 20..3 << 20).contains(&(sent - full)),
+        "{full} bytes, then {sent}"
+    );
+    assert_eq!(volume.round(), sent, "an idle volume costs no transfer");
+    assert_eq!(volume.kept('@'), "");
+    assert_eq!(volume.kept('#').lines().count(), 1);
 
-        hosts.scene("a failover, which the old host confirms");
-        volume.attach_and_mount();
-        hosts.zvolt(SECOND, &format!("volume failover {id}"));
-        assert_eq!(
-            volume.roles(SECOND),
-            ["Replica"],
-            "nothing changes without --yes"
-        );
-        assert_eq!(volume.is_open_on(FIRST), fs_type != SHARED);
-        let late = format!("{}/late", volume.target());
-        volume.on_node(&format!(
-            "echo only-on-the-old-host > {late} && sync {late}"
-        ));
-        volume.fail_over();
-        volume.assert_takes_no_write();
-        volume.wait_for_divergence();
-        let old = format!("{}@look", volume.diverged_copy().unwrap());
-        assert!(
-            old.starts_with(&format!("tank/csi/{parent}/{id}.")),
-            "{old}"
-        );
-        hosts.ok(FIRST, &format!("zfs snapshot {old} && zfs send {old} | grep -ac only-on-the-old-host && zfs destroy {old}"));
-        volume.unmount();
-        volume.attach_and_mount();
-        volume.assert_reads(&in_replica);
+    hosts.scene("a failover, which the old host confirms");
+    volume.attach_and_mount();
+    hosts.zvolt(SECOND, &format!("volume failover {id}"));
+    assert_eq!(
+        volume.roles(SECOND),
+        ["Replica"],
+        "nothing changes without --yes"
+    );
+    assert_eq!(volume.is_open_on(FIRST), fs_type != SHARED);
+    let late = format!("{}/late", volume.target());
+    volume.on_node(&format!(
+        "echo only-on-the-old-host > {late} && sync {late}"
+    ));
+    volume.fail_over();
+    volume.assert_takes_no_write();
+    volume.wait_for_divergence();
+    let old = format!("{}@look", volume.diverged_copy().unwrap());
+    assert!(
+        old.starts_with(&format!("tank/csi/{parent}/{id}.")),
+        "{old}"
+    );
+    hosts.ok(FIRST, &format!("zfs snapshot {old} && zfs send {old} | grep -ac only-on-the-old-host && zfs destroy {old}"));
+    volume.unmount();
+    volume.attach_and_mount();
+    volume.assert_reads(&in_replica);
 
-        hosts.scene("a new replica, a restore, and a move back");
-        volume.wait_for_new_replica();
-        volume.assert_restores(&snapshot, &in_snapshot);
-        let last = volume.write(1);
-        volume.unmount_and_detach();
-        volume.move_to(FIRST);
-        volume.assert_has(&last);
-        volume.round();
-        volume.delete_snapshot(&snapshot);
-        volume.delete();
-    }
+    hosts.scene("a new replica, a restore, and a move back");
+    volume.wait_for_new_replica();
+    volume.assert_restores(&snapshot, &in_snapshot);
+    let last = volume.write(1);
+    volume.unmount_and_detach();
+    volume.move_to(FIRST);
+    volume.assert_has(&last);
+    volume.round();
+    volume.delete_snapshot(&snapshot);
+    volume.delete();
     hosts.assert_clean();
 }
 

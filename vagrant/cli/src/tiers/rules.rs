@@ -11,14 +11,8 @@ use super::gate;
 /// The rules in the table of docs/architecture.md.
 const RULES: std::ops::RangeInclusive<u32> = 1..=17;
 
-/// Finds the numbers of the rules that the tests in a file or a folder name: `fn rule_04_…`.
+/// Finds the numbers of the rules that the tests in a file name: `fn rule_04_…`.
 fn find_rules(path: &Path, found: &mut BTreeSet<u32>) {
-    if path.is_dir() {
-        for entry in fs::read_dir(path).unwrap() {
-            find_rules(&entry.unwrap().path(), found);
-        }
-        return;
-    }
     let text = fs::read_to_string(path).unwrap();
     found.extend(text.split("fn rule_").skip(1).filter_map(|rest| {
         let (number, _) = rest.split_once('_')?;
@@ -29,9 +23,12 @@ fn find_rules(path: &Path, found: &mut BTreeSet<u32>) {
 #[test]
 fn every_rule_has_a_test_in_the_gate() {
     let mut found = BTreeSet::new();
-    // All tests of these are in the gate.
-    for whole in ["tests/vm/kernel", "tests/vm/driver/rules.rs"] {
-        find_rules(&workspace().join(whole), &mut found);
+    for (module, file) in [
+        ("nvmet::", "tests/vm/kernel/nvmet.rs"),
+        ("rules::", "tests/vm/driver/rules.rs"),
+    ] {
+        assert!(gate::VM.contains(&module), "{module}");
+        find_rules(&workspace().join(file), &mut found);
     }
     found.extend(RULES.filter(|rule| {
         gate::VM

@@ -24,7 +24,7 @@ pub(super) const PROGRAMS: [&str; 3] = ["lab", "kernel", "vm"];
 
 /// Tests that take minutes. They start early, because a lab would wait for one that started last. The second compares times, so
 /// it runs beside the first, which mostly waits.
-const LONG: [&str; 9] = [
+const LONG: [&str; 10] = [
     "outage_network_cut",
     "fault_a_pool_that_hangs",
     "model_two_thousand_random_calls",
@@ -33,6 +33,7 @@ const LONG: [&str; 9] = [
     "crash_at_every_step_of_snapshots",
     "rule_06_each_order",
     "outage_storage_power_cut_under_io",
+    "syscalls::counts",
     "rule_16_replica",
 ];
 
