@@ -1,5 +1,6 @@
 //! The reconcile of one object: observe, plan and run the steps, until nothing is left to do. Blocking.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +15,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLock;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
+use crate::agent::keys::acts::KeyAct;
 use crate::model::names;
 use crate::model::object::Object;
 use crate::model::volume::reason;
@@ -141,35 +143,29 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
         Ok(false)
     }
 
-    /// Runs the steps in order. The reconcile's time begins anew after mkfs, which can take all of it on a slow pool. Its result would
-    /// otherwise never be recorded, and each reconcile would format again.
+    /// Gives the reconcile its whole time again. Call it after work that can take all of that time, so that its result
+    /// is still recorded. The work might otherwise be repeated for ever.
+    pub(crate) fn renew_deadline(&mut self) {
+        self.deadline = clock::now() + DEADLINE;
+    }
+
+    /// Runs the steps in order. Updates `object` after each write, so it is current even if a later step fails.
     fn run<T: Reconciled>(
         &mut self,
         object: &mut Arc<T>,
         steps: &[Step<T::Status, T::Act>],
     ) -> Result<(), ReconcileError> {
-        let is_format = |step: &Step<T::Status, T::Act>| match step {
-            Step::Act(act) => matches!(
-                act.clone().into(),
-                VolumeAct::Dataset(DatasetAct::Format { .. })
-            ),
-            Step::Status(_) => false,
-        };
-        for part in steps.split_inclusive(is_format) {
-            self.run_by_deadline(object, part)?;
-            if part.last().is_some_and(is_format) {
-                self.deadline = clock::now() + DEADLINE;
-            }
-        }
-        Ok(())
+        steps
+            .iter()
+            .try_for_each(|step| self.run_step(object, step))
     }
 
-    /// Updates `object` after each write, so it is current even if a later step fails.
-    fn run_by_deadline<T: Reconciled>(
+    fn run_step<T: Reconciled>(
         &mut self,
         object: &mut Arc<T>,
-        steps: &[Step<T::Status, T::Act>],
+        step: &Step<T::Status, T::Act>,
     ) -> Result<(), ReconcileError> {
+        let mut can_take_long = false;
         let (reconciler, deadline) = (self.reconciler, self.deadline);
         let (effects, to_collect) = (&mut self.effects, &mut self.to_collect);
         let (versions, held_zvol) = (&mut self.versions, &mut self.held_zvol);
@@ -181,6 +177,11 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 if let VolumeAct::Dataset(DatasetAct::Format { dataset, .. }) = &act {
                     *held_zvol = reconciler.host.hold_zvol(dataset);
                 }
+                can_take_long = matches!(
+                    act,
+                    VolumeAct::Dataset(DatasetAct::Format { .. })
+                        | VolumeAct::Key(KeyAct::Change { .. })
+                );
                 reconciler.act(&act, deadline, effects)?;
                 object.note_done(&act, &reconciler.host);
                 if let VolumeAct::Snapshot(SnapshotAct::Destroy { snapshot, .. }) = &act {
@@ -201,7 +202,11 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
             }
         };
         let timeline = &mut self.operation.timeline;
-        Ok(ops::run(timeline, deadline, steps, run)?)
+        ops::run(timeline, deadline, slice::from_ref(step), run)?;
+        if can_take_long {
+            self.renew_deadline();
+        }
+        Ok(())
     }
 
     /// Removes the agent's finalizer from a deleted object.

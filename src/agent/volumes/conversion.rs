@@ -116,6 +116,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         self.operation.timeline.step(appear.name(), wait)?;
         let read = || read_probe(&reconciler.host, volume);
         let found = self.operation.timeline.step("zvol.probe", read)?;
+        self.renew_deadline();
         let mut wanted = volume.status.clone();
         wanted.probe = Some(Box::new(found));
         Ok(Some(Work::Run(

@@ -13,9 +13,9 @@ use crate::agent::host::snapshots::SnapshotAct;
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::host::{Host, reserve};
 use crate::agent::reconcile::filesystems::Known;
+use crate::agent::reconcile::operation;
 use crate::agent::reconcile::pass::Pass;
 use crate::agent::reconcile::steps::VolumeAct;
-use crate::agent::reconcile::{DEADLINE, operation};
 use crate::model::volume::{Provisioning, Volume, reason};
 use crate::model::{event, names};
 use crate::ops::Step as _;
@@ -189,8 +189,7 @@ impl<S: Store, H: Host> Check<'_, '_, S, H> {
         let run = || reconciler.host.repair_ext4(&dataset);
         let outcome = self.pass.operation.timeline.step("zvol.e2fsck", run);
         reconciler.filesystems.set(self.volume, Known::Used);
-        // The check of a large filesystem takes longer than a reconcile may.
-        self.pass.deadline = clock::now() + DEADLINE;
+        self.pass.renew_deadline();
         match outcome? {
             Repair::WritesFailed(error) => {
                 tracing::warn!(
