@@ -22,9 +22,15 @@ pub trait KeyHost {
     fn key_notes(&self, pool: &str) -> Result<Properties, Failure>;
     /// Writes a note; `None` removes it, if it exists.
     fn write_key_note(&self, pool: &str, name: &str, text: Option<&str>) -> Result<(), Failure>;
-    /// Gives the dataset's encryption root a new data key, and copies the new record to all datasets of that root. The caller must hold the
-    /// key's lock.
-    fn rotate_key(&self, dataset: &str, reference: &str, deadline: Instant) -> Result<(), Failure>;
+    /// Gives the dataset's encryption root a new data key, and copies the new record to all datasets of that root. A retry with the same
+    /// label need not change the key again. The caller must hold the key's lock.
+    fn rotate_key(
+        &self,
+        dataset: &str,
+        reference: &str,
+        label: &str,
+        deadline: Instant,
+    ) -> Result<(), Failure>;
     /// Records the label with which the user requested the dataset's current key.
     fn label_key(&self, dataset: &str, label: &str) -> Result<(), Failure>;
     /// Destroys the versions of a key that are older than the one in this record, except for those that are `kept`.

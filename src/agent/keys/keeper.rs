@@ -115,7 +115,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         }
         let _lock = lock_key(self.host, reference, deadline)?;
         let old = self.old_versions(pool, reference)?;
-        self.retire(pool, old, &self.referrers(reference)?, deadline)
+        self.retire(pool, old, &self.referrers(reference)?)
     }
 
     /// Writes the note for a key. A failure is only logged, because a volume must be deletable even on a full pool. At worst the key is
@@ -246,7 +246,8 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         let pool = pool_of(dataset);
         let _lock = lock_key(self.host, reference, deadline)?;
         if !is_own(reference) {
-            self.host.rotate_key(dataset, reference, deadline)?;
+            self.host
+                .rotate_key(dataset, reference, label, job_deadline())?;
             return self.host.label_key(dataset, label);
         }
         let referrers = self.referrers(reference)?;
@@ -261,8 +262,9 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             old.until.extend(versions.map(|version| (version, until)));
             self.write_old_versions(pool, &old)?;
         }
-        self.host.rotate_key(dataset, reference, deadline)?;
-        self.retire(pool, old, &referrers, deadline)?;
+        self.host
+            .rotate_key(dataset, reference, label, job_deadline())?;
+        self.retire(pool, old, &referrers)?;
         self.host.label_key(dataset, label)
     }
 
@@ -273,7 +275,6 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         pool: &str,
         mut old: OldVersions,
         referrers: &KeyReferrers,
-        deadline: Instant,
     ) -> Result<(), Failure> {
         let now = now();
         old.until
@@ -299,7 +300,10 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                 kept.extend(oldest..newest);
             }
             match self.judge_elsewhere(pool, reference, referrers)? {
-                Verdict::Delete => self.host.retire_key(&newest.to_string(), kept, deadline)?,
+                Verdict::Delete => {
+                    let record = newest.to_string();
+                    self.host.retire_key(&record, kept, job_deadline())?;
+                }
                 Verdict::Shared => {}
                 Verdict::Keep(why) => {
                     self.report_kept(reference, &format!("keeps its old versions: {why}"))
@@ -374,7 +378,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
     }
 
     fn collect_unused(&self, pool: &str, note: &str) -> Result<Notes, Failure> {
-        let deadline = clock::now() + KEY_WORK_LIMIT;
+        let deadline = job_deadline();
         // Lock the pool. The garbage collection of a deleted volume's zvol holds this lock from writing the note until the zvol is
         // destroyed.
         let _lock = self.pool_locks.lock(pool, deadline)?;
@@ -418,7 +422,7 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
         if until.values().all(|until| *until > now()) {
             return Ok(Notes::Left);
         }
-        self.retire_unused(pool, &reference, clock::now() + KEY_WORK_LIMIT)?;
+        self.retire_unused(pool, &reference, job_deadline())?;
         Ok(Notes::Done)
     }
 
@@ -473,6 +477,11 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
             node: None,
         });
     }
+}
+
+/// The deadline of a job that starts now. The jobs of a rotation do not share one: on a slow pool the first would use it up.
+fn job_deadline() -> Instant {
+    clock::now() + KEY_WORK_LIMIT
 }
 
 fn went_away(pool: &str) -> Failure {

@@ -84,7 +84,13 @@ impl KeyHost for SimHost {
     }
 
     /// Rotates all zvols with this key reference together, as one clone family. Zvols that have their own `keylocation` are left out.
-    fn rotate_key(&self, _dataset: &str, reference: &str, _: Instant) -> Result<(), Failure> {
+    fn rotate_key(
+        &self,
+        _dataset: &str,
+        reference: &str,
+        _: &str,
+        _: Instant,
+    ) -> Result<(), Failure> {
         self.record("zfs.change-key".into())?;
         let mut world = self.world.lock().unwrap();
         let zvols = world.zvols.values_mut();

@@ -10,7 +10,8 @@ use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::wait::accept;
 
 use super::{FOLDER, assert_keys_load, encrypted, forget_keys, start};
-use crate::fleet::{Fleet, SOON, assert_refused};
+use crate::fleet::{Fleet, SOON, assert_refused, retry_while_busy};
+use crate::hung_pool::Hung;
 use crate::snapshots::make_from;
 
 const BLOCK: &str = "tank/csi/block";
@@ -94,6 +95,40 @@ fn rule_15_two_changes_of_one_key_at_once_leave_the_one_that_zfs_has() {
     source.delete();
     clone.delete();
     assert_eq!(server.keys(), [""; 0]);
+    fleet.assert_clean();
+}
+
+/// The pool takes longer to commit the new key than the helper process may run, and than a reconcile may take.
+#[test]
+#[allow(clippy::disallowed_methods, reason = "an outage takes its time")]
+fn a_rotation_on_a_slow_pool_changes_the_key_once() {
+    let (server, fleet) = start();
+    let hung = Hung::make(fleet.vm("storage0"));
+    let volume = fleet.create(&encrypted("pvc-slow").parameter("pool", "hung"));
+    let records = || {
+        let get = format!("zfs get -H -o value keylocation,{KEY} hung/csi/block/pvc-slow");
+        on_storage(&fleet, &get)
+    };
+    let (before, keys) = (records(), server.data_keys().len());
+    let late = Fault::AnswersLate("POST transit/datakey/", Duration::from_secs(8));
+    server.set_fault(late);
+    thread::scope(|scope| {
+        scope.spawn(|| retry_while_busy(|| volume.modify("keyRotation", "1")));
+        SOON.until("the new key is requested", || {
+            accept(server.data_keys().len(), |now| *now > keys)
+        });
+        hung.hang();
+        thread::sleep(Duration::from_secs(100));
+        hung.resume();
+    });
+    assert_eq!(server.data_keys().len(), keys + 1);
+    let after = records();
+    let (location, property) = after.split_once('\n').unwrap();
+    assert!(location.ends_with(property), "{after}");
+    assert!(!before.contains(property), "{before}");
+    volume.delete();
+    assert_eq!(server.keys(), [""; 0]);
+    hung.undo();
     fleet.assert_clean();
 }
 

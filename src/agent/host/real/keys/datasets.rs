@@ -54,9 +54,14 @@ impl KeyHost for KernelHost {
         .map_err(zfs_failure)
     }
 
-    fn rotate_key(&self, dataset: &str, reference: &str, deadline: Instant) -> Result<(), Failure> {
-        let change = Job::Change(dataset.to_owned());
-        self.keys.run(SourceKind::of(reference), change, deadline)?;
+    fn rotate_key(
+        &self,
+        dataset: &str,
+        reference: &str,
+        label: &str,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        self.change_key_once(dataset, reference, label, deadline)?;
         let pool = pool_of(dataset);
         let found = self.key_users(pool, reference)?;
         outdated(&found).try_for_each(|found| self.record_key(&found.dataset))
@@ -65,7 +70,9 @@ impl KeyHost for KernelHost {
     fn label_key(&self, dataset: &str, label: &str) -> Result<(), Failure> {
         let property = property_name(KEY_ROTATION);
         let set = self.zfs.set_property(dataset, &property, label);
-        set.map_err(zfs_failure)
+        set.map_err(zfs_failure)?;
+        self.forget_rotation(dataset);
+        Ok(())
     }
 
     fn retire_key(

@@ -10,9 +10,10 @@ pub(crate) mod job;
 mod key_file;
 mod openbao;
 pub(crate) mod pause;
+mod rotation;
 mod source;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ use zvolt_kernel::helper as process;
 use self::job::{Job, JobRequest, Outcomes, Problem, ProblemKind};
 pub use self::openbao::policy::PoolPolicy;
 use self::pause::CircuitBreaker;
+use self::rotation::Rotation;
 use crate::agent::host::config::{KeySettings, Login};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::SourceKind;
@@ -45,6 +47,8 @@ pub(crate) struct KeyJobs {
     locks: PoolLocks,
     /// The GUIDs of the pools that `complete_key_records` has already finished.
     completed_pools: Mutex<BTreeSet<u64>>,
+    /// The unfinished rotation of each dataset.
+    rotations: Mutex<BTreeMap<String, Rotation>>,
 }
 
 impl KeyJobs {
@@ -57,6 +61,7 @@ impl KeyJobs {
             pause: CircuitBreaker::default(),
             locks: PoolLocks::default(),
             completed_pools: Mutex::default(),
+            rotations: Mutex::default(),
         });
         if has_token_file {
             let keys = Arc::downgrade(&keys);

@@ -78,7 +78,13 @@ impl KeyHost for SimHost {
             .map_err(zfs_failure)
     }
 
-    fn rotate_key(&self, dataset: &str, reference: &str, _: Instant) -> Result<(), Failure> {
+    fn rotate_key(
+        &self,
+        dataset: &str,
+        reference: &str,
+        _: &str,
+        _: Instant,
+    ) -> Result<(), Failure> {
         let root = &self
             .existing(dataset)?
             .encryption_root
