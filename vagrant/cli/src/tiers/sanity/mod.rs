@@ -29,8 +29,8 @@ const PROGRAMS: Programs = Programs {
     code: Code::Own,
     ..Programs::NONE
 };
-/// The variants, and how often each runs.
-const VARIANTS: [(&str, usize); 4] = [("ext4", 2), ("xfs", 1), ("block", 1), ("nfs", 1)];
+/// The variants, and how often each runs. The one that runs twice is not the gate's.
+const VARIANTS: [(&str, usize); 4] = [("xfs", 2), ("ext4", 1), ("block", 1), ("nfs", 1)];
 
 /// The names of the checks: the variant, and csi-test's own name.
 pub(super) fn names() -> Result<Vec<String>> {
