@@ -42,7 +42,7 @@ pub trait KeyHost {
     ) -> Result<(), Failure>;
     /// Deletes a key at its source.
     fn shred_key(&self, reference: &str, deadline: Instant) -> Result<(), Failure>;
-    /// Copies each encryption root's key record to its datasets, where a crash or an older version of zvolt has left a different record.
+    /// Gives each dataset the record of the key that opens it, where a crash, a timeout or an older version of zvolt has left another.
     fn complete_key_records(&self, pool: &str) -> Result<(), Failure>;
     /// Loads the keys of these datasets. If one key fails, the others are still tried.
     fn load_keys(&self, datasets: Vec<String>, deadline: Instant) -> Result<(), Failure>;

@@ -65,7 +65,14 @@ impl<S: Store, H: Host> KeyKeeper<'_, S, H> {
                 dataset,
                 reference,
                 label,
-            } => self.change_key(dataset, reference, label, deadline),
+            } => {
+                let outcome = self.change_key(dataset, reference, label, deadline);
+                // The change may be half done. The collection repairs the key's records even if no retry comes.
+                if outcome.as_ref().is_err_and(|e| e.reason == reason::KERNEL) {
+                    self.needs_collection.store(true, Ordering::Relaxed);
+                }
+                outcome
+            }
             KeyAct::Note(key) => {
                 self.note_unused(key);
                 Ok(())

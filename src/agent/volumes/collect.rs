@@ -136,7 +136,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                 moved_from.append(&mut pass.effects.moved_from);
                 pass.operation.finish(Ok(()), &self.journal);
             }
-            if self.keys().collect(pool) == Notes::Left {
+            // Work on keys keeps the pool busy, so a release of the pool has to wait for it.
+            let entered = self.pool_gates.enter(pool);
+            if entered.is_none() || self.keys().collect(pool) == Notes::Left {
                 self.request_full_collection();
             }
         }

@@ -278,7 +278,15 @@ impl TestVolume<'_> {
 
     /// ControllerModifyVolume with one parameter.
     pub(crate) fn modify(&self, parameter: &str, value: &str) -> Result<(), Status> {
-        let controller = &self.fleet.controller;
+        self.modify_by(&self.fleet.controller, parameter, value)
+    }
+
+    pub(crate) fn modify_by(
+        &self,
+        controller: &Csi,
+        parameter: &str,
+        value: &str,
+    ) -> Result<(), Status> {
         let request = csi::ControllerModifyVolumeRequest {
             volume_id: self.id.clone(),
             mutable_parameters: HashMap::from([(parameter.into(), value.into())]),

@@ -51,10 +51,16 @@ fn encrypted(name: &str) -> Wanted {
 
 /// Exports and imports the pool: ZFS forgets all keys then.
 fn forget_keys(fleet: &Fleet) {
+    forget_keys_in(fleet, "tank");
+}
+
+fn forget_keys_in(fleet: &Fleet, pool: &str) {
     // The pool is busy for a moment whenever the agent reads or writes the keys of nodes.
-    let command = "udevadm settle; for _ in $(seq 20); do zpool export tank && break; sleep 0.5; done; \
-                   zpool import -d /dev/disk/by-id tank || zpool import tank";
-    fleet.vm("storage0").ok(command).unwrap();
+    let command = format!(
+        "udevadm settle; for _ in $(seq 20); do zpool export {pool} && break; sleep 0.5; done; \
+         zpool import -d /dev/disk/by-id {pool} || zpool import {pool}"
+    );
+    fleet.vm("storage0").ok(&command).unwrap();
 }
 
 /// The same while no agent runs. The next one loads the keys when it starts.
@@ -64,11 +70,12 @@ fn restart_without_keys(fleet: &Fleet) {
     fleet.storage.start().unwrap();
 }
 
-/// Has ZFS forget the keys of these volumes, which no node has, and the agent load them again.
+/// Has ZFS forget the keys of these volumes, and the agent load them again. They must be in one pool, and on no node.
 #[track_caller]
 fn assert_keys_load(volumes: &[&TestVolume<'_>]) {
     let fleet = volumes[0].fleet;
-    forget_keys(fleet);
+    let dataset = dataset_of(volumes[0]);
+    forget_keys_in(fleet, dataset.split_once('/').unwrap().0);
     let controller = fleet.storage.csi().unwrap();
     for volume in volumes {
         assert_eq!(key_status(volume), "unavailable");
@@ -81,11 +88,14 @@ fn assert_keys_load(volumes: &[&TestVolume<'_>]) {
     }
 }
 
+fn dataset_of(volume: &TestVolume<'_>) -> String {
+    let command = format!("zfs list -H -o name | grep '/{}$'", volume.id);
+    let out = volume.fleet.vm("storage0").ok(&command).unwrap();
+    out.trim().to_owned()
+}
+
 fn key_status(volume: &TestVolume<'_>) -> String {
-    let command = format!(
-        "zfs get -H -o value keystatus $(zfs list -H -o name -r tank | grep '/{}$')",
-        volume.id
-    );
+    let command = format!("zfs get -H -o value keystatus {}", dataset_of(volume));
     let out = volume.fleet.vm("storage0").ok(&command).unwrap();
     out.trim().to_owned()
 }

@@ -7,7 +7,7 @@ use tonic::Code;
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::openbao::Fault;
 use zvolt_lab::snapshots::ContentSource;
-use zvolt_lab::wait::accept;
+use zvolt_lab::wait::{Wait, accept};
 
 use super::{FOLDER, assert_keys_load, encrypted, forget_keys, start};
 use crate::fleet::{Fleet, SOON, assert_refused, retry_while_busy};
@@ -126,9 +126,84 @@ fn a_rotation_on_a_slow_pool_changes_the_key_once() {
     let (location, property) = after.split_once('\n').unwrap();
     assert!(location.ends_with(property), "{after}");
     assert!(!before.contains(property), "{before}");
+    assert_keys_load(&[&volume]);
     volume.delete();
     assert_eq!(server.keys(), [""; 0]);
     hung.undo();
+    fleet.assert_clean();
+}
+
+/// ZFS commits the new key of a clone after the helper process has given up, and the clone is deleted before a retry.
+#[test]
+#[allow(clippy::disallowed_methods, reason = "an outage takes its time")]
+fn a_rotation_that_is_given_up_leaves_the_record_of_the_key_that_zfs_has() {
+    let (server, fleet) = start();
+    let hung = Hung::make(fleet.vm("storage0"));
+    let wanted = |name: &str| encrypted(name).parameter("pool", "hung");
+    let source = fleet.create(&wanted("pvc-source"));
+    let from = ContentSource::Volume(&source.id);
+    let clone = make_from(&fleet, &wanted("pvc-clone"), from);
+    let root = "hung/csi/block/pvc-source";
+    let get = |name: &str| on_storage(&fleet, &format!("zfs get -H -o value {name} {root}"));
+    let (before, keys) = (get("keylocation"), server.data_keys().len());
+    let late = Fault::AnswersLate("POST transit/datakey/", Duration::from_secs(8));
+    server.set_fault(late);
+    // The call ends early, so that the deletion need not wait for it.
+    let impatient = fleet.controller.within(Duration::from_secs(5));
+    thread::scope(|scope| {
+        scope.spawn(|| clone.modify_by(&impatient, "keyRotation", "1"));
+        SOON.until("the new key is requested", || {
+            accept(server.data_keys().len(), |now| *now > keys)
+        });
+        hung.hang();
+        scope.spawn(|| retry_while_busy(|| fleet.controller.delete(&clone.id)));
+        thread::sleep(Duration::from_secs(45));
+        hung.resume();
+    });
+    assert_ne!(get("keylocation"), before);
+    Wait::up_to(Duration::from_secs(120)).until("the user property has the new record", || {
+        accept(get(KEY), |record| get("keylocation").ends_with(record))
+    });
+    let log = fleet.storage.log().unwrap();
+    assert!(log.contains("two key records"), "a retry came first: {log}");
+    assert_keys_load(&[&source]);
+    source.delete();
+    hung.undo();
+    fleet.assert_clean();
+}
+
+#[test]
+fn of_two_records_the_one_that_zfs_accepts_stays_in_the_user_property() {
+    let (_server, fleet) = start();
+    let get = |property: &str, name: &str| {
+        let get = format!("zfs get -H -o value {property} {BLOCK}/{name}");
+        on_storage(&fleet, &get)
+    };
+    let names = ["pvc-a", "pvc-b"];
+    let volumes = names.map(|name| fleet.create(&encrypted(name).parameter("keyRetention", "1d")));
+    let from = ContentSource::Volume(&volumes[1].id);
+    let clone = make_from(&fleet, &encrypted("pvc-clone"), from);
+    let (location, record) = (get("keylocation", "pvc-a"), get(KEY, "pvc-b"));
+    for volume in &volumes {
+        volume.modify("keyRotation", "1").unwrap();
+    }
+    let current = names.map(|name| get(KEY, name));
+    fleet.storage.stop().unwrap();
+    let outdate = format!(
+        "zfs set 'keylocation={location}' {BLOCK}/pvc-a && zfs set '{KEY}={record}' {BLOCK}/pvc-b {BLOCK}/pvc-clone"
+    );
+    on_storage(&fleet, &outdate);
+    fleet.storage.start().unwrap();
+    // The clones are repaired after all roots.
+    SOON.until("the clone has the new record", || {
+        accept(get(KEY, "pvc-clone"), |record| *record == current[1])
+    });
+    assert_eq!(names.map(|name| get(KEY, name)), current);
+    assert_keys_load(&[&volumes[0], &volumes[1], &clone]);
+    clone.delete();
+    for volume in volumes {
+        volume.delete();
+    }
     fleet.assert_clean();
 }
 

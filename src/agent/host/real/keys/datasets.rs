@@ -1,7 +1,7 @@
 //! Implements `KeyHost` on the real ZFS, and keeps the key records of clones in sync with their encryption roots.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use zvolt_kernel::zfs::{self, CloneSpec, KeyUser, Properties};
 
@@ -16,7 +16,13 @@ use crate::agent::host::real::KernelHost;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::zfs::Datasets as _;
 use crate::model::names;
+use crate::model::volume::reason;
 use crate::ops::Locked as _;
+
+/// A search for this text finds all keys, because every reference contains a slash.
+const ANY_KEY: &str = "/";
+/// How long the sync of a pool may take. It is generous, because a call that is given up blocks all others on the pool.
+const SYNC_LIMIT: Duration = Duration::from_secs(900);
 
 impl KeyHost for KernelHost {
     fn key_locks(&self) -> &PoolLocks {
@@ -61,10 +67,18 @@ impl KeyHost for KernelHost {
         label: &str,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        self.change_key_once(dataset, reference, label, deadline)?;
         let pool = pool_of(dataset);
-        let found = self.key_users(pool, reference)?;
-        outdated(&found).try_for_each(|found| self.record_key(&found.dataset))
+        let rotate = || {
+            self.change_key_once(dataset, reference, label, deadline)?;
+            let found = self.key_users(pool, reference)?;
+            outdated(&found).try_for_each(|found| self.record_key(&found.dataset))
+        };
+        // ZFS may have changed the key or still change it, and the request may be withdrawn before a retry.
+        rotate().inspect_err(|failure| {
+            if failure.reason == reason::KERNEL {
+                self.keys.doubt_records(pool);
+            }
+        })
     }
 
     fn label_key(&self, dataset: &str, label: &str) -> Result<(), Failure> {
@@ -95,18 +109,16 @@ impl KeyHost for KernelHost {
         if !self.keys.has_source() {
             return Ok(());
         }
-        let guid = self.pool(pool)?.map(|pool| pool.guid);
-        let Some(guid) = guid.filter(|guid| !self.keys.completed_pools.locked().contains(guid))
-        else {
+        let Some(guid) = self.pool(pool)?.map(|pool| pool.guid) else {
             return Ok(());
         };
-        // Searching for "/" finds all keys, because every reference contains a slash.
-        for found in outdated(&self.key_users(pool, "/")?) {
-            let _lock = self.lock_key_of(&found.dataset)?;
-            self.record_key(&found.dataset)?;
+        // The pool is entered first, so that a rotation that fails meanwhile takes it out again.
+        let completed = &self.keys.completed_pools;
+        if completed.locked().insert(pool.to_owned(), guid) == Some(guid) {
+            return Ok(());
         }
-        self.keys.completed_pools.locked().insert(guid);
-        Ok(())
+        let outcome = self.repair_key_records(pool);
+        outcome.inspect_err(|_| self.keys.doubt_records(pool))
     }
 
     /// Runs a separate job for each key source, so that a failing source does not keep the other's keys from being loaded.
@@ -145,7 +157,53 @@ pub(crate) fn outdated(found: &[KeyUser]) -> impl Iterator<Item = &KeyUser> {
     })
 }
 
+/// The encryption roots whose two records name different data keys. ZFS changes a key together with `keylocation`, and the user property
+/// follows in a second step.
+fn with_two_records(found: &[KeyUser]) -> impl Iterator<Item = (&str, SourceKind)> {
+    found.iter().filter(|it| it.is_local).filter_map(|root| {
+        let located = KeyRecord::parse(&root.location)?;
+        let own = KeyRecord::parse(root.value.as_ref()?)?;
+        let differs = own.reference == located.reference && own != located;
+        differs.then(|| (root.dataset.as_str(), SourceKind::of(&own.reference)))
+    })
+}
+
 impl KernelHost {
+    /// Repairs the records of the encryption roots, and then those of their clones.
+    fn repair_key_records(&self, pool: &str) -> Result<(), Failure> {
+        if self.key_users(pool, ANY_KEY)?.is_empty()
+            || self.zfs.pool(pool).map_err(zfs_failure)?.is_read_only
+        {
+            return Ok(());
+        }
+        // A helper process that has timed out or was killed may have left a change queued.
+        let patient = self.zfs.with_deadline(Instant::now() + SYNC_LIMIT);
+        patient.sync_pool(pool).map_err(zfs_failure)?;
+        let before = self.key_users(pool, ANY_KEY)?;
+        let mut outcome = Ok(());
+        for (root, source) in with_two_records(&before) {
+            let _lock = self.lock_key_of(root)?;
+            tracing::info!(root, "ZFS is asked which of the two key records is right");
+            let deadline = Instant::now() + KEY_WORK_LIMIT;
+            outcome = outcome.and(self.keys.run(source, Job::Repair(root.into()), deadline));
+        }
+        let after = self.key_users(pool, ANY_KEY)?;
+        for found in outdated(&after) {
+            let _lock = self.lock_key_of(&found.dataset)?;
+            self.record_key(&found.dataset)?;
+        }
+        // A deletion renames a root, or promotes its clone.
+        let tried = BTreeSet::from_iter(with_two_records(&before));
+        let left = BTreeSet::from_iter(with_two_records(&after));
+        match left.difference(&tried).next() {
+            Some((root, _)) => Err(Failure::transient(
+                reason::BUSY,
+                format!("{root} has changed while the key records were repaired"),
+            )),
+            None => outcome,
+        }
+    }
+
     /// Creates an encrypted dataset.
     pub(crate) fn create_encrypted(
         &self,

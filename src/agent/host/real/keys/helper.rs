@@ -53,6 +53,7 @@ fn do_job(order: JobRequest) -> Outcomes {
             vec![zfs().and_then(|zfs| create(&zfs, &mut sources, &reference, &dataset))]
         }
         Job::Change(dataset) => vec![zfs().and_then(|zfs| change(&zfs, &mut sources, &dataset))],
+        Job::Repair(root) => vec![zfs().and_then(|zfs| repair(&zfs, &mut sources, &root))],
         Job::Load(datasets) => match zfs() {
             Ok(zfs) => load_all(&zfs, &mut sources, &datasets),
             Err(problem) => vec![Err(problem)],
@@ -231,10 +232,7 @@ fn current_record(
     match (read("keylocation"), read(&property_name(KEY))) {
         // There is no record in `keylocation`. Either this is the replica of a clone, or an administrator has set a passphrase. Ask ZFS
         // whether the recorded key is still the right one.
-        (None, Some(record)) => {
-            let key = sources.find(&record.reference)?.find(&record.wrapped)?;
-            Ok(zfs.is_correct_key(root, key)?.then_some(record))
-        }
+        (None, Some(record)) => Ok(opens(zfs, sources, root, &record)?.then_some(record)),
         (located, _) => Ok(located),
     }
 }
@@ -257,6 +255,32 @@ fn change(zfs: &Zfs, sources: &mut Sources, dataset: &str) -> Result<(), Problem
     };
     zfs.change_key(root, &encryption)?;
     Ok(zfs.set_property(root, &property_name(KEY), &record.to_string())?)
+}
+
+fn repair(zfs: &Zfs, sources: &mut Sources, root: &str) -> Result<(), Problem> {
+    let found = zfs.properties(root)?;
+    let property = property_name(KEY);
+    let read = |property: &str| found.get(property).and_then(|text| KeyRecord::parse(text));
+    let (Some(located), Some(own)) = (read("keylocation"), read(&property)) else {
+        return Ok(());
+    };
+    // The source may have destroyed the version that the wrong record needs.
+    match opens(zfs, sources, root, &located) {
+        Ok(true) => Ok(zfs.set_property(root, &property, &located.to_string())?),
+        Err(problem) if opens(zfs, sources, root, &own) != Ok(true) => Err(problem),
+        _ => Ok(()),
+    }
+}
+
+/// Whether ZFS accepts the key of this record.
+fn opens(
+    zfs: &Zfs,
+    sources: &mut Sources,
+    root: &str,
+    record: &KeyRecord,
+) -> Result<bool, Problem> {
+    let key = sources.find(&record.reference)?.find(&record.wrapped)?;
+    Ok(zfs.is_correct_key(root, key)?)
 }
 
 fn retire(sources: &mut Sources, record: &str, kept: &BTreeSet<u64>) -> Result<(), Problem> {

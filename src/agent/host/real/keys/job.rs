@@ -30,6 +30,8 @@ pub(crate) enum Job {
     Load(Vec<String>),
     /// Give a dataset's encryption root a new data key. The old key stays available at its source.
     Change(String),
+    /// Copy the record in an encryption root's `keylocation` to its user property, if ZFS accepts that key.
+    Repair(String),
     /// Destroy the versions of a key that are older than the one in a record.
     Retire {
         /// The newest record that ZFS has.

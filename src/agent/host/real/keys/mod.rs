@@ -13,7 +13,7 @@ pub(crate) mod pause;
 mod rotation;
 mod source;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,7 @@ use crate::agent::host::failure::Failure;
 use crate::agent::host::keys::SourceKind;
 use crate::agent::host::locks::PoolLocks;
 use crate::model::volume::reason;
+use crate::ops::Locked as _;
 
 /// The command-line argument that makes this program run as the helper process.
 pub const HELPER: &str = "key-helper";
@@ -45,8 +46,8 @@ pub(crate) struct KeyJobs {
     settings: KeySettings,
     pause: CircuitBreaker,
     locks: PoolLocks,
-    /// The GUIDs of the pools that `complete_key_records` has already finished.
-    completed_pools: Mutex<BTreeSet<u64>>,
+    /// The pools whose key records need no repair, with their GUIDs.
+    completed_pools: Mutex<BTreeMap<String, u64>>,
     /// The unfinished rotation of each dataset.
     rotations: Mutex<BTreeMap<String, Rotation>>,
 }
@@ -111,6 +112,11 @@ impl KeyJobs {
             _ => Failure::kernel(error),
         })?;
         serde_json::from_slice(&output).map_err(Failure::kernel)
+    }
+
+    /// Has the pool's key records checked again at its next garbage collection.
+    pub(super) fn doubt_records(&self, pool: &str) {
+        self.completed_pools.locked().remove(pool);
     }
 
     fn has_source(&self) -> bool {

@@ -60,6 +60,8 @@ impl PoolHost for KernelHost {
     }
 
     fn import_pool(&self, name: &str, guid: u64, deadline: Instant) -> Result<(), Failure> {
+        // Its last host may have died in a key rotation.
+        self.keys.doubt_records(name);
         let mut labels = self.labels(SEARCH_LIMIT)?;
         let own = labels.iter().filter(|label| label.guid == guid);
         let devices: Vec<PathBuf> = own.map(|label| label.device.clone()).collect();
