@@ -168,6 +168,19 @@ tests:
               summary: Pool tank on storage0 will be full in 2d 0h 0m 0s at its present rate
               runbook: kubectl zvolt space shows what holds the space. Stop what grows, move a volume, or add devices (zpool add).
 
+  - name: pools fill up by an hourly job, or in spite of an hourly prune
+    interval: 1m
+    input_series:
+      - {series: 'zvolt_pool_available_bytes{pool="job"}', values: 180000x59 176400x59 172800x59 169200x59}
+      - {series: 'zvolt_pool_available_bytes{pool="pruned"}', values: 180000-120x59 176400-120x59 172800-120x59 169200-120x59}
+      - {series: 'zvolt_pool_available_bytes{pool="once"}', values: 180000x150 90000x90}
+    promql_expr_test:
+      - expr: count by (pool) (last_over_time(ALERTS{alertname="ZvoltPoolFillsUp",alertstate="firing"}[4h]))
+        eval_time: 235m
+        exp_samples:
+          - {labels: '{pool="job"}', value: 1}
+          - {labels: '{pool="pruned"}', value: 1}
+
   - name: most calls fail
     interval: 1m
     input_series:

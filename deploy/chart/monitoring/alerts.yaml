@@ -138,11 +138,13 @@ groups:
             When the pool is full, writes to its volumes fail, even if they are thick or not full themselves. kubectl zvolt space
             shows what holds the space: trim, delete snapshots or volumes, or add devices (zpool add).
       - alert: ZvoltPoolFillsUp
-        # The value is the time that is left at the rate of the last six hours. The last half hour must agree, so that one large write
-        # raises no alert.
+        # The value is the time that is left at the rate of the last six hours. So that one large write raises no alert, the last half
+        # hour must agree, or each of the last two hours. Those also cover jobs that write or prune once an hour.
         expr: >-
           (zvolt_pool_available_bytes > 0) / (-deriv(zvolt_pool_available_bytes[6h]) > 0) < 4 * 86400
-          and predict_linear(zvolt_pool_available_bytes[30m], 4 * 86400) < 0
+          and (predict_linear(zvolt_pool_available_bytes[30m], 4 * 86400) < 0
+          or ((zvolt_pool_available_bytes offset 1h - zvolt_pool_available_bytes) * 4 * 24 > zvolt_pool_available_bytes
+          and (zvolt_pool_available_bytes offset 2h - zvolt_pool_available_bytes offset 1h) * 4 * 24 > zvolt_pool_available_bytes))
         for: 45m
         labels: {severity: warning}
         annotations:
