@@ -307,11 +307,11 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             true => Search::All,
             false => Search::New,
         };
-        let pools = self.collected_pools.update(usable, search);
-        if !pools.is_empty() {
+        // Each has its own task, because one may hang.
+        for pool in self.collected_pools.update(usable, search) {
             let reconciler = self.reconciler.clone();
             self.background.spawn_blocking(move || {
-                BackgroundResult::Collected(reconciler.collect_garbage(&pools))
+                BackgroundResult::Collected(reconciler.collect_garbage(&pool))
             });
         }
     }

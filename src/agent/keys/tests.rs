@@ -70,7 +70,7 @@ impl SimAgent {
     }
 
     pub(in crate::agent) fn collect(&self) {
-        self.reconciler.collect_garbage(&["tank".to_owned()]);
+        self.reconciler.collect_garbage("tank");
     }
 
     fn has_key(&self) -> bool {

@@ -116,31 +116,29 @@ fn was_kept(dataset: &str, found: &Dataset) -> bool {
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Collects the zvols of all deleted volumes in these pools. Returns the datasets from which snapshots were moved.
-    pub(crate) fn collect_garbage(&self, pools: &[String]) -> Vec<String> {
+    /// Collects the zvols of all deleted volumes in a pool. Returns the datasets from which snapshots were moved.
+    pub(crate) fn collect_garbage(&self, pool: &str) -> Vec<String> {
         let mut moved_from = Vec::new();
-        for pool in pools {
-            let zvols = match self.host.deleted_zvols(pool) {
-                Ok(zvols) => zvols,
-                Err(error) => {
-                    tracing::warn!(%error, pool, "the zvols of deleted volumes cannot be listed");
-                    self.request_full_collection();
-                    continue;
-                }
-            };
-            for dataset in zvols {
-                let name = dataset.rsplit('/').next().unwrap_or_default();
-                let mut pass = Pass::start(self, name);
-                pass.to_collect.push(dataset.clone());
-                pass.collect();
-                moved_from.append(&mut pass.effects.moved_from);
-                pass.operation.finish(Ok(()), &self.journal);
-            }
-            // Work on keys keeps the pool busy, so a release of the pool has to wait for it.
-            let entered = self.pool_gates.enter(pool);
-            if entered.is_none() || self.keys().collect(pool) == Notes::Left {
+        let zvols = match self.host.deleted_zvols(pool) {
+            Ok(zvols) => zvols,
+            Err(error) => {
+                tracing::warn!(%error, pool, "the zvols of deleted volumes cannot be listed");
                 self.request_full_collection();
+                return moved_from;
             }
+        };
+        for dataset in zvols {
+            let name = dataset.rsplit('/').next().unwrap_or_default();
+            let mut pass = Pass::start(self, name);
+            pass.to_collect.push(dataset.clone());
+            pass.collect();
+            moved_from.append(&mut pass.effects.moved_from);
+            pass.operation.finish(Ok(()), &self.journal);
+        }
+        // Work on keys keeps the pool busy, so a release of the pool has to wait for it.
+        let entered = self.pool_gates.enter(pool);
+        if entered.is_none() || self.keys().collect(pool) == Notes::Left {
+            self.request_full_collection();
         }
         moved_from
     }

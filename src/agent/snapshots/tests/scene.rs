@@ -409,7 +409,7 @@ impl SimAgent {
         self.work(volumes.into_iter().map(Work::Volume).collect());
         let snapshots = names_of(&self.store.snapshots.all());
         self.work(snapshots.into_iter().map(Work::Snapshot).collect());
-        let moved = self.reconciler.collect_garbage(&["tank".to_owned()]);
+        let moved = self.reconciler.collect_garbage("tank");
         self.work(self.snapshots_moved_from(&moved));
     }
 

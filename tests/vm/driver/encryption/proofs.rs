@@ -208,6 +208,43 @@ fn of_two_records_the_one_that_zfs_accepts_stays_in_the_user_property() {
 }
 
 #[test]
+fn key_records_are_repaired_beside_a_hung_pool_and_a_read_only_one() {
+    let (_server, fleet) = start();
+    let hung = Hung::make(fleet.vm("storage0"));
+    let stuck = fleet.create(&encrypted("pvc-stuck").parameter("pool", "hung"));
+    let volume = fleet.create(&encrypted("pvc-a").parameter("keyRetention", "1d"));
+    let record = || on_storage(&fleet, &format!("zfs get -H -o value {KEY} {BLOCK}/pvc-a"));
+    let outdate = format!("zfs set '{KEY}={}' {BLOCK}/pvc-a", record());
+    volume.modify("keyRotation", "1").unwrap();
+    let current = record();
+    fleet.storage.stop().unwrap();
+    on_storage(&fleet, &outdate);
+    on_storage(
+        &fleet,
+        "truncate -s 128M /var/tmp/archive.img && zpool create -m none archive /var/tmp/archive.img && zpool export archive && \
+         zpool import -d /var/tmp/archive.img -o readonly=on archive",
+    );
+    hung.hang();
+    on_storage(&fleet, "setsid -f zfs set a:b=c hung &> /dev/null");
+    fleet.storage.start().unwrap();
+    let repaired = SOON.try_until("the record is repaired", || {
+        accept(record(), |found| *found == current)
+    });
+    let log = fleet.storage.log().unwrap();
+    hung.resume();
+    on_storage(&fleet, "zpool export archive && rm /var/tmp/archive.img");
+    let is_retried = |line: &str| line.contains("left for later") && line.contains("archive");
+    assert!(
+        repaired.is_ok() && !log.lines().any(is_retried),
+        "{repaired:?}\n{log}"
+    );
+    volume.delete();
+    stuck.delete();
+    hung.undo();
+    fleet.assert_clean();
+}
+
+#[test]
 fn rule_15_a_replica_of_a_clone_alone_opens_also_after_its_key_was_changed() {
     let (server, fleet) = start();
     let wanted = |name: &str| encrypted(name).parameter("encryption", "kv");

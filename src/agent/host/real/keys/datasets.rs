@@ -171,9 +171,12 @@ fn with_two_records(found: &[KeyUser]) -> impl Iterator<Item = (&str, SourceKind
 impl KernelHost {
     /// Repairs the records of the encryption roots, and then those of their clones.
     fn repair_key_records(&self, pool: &str) -> Result<(), Failure> {
-        if self.key_users(pool, ANY_KEY)?.is_empty()
-            || self.zfs.pool(pool).map_err(zfs_failure)?.is_read_only
-        {
+        // ZFS runs no channel program in a read-only pool. The next collection looks whether it still is one.
+        if self.zfs.pool(pool).map_err(zfs_failure)?.is_read_only {
+            self.keys.doubt_records(pool);
+            return Ok(());
+        }
+        if self.key_users(pool, ANY_KEY)?.is_empty() {
             return Ok(());
         }
         // A helper process that has timed out or was killed may have left a change queued.
