@@ -51,6 +51,7 @@ impl Node {
                 self.unpublish(volume, path, deadline)?;
                 self.note_path(path, None);
                 tracing::warn!(volume, path = %path.display(), "removed the mount of a pod that is gone, which kubelet had left");
+                kubelet::remove_volume_data(path)?;
             }
         }
         Ok(())

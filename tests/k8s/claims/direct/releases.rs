@@ -76,6 +76,8 @@ fn a_mount_that_kubelet_has_left_goes_unless_its_pod_has_a_control_group(cluster
     let node = orphan.vm();
     let group = format!("{GROUPS}/pod{}", living.uid);
     node.ok(&format!("mkdir -p {group}")).unwrap();
+    let saved = format!("$(dirname {})/vol_data.json", orphan.target());
+    node.ok(&format!("touch {saved}")).unwrap();
     living.remove_object();
     orphan.remove_object();
     let is_gone = format!("! grep -F ' {} ' /proc/self/mountinfo", orphan.target());
@@ -87,6 +89,8 @@ fn a_mount_that_kubelet_has_left_goes_unless_its_pod_has_a_control_group(cluster
     thread::sleep(3 * A_WHILE);
     node.ok(&format!("rmdir {group} {GROUPS}")).unwrap();
     removed.unwrap();
+    // With that file, kubelet would never remove the pod's directory.
+    node.ok(&format!("[ ! -e {saved} ]")).unwrap();
     node.ok(&format!("mountpoint {}", living.target())).unwrap();
 
     wait_until_fenced(&cluster.objects, &orphan.volume.handle, "node0");
