@@ -99,12 +99,14 @@ impl Usage {
                 Err(error) => return Err(Failure::kernel(error)),
             }
         }
-        Ok(Self::new(
-            top,
-            number(&found, "used"),
-            number(&found, "available"),
-            holders,
-        ))
+        let mut free = number(&found, "available");
+        // A `refquota` limits only its own dataset, and not the volumes below it.
+        if number(&found, "refquota") > 0
+            && let Ok(container) = zfs.properties_and_sources(&names::container(top))
+        {
+            free = number(&container, "available");
+        }
+        Ok(Self::new(top, number(&found, "used"), free, holders))
     }
 
     pub(crate) fn new(name: &str, all_used: u64, free: u64, mut holders: Vec<Holder>) -> Self {

@@ -17,7 +17,8 @@ use crate::model::storage_node::NEARLY_FULL;
 /// Usage, in percent, at which we report a fault.
 const FULL: u64 = 95;
 
-pub(super) fn findings(zfs: &Zfs, bases: &[String]) -> Vec<Finding> {
+/// `zvols` are those that are exported. Imported ones are not below any of the `bases`.
+pub(super) fn findings(zfs: &Zfs, bases: &[String], zvols: &[String]) -> Vec<Finding> {
     let space_of = |name: &str| {
         let found = zfs.properties_and_sources(name).ok()?;
         let dataset =
@@ -30,11 +31,12 @@ pub(super) fn findings(zfs: &Zfs, bases: &[String]) -> Vec<Finding> {
         let each = largest.map(|it| format!("; {}: {}", it.used_for.as_str(), describe(it)));
         Vec::from_iter(each).concat()
     };
-    check(bases, space_of, holders)
+    check(bases, zvols, space_of, holders)
 }
 
 fn check(
     bases: &[String],
+    zvols: &[String],
     space_of: impl Fn(&str) -> Option<Space>,
     holders: impl Fn(&str) -> String,
 ) -> Vec<Finding> {
@@ -45,7 +47,8 @@ fn check(
             .iter()
             .map(|base| access::dataset_of(names::pool_of(base))),
     );
-    let places: BTreeSet<_> = parents.iter().flat_map(|it| names::ancestors(it)).collect();
+    let mut places: BTreeSet<_> = parents.iter().flat_map(|it| names::ancestors(it)).collect();
+    places.extend(zvols.iter().flat_map(|it| names::ancestors(it).skip(1)));
     let mut findings = Vec::new();
     for name in places {
         let Some(mut space) = space_of(name) else {
@@ -162,7 +165,8 @@ mod tests {
                 ..Space::default()
             })
         };
-        let found = check(&["tank".into(), "tank/a/b".into()], space_of, |_| {
+        let bases = ["tank".into(), "tank/a/b".into()];
+        let found = check(&bases, &["tank/old/imported".into()], space_of, |_| {
             String::new()
         });
         found.iter().map(|finding| finding.check).collect()
@@ -180,6 +184,7 @@ mod tests {
         for dataset in [
             "tank",
             "tank/a",
+            "tank/old",
             &container,
             "tank/csi/fs",
             "tank/csi/access",

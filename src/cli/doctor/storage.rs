@@ -25,7 +25,8 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
             let bases = machine.bases.iter();
             let locked: BTreeSet<_> = bases.filter_map(|base| locked_root(zfs, base)).collect();
             findings.extend(locked.iter().map(|root| missing_key(root)));
-            findings.extend(space::findings(zfs, &machine.bases));
+            let zvols = exported_zvols(machine, names::NQN_PREFIX);
+            findings.extend(space::findings(zfs, &machine.bases, &zvols));
             findings.extend(pools.is_empty().then(no_pool));
             findings.extend(few_zvol_threads(machine));
             findings.extend(unlinked_zvols(machine));

@@ -115,7 +115,10 @@ fn fault_files_are_deleted_below_a_full_quota() {
     let fleet = Fleet::fresh();
     let _pool = Pool::create(1);
     on_host("zfs create -o mountpoint=none -o quota=640M brim/k8s");
+    on_host("zfs set refquota=10M brim");
     fill_and_empty(&fleet, "brim/k8s", "brim/k8s/csi-.*/reserve", || {
+        let found: Value = serde_json::from_str(&on_host("zvolt space brim -o json")).unwrap();
+        assert!(found[0]["free"].as_u64() > Some(32 * MIB), "{found:#}");
         let findings = on_host("zvolt doctor; [ $? = 2 ]");
         assert!(
             findings.contains("zfs set quota=SIZE brim/k8s"),
