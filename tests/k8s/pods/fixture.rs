@@ -4,7 +4,7 @@ use std::env;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use zvolt_lab::fleet::{KUBELET, leftovers, warm};
+use zvolt_lab::fleet::{KUBELET, unwanted};
 use zvolt_lab::orchestrator::Csi;
 
 use super::heartbeat::Heartbeat;
@@ -278,16 +278,13 @@ impl Cluster {
         self.assert_nothing_forbidden();
         self.assert_no_objects(&[VOLUMES]);
         for name in MACHINES {
-            let vm = lab().vm(name);
-            // In this order, since a driver that has just started may connect between the two.
-            let mut left = leftovers(vm).unwrap();
-            let kept = warm(vm).unwrap();
+            let mut left = unwanted(lab().vm(name)).unwrap();
             // The pods of the driver have files and mounts there that do not belong to a volume.
             let of_volume = |line: &String| {
                 let is_pods = line.contains(&format!(" {KUBELET}/"));
                 !is_pods || line.contains("kubernetes.io~csi") || line.contains("kubernetes.io/csi")
             };
-            left.retain(|line| of_volume(line) && !kept.contains(line));
+            left.retain(of_volume);
             assert_eq!(left, [""; 0], "{name}");
         }
     }

@@ -288,7 +288,7 @@ fn start_with(vm: &Vm, label: Option<&str>) {
 }
 
 /// Waits while kubelet ends the pods that are gone from the API, then stops it and removes the containers that are left. Their shims
-/// are killed too.
+/// are killed too, and the loop devices with which kubelet holds their raw volumes are detached.
 fn stop(vm: &Vm) {
     let script = format!(
         "SECONDS=0; systemctl is-active --quiet kubelet && while [ $SECONDS -lt 45 ]; do \
@@ -304,6 +304,7 @@ fn stop(vm: &Vm) {
            [ -d $group ] && echo 1 > $group/cgroup.kill; \
            for second in $(seq 30); do [ -d $group ] || break; sleep 1; done; \
          fi; \
+         losetup --detach-all; \
          rm -rf /var/lib/kubelet/plugins_registry /var/log/pods; true"
     );
     vm.ok(&script).unwrap();

@@ -494,7 +494,7 @@ pub fn assert_clean(lab: &Lab, names: &[&str]) -> Result<()> {
 }
 
 /// What is left on a machine and not kept [`warm`], with the machine's name in each line.
-fn unwanted(vm: &Vm) -> Result<Vec<String>> {
+pub fn unwanted(vm: &Vm) -> Result<Vec<String>> {
     let mut lines = leftovers(vm)?;
     if !lines.is_empty() {
         let kept = warm(vm)?;

@@ -25,7 +25,7 @@ use super::{machine, servers};
 use crate::fixture::kubernetes::{create_namespace, driver_objects, in_release};
 use crate::fixture::machines::{CONSUMERS, lab};
 use crate::fixture::objects::{Objects, SNAPSHOTS, USERS, VOLUMES, pod_at};
-use operations::settled_arrival;
+use operations::{is_bound, settled_arrival};
 use pools::{OtherData, Pool};
 use workloads::{NAMES, Workloads};
 
@@ -34,6 +34,9 @@ const SAMPLING: Duration = Duration::from_secs(3);
 /// Linux's NVMe/TCP worker spins while a task that is sending waits for the CPU. A machine with only one then stands still for minutes.
 const SEND_FROM_WORKERS: &str = "[ $(nproc) -gt 1 ] || { echo options nvme-tcp wq_unbound=Y > /etc/modprobe.d/chaos.conf && \
                                  modprobe nvme-tcp && echo Y > /sys/module/nvme_tcp/parameters/wq_unbound; }";
+/// kubelet does not sync this file. If a power cut empties it, kubelet calls no driver for that directory, and never removes it.
+const REMOVE_TORN_RECORDS: &str = "for file in /var/lib/kubelet/pods/*/volumes/kubernetes.io~csi/*/vol_data.json; do \
+                                   [ -s $file ] || [ ! -e $file ] || { rm -v $file; rmdir ${file%/*}/mount ${file%/*}; }; done; true";
 const KEY_FILES: &str = "/etc/zvolt-chaos-keys";
 
 #[test]
@@ -98,7 +101,11 @@ fn run(seed: u64, encryption: Option<&str>) {
         });
     }
     wait_for_datasets("the trash is empty", |_| false);
-    CONSUMERS.into_iter().for_each(machine::wait_for_no_volumes);
+    for node in CONSUMERS {
+        let removed = lab().vm(node).ok(REMOVE_TORN_RECORDS).unwrap();
+        removed.lines().for_each(say);
+        machine::wait_for_no_volumes(node);
+    }
     cluster.assert_clean();
     second.agent.stop().unwrap();
 }
@@ -216,8 +223,16 @@ fn delete_all(workloads: &Workloads) {
     say("nothing may be left outside the trash");
     let objects = &workloads.objects;
     stop_pods(workloads);
+    let claims = format!("{USERS}/persistentvolumeclaims");
+    objects.wait_for(&claims, "all bound", |listed| {
+        listed["items"]
+            .as_array()?
+            .iter()
+            .all(is_bound)
+            .then_some(())
+    });
     objects.delete(SNAPSHOTS);
-    objects.delete(&format!("{USERS}/persistentvolumeclaims"));
+    objects.delete(&claims);
     for all in [
         VOLUMES,
         &driver_objects("volumes"),

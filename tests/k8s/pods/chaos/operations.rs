@@ -41,7 +41,7 @@ pub(super) fn run_until(end: Instant, mut random: ChaCha8Rng, workloads: &Worklo
         let name = NAMES[random.random_range(0..NAMES.len())];
         let operation = deck.draw(1, &mut random)[0];
         let copy = format!("{name}-copy{number}");
-        let mut fields = claim_fields(name, MEBIBYTES + 4 * number);
+        let mebibytes = MEBIBYTES + 4 * number;
         let mut outdated = None;
         say(&format!("{name}: {operation:?}"));
         match operation {
@@ -57,7 +57,10 @@ pub(super) fn run_until(end: Instant, mut random: ChaCha8Rng, workloads: &Worklo
                 workloads.change(name, &json!({"template": {"spec": {"nodeSelector": node}}}));
                 outdated = Some(pod_at(&format!("{name}-0")));
             }
-            Expand => drop(objects.patch(&claim_at(name), &json!({"spec": fields}))),
+            Expand => {
+                let fields = claim_fields(name, mebibytes);
+                objects.patch(&claim_at(name), &json!({"spec": fields}));
+            }
             Snapshot => {
                 let snapshot = json!({
                     "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": {"name": copy},
@@ -66,10 +69,14 @@ pub(super) fn run_until(end: Instant, mut random: ChaCha8Rng, workloads: &Worklo
                 objects.create(SNAPSHOTS, &snapshot);
                 outdated = last_snapshot.replace(format!("{SNAPSHOTS}/{copy}"));
             }
+            // external-provisioner abandons an unfinished volume if its source outgrows it, or if it restarts after the claim's deletion.
             Clone => {
+                let mut fields = claim_fields(name, MEBIBYTES + mebibytes);
                 fields["dataSource"] = json!({"kind": "PersistentVolumeClaim", "name": name});
                 objects.claim(&copy, name, fields);
-                outdated = last_clone.replace(claim_at(&copy));
+                outdated = last_clone
+                    .replace(claim_at(&copy))
+                    .filter(|claim| is_bound(&objects.get(claim)));
             }
             Move => {
                 let pool = other_pool(workloads, name);
@@ -84,6 +91,10 @@ pub(super) fn run_until(end: Instant, mut random: ChaCha8Rng, workloads: &Worklo
         }
         thread::sleep(Duration::from_secs(random.random_range(20..50)));
     }
+}
+
+pub(super) fn is_bound(claim: &Value) -> bool {
+    claim["status"]["phase"] == "Bound"
 }
 
 fn other_pool(workloads: &Workloads, name: &str) -> &'static str {
