@@ -54,6 +54,7 @@ use super::reconcile::{DEADLINE, Effects, Reconciler};
 use crate::channel::messages::texts_of;
 use crate::channel::peers::{LinkSettings, Peer};
 use crate::model::failover_check::Forgotten;
+use crate::model::pool::Pool;
 use crate::model::storage_node::CopyEndpoint;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Volume, reason};
@@ -174,6 +175,13 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         self.host().zfs()
     }
 
+    /// The pools that were last seen in this place. One that has gone to another host is not among them.
+    fn pools_last_at(&self, place: &Place) -> Result<Vec<Pool>, Failure> {
+        let mut pools = self.stored(self.store().pools().list())?.objects;
+        pools.retain(|pool| pool.last_host() == place.node && pool.status.name == place.pool());
+        Ok(pools)
+    }
+
     fn node(&self) -> &str {
         &self.reconciler.site.node
     }
@@ -244,4 +252,9 @@ fn busy(message: impl Into<String>) -> Failure {
 
 fn store_failure(error: store::Error) -> Failure {
     Failure::kernel(format!("the store: {error}"))
+}
+
+/// Whether a transfer cannot end until space is freed, or a foreign snapshot is out of its way.
+fn is_blocked(failure: &Failure) -> bool {
+    [reason::NO_SPACE, reason::COPY_SNAPSHOTTED].contains(&failure.reason)
 }

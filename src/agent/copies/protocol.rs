@@ -25,6 +25,9 @@ pub(super) struct Subject {
     /// and any host when it sets one aside.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<u64>,
+    /// The GUID of the pool in whose trash the deleted volume is. A copy with data of its own then goes to the trash too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_trash_of: Option<u64>,
 }
 
 impl Subject {
@@ -38,6 +41,7 @@ impl Subject {
             lineage: record.lineage.clone(),
             epoch: record.epoch,
             snapshots: Vec::new(),
+            in_trash_of: None,
         }
     }
 }
@@ -89,7 +93,8 @@ pub(super) enum Action {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Examination {
     pub spec: Box<VolumeSpec>,
-    pub image: Image,
+    /// `None` after a round that has failed.
+    pub image: Option<Image>,
 }
 
 /// Whether a node had the raw device of a volume during a round.
@@ -114,6 +119,9 @@ pub(super) struct Increment {
     /// The bytes to book for this stream and those that follow it in the round. Older agents do not say.
     #[serde(default)]
     pub bytes: Option<u64>,
+    /// Whether the round leaves the copy smaller, so that it may use the margin.
+    #[serde(default)]
+    pub shrinks: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,6 +145,15 @@ pub(super) struct Found {
     pub key: Option<String>,
     /// The bytes that it can still allocate, without the margin of its pool.
     pub available: u64,
+    /// The same for a round that leaves it smaller.
+    #[serde(default)]
+    pub available_to_shrink: u64,
+    /// Its `logicalreferenced`, and the bytes that an interrupted round has yet to free.
+    #[serde(default)]
+    pub logical_bytes: u64,
+    /// The bytes in the trash of its pool.
+    #[serde(default)]
+    pub trash_bytes: u64,
     /// Why it takes no raw increment, unless that is based on its newest snapshot.
     #[serde(default)]
     pub raw_obstacle: Option<String>,

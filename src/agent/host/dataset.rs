@@ -144,6 +144,7 @@ impl Dataset {
             refreservation: amount("refreservation")?,
             reservation: amount("reservation")?,
             referenced: amount("referenced")?,
+            logical: amount("logicalreferenced")?,
             used: amount("used")?,
             unused_refreservation: amount("usedbyrefreservation")?,
             available: amount("available")?,

@@ -16,6 +16,8 @@ pub struct Space {
     pub reservation: u64,
     /// `referenced`: the dataset's own data. ZFS lets the last writes take it beyond the `refquota`.
     pub referenced: u64,
+    /// `logicalreferenced`: the same before compression and padding, which differ between pools.
+    pub logical: u64,
     /// `used`, which includes snapshots, the datasets below this one, and the unused part of the `refreservation`.
     pub used: u64,
     /// `usedbyrefreservation`: the unused part of the `refreservation`.

@@ -109,6 +109,12 @@ impl Trash {
             .collect()
     }
 
+    pub(crate) fn bytes_in(&self, pool: &str) -> u64 {
+        let known = self.0.locked();
+        let within = known.items.iter().filter(|(name, _)| pool_of(name) == pool);
+        within.map(|(_, item)| item.used_bytes).sum()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.locked().items.is_empty()
     }

@@ -12,7 +12,7 @@ use super::history::{Class, Fault, Kind, Modes, Operation};
 use super::network::{API, CONTROLLERS, HOSTS};
 use super::node::Attach;
 use super::{faults, operations, recovery, safety};
-use crate::agent::host::aside::ASIDE;
+use crate::agent::host::aside::{ASIDE, Cause};
 use crate::agent::host::properties::property_name;
 use crate::controller::forget::{self, Gone};
 use crate::controller::requests::{Observed, Setting};
@@ -283,6 +283,31 @@ fn a_host_that_returns_removes_the_copy_of_a_deleted_volume_and_no_deleted_snaps
         pause(100).await;
         recovery::check(cluster, Vec::new()).await;
     });
+}
+
+#[test]
+fn rule_16_a_host_that_returns_keeps_what_a_failover_has_lost_if_the_volume_had_a_trash() {
+    for seconds_away in [60, 300] {
+        play(Attach::Direct, async |cluster| {
+            let class = Class {
+                keeps_deleted: true,
+                ..REPLICATED
+            };
+            ask(cluster, 0, &[Create(class), RunOn(0), Snapshot]).await;
+            pause(30).await;
+            strike(cluster, POWER_CUT, seconds_away);
+            ask(cluster, 0, &[FailOver, DeleteSnapshot, Delete]).await;
+            pause(seconds_away + 100).await;
+            expect("the former copy outlives the volume, with its key", || {
+                let trash = cluster.hosts[0].disks.trash();
+                trash.iter().any(|it| it.record.cause == Cause::Diverged)
+                    && cluster.hosts[1].disks.trash().is_empty()
+                    && !cluster.keys.references().is_empty()
+            })
+            .await;
+            recovery::check(cluster, Vec::new()).await;
+        });
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLock;
 use crate::agent::host::real::zfs_errors::zfs_failure;
+use crate::agent::keys::acts::is_own;
 use crate::agent::reconcile::Effects;
 use crate::model::names;
 use crate::model::volume::copies::CopyState;
@@ -30,9 +31,21 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             return Err(busy("the store does not say that the copy has diverged"));
         }
         match self.leave(copy)? {
-            Some(copy) => self.step("copy.set-aside", |copies| copies.set_aside(&copy, subject)),
+            Some(copy) => self.keep_in_trash(&copy),
             None => Ok(()),
         }
+    }
+
+    pub(super) fn keep_in_trash(&mut self, copy: &Held) -> Result<(), Failure> {
+        let subject = self.subject;
+        // No object names the key any more. A purge of this copy must not take it while the volume's pool is away.
+        if let Some(guid) = subject.in_trash_of.filter(|_| !self.is_from_foreign_peer())
+            && let Some(key) = copy.dataset.key_reference().filter(|key| is_own(key))
+        {
+            let keys = self.copies.reconciler.keys();
+            keys.note_other_pool(subject.place.pool(), key, &guid.to_string())?;
+        }
+        self.step("copy.set-aside", |copies| copies.set_aside(copy, subject))
     }
 
     /// Lets the former replicas in this place go, because their successor is complete, or none is wanted any more.
@@ -70,6 +83,8 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
             }
             let _pool = self.copies.lock_pool_of(&name)?;
             if let Some((found, mut record)) = read(&name)? {
+                let snapshots = self.copies.host().snapshots(&name)?;
+                self.copies.destroy_unneeded(&snapshots)?;
                 record.cause = Cause::Copy;
                 record.seconds_left = Some(0);
                 reconciler.write_aside(&name, found.guid, &record, deadline())?;
@@ -79,7 +94,7 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     }
 }
 
-fn is_of_round(snapshot: &SnapshotAndClones) -> bool {
+pub(super) fn is_of_round(snapshot: &SnapshotAndClones) -> bool {
     matches!(plan::describe(snapshot).purpose, Purpose::Round(_))
 }
 

@@ -58,11 +58,25 @@ impl Bookings {
     }
 }
 
-/// Whether a part of a stream has arrived.
-#[derive(Clone, Copy)]
+/// What decides how much of the margin a stream may use.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     New,
+    /// A part of it has arrived.
     Begun,
+    /// It leaves the copy smaller. Nothing else frees a pool that its replicas have filled.
+    Shrinking,
+}
+
+impl Stage {
+    /// How many of the free bytes such a stream may take.
+    pub(super) fn room(self, free: u64, margin: u64) -> u64 {
+        free.saturating_sub(match self {
+            Self::New => margin,
+            Self::Begun => margin / 2,
+            Self::Shrinking => margin / 4,
+        })
+    }
 }
 
 /// The space of one stream.
@@ -106,7 +120,7 @@ impl<'a, S: Store, H: CopyHost> Booking<'a, S, H> {
     /// How many more bytes may pass. Books more if none may.
     pub(super) fn allowance(&mut self) -> Result<u64, Failure> {
         while self.passed >= self.booked {
-            self.add(SMALLEST_STEP, Stage::Begun)?;
+            self.add(SMALLEST_STEP, self.stage.max(Stage::Begun))?;
         }
         Ok(self.booked - self.passed)
     }
@@ -165,7 +179,8 @@ impl<'a, S: Store, H: CopyHost> Booking<'a, S, H> {
             .passed
             .max(self.announced.unwrap_or(0))
             .saturating_sub(self.stored());
-        self.check_fits(rest.max(1), self.copies.room_for(self.name, Stage::Begun)?)
+        let stage = self.stage.max(Stage::Begun);
+        self.check_fits(rest.max(1), self.copies.room_for(self.name, stage)?)
     }
 
     fn stored(&self) -> u64 {
@@ -192,7 +207,7 @@ impl<'a, S: Store, H: CopyHost> Booking<'a, S, H> {
         let expected = match self.stage {
             Stage::New => self.passed.min(self.announced.unwrap_or(0)),
             // The estimate for the rest of a stream has the error of the whole, so it says nothing about the next one.
-            Stage::Begun => self.passed,
+            Stage::Begun | Stage::Shrinking => self.passed,
         };
         match outcome {
             Ok(()) => drop(inflation.locked().remove(self.name)),
@@ -219,12 +234,9 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     }
 
     /// The bytes that streams may add to a dataset, which need not exist yet.
-    pub(super) fn room_for(&self, name: &str, stage: Stage) -> Result<u64, Failure> {
+    fn room_for(&self, name: &str, stage: Stage) -> Result<u64, Failure> {
         let (free, margin) = self.free_and_margin(name)?;
-        Ok(free.saturating_sub(match stage {
-            Stage::New => margin,
-            Stage::Begun => margin / 2,
-        }))
+        Ok(stage.room(free, margin))
     }
 
     /// The bytes that are free for a dataset and its neighbours, and how many of them copies must leave.

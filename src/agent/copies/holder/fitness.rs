@@ -104,7 +104,9 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         let services = || copies.check_services(volume);
         let recent = &copies.recent_checks;
         let try_key = || copies.check_key(volume, copy, KeyUse::Try);
-        let marked = copies.mark_image(volume, copy, asked.image);
+        let marked = asked
+            .image
+            .map_or(Ok(()), |image| copies.mark_image(volume, copy, image));
         let reachable = match volume.is_zvol() {
             true => services(),
             false => recent.get_or_run(

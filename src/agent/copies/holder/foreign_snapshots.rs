@@ -20,12 +20,29 @@ fn is_foreign(snapshot: &Snapshot) -> bool {
     owner(snapshot) == Owner::Foreign
 }
 
-fn in_the_way(snapshot: &Snapshot, effect: &str) -> Failure {
+/// Whether a hold or a clone keeps zvolt from destroying a snapshot, whatever its pool allows.
+pub(super) fn is_pinned(snapshot: &SnapshotAndClones) -> bool {
+    snapshot.holds > 0 || !snapshot.clones.is_empty()
+}
+
+/// What a person can do so that zvolt gets a foreign snapshot out of the way.
+pub(super) fn remedy(snapshot: &SnapshotAndClones) -> String {
     let name = &snapshot.name;
-    let allow = command_to_allow(names::split_snapshot(name).0);
+    match snapshot.clones.first() {
+        _ if snapshot.holds > 0 => format!("have its holds released, which zfs holds {name} lists"),
+        Some(clone) => format!("destroy its clone {clone}"),
+        None => {
+            let allow = command_to_allow(names::split_snapshot(name).0);
+            format!("let zvolt destroy such snapshots with {allow}")
+        }
+    }
+}
+
+fn in_the_way(snapshot: &SnapshotAndClones, effect: &str) -> Failure {
     let message = format!(
-        "another program has taken the snapshot {name}, {effect}: exclude this dataset in that program, or let zvolt destroy such \
-         snapshots with {allow}"
+        "another program has taken the snapshot {}, {effect}: exclude this dataset in that program, or {}",
+        snapshot.name,
+        remedy(snapshot)
     );
     Failure::transient(reason::COPY_SNAPSHOTTED, message)
 }
@@ -55,6 +72,22 @@ pub(super) fn check_takes_raw(copy: &Held, snapshots: &[SnapshotAndClones]) -> R
 }
 
 impl<S: Store, H: CopyHost> Copies<S, H> {
+    /// Why a copy takes no raw increment, even after [`Self::clear_way`].
+    pub(super) fn raw_obstacle(
+        &self,
+        copy: &Held,
+        snapshots: &[SnapshotAndClones],
+    ) -> Result<Option<String>, Failure> {
+        let mut outcome = check_takes_raw(copy, snapshots);
+        if outcome.is_err() && may_destroy(self.host(), &copy.name)? {
+            let last_to_stay = snapshots
+                .iter()
+                .rposition(|s| !is_foreign(s) || is_pinned(s));
+            outcome = last_to_stay.map_or(Ok(()), |at| check_takes_raw(copy, &snapshots[..=at]));
+        }
+        Ok(outcome.err().map(|failure| failure.message))
+    }
+
     /// Destroys the foreign snapshots after the base of a replica's next increment, if its pool allows that. Those from a time when the
     /// copy was served are older, and stay (rule 15). Returns the snapshots that are left.
     pub(super) fn clear_way(
@@ -90,9 +123,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         };
         // Somebody may have written to the copy by hand. A snapshot between two such writes has data that is nowhere else.
         let is_dispensable = |s: &&SnapshotAndClones| {
-            s.holds == 0
-                && s.clones.is_empty()
-                && (are_equal(&s.name, &own.name) || equals_copy(&s.name))
+            !is_pinned(s) && (are_equal(&s.name, &own.name) || equals_copy(&s.name))
         };
         for snapshot in newer.iter().filter(is_dispensable) {
             let destroyed = host.act_on_snapshots(&SnapshotAct::Destroy {

@@ -1,7 +1,8 @@
 //! Turns a copy into the volume.
 
-use zvolt_kernel::zfs::Properties;
+use zvolt_kernel::zfs::{Properties, SnapshotAndClones};
 
+use super::foreign_snapshots::{is_pinned, remedy};
 use super::{Held, PathState, Visit, foreign};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{Copies, busy, plan};
@@ -95,22 +96,26 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     ) -> Result<(), Failure> {
         match self.snapshot_in_the_way(copy, moment)? {
             None => Ok(()),
-            Some(name) => Err(busy(format!(
-                "the snapshot {name} keeps the replica from going back to the moment of its group: destroy it, or let zvolt do that: {}",
-                foreign_snapshots::command_to_allow(&copy.name)
+            Some(snapshot) => Err(busy(format!(
+                "the snapshot {} keeps the replica from going back to the moment of its group: destroy it, or {}",
+                snapshot.name,
+                remedy(&snapshot)
             ))),
         }
     }
 
-    fn snapshot_in_the_way(&self, copy: &Held, moment: i64) -> Result<Option<String>, Failure> {
+    fn snapshot_in_the_way(
+        &self,
+        copy: &Held,
+        moment: i64,
+    ) -> Result<Option<SnapshotAndClones>, Failure> {
         let snapshots = self.host().snapshots(&copy.name)?;
         let found = Vec::from_iter(snapshots.iter().map(|s| plan::describe(s)));
         let may_destroy = foreign_snapshots::may_destroy(self.host(), &copy.name)?;
         if copy.role() == Role::Replica
             && let Some(at) = plan::position_as_of(&found, moment)
             && let Some(other) = snapshots[at..].iter().find(|s| {
-                plan::describe(s).purpose == Purpose::Other
-                    && !(may_destroy && s.holds == 0 && s.clones.is_empty())
+                plan::describe(s).purpose == Purpose::Other && (!may_destroy || is_pinned(s))
             })
             && self
                 .zfs()
@@ -118,7 +123,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                 .map_err(zfs_failure)?
                 > 0
         {
-            return Ok(Some(other.name.clone()));
+            return Ok(Some(other.clone()));
         }
         Ok(None)
     }
@@ -149,7 +154,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         };
         if let Some(snapshot) = self.snapshot_in_the_way(copy, moment)? {
             tracing::warn!(
-                snapshot,
+                snapshot = snapshot.name,
                 "it prevents a rollback, so its volume is newer than the others of its group"
             );
             return Ok(());

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 
-use zvolt_kernel::zfs::{Destroy, Properties, Snapshot};
+use zvolt_kernel::zfs::{Destroy, Properties, Snapshot, SnapshotAndClones};
 
+use super::aside::is_of_round;
 use super::bookings::Stage;
-use super::foreign_snapshots::check_takes_raw;
 use super::incoming::Note;
 use super::{HOLD, Held, Visit, first_name};
 use crate::agent::copies::protocol::{Found, Increment, Purpose, Records};
@@ -14,7 +14,6 @@ use crate::agent::copies::{Copies, busy, plan};
 use crate::agent::host::copies::{Children, CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::foreign_snapshots::may_destroy;
 use crate::agent::host::key_record::{KeyRecord, reference_in};
 use crate::agent::host::properties::{KEY, property_name};
 use crate::agent::host::real::zfs_errors::zfs_failure;
@@ -22,9 +21,21 @@ use crate::agent::host::snapshots::{SnapshotAct, is_ours};
 use crate::model::volume::reason;
 use crate::store::Store;
 
+/// After an interrupted round, the snapshot of the one before still has what was deleted since.
+fn logical_bytes(copy: &Held, snapshots: &[SnapshotAndClones]) -> u64 {
+    let space = &copy.dataset.space;
+    let oldest = snapshots.iter().find(|s| is_of_round(s));
+    space.logical + oldest.map_or(0, |s| s.referenced.saturating_sub(space.referenced))
+}
+
 impl<S: Store, H: CopyHost> Visit<'_, S, H> {
     pub(super) fn observe(&self, copy: Option<Held>) -> Result<Found, Failure> {
         let (host, base) = (self.copies.host(), &self.subject.place.base);
+        let trash_bytes = self
+            .copies
+            .reconciler
+            .trash
+            .bytes_in(self.subject.place.pool());
         let Some(copy) = copy else {
             let missing = || {
                 Failure::permanent(
@@ -33,9 +44,11 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
                 )
             };
             let name = first_name(&self.subject.handle, &self.subject.place);
+            let space = self.copies.free_and_margin(&name)?;
             return Ok(Found {
                 inherited_key: host.dataset(base)?.ok_or_else(missing)?.encryption_root,
-                available: self.available(&name, Stage::New)?,
+                available: self.available(&name, space, Stage::New),
+                trash_bytes,
                 ..Found::default()
             });
         };
@@ -49,25 +62,24 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         if partial.is_some() {
             self.note_interrupted();
         }
-        let raw_obstacle = match check_takes_raw(&copy, &snapshots) {
-            Err(failure) if !may_destroy(host, name)? => Some(failure.message),
-            _ => None,
-        };
+        let space = self.copies.free_and_margin(name)?;
         Ok(Found {
             record: record.clone(),
             snapshots: snapshots.iter().map(|s| plan::describe(s)).collect(),
             partial: partial.map(Into::into),
             properties: plan::shared_properties(&dataset.own),
             key: dataset.property(KEY).map(str::to_owned),
-            available: self.available(name, partial.map_or(Stage::New, |_| Stage::Begun))?,
-            raw_obstacle,
+            available: self.available(name, space, partial.map_or(Stage::New, |_| Stage::Begun)),
+            available_to_shrink: self.available(name, space, Stage::Shrinking),
+            logical_bytes: logical_bytes(&copy, &snapshots),
+            trash_bytes,
+            raw_obstacle: self.copies.raw_obstacle(&copy, &snapshots)?,
             inherited_key: None,
         })
     }
 
-    fn available(&self, name: &str, stage: Stage) -> Result<u64, Failure> {
-        let room = self.copies.room_for(name, stage)?;
-        Ok(self.copies.bookings.fitting(name, room))
+    fn available(&self, name: &str, (free, margin): (u64, u64), stage: Stage) -> u64 {
+        self.copies.bookings.fitting(name, stage.room(free, margin))
     }
 
     fn note_interrupted(&self) {

@@ -1,6 +1,6 @@
 //! Ends the life of a copy as the volume, or ends it altogether (rules 15 and 16).
 
-use zvolt_kernel::zfs::{Properties, Snapshot};
+use zvolt_kernel::zfs::{Properties, Snapshot, SnapshotAndClones};
 
 use super::aside::record_for;
 use super::{Held, Visit, foreign};
@@ -9,7 +9,7 @@ use crate::agent::copies::{Copies, deadline, plan};
 use crate::agent::host::aside::Cause;
 use crate::agent::host::checks::is_for_check;
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
-use crate::agent::host::copy_record::Role;
+use crate::agent::host::copy_record::{CopyRecord, Role};
 use crate::agent::host::departures;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
@@ -28,15 +28,10 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         let Some((copy, record)) = copy.and_then(|copy| Some((copy, copy.record.as_ref()?))) else {
             return Ok(());
         };
-        let has_followed = record.role != Role::Served
-            && record
-                .source
-                .as_ref()
-                .is_some_and(|source| source.node == self.subject.source.node);
         match plan::is_superseded(record, self.subject)
             && (self.volume.is_some()
                 || self.is_from_foreign_peer()
-                || has_followed
+                || self.has_followed(record)?
                 || self
                     .copies
                     .reconciler
@@ -49,6 +44,22 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
                 copy.name
             ))),
         }
+    }
+
+    /// Whether a copy has last heard from the peer, or from a pool that has gone to the peer since.
+    fn has_followed(&self, record: &CopyRecord) -> Result<bool, Failure> {
+        let Some(then) = record
+            .source
+            .as_ref()
+            .filter(|_| record.role != Role::Served)
+        else {
+            return Ok(false);
+        };
+        let now = &self.subject.source;
+        Ok(then.node == now.node
+            || (then.base == now.base
+                && self.copies.pools_last_at(then)?.is_empty()
+                && !self.copies.pools_last_at(now)?.is_empty()))
     }
 
     /// Cuts off the copy's nodes, and records that it is not served.
@@ -179,6 +190,9 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
         self.release_outdated()?;
         match copy {
             Some(copy) if is_unasked && copy.role() == Role::Diverged => Err(plan::was_served()),
+            Some(copy) if copy.role() == Role::Diverged && self.subject.in_trash_of.is_some() => {
+                self.keep_in_trash(&copy)
+            }
             Some(copy) => self.step("copy.destroy", |copies| copies.destroy(&copy)),
             None => Ok(()),
         }
@@ -233,6 +247,16 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         })
     }
 
+    /// Destroys those snapshots of an unwanted copy that need not stay in this pool.
+    pub(super) fn destroy_unneeded(&self, snapshots: &[SnapshotAndClones]) -> Result<(), Failure> {
+        for snapshot in snapshots {
+            if !self.stays(snapshot)? {
+                self.destroy_snapshot(snapshot)?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn destroy_bookmarks(&self, dataset: &str) -> Result<(), Failure> {
         let all = self
             .zfs()
@@ -254,11 +278,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         let snapshots = host.snapshots(name)?;
         let record = record_for(Cause::Copy, copy, &snapshots);
         let has_foreign = snapshots.iter().any(|s| owner(s) == Owner::Foreign);
-        for snapshot in snapshots {
-            if !self.stays(&snapshot)? {
-                self.destroy_snapshot(&snapshot)?;
-            }
-        }
+        self.destroy_unneeded(&snapshots)?;
         loop {
             let (found, dependents) = (self.read(name)?.dataset, Dependents::observe(host, name)?);
             let acts = match delete::next_for_volume(name, &found, &dependents) {

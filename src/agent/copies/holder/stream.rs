@@ -9,12 +9,11 @@ use super::Held;
 use super::bookings::{Booking, Stage};
 use super::foreign_snapshots::{check_not_overtaken, check_takes_raw};
 use crate::agent::copies::protocol::Increment;
-use crate::agent::copies::{Copies, plan};
+use crate::agent::copies::{Copies, is_blocked, plan};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::channel::peers;
-use crate::model::volume::reason;
 use crate::ops::bounded::Background;
 use crate::ops::clock;
 use crate::store::Store;
@@ -32,9 +31,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         stream: &OwnedFd,
     ) -> Result<(), Failure> {
         let outcome = self.try_stream(name, copy, increment, stream);
-        if let Err(failure) = &outcome
-            && [reason::NO_SPACE, reason::COPY_SNAPSHOTTED].contains(&failure.reason)
-        {
+        if outcome.as_ref().is_err_and(is_blocked) {
             self.zfs().abort_receive(name).map_err(zfs_failure)?;
         }
         outcome
@@ -50,7 +47,11 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         let before = self.clear_way(name, increment)?;
         check_not_overtaken(&before)?;
         let partial = self.zfs().resume_point(name).map_err(zfs_failure)?;
-        let stage = partial.map_or(Stage::New, |_| Stage::Begun);
+        let stage = match partial {
+            _ if increment.shrinks => Stage::Shrinking,
+            Some(_) => Stage::Begun,
+            None => Stage::New,
+        };
         let mut booking = Booking::new(self, name, increment.bytes, stage)?;
 
         let (pipe, into) = peers::pipe().map_err(Failure::kernel)?;

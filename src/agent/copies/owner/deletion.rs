@@ -10,7 +10,8 @@ use crate::agent::host::copies::CopyHost;
 use crate::agent::host::copy_record::{Role, label};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::property_name;
-use crate::model::volume::copies::Place;
+use crate::agent::volumes::plan::trash::seconds_for_data;
+use crate::model::volume::copies::{CopyState, Place};
 use crate::model::volume::{Volume, reason};
 use crate::store::Store;
 
@@ -36,7 +37,15 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                     .iter()
                     .filter(|_| !is_retained && source.record.role == Role::Served)
                 {
-                    self.note_unused(&source.subject(volume, &copy.place));
+                    let mut subject = source.subject(volume, &copy.place);
+                    if seconds_for_data(volume) != Some(0) && copy.state != CopyState::Discarded {
+                        subject.in_trash_of = self
+                            .copies
+                            .host()
+                            .pool(&volume.spec.pool)?
+                            .map(|pool| pool.guid);
+                    }
+                    self.note_unused(&subject);
                 }
             }
             // Without its dataset, the copies may be all that is left of the volume, so they stay.
@@ -89,9 +98,11 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             .iter()
             .filter(|(name, _)| name.starts_with(&property_name(NOTE)))
         {
-            let Ok(subject) = serde_json::from_str::<Subject>(text) else {
+            let Ok(mut subject) = serde_json::from_str::<Subject>(text) else {
                 continue;
             };
+            // The pool may have been on another host when it got the note.
+            subject.source.node.clone_from(&place.node);
             match self.tell(&subject, Action::Discard) {
                 Err(failure)
                     if failure.reason != reason::DATASET_FOREIGN

@@ -2,6 +2,7 @@
 
 use super::Job;
 use super::route::Route;
+use crate::agent::copies::is_blocked;
 use crate::agent::copies::protocol::{Action, Examination, Image};
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
@@ -16,17 +17,28 @@ fn is_raw_and_attached(volume: &Volume) -> bool {
 }
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {
-    /// Call it when a round has sent all. `before` are the volumes as they were when it began. A failure does not stop the round, because
-    /// an older agent does not know the request.
-    pub(super) fn examine_replicas(&self, before: &[Volume], routes: &mut [Route]) {
+    /// Call it at the end of a round's transfers, with their failure if any. `before` are the volumes as they were when the round began.
+    /// A request that fails does not stop the round, because an older agent does not know it.
+    pub(super) fn examine_replicas(
+        &self,
+        before: &[Volume],
+        routes: &mut [Route],
+        failure: Option<&Failure>,
+    ) {
         for route in routes {
-            if let Err(error) = self.examine_replica(before, route) {
+            let image = match failure {
+                None => self.image(before, route).map(Some),
+                // Such a replica may wait for long, or for the very reservation that the examination drops.
+                Some(failure) if is_blocked(failure) => Ok(None),
+                Some(_) => return,
+            };
+            if let Err(error) = image.and_then(|image| self.examine_replica(route, image)) {
                 tracing::debug!(%error, volume = route.subject.handle, "it is not known whether its replica could be served");
             }
         }
     }
 
-    fn examine_replica(&self, before: &[Volume], route: &mut Route) -> Result<(), Failure> {
+    fn image(&self, before: &[Volume], route: &mut Route) -> Result<Image, Failure> {
         let mut is_open = before
             .iter()
             .any(|v| v.metadata.name == route.subject.handle && is_raw_and_attached(v));
@@ -34,11 +46,14 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             self.refresh(&mut route.volume)?;
             is_open = is_raw_and_attached(&route.volume);
         }
+        Ok(if is_open { Image::Open } else { Image::Closed })
+    }
+
+    fn examine_replica(&self, route: &mut Route, image: Option<Image>) -> Result<(), Failure> {
         let mut spec = Box::new(route.volume.spec.clone());
         // These can be large, and do not concern the replica.
         spec.failovers.clear();
         spec.arrival = None;
-        let image = if is_open { Image::Open } else { Image::Closed };
         let obstacle: Option<String> =
             self.ask(&route.subject, Action::Examine(Examination { spec, image }))?;
         let obstacle = truncate(&obstacle.unwrap_or_default(), 1000);

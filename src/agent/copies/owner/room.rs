@@ -11,6 +11,7 @@ use crate::agent::copies::Copies;
 use crate::agent::copies::protocol::{Action, Found};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::parse_snapshot;
+use crate::agent::host::dataset::Dataset;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::channel::peers::Pace;
@@ -31,6 +32,15 @@ const REST: Duration = Duration::from_secs(1800);
 /// Whether a snapshot that is being sent keeps too much. A fast writer gets a larger floor than the margin.
 fn is_at_floor(kept: u64, free: u64, margin: u64) -> bool {
     kept > TRIFLE.max(free / SPARE_PART) && free < margin.max(kept / 2)
+}
+
+/// Notes whether a round leaves its copies smaller. A group counts as one, because no member frees anything until all have arrived.
+pub(super) fn note_shrinking(routes: &mut [Route]) {
+    let before: u64 = routes.iter().map(|r| r.found.logical_bytes).sum();
+    let after = routes.iter().map(|r| r.source.dataset.space.logical).sum();
+    // The metadata of a volume and its copy differ a little even if their data does not.
+    let shrinks = before.saturating_sub(after) > TRIFLE.max(before / 100);
+    routes.iter_mut().for_each(|route| route.shrinks = shrinks);
 }
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {
@@ -99,7 +109,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let needed = sizes.iter().sum::<u64>().saturating_sub(arrived);
         if needed > route.found.available {
             let now: Found = self.ask(&route.subject, Action::Observe)?;
-            route.found.available = now.available;
+            route.found.available = match route.shrinks {
+                true => now.available.max(now.available_to_shrink),
+                false => now.available,
+            };
         }
         let missing_bytes = needed.saturating_sub(route.found.available);
         route.found.available = route.found.available.saturating_sub(needed);
@@ -122,8 +135,12 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         if missing_bytes == 0 {
             return Ok(sizes);
         }
+        let trash = match route.found.trash_bytes {
+            0 => String::new(),
+            bytes => format!(" (its trash has {bytes}: see zvolt trash list)"),
+        };
         let message = format!(
-            "{place} has no space for the next {needed} bytes and a margin: free at least {missing_bytes} bytes, or choose another pool"
+            "{place} has no space for the next {needed} bytes and a margin: free at least {missing_bytes} bytes{trash}, or choose another pool"
         );
         Err(Failure::transient(reason::NO_SPACE, message))
     }
@@ -150,6 +167,25 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                 self.free_and_margin(names::split_snapshot(snapshot).0)
                     .is_ok_and(|(free, margin)| is_at_floor(found.used, free, margin))
             })
+    }
+
+    /// The bytes that a thick volume reserves once more because of a round's snapshot: those that no other kind of snapshot shares.
+    fn reserved_twice(&self, snapshot: &Snapshot, dataset: &Dataset) -> Result<u64, Failure> {
+        let all = self
+            .host()
+            .snapshots(names::split_snapshot(&snapshot.name).0)?;
+        let shared = match all.iter().rfind(|s| parse_snapshot(&s.name).is_none()) {
+            Some(newer) if newer.createtxg > snapshot.createtxg => return Ok(0),
+            Some(older) => Some(&older.name),
+            None => dataset.origin.as_ref(),
+        };
+        match shared {
+            Some(shared) => self
+                .zfs()
+                .written_since(&snapshot.name, shared)
+                .map_err(zfs_failure),
+            None => Ok(snapshot.referenced),
+        }
     }
 
     fn free_space_of(&self, snapshot: &str, is_alone: bool) -> Result<(), Failure> {
@@ -183,7 +219,9 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             true => is_at_floor(kept, free, margin),
             false => kept > free / SPARE_PART,
         };
-        let is_reserved_twice = space.refreservation > 0 && found.referenced / SPARE_PART > free;
+        let is_reserved_twice = space.refreservation > 0
+            && found.referenced / SPARE_PART > free
+            && self.reserved_twice(&found, &dataset)? / SPARE_PART > free;
         if !keeps_too_much && !is_reserved_twice {
             return Ok(());
         }

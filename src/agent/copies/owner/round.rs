@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 
+use super::room::note_shrinking;
 use super::route::Route;
 use super::{Job, message_of};
 use crate::agent::copies::protocol::Purpose;
@@ -74,9 +75,9 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         }
         // The member that has failed goes first. Otherwise each attempt would add a snapshot to the other replicas.
         routes.sort_by_key(|route| Reverse(self.tally(route, |tally| tally.failed_at)));
-        let reached = self.send_round(&mut routes)?;
-        self.examine_replicas(&volumes, &mut routes);
-        self.commit(&mut routes, reached, group)
+        let reached = self.send_round(&mut routes);
+        self.examine_replicas(&volumes, &mut routes, reached.as_ref().err());
+        self.commit(&mut routes, reached?, group)
     }
 
     /// Sends all that the volumes have now.
@@ -90,6 +91,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                 false => Ok(()),
             }
         })?;
+        note_shrinking(routes);
         let has_sent = routes.iter().any(|route| route.newest().is_some());
         self.for_each(routes, |route| {
             self.prune(route, None)?;
@@ -143,8 +145,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             let now = self.observe_source(&route.volume)?;
             route.source.snapshots = now.snapshots;
             route.source.dataset.space.referenced = now.dataset.space.referenced;
+            route.source.dataset.space.logical = now.dataset.space.logical;
             Ok(())
         })?;
+        note_shrinking(routes);
         Ok(moment)
     }
 

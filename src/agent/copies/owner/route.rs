@@ -9,7 +9,7 @@ use super::Job;
 use super::attempts::Tally;
 use super::source::Source;
 use crate::agent::copies::protocol::{Action, Found, Purpose, Records, Subject};
-use crate::agent::copies::{Copies, busy, plan};
+use crate::agent::copies::{Copies, busy, is_blocked, plan};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{CopyRecord, Role, label};
 use crate::agent::host::failure::Failure;
@@ -38,6 +38,8 @@ pub(super) struct Route {
     pub found: Found,
     /// The bytes that were sent and are not in the status yet.
     pub sent: u64,
+    /// Whether this round gives space back to the copy's pool.
+    pub shrinks: bool,
 }
 
 impl Route {
@@ -158,6 +160,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             subject,
             found,
             sent: 0,
+            shrinks: false,
         })
     }
 
@@ -233,9 +236,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     pub(super) fn deliver(&self, route: &mut Route, last: &Snapshot) -> Result<(), Failure> {
         self.operation.borrow_mut().name_if_unnamed(operation::COPY);
         let sent = self.send_up_to(route, last);
-        if sent.as_ref().is_err_and(|failure| {
-            [reason::NO_SPACE, reason::COPY_SNAPSHOTTED].contains(&failure.reason)
-        }) {
+        if sent.as_ref().is_err_and(is_blocked) {
             self.give_up(route);
         }
         sent?;

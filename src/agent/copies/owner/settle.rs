@@ -162,7 +162,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         let Place { node, base } = &subject.place;
         let has_pool_moved = failure.reason == reason::POOL_NOT_FOUND
             && plan::destinations(volume).any(|to| to.base == *base && to.node != *node)
-            && self.pools_last_at(&subject.place)?.is_empty();
+            && self.copies.pools_last_at(&subject.place)?.is_empty();
         if failure.reason == reason::DATASET_FOREIGN
             || has_pool_moved
             || self.is_gone(&subject.place, &failure)?
@@ -173,20 +173,10 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         Err(failure)
     }
 
-    /// The pools that were last seen in this place. One that has gone to another host is not among them.
-    fn pools_last_at(&self, place: &Place) -> Result<Vec<Pool>, Failure> {
-        let mut pools = self
-            .copies
-            .stored(self.copies.store().pools().list())?
-            .objects;
-        pools.retain(|pool| pool.last_host() == place.node && pool.status.name == place.pool());
-        Ok(pools)
-    }
-
     /// Whether a request has failed because of a host or a pool that the administrator has forgotten.
     pub(super) fn is_gone(&self, place: &Place, failure: &Failure) -> Result<bool, Failure> {
         if failure.reason == reason::POOL_NOT_FOUND {
-            let pools = self.pools_last_at(place)?;
+            let pools = self.copies.pools_last_at(place)?;
             return Ok(!pools.is_empty() && pools.iter().all(Pool::is_forgotten));
         }
         let copies = self.copies;

@@ -137,6 +137,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
                     .sum::<u64>()
                     .saturating_sub(progress.done_bytes),
             ),
+            shrinks: route.shrinks,
         };
         let (pipe, into) = peers::pipe().map_err(Failure::kernel)?;
         let upload = Upload {

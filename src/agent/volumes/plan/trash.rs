@@ -20,7 +20,7 @@ fn has_trash(volume: &Volume) -> bool {
 }
 
 /// How long the data of a deleted volume is kept; `None` for no limit.
-pub(super) fn seconds_for_data(volume: &Volume) -> Option<u64> {
+pub(crate) fn seconds_for_data(volume: &Volume) -> Option<u64> {
     match has_trash(volume) {
         true => parse_interval(&volume.spec.tuning.keep_deleted).map(|time| time.as_secs()),
         false => Some(0),

@@ -76,6 +76,10 @@ impl Disks {
         }
     }
 
+    pub(crate) fn change_by_hand(&self, change: &Change) {
+        self.state().pool.apply(change).unwrap();
+    }
+
     /// Makes a block unreadable for sends until it is overwritten.
     pub(crate) fn damage(&self, dataset: &str, block: u64) {
         let write = self.blocks(dataset).unwrap()[&block];
@@ -100,7 +104,7 @@ impl Disks {
             ]
         });
         for change in changes.chain([Change::Destroy(dataset.into())]) {
-            self.state().pool.apply(&change).unwrap();
+            self.change_by_hand(&change);
         }
     }
 

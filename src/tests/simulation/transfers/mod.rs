@@ -1,5 +1,7 @@
 //! Transfers that meet full pools, foreign snapshots and damage. Unlike a recipe, each test looks at the cluster while its fault lasts.
 
+mod stalls;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
