@@ -65,11 +65,16 @@ pub(crate) fn parse(text: &str) -> Vec<Value> {
 
 /// A folder whose `deploy/chart` is that of the last release without attach modes.
 pub(crate) fn earlier_chart() -> tempfile::TempDir {
+    chart_of("911c8b5")
+}
+
+/// A folder whose `deploy/chart` is that of a commit.
+pub(crate) fn chart_of(commit: &str) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let archive = folder.path().join("chart.tar");
     let mut git = Command::new("git");
     git.current_dir(env!("CARGO_MANIFEST_DIR"));
-    git.args(["archive", "911c8b5", "deploy/chart", "deploy/crds", "-o"]);
+    git.args(["archive", commit, "deploy/chart", "deploy/crds", "-o"]);
     assert!(
         git.arg(&archive).status().unwrap().success(),
         "a shallow clone needs `git fetch --unshallow` first"

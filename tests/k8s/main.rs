@@ -20,6 +20,7 @@ mod density;
 mod fixture;
 #[path = "../hung_pool/mod.rs"]
 mod hung_pool;
+mod lifecycle;
 mod outage;
 mod placement;
 mod plane;

@@ -28,11 +28,6 @@ static PLANE: LazyLock<ControlPlane> = LazyLock::new(|| {
     plane
 });
 
-/// Creates the definitions again after a test has deleted them.
-pub(crate) fn restore_definitions() {
-    block_on(apply_definitions(&plane().kubeconfig("tests")));
-}
-
 /// The control plane, with the definitions of `deploy/crds` in it.
 pub(crate) fn plane() -> &'static ControlPlane {
     &PLANE

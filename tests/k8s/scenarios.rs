@@ -14,16 +14,20 @@ macro_rules! scenarios {
 }
 pub(crate) use scenarios;
 
+pub(crate) fn is_wanted(name: &str) -> bool {
+    let only = std::env::var(ONLY).unwrap_or_default();
+    only.split(',').any(|part| name.contains(part))
+}
+
 /// Runs the scenarios, and returns the names of those that have failed. `recover` runs after each failure.
 pub(crate) fn run_each<C>(
     cluster: &mut C,
     all: &[Scenario<C>],
     recover: impl Fn(&C),
 ) -> Vec<&'static str> {
-    let only = std::env::var(ONLY).unwrap_or_default();
     let mut failed = Vec::new();
     for (name, scenario) in all {
-        if !only.split(',').any(|part| name.contains(part)) {
+        if !is_wanted(name) {
             continue;
         }
         let begin = Instant::now();

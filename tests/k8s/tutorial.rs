@@ -1,7 +1,6 @@
 //! `docs/tutorial.md`, followed to the letter: the commands of the page run in their order, on machines that know nothing of
 //! zvolt, and must print what the page says.
 
-mod kubernetes;
 mod page;
 mod shell;
 
@@ -9,8 +8,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::lifecycle::fixture::Admin;
 use crate::print_uncaptured;
-use kubernetes::Kubernetes;
 use page::Step;
 use shell::Shell;
 
@@ -21,15 +20,13 @@ const COMMAND_IN_POD: &str = "kubectl exec";
 fn the_tutorial_leads_from_an_empty_disk_to_a_restored_snapshot() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/tutorial.md");
     let steps = page::steps(&fs::read_to_string(page).unwrap());
-    let kubernetes = Kubernetes::start();
+    let admin = Admin::with_empty_disk();
     let shell = Shell::new();
     let mut times = Vec::new();
     let mut has_written = false;
-    let mut has_channel = false;
     for step in &steps {
         let begin = Instant::now();
-        let output = shell.run(&step.commands);
-        has_channel = has_channel || kubernetes.forward_channel();
+        let output = shell.run(&admin.cluster, &step.commands);
         times.push((begin.elapsed(), step));
         if let Some(line) = page::missing_line(&step.output, &output) {
             panic!(
@@ -42,10 +39,9 @@ fn the_tutorial_leads_from_an_empty_disk_to_a_restored_snapshot() {
             print_times("from the first command to the first write of a pod", &times);
         }
     }
-    assert!(has_channel, "the page installs no direct attach");
     assert!(has_written, "no command of the page runs in a pod");
     print_times("the whole tutorial", &times);
-    kubernetes.assert_clean();
+    admin.assert_no_volumes();
 }
 
 /// Prints the sum, and each step, the longest first.

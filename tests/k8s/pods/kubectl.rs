@@ -8,7 +8,7 @@ use std::process::Command;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use zvolt_lab::chart;
-use zvolt_lab::control_plane::{SUITE, SUITE_IN};
+use zvolt_lab::control_plane::KUBECTL_IN;
 use zvolt_lab::kubernetes::test_groups::DRIVER_HERE;
 use zvolt_lab::wait::Wait;
 
@@ -125,9 +125,8 @@ struct Workstation {
 impl Workstation {
     fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
-        // Under the name `kubectl`, the program of the suite is kubectl.
         symlink(
-            path_from_env(SUITE_IN).join(SUITE),
+            path_from_env(KUBECTL_IN).join("kubectl"),
             home.path().join("kubectl"),
         )
         .unwrap();

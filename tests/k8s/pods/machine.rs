@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use zvolt_lab::container::small_image;
 use zvolt_lab::control_plane::{IMAGES, KUBELET, KUBELET_IN, RUNC, RUNTIME, RUNTIME_IN};
 use zvolt_lab::fleet::scrub;
+use zvolt_lab::kubernetes::kubelet_proxy::KUBELET_SERVER;
 use zvolt_lab::{Vm, quote};
 
 use super::fixture::CONSUMER_LABEL;
@@ -25,8 +26,6 @@ const KUBELET_VARIABLES: &str = "/run/kubelet.env";
 const KUBELET_CONFIG: &str = "/etc/kubelet.json";
 /// The kubeconfig file of kubelet on each machine, which has all rights.
 pub(super) const KUBELET_ACCESS: &str = "/etc/kubelet.kubeconfig";
-/// The address at which a kubelet serves on its machine.
-pub(super) const KUBELET_SERVER: (&str, u16) = ("127.0.0.1", 10250);
 const RUNTIME_CONFIG: &str = "/etc/containerd/config.toml";
 const RUNTIME_SOCKET: &str = "/run/containerd/containerd.sock";
 /// The address at which pods reach the API server: the first one of the control plane's service range.
@@ -54,19 +53,13 @@ pub(super) fn start_all() {
     on_all(start);
 }
 
-/// The same without labels on the nodes, so that nothing says which of them is a storage host.
-pub(crate) fn start_all_unlabelled() {
-    on_all(|vm| start_with(vm, None));
-}
-
 /// Stops kubelet and every container on every machine.
 pub(crate) fn stop_all() {
     on_all(stop);
 }
 
-/// Those of [`MACHINES`] that the lab has: some tests need only two.
 pub(crate) fn machines() -> impl Iterator<Item = &'static Vm> {
-    MACHINES.into_iter().filter_map(|name| lab().find(name))
+    MACHINES.into_iter().map(|name| lab().vm(name))
 }
 
 /// Does something on every machine, on all at the same time.
@@ -133,12 +126,6 @@ fn needs(vm: &Vm, image: &str) -> bool {
     let file = image.rsplit('/').next().unwrap();
     let is_for_agents = file.starts_with(concat!("zvolt-", env!("CARGO_PKG_VERSION")));
     file.starts_with("zvolt-lab-small-") || is_for_agents == (vm.name() == "storage0")
-}
-
-/// Whether a machine runs, and kubelet has not been started since its boot.
-pub(super) fn has_rebooted(name: &str) -> bool {
-    let script = format!("[ ! -e {KUBELET_VARIABLES} ]");
-    lab().vm(name).ok(&script).is_ok()
 }
 
 /// Waits until a machine has booted, and lets it reach the API server again.
@@ -277,13 +264,10 @@ fn start(vm: &Vm) {
         "storage0" => format!("{DRIVER}/storage=true"),
         _ => format!("{}={}", CONSUMER_LABEL.0, CONSUMER_LABEL.1),
     };
-    start_with(vm, Some(&label));
-}
-
-fn start_with(vm: &Vm, label: Option<&str>) {
     start_runtime(vm);
-    let labels = label.map_or(String::new(), |label| format!("--node-labels={label}"));
-    let script = format!("echo LABELS={labels} > {KUBELET_VARIABLES} && systemctl start kubelet");
+    let script = format!(
+        "echo LABELS=--node-labels={label} > {KUBELET_VARIABLES} && systemctl start kubelet"
+    );
     vm.ok(&script).unwrap();
 }
 

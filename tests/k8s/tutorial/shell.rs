@@ -2,20 +2,22 @@
 
 use std::env;
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use zvolt_lab::chart::Helm;
-use zvolt_lab::control_plane::{SNAPSHOT_MANIFESTS, SNAPSHOT_MANIFESTS_IN, SUITE, SUITE_IN};
+use zvolt_lab::control_plane::{SNAPSHOT_MANIFESTS, SNAPSHOT_MANIFESTS_IN};
+use zvolt_lab::kubernetes::cluster::Cluster;
 
 use crate::fixture::processes::path_from_env;
-use crate::plane::plane;
-use crate::pods::machine;
+use crate::lifecycle::fixture::lab;
 
 /// The repository of the snapshot controller, and its release in the page.
 const SNAPSHOT_REPOSITORY: &str = "kubernetes-csi/external-snapshotter.git";
 const SNAPSHOT_RELEASE: &str = "v8.7.0";
+/// The page tells users to replace this with their own registry.
+const REGISTRY: &str = "registry.example.com";
 
 pub(super) struct Shell {
     /// Has the programs, their settings, and the repositories that the page names.
@@ -27,15 +29,8 @@ impl Shell {
         let folder = tempfile::tempdir().unwrap();
         let programs = folder.path().join("bin");
         fs::create_dir(&programs).unwrap();
-        // Under the name `kubectl`, the program of the suite is kubectl.
-        symlink(
-            path_from_env(SUITE_IN).join(SUITE),
-            programs.join("kubectl"),
-        )
-        .unwrap();
-        symlink(Helm::from_env().unwrap().program(), programs.join("helm")).unwrap();
         let config = folder.path().join("ssh_config");
-        let hosts: String = machine::machines().map(|vm| vm.ssh_config()).collect();
+        let hosts: String = lab().vms().iter().map(|vm| vm.ssh_config()).collect();
         fs::write(&config, hosts).unwrap();
         // ssh looks for its settings in the home directory of the account, whatever HOME says.
         let ssh = programs.join("ssh");
@@ -50,12 +45,12 @@ impl Shell {
     }
 
     /// Runs commands in the project's folder, and gives what they print. All have to succeed.
-    pub(super) fn run(&self, commands: &str) -> String {
-        let mut shell = Command::new("bash");
+    pub(super) fn run(&self, cluster: &Cluster<'_>, commands: &str) -> String {
+        let mut shell = cluster.shell(&commands.replace(REGISTRY, &cluster.registry()));
         // Cargo and the lab have set these for the test program.
         for (key, _) in env::vars_os() {
             let name = key.to_string_lossy();
-            if ["CARGO_", "ZVOLT_", "HELM_"]
+            if ["CARGO_", "ZVOLT_"]
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
                 && !["CARGO_HOME", "CARGO_INCREMENTAL", "CARGO_TARGET_DIR"].contains(&&*name)
@@ -66,14 +61,7 @@ impl Shell {
         let path = env::var("PATH").unwrap();
         let folder = self.folder.path();
         let output = shell
-            .args(["-e", "-o", "pipefail", "-c", commands])
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
             .env("PATH", format!("{}:{path}", folder.join("bin").display()))
-            .env("KUBECONFIG", plane().kubeconfig("tests"))
-            .env("KUBECACHEDIR", folder.join("kubectl"))
-            .env("HELM_CACHE_HOME", folder.join("helm"))
-            .env("HELM_CONFIG_HOME", folder.join("helm"))
-            .env("HELM_DATA_HOME", folder.join("helm"))
             // Git finds the repositories of GitHub in a folder.
             .env("GIT_CONFIG_COUNT", "1")
             .env(

@@ -19,9 +19,12 @@ use zvolt_bench_runner::pods::{self, Part};
 use zvolt_bench_runner::{self as bench, Effort, copies};
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
-use zvolt_lab::kubernetes::standing;
+use zvolt_lab::kubernetes::cluster::{self, Cluster};
+use zvolt_lab::kubernetes::test_groups::given_driver_or;
 use zvolt_lab::machine::machines_that_fit;
-use zvolt_lab::{Lab, Started, chart, demo, forecast, keeper, machines, remove_stale, vagrant};
+use zvolt_lab::{
+    Lab, Started, chart, demo, forecast, keeper, machines, remove_stale, test_programs, vagrant,
+};
 use zvolt_lab_cli::tiers::{self, Scope, Tier};
 use zvolt_release::container;
 use zvolt_support::{cache, cleanup, progress};
@@ -182,6 +185,9 @@ enum Verb {
     /// Run the keeper process of a lab
     #[command(hide = true)]
     Keep { plan: String },
+    /// Run the supervisor of a lab's cluster
+    #[command(hide = true)]
+    Supervise,
 }
 
 #[derive(Args)]
@@ -192,8 +198,8 @@ struct Size {
     /// Number of nodes, which use the volumes
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(0..=9))]
     nodes: u8,
-    /// Also start Kubernetes with zvolt's chart: real kubelets, the pool `tank` on storage0, and `depot` on node1
-    #[arg(long, conflicts_with_all = ["storage", "nodes"])]
+    /// Also start Kubernetes with each machine as a node, and install zvolt on it
+    #[arg(long, conflicts_with = "storage")]
     kubernetes: bool,
 }
 
@@ -405,6 +411,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
                 progress::note(format!("wrote {}", manifests.file));
             }
         }
+        Verb::Supervise => cluster::supervise()?,
         Verb::Clean => progress::note(format!("removed {}", cache::clean()?.display())),
         Verb::Keep { plan } => {
             keeper::run(serde_json::from_str(&plan).context("read the plan of the lab")?)?;
@@ -447,7 +454,7 @@ fn up(size: &Size, format: Format) -> Result<()> {
     }
     let started = Started::new(&run_dir(), &machines)?;
     let state = started.lab().state().clone();
-    let cluster = size.kubernetes.then(|| standing::start(started.lab()));
+    let cluster = size.kubernetes.then(|| start_cluster(started.lab()));
     let variables = cluster.transpose()?;
     started.keep()?;
     show(&state, format)?;
@@ -456,7 +463,7 @@ fn up(size: &Size, format: Format) -> Result<()> {
             "\nThe cluster runs until `cargo lab down`. Pods can use the image {}. To use it from this shell:\n  \
              . {}\n  \
              kubectl get pods --all-namespaces",
-            zvolt_lab::container::small_image(),
+            cluster::BUSYBOX,
             variables.display()
         );
     } else if std::io::stderr().is_terminal() {
@@ -468,6 +475,15 @@ fn up(size: &Size, format: Format) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Returns the file with the variables for a shell.
+fn start_cluster(lab: &Lab) -> Result<PathBuf> {
+    let driver = given_driver_or(test_programs::driver)?;
+    let cluster = Cluster::start(lab)?;
+    cluster.add_snapshots()?;
+    cluster.install(&driver)?;
+    Ok(cluster.variables())
 }
 
 fn down() -> Result<()> {

@@ -4,6 +4,7 @@
 //! Tier `k8s` builds the programs, and tells its tests by variables where they are.
 
 mod servers;
+pub(crate) mod settings;
 
 use std::env;
 use std::fs;
@@ -16,6 +17,7 @@ use anyhow::{Context, Result};
 use zvolt_support::threads::lock;
 
 use servers::Servers;
+use settings::Settings;
 
 /// The file name of etcd.
 pub(crate) const ETCD: &str = "etcd";
@@ -37,6 +39,8 @@ pub const METADATA_VERIFIER: &str = "verifier";
 pub const METADATA_DEFINITIONS: &str = "definitions";
 /// The file name of kubelet.
 pub const KUBELET: &str = "kubelet";
+/// The file name of kube-proxy.
+pub(crate) const KUBE_PROXY: &str = "kube-proxy";
 /// The file names of the container runtime: the daemon, the parent of each container, and the command line.
 pub const RUNTIME: [&str; 3] = ["containerd", "containerd-shim-runc-v2", "ctr"];
 /// The file name of Kubernetes' own tests of storage drivers.
@@ -94,13 +98,14 @@ impl ControlPlane {
                 format!("{key} is not set: run these tests by `cargo lab test k8s`")
             })
         };
-        let servers = Servers::new(folder(PROGRAMS_IN)?, folder(DATA)?, Box::new(is_ready))?;
+        let settings = Settings::write(folder(PROGRAMS_IN)?, folder(DATA)?)?;
         let (sender, requests) = mpsc::channel();
         let plane = Self {
-            data: servers.data().to_owned(),
-            api_port: servers.api_port(),
+            data: settings.data.clone(),
+            api_port: settings.api_port,
             requests: Mutex::new(sender),
         };
+        let servers = Servers::new(settings, Box::new(is_ready));
         // The kernel kills the servers when the thread that started them ends. That of a test would end too early.
         thread::Builder::new()
             .name("control-plane".into())
@@ -167,20 +172,20 @@ impl ControlPlane {
     }
 }
 
-fn kubeconfig_file(data: &Path, user: &str) -> PathBuf {
+pub(crate) fn kubeconfig_file(data: &Path, user: &str) -> PathBuf {
     data.join(format!("{user}.kubeconfig"))
 }
 
-fn nodes_socket(data: &Path) -> PathBuf {
+pub(crate) fn nodes_socket(data: &Path) -> PathBuf {
     data.join("nodes.sock")
 }
 
 /// The API server creates this file.
-fn certificate_file(data: &Path) -> PathBuf {
+pub(crate) fn certificate_file(data: &Path) -> PathBuf {
     data.join("certs/apiserver.crt")
 }
 
-fn kubeconfig(port: u16, certificate: &Path, token: &str) -> String {
+pub(crate) fn kubeconfig(port: u16, certificate: &Path, token: &str) -> String {
     serde_json::json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "lab",
         "clusters": [{"name": "lab", "cluster": {

@@ -34,6 +34,7 @@ pub mod openbao;
 pub mod orchestrator;
 pub mod postgres;
 pub mod programs;
+pub mod registry;
 mod shell;
 pub mod snapshots;
 mod ssh;

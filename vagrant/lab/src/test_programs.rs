@@ -6,8 +6,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use zvolt_support::{cargo, progress};
 
-use crate::kubernetes::standing;
-
 /// The driver's features that only tests use. All debug builds have them, so that they share as much as they can.
 pub const FEATURES: &str = "--features=zvolt/fault-points,zvolt/conformance";
 
@@ -63,6 +61,5 @@ pub fn names_by(mut command: Command) -> Result<Vec<String>> {
     Ok(String::from_utf8_lossy(&output.stdout)
         .lines()
         .filter_map(|line| line.strip_suffix(": test").map(str::to_owned))
-        .filter(|name| name != standing::ENTRY)
         .collect())
 }

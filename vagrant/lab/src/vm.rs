@@ -385,7 +385,7 @@ impl Vm {
     }
 
     /// Names the SSH connection: another one has another name. Fails if there is none.
-    fn connection(&self) -> Result<String> {
+    pub(crate) fn connection(&self) -> Result<String> {
         self.control_ssh("check", &[])
             .with_context(|| format!("{} cannot be reached", self.name))
     }

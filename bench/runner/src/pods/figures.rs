@@ -19,7 +19,7 @@ use Formula::{Highest, NotZero, Ratio};
 
 /// Each figure: its part, name, formula and bar.
 #[rustfmt::skip]
-const FIGURES: [(Part, &str, Formula, f64); 11] = [
+const FIGURES: [(Part, &str, Formula, f64); 12] = [
     (Part::Start, "arrival to mounted, against the attacher, p50", Ratio("start", 50, "attacher"), 0.25),
     (Part::Start, "arrival to mounted, against the attacher, p90", Ratio("start", 90, "attacher"), 0.25),
     (Part::Start, "arrival until the mount begins, against an emptyDir, p50", Ratio("begin", 50, "emptyDir"), 1.5),
@@ -29,6 +29,7 @@ const FIGURES: [(Part, &str, Formula, f64); 11] = [
     (Part::Claim, "a new claim to mounted, against the attacher, p50", Ratio("claim", 50, "attacher"), 0.4),
     (Part::Claim, "a new claim to mounted, against the attacher, p90", Ratio("claim", 90, "attacher"), 0.4),
     (Part::Failover, "failover by policy, against the taint with the attacher, p50", Ratio("failover", 50, "attacher"), 0.3),
+    (Part::First, "the first pod after an installation, against the second", Ratio("first", 50, "second"), 1.5),
     (Part::Burst, "the last admission of 110 pods, against the attacher", Ratio("burst", 50, "attacher"), 0.2),
     (Part::Memory, "the controller's memory with 10,000 pods", Highest("memory"), 64.0),
 ];

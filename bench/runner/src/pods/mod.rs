@@ -42,6 +42,8 @@ pub enum Part {
     Claim,
     /// A node loses power
     Failover,
+    /// The first pod after `helm install --wait`
+    First,
     /// 110 pods start at once, on simulated kubelets
     Burst,
     /// The controller's memory with 10,000 pods
@@ -56,6 +58,7 @@ impl Part {
             Self::Move => "move",
             Self::Claim => "claim",
             Self::Failover => "failover",
+            Self::First => "first",
             Self::Burst => "burst",
             Self::Memory => "memory",
         }
@@ -64,6 +67,7 @@ impl Part {
     fn is_measured_by(self, test: &str) -> bool {
         match self {
             Self::Burst | Self::Memory => test.contains(BENCH) && test.contains(self.name()),
+            Self::First => test.starts_with("lifecycle::bench::"),
             // These share a cluster for each mode, which takes minutes to start.
             _ => test.starts_with("pods::bench::"),
         }

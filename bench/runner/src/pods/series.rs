@@ -16,7 +16,7 @@ pub const FIGURES: &str = "ZVOLT_BENCH_FIGURES";
 pub struct Series {
     /// What was measured. `move/stage` is a step of `move`.
     pub figure: String,
-    /// `direct`, `attacher` or `emptyDir`.
+    /// `direct`, `attacher`, `emptyDir`, or `second` for the pod after the first.
     pub variant: String,
     /// Seconds, or MiB for `memory`.
     pub values: Vec<f64>,

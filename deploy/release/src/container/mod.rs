@@ -144,8 +144,8 @@ pub(crate) fn build_for(architectures: &[Architecture], folder: &Path) -> Result
     })
 }
 
-/// Builds both images for this host with this program as the driver, and gives their files.
-pub fn build_with(program: &Path, folder: &Path) -> Result<Vec<PathBuf>> {
+/// Builds both images for this host with this program as the driver.
+pub fn build_with(program: &Path, folder: &Path) -> Result<Vec<Built>> {
     host::require(TOOLS)?;
     let architecture = Architecture::of_host()?;
     let input = Input {
@@ -153,8 +153,7 @@ pub fn build_with(program: &Path, folder: &Path) -> Result<Vec<PathBuf>> {
         debs: debian::cached(architecture)?,
         program: program.to_owned(),
     };
-    let built = build_from(&[input], folder)?;
-    Ok(built.into_iter().map(|image| image.file).collect())
+    build_from(&[input], folder)
 }
 
 /// Fetches the packages of both images into an empty folder, although the cache may have them.

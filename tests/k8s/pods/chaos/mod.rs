@@ -61,7 +61,7 @@ fn run(seed: u64, encryption: Option<&str>) {
     let mut random = ChaCha8Rng::seed_from_u64(number("ZVOLT_SEED", seed));
     let duration = Duration::from_secs(60 * number("ZVOLT_CHAOS_MINUTES", 30));
 
-    machine::on_all(|vm| drop(vm.ok(include_str!("emulated.sh")).unwrap()));
+    machine::on_all(|vm| drop(vm.ok(zvolt_lab::kubernetes::LONG_TIME_SLICES).unwrap()));
     let mut second = SecondHost::prepare();
     let mut cluster = start_cluster(&mut second);
     let _other_data = OtherData::create(encryption.is_some());

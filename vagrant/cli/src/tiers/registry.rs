@@ -1,19 +1,17 @@
 //! The part of tier `image` that pushes the images to a registry on loopback.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Result, ensure};
-use serde_json::json;
 use zvolt_lab::chart::{self, Helm};
-use zvolt_lab::test_programs;
-use zvolt_lab::wait::Wait;
+use zvolt_lab::{registry, test_programs};
 use zvolt_release::Architecture;
 use zvolt_release::container::{self, Input, Registry};
-use zvolt_support::command::{killed_with_parent, run};
+use zvolt_support::command::run;
 use zvolt_support::folders::TemporaryFolder;
+use zvolt_support::host::free_port;
 
 use super::Check;
 
@@ -25,37 +23,24 @@ pub(super) const CHECKS: [Check<Server>; 1] = [(
 /// A registry. Dropping the value stops it.
 pub(super) struct Server {
     process: Child,
-    address: SocketAddr,
+    port: u16,
     folder: TemporaryFolder,
 }
 
 impl Server {
     pub(super) fn start() -> Result<Self> {
         let folder = TemporaryFolder::new("registry")?;
-        let root = folder.path();
-        // Installing the package would start a service on all addresses of this host.
-        let unpack =
-            "apt-get download docker-registry && dpkg-deb --extract docker-registry_*.deb .";
-        run(Command::new("sh").args(["-c", unpack]).current_dir(root))?;
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        let config = json!({
-            "version": "0.1", "http": {"addr": address}, "storage": {"filesystem": {"rootdirectory": root.join("data")}},
-        });
-        fs::write(root.join("config.yaml"), config.to_string())?;
-        let mut command = killed_with_parent(root.join("usr/bin/docker-registry"));
-        command.args(["serve", "config.yaml"]).current_dir(root);
-        let process = command
+        let port = free_port()?;
+        let process = registry::command(&folder.path().join("server"), port)?
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
         let server = Self {
             process,
-            address,
+            port,
             folder,
         };
-        Wait::seconds(60)
-            .try_until("the registry listens", || TcpStream::connect(address))
-            .map_err(anyhow::Error::msg)?;
+        registry::wait_until_ready(port)?;
         Ok(server)
     }
 }
@@ -80,7 +65,7 @@ fn build_images(folder: &Path) -> Result<Vec<container::Built>> {
 
 fn chart_names_pushed_images(server: &Server) -> Result<()> {
     let mut images = build_images(&server.folder.path().join("images"))?;
-    let registry: Registry = format!("{}/team", server.address).parse()?;
+    let registry: Registry = format!("127.0.0.1:{}/team", server.port).parse()?;
     registry.push(&mut images)?;
     let manifests = Helm::ensure()?.template(chart::NAMESPACE, &registry.helm_options(&images))?;
     ensure!(

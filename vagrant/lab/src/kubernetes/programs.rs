@@ -1,8 +1,9 @@
 //! The programs of a cluster, which the lab builds from their modules in Go.
 
 use crate::control_plane::{
-    API_SERVER, CONTROLLER_MANAGER, ETCD, KUBELET, METADATA_DEFINITIONS, METADATA_SIDECAR,
-    METADATA_VERIFIER, RUNTIME, SCHEDULER, SNAPSHOT_CONTROLLER, SNAPSHOT_MANIFESTS, SUITE,
+    API_SERVER, CONTROLLER_MANAGER, ETCD, KUBE_PROXY, KUBELET, METADATA_DEFINITIONS,
+    METADATA_SIDECAR, METADATA_VERIFIER, RUNTIME, SCHEDULER, SNAPSHOT_CONTROLLER,
+    SNAPSHOT_MANIFESTS, SUITE,
 };
 use crate::programs::{Code, Folder, Programs, Release};
 
@@ -112,6 +113,33 @@ pub(crate) const KUBELETS: Programs = Programs {
     message: "building kubelet (once; 2 to 10 minutes)",
     programs: &[(KUBELET, "k8s.io/kubernetes/cmd/kubelet")],
     release: KUBERNETES,
+    ..Programs::NONE
+};
+
+pub(crate) const PROXIES: Programs = Programs {
+    module: "tests/k8s",
+    prefix: "kube-proxy-",
+    message: "building kube-proxy (once; 1 to 5 minutes)",
+    programs: &[(KUBE_PROXY, "k8s.io/kubernetes/cmd/kube-proxy")],
+    release: KUBERNETES,
+    ..Programs::NONE
+};
+
+pub(crate) const NETWORK: Programs = Programs {
+    module: "tests/k8s/network",
+    prefix: "network-",
+    message: "building the CNI plugins and CoreDNS (once; 2 to 5 minutes)",
+    programs: &[
+        (
+            "bridge",
+            "github.com/containernetworking/plugins/plugins/main/bridge",
+        ),
+        (
+            "host-local",
+            "github.com/containernetworking/plugins/plugins/ipam/host-local",
+        ),
+        ("coredns", "./coredns"),
+    ],
     ..Programs::NONE
 };
 

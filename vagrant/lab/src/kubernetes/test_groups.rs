@@ -2,7 +2,8 @@
 //!
 //! The tests start etcd and kube-apiserver on this host's loopback themselves, since they also have to kill them. What else
 //! they need depends on their module: `cluster::` needs the lab's machines; `claims::` also the other controllers and the
-//! sidecars; `pods::` also a kubelet on every machine, and container images. `tutorial::` builds and installs the driver itself.
+//! sidecars; `pods::` also a kubelet on every machine, and container images. `lifecycle::` and `tutorial::` start
+//! nothing themselves: they get the cluster of `cargo lab up --kubernetes`, and install the driver on it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,16 +22,18 @@ use crate::control_plane::{
     CONTROLLERS_IN, DATA, IMAGES, KUBECTL_IN, KUBELET_IN, METADATA_IN, PROGRAMS_IN, RUNC,
     RUNTIME_IN, SIDECARS_IN, SNAPSHOT_MANIFESTS_IN, SUITE_IN,
 };
+use crate::folders::private_run_dir;
 use crate::install::{DRIVER, install_everywhere};
+use crate::kubernetes::cluster::Cluster;
+use crate::kubernetes::oldest;
 use crate::kubernetes::programs::{
     ADMINISTRATION, AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, METADATA, RUNTIMES, SERVERS,
     SIDECARS, SUITES,
 };
-use crate::kubernetes::{oldest, standing};
 use crate::machine::{large_machines, machines_that_fit};
 use crate::programs::Programs;
 use crate::started::with_lab;
-use crate::{Lab, container, machines, test_programs};
+use crate::{Lab, Started, container, machines, test_programs};
 
 /// The variable with the file of the driver, for tests that run it on this host.
 pub const DRIVER_HERE: &str = "ZVOLT_K8S_DRIVER";
@@ -62,7 +65,9 @@ pub enum Kubernetes {
 
 /// What a test needs besides the API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Needs {
+struct Needs {
+    /// The cluster of `cargo lab up --kubernetes`, instead of all the rest.
+    whole_cluster: bool,
     machines: bool,
     /// Two storage hosts that share a disk.
     two_hosts: bool,
@@ -70,25 +75,20 @@ pub(super) struct Needs {
     /// The sidecar for changed blocks, and its verifier.
     changed_blocks: bool,
     kubelets: bool,
-    /// The driver on the machines, and its images. Without it, the test installs the driver as a user does.
-    driver: bool,
-    /// The program with Kubernetes' own tests of storage drivers, which is also kubectl.
+    /// The program with Kubernetes' own tests of storage drivers, and the image for their pods.
     suite: bool,
-    /// The image for the pods of those tests.
-    agnhost: bool,
-    tutorial: bool,
     kubectl: bool,
     /// Large machines, and the driver as it is released, because the tests measure it.
     release: bool,
 }
 
 impl Needs {
-    pub(super) fn of(test: &str) -> Self {
+    fn of(test: &str) -> Self {
         let has = |module: &str| test.starts_with(module);
-        let tutorial = has("tutorial::");
         let pods = has("pods::");
-        let controllers = tutorial || pods || has("claims::");
+        let controllers = pods || has("claims::");
         Self {
+            whole_cluster: has("lifecycle::") || has("tutorial::"),
             machines: controllers || has("cluster::"),
             two_hosts: [
                 "pools",
@@ -106,17 +106,13 @@ impl Needs {
             .any(|module| has(&format!("cluster::{module}::"))),
             controllers: controllers || has("placement::"),
             changed_blocks: controllers && test.contains("changed_blocks_"),
-            kubelets: tutorial || pods,
-            driver: pods || has("claims::") || has("cluster::"),
-            // `servers` does not run the suite's program. It is listed so that it shares its machines with `kubectl`.
-            suite: tutorial
-                || ["pods::suite::", "pods::kubectl::", "pods::servers::"]
-                    .into_iter()
-                    .any(has),
-            agnhost: has("pods::suite::"),
-            tutorial,
-            kubectl: has("release::commands::"),
-            release: tutorial || (pods && test != standing::ENTRY) || measures(test),
+            kubelets: pods,
+            suite: has("pods::suite::"),
+            // `servers` does not run kubectl. It is listed so that it shares its machines with `kubectl`.
+            kubectl: ["release::commands::", "pods::kubectl::", "pods::servers::"]
+                .into_iter()
+                .any(has),
+            release: pods || measures(test),
         }
     }
 }
@@ -152,28 +148,49 @@ fn run_group(
     needs: Needs,
     run: impl FnOnce(Command, Option<&Lab>) -> Result<()>,
 ) -> Result<()> {
+    if needs.whole_cluster {
+        return run_on_whole_cluster(command, run);
+    }
     let data = TemporaryFolder::new("k8s")?;
     let Some(driver) = prepare(&mut command, kubernetes, needs, data.path())? else {
         return run(command, None);
     };
-    let specs = match (needs.release, needs.driver) {
-        (true, true) if needs.kubelets => machines_that_fit(1, 2),
-        (true, true) if !needs.two_hosts => large_machines(1, 2),
-        // The tutorial has two machines.
-        (true, false) => machines_that_fit(1, 1),
+    let specs = match needs.release {
+        true if needs.kubelets => machines_that_fit(1, 2),
+        true if !needs.two_hosts => large_machines(1, 2),
         _ => machines(1 + u8::from(needs.two_hosts), 2),
     };
     with_lab(&specs, |lab| {
-        if needs.driver {
-            copy_driver(lab, &driver)?;
-        }
+        copy_driver(lab, &driver)?;
         command.env("ZVOLT_LAB_RUN", lab.run_dir());
         run(command, Some(lab))
     })
 }
 
+/// Uses the cluster that runs, or else a new one with two nodes, which is the hardest size for drains.
+fn run_on_whole_cluster(
+    mut command: Command,
+    run: impl FnOnce(Command, Option<&Lab>) -> Result<()>,
+) -> Result<()> {
+    command
+        .env(DRIVER_HERE, given_driver_or(|| program::release("zvolt"))?)
+        .env(HELM_IN, Helm::ensure()?.folder())
+        .env(SNAPSHOT_MANIFESTS_IN, MANIFESTS.ensure()?)
+        .current_dir(workspace());
+    if let Ok(lab) = Lab::attach()
+        && Cluster::attach(&lab).is_ok()
+    {
+        progress::note("using the cluster that runs");
+        return run(command, Some(&lab));
+    }
+    let started = Started::new(&private_run_dir(""), &machines_that_fit(1, 1))?;
+    Cluster::start(started.lab())?;
+    command.env("ZVOLT_LAB_RUN", started.lab().run_dir());
+    run(command, Some(started.lab()))
+}
+
 /// Builds what the tests need, and tells them by variables where it is. Returns the driver's program if they need machines.
-pub(super) fn prepare(
+fn prepare(
     command: &mut Command,
     kubernetes: Kubernetes,
     needs: Needs,
@@ -203,7 +220,10 @@ pub(super) fn prepare(
     if !needs.machines {
         return Ok(None);
     }
-    let mut driver = driver(needs)?;
+    let mut driver = given_driver_or(|| match needs.release {
+        true => program::release("zvolt"),
+        false => test_programs::driver_of_tests(),
+    })?;
     if needs.kubelets {
         // A debug build would make the images several times as large, and emulated machines import them slowly.
         let stripped = data.join("zvolt");
@@ -214,42 +234,32 @@ pub(super) fn prepare(
     if needs.suite {
         command.env(SUITE_IN, SUITES.ensure()?);
     }
-    if needs.tutorial {
-        command.env(SNAPSHOT_MANIFESTS_IN, MANIFESTS.ensure()?);
-    }
     if needs.kubelets {
-        prepare_kubelets(
-            command,
-            needs.driver.then_some(driver.as_path()),
-            data,
-            needs.agnhost,
-        )?;
+        prepare_kubelets(command, &driver, data, needs.suite)?;
     }
     Ok(Some(driver))
 }
 
-pub(super) fn copy_driver(lab: &Lab, driver: &Path) -> Result<()> {
+fn copy_driver(lab: &Lab, driver: &Path) -> Result<()> {
     progress::part("copying the driver to the machines", || {
         install_everywhere(lab, driver, DRIVER)
     })
 }
 
-/// The driver's program: the given one, or one that is built now.
-fn driver(needs: Needs) -> Result<PathBuf> {
-    if let Some(given) = env::var_os(GIVEN_DRIVER) {
-        return fs::canonicalize(&given).with_context(|| format!("{GIVEN_DRIVER} is {given:?}"));
-    }
-    match needs.release {
-        true => program::release("zvolt"),
-        false => test_programs::driver_of_tests(),
+/// The driver's program: the one in [`GIVEN_DRIVER`], or else the one that `build` makes.
+pub fn given_driver_or(build: impl FnOnce() -> Result<PathBuf>) -> Result<PathBuf> {
+    match env::var_os(GIVEN_DRIVER) {
+        Some(given) => {
+            fs::canonicalize(&given).with_context(|| format!("{GIVEN_DRIVER} is {given:?}"))
+        }
+        None => build(),
     }
 }
 
-/// Builds kubelet, the container runtime and the images, and tells the tests where they are. The images go to `data`. Those of the
-/// driver are only made if it is given.
+/// Builds kubelet, the container runtime and the images, and tells the tests where they are. The images go to `data`.
 fn prepare_kubelets(
     command: &mut Command,
-    driver: Option<&Path>,
+    driver: &Path,
     data: &Path,
     needs_agnhost: bool,
 ) -> Result<()> {
@@ -263,12 +273,12 @@ fn prepare_kubelets(
     let folder = data.join("images");
     fs::create_dir(&folder)?;
     progress::part("making the container images", || {
-        let of_driver = match driver {
-            Some(driver) => zvolt_release::container::build_with(driver, &folder)?,
-            None => Vec::new(),
-        };
+        let of_driver = zvolt_release::container::build_with(driver, &folder)?;
         let small = container::small(&folder, agnhost.as_deref())?;
-        let images = of_driver.iter().chain(&small.images);
+        let images = of_driver
+            .iter()
+            .map(|image| &image.file)
+            .chain(&small.images);
         let images: Vec<_> = images.map(|file| file.to_string_lossy()).collect();
         command.env(IMAGES, images.join("\n"));
         for (key, file) in iter::zip(RUNC, [small.runc, small.seccomp]) {
@@ -301,9 +311,8 @@ mod tests {
     }
 
     #[test]
-    fn the_tutorial_needs_a_cluster_without_the_driver() {
-        let needs = Needs::of("tutorial::x");
-        assert!(needs.kubelets && needs.controllers && !needs.driver);
-        assert!(Needs::of("pods::x").driver);
+    fn the_tutorial_shares_its_cluster_with_the_tests_of_the_lifecycle() {
+        assert!(Needs::of("tutorial::x").whole_cluster);
+        assert_eq!(Needs::of("tutorial::x"), Needs::of("lifecycle::x"));
     }
 }

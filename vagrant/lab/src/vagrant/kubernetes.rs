@@ -76,6 +76,7 @@ pub fn make_cluster_archive(folder: &Path) -> Result<PathBuf> {
         copy(&small.seccomp, &libraries)?;
         for image in zvolt_release::container::build_with(&driver, &scratch)?
             .iter()
+            .map(|image| &image.file)
             .chain(&small.images)
         {
             copy(image, &images)?;

@@ -1,0 +1,108 @@
+//! Power cuts and planned reboots.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use zvolt_lab::{BOOT, Vm};
+
+use super::fixture::{Admin, STORAGE, lab};
+use super::writers::Writers;
+use crate::{print_uncaptured, scenarios};
+
+/// The time between the starts of two parts. It is longer than the 50 s after which Kubernetes gives a node up.
+const GAP: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy)]
+enum Part {
+    Api,
+    Storage,
+    Nodes,
+}
+
+use Part::{Api, Nodes, Storage};
+
+const ORDERS: [[Part; 3]; 6] = [
+    [Api, Storage, Nodes],
+    [Api, Nodes, Storage],
+    [Storage, Api, Nodes],
+    [Storage, Nodes, Api],
+    [Nodes, Api, Storage],
+    [Nodes, Storage, Api],
+];
+
+fn power_on(admin: &Admin, part: Part) {
+    let machines: Vec<&Vm> = match part {
+        Api => return admin.cluster.start_control_plane().unwrap(),
+        Storage => vec![lab().vm(STORAGE)],
+        Nodes => lab()
+            .vms()
+            .iter()
+            .filter(|vm| vm.name() != STORAGE)
+            .collect(),
+    };
+    machines.iter().for_each(|vm| vm.start().unwrap());
+    machines.iter().for_each(|vm| vm.wait_ready(BOOT).unwrap());
+}
+
+#[test]
+fn slow_pods_write_again_after_a_power_cut_whatever_starts_first() {
+    let admin = Admin::with_zvolt();
+    let mut writers = Writers::start(&admin);
+    for [first, second, last] in ORDERS {
+        let name = format!("{first:?}-{second:?}-{last:?}").to_lowercase();
+        if !scenarios::is_wanted(&name) {
+            continue;
+        }
+        writers.note_confirmed();
+        lab().vms().iter().for_each(|vm| vm.kill().unwrap());
+        admin.cluster.stop_control_plane().unwrap();
+        for part in [first, second] {
+            power_on(&admin, part);
+            thread::sleep(GAP);
+        }
+        power_on(&admin, last);
+        let begin = Instant::now();
+        admin.cluster.wait_for_nodes().unwrap();
+        writers.check();
+        print_uncaptured(&format!(
+            "{name}: all pods write after {:.0?}",
+            begin.elapsed()
+        ));
+    }
+    writers.remove();
+}
+
+/// These are kured's steps. It waits for neither zvolt nor the pods before it goes on to the next node.
+#[test]
+fn slow_each_node_is_drained_and_rebooted_in_turn() {
+    let admin = Admin::with_zvolt();
+    let mut writers = Writers::start(&admin);
+    for vm in lab().vms() {
+        writers.note_confirmed();
+        let node = vm.name();
+        let begin = Instant::now();
+        admin.ok(&format!(
+            "kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --force --timeout 15m"
+        ));
+        vm.ok("systemd-inhibit --list | grep kubelet")
+            .expect("kubelet delays the shutdown");
+        vm.reboot().unwrap();
+        admin.cluster.wait_for_nodes().unwrap();
+        admin.ok(&format!("kubectl uncordon {node}"));
+        print_uncaptured(&format!("{node} is back after {:.0?}", begin.elapsed()));
+    }
+    writers.check();
+    admin.ok(
+        "kubectl --namespace zvolt-system rollout status deployment/zvolt-controller --timeout 15m",
+    );
+    let nodes = admin.ok(
+        "kubectl --namespace zvolt-system get pods --selector app.kubernetes.io/component=controller \
+         --field-selector status.phase=Running --no-headers --output custom-columns=:.spec.nodeName | sort --unique",
+    );
+    assert_eq!(
+        nodes.lines().count(),
+        lab().vms().len().min(2),
+        "the controllers share {nodes}"
+    );
+    writers.remove();
+}
