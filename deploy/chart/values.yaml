@@ -62,7 +62,7 @@ attach:
 
 # Whether pods come back without a person (docs/healing.md). zvolt then deletes the pods of dead mounts and of dead nodes, and fences
 # a dead node that has not released a volume after six minutes. `true` needs direct attach. With `auto`, `helm install` turns it on,
-# an upgrade keeps what the cluster has, and tools that only render the chart leave it off.
+# an upgrade or a reinstall keeps what the cluster had, and tools that only render the chart leave it off.
 unattended: auto
 
 # Which pods are deleted when their mount is dead.
@@ -253,7 +253,7 @@ changedBlocks:
 
 # The CSI sidecars that Kubernetes publishes.
 sidecars:
-  # The registry and path of the images. If empty, `helm upgrade` keeps those that run, and in all other cases it is
+  # The registry and path of the images. If empty, an upgrade or a reinstall with Helm keeps them, and in all other cases it is
   # registry.k8s.io/sig-storage.
   repository: ""
   pullPolicy: IfNotPresent

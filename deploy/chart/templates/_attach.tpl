@@ -28,10 +28,16 @@ of releases that had no other, and nothing is checked. */}}
 {{- $isDirect := include "zvolt.has-direct-attach" . }}
 {{- $wanted := toString .Values.unattended }}
 {{- $wasOn := dig "metadata" "annotations" (printf "%s/unattended" (include "zvolt.driver" .)) "" .cluster.controller }}
-{{- $isNew := and .cluster.isReal .Release.IsInstall (not .cluster.controller) }}
+{{- $isNew := and .cluster.isReal .Release.IsInstall (not .cluster.controller) (ne (include "zvolt.before-uninstall" (list . "unattended")) "false") }}
 {{- if and (eq $wanted "true") (not $isDirect) }}
 {{- fail "unattended needs direct attach, but the mode is attacher. Set it to auto, or change the mode: docs/direct-attach.md" }}
 {{- else if and $isDirect (ne $wanted "false") (or (eq $wanted "true") $wasOn $isNew) }}yes{{ end }}
+{{- end }}
+
+{{/* What the last installation had chosen; empty if that is not known. It takes a list of the root and the name of a choice. */}}
+{{- define "zvolt.before-uninstall" -}}
+{{- $kept := lookup "v1" "ConfigMap" (first .).Release.Namespace "zvolt-channel" }}
+{{- dig "metadata" "annotations" (printf "%s/%s" (include "zvolt.driver" .) (last .)) "" $kept }}
 {{- end }}
 
 {{/* The seconds after which the pods of a dead node are failed over; empty if they are not. */}}

@@ -6,10 +6,10 @@ imagePullPolicy: {{ .root.Values.sidecars.pullPolicy }}
 resources: {{ toJson .root.Values.sidecars.resources }}
 {{- end }}
 
-{{/* A cluster whose images were imported by hand may reach no registry, so an upgrade keeps their names. */}}
+{{/* A cluster whose images were imported by hand may reach no registry, so an upgrade and a reinstall keep their names. */}}
 {{- define "zvolt.sidecar-repository" -}}
 {{- include "zvolt.read-cluster" . }}
-{{- $repository := "registry.k8s.io/sig-storage" }}
+{{- $repository := include "zvolt.before-uninstall" (list . "sidecars") | default "registry.k8s.io/sig-storage" }}
 {{- range dig "spec" "template" "spec" "containers" list .cluster.controller }}
 {{- if and (eq .name "csi-provisioner") (contains "/csi-provisioner:" .image) }}
 {{- $repository = dir .image }}

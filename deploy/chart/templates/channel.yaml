@@ -35,7 +35,15 @@ metadata:
   name: zvolt-channel
   namespace: {{ .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
+  {{- if .cluster.isReal }}
+  {{- /* An upgrade reads these from the Deployment, which a reinstall no longer finds. */}}
+  annotations:
+    {{- include "zvolt.keep" . | fromYaml | toYaml | nindent 4 }}
+    {{ include "zvolt.driver" . }}/unattended: {{ not (empty (include "zvolt.is-unattended" .)) | quote }}
+    {{ include "zvolt.driver" . }}/sidecars: {{ include "zvolt.sidecar-repository" . | quote }}
+  {{- else }}
   annotations: {{ include "zvolt.keep" . }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

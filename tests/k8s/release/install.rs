@@ -94,3 +94,22 @@ async fn nodes_keep_reporting_their_addresses_while_a_share_has_no_networks() {
         .await;
     drop_keys().unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reinstall_keeps_the_registry_of_the_sidecars_and_starts_no_healing() {
+    let before = "--set=unattended=false,sidecars.repository=localhost/sig-storage";
+    let release = Release::install_with("as-before", &[VALUES, before]).await;
+    let reinstall = || {
+        release.helm("uninstall", &[]);
+        release.helm("install", &[&chart_folder(), VALUES]);
+        release.preview()
+    };
+    let manifests = reinstall();
+    assert!(manifests.contains("image: localhost/sig-storage/csi-provisioner:"));
+    assert!(!manifests.contains("- --heal\n"));
+    release.helm(
+        "upgrade",
+        &[&chart_folder(), VALUES, "--set=unattended=true"],
+    );
+    assert!(reinstall().contains("- --heal\n"));
+}
