@@ -3840,7 +3840,7 @@ spec:
             - --http-endpoint=:8081
             - --extra-create-metadata
             - --default-fstype=ext4
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3861,7 +3861,7 @@ spec:
             - --http-endpoint=:8083
             # Volumes can grow while they are in use, so the sidecar need not watch all pods of the cluster.
             - --handle-volume-inuse-error=false
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3881,7 +3881,7 @@ spec:
             - --kube-api-burst=100
             - --http-endpoint=:8084
             - --extra-create-metadata
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

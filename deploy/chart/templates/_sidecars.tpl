@@ -6,6 +6,11 @@ imagePullPolicy: {{ .root.Values.sidecars.pullPolicy }}
 resources: {{ toJson .root.Values.sidecars.resources }}
 {{- end }}
 
+{{/* The liveness probe for a port. On a busy node a sidecar can need minutes to open it, and each restart would begin that anew. */}}
+{{- define "zvolt.sidecar-probe" -}}
+{httpGet: {path: /healthz/leader-election, port: {{ . }}}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+{{- end }}
+
 {{/* A cluster whose images were imported by hand may reach no registry, so an upgrade and a reinstall keep their names. */}}
 {{- define "zvolt.sidecar-repository" -}}
 {{- include "zvolt.read-cluster" . }}

@@ -180,7 +180,7 @@ spec:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- end }}
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {{ include "zvolt.sidecar-probe" 8081 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -190,7 +190,7 @@ spec:
           args:
             {{- toYaml $calls | nindent 12 }}
             - --http-endpoint=:8082
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8082}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {{ include "zvolt.sidecar-probe" 8082 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -202,7 +202,7 @@ spec:
             - --http-endpoint=:8083
             # Volumes can grow while they are in use, so the sidecar need not watch all pods of the cluster.
             - --handle-volume-inuse-error=false
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {{ include "zvolt.sidecar-probe" 8083 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -213,7 +213,7 @@ spec:
             {{- toYaml $calls | nindent 12 }}
             - --http-endpoint=:8084
             - --extra-create-metadata
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 20, timeoutSeconds: 5}
+          livenessProbe: {{ include "zvolt.sidecar-probe" 8084 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
