@@ -264,7 +264,7 @@ impl Workstation {
         let list = || self.run("trash list", &[0, 1]);
         let left = Wait::seconds(120)
             .every_ms(5000)
-            .repeat(list, |text| text.contains(row));
+            .repeat(list, |text| !text.contains("nothing found"));
         self.expect(left.contains("nothing found"), "an empty trash", &left);
     }
 
