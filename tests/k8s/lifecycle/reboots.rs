@@ -48,11 +48,13 @@ fn power_on(admin: &Admin, part: Part) {
 fn slow_pods_write_again_after_a_power_cut_whatever_starts_first() {
     let admin = Admin::with_zvolt();
     let mut writers = Writers::start(&admin);
+    let mut has_run = false;
     for [first, second, last] in ORDERS {
         let name = format!("{first:?}-{second:?}-{last:?}").to_lowercase();
         if !scenarios::is_wanted(&name) {
             continue;
         }
+        has_run = true;
         writers.note_confirmed();
         lab().vms().iter().for_each(|vm| vm.kill().unwrap());
         admin.cluster.stop_control_plane().unwrap();
@@ -70,6 +72,7 @@ fn slow_pods_write_again_after_a_power_cut_whatever_starts_first() {
         ));
     }
     writers.remove();
+    assert!(has_run, "ZVOLT_K8S_SCENARIOS selects no order");
 }
 
 /// These are kured's steps. It waits for neither zvolt nor the pods before it goes on to the next node.
