@@ -15,6 +15,7 @@ use zvolt_lab::durability::{Case, Writer, keep_caches, write_caches_in_time};
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 use zvolt_lab::snapshots::ContentSource;
+use zvolt_lab::wait::Wait;
 use zvolt_lab::{BOOT, Vm};
 use zvolt_proto::csi;
 
@@ -172,6 +173,44 @@ fn slow_durable_through_a_power_cut() {
 #[test]
 fn slow_durable_through_a_reboot() {
     check_all_cases(Outage::Reboot);
+}
+
+#[test]
+fn slow_a_host_that_is_switched_off_serves_until_its_nodes_have_unmounted() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let node = fleet.vm("node0");
+    let cases = [
+        Case::new("ext4", "standard", "pooled"),
+        Case::new(SHARED, "", ""),
+    ];
+    let volumes = cases.map(|case| fleet.create(&case.wanted()));
+    for volume in &volumes {
+        volume.attach_and_mount("node0");
+    }
+    wait_for_shutdown_service(storage);
+    // The connection may end before the command's status arrives.
+    drop(storage.run("systemctl poweroff"));
+    // A database takes its time to stop.
+    node.ok("sleep 40").unwrap();
+    let written = volumes.map(|volume| {
+        let sum = volume.write("node0");
+        volume.unpublish("node0").unwrap();
+        volume.unstage("node0").unwrap();
+        (volume.id, sum)
+    });
+    Wait::seconds(150).until("the host is off", || {
+        storage.console_tail(20).contains("Power down")
+    });
+    Outage::PowerCut.happen(storage);
+    fleet.start_storage();
+    for (case, (id, sum)) in cases.into_iter().zip(written) {
+        let volume = volume_of(&fleet, case, &id);
+        volume.attach_and_mount("node0");
+        assert_eq!(volume.read("node0"), sum);
+        volume.unmount_and_delete_by(&fleet.controller, "node0");
+    }
+    fleet.assert_clean();
 }
 
 /// Nobody has the device open during the outage, so the kernel could give its number to the new namespace.

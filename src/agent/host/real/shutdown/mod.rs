@@ -1,4 +1,4 @@
-//! Flushes write-back volumes when the storage host shuts down (rule 14).
+//! Flushes write-back volumes when the storage host shuts down (rule 14). At a power-off, nodes get some time to unmount first.
 //!
 //! The agent cannot do this itself: SIGTERM may mean an upgrade rather than a shutdown, and kubelet may have stopped the agent's pod long
 //! before. So the agent installs a systemd service on the host that does nothing until it is stopped. The service then runs a shell script

@@ -2,6 +2,7 @@
 # Written by zvolt's agent, and run by zvolt-shutdown.service.
 #
 #   check   fails if this host lacks a tool that `flush` needs
+#   linger  at a power-off, keeps serving for a while, since the nodes may be shutting down too
 #   flush   cuts all nodes off, and then flushes the zvols that have a write cache
 #
 # Nodes get no answer until an agent starts, and their pods wait. If a zvol is not flushed, its cache is treated as lost.
@@ -38,6 +39,27 @@ cut_off_nodes() {
   done
 }
 
+is_connected() {
+  [ -n "$(ss -Htn state established "sport = :$1")" ]
+}
+
+# Whether anybody is connected to a port that exports a volume.
+has_nodes() {
+  for port in /sys/kernel/config/nvmet/ports/*; do
+    set -- "$port"/subsystems/@NQN_PREFIX@*/namespaces/*
+    [ -e "$1" ] && is_connected "$(cat "$port/addr_trsvcid")" && return
+  done
+  set -- /run/zvolt/nfs/*
+  [ -e "$1" ] && is_connected 2049
+}
+
+# At a reboot, nodes can wait for the host instead.
+linger() {
+  case $(systemctl list-jobs) in *poweroff.target* | *halt.target*) ;; *) return 0 ;; esac
+  has_nodes && echo "serving until the nodes have disconnected"
+  while has_nodes; do sleep 1; done
+}
+
 flush_pool() {
   # Another host has taken over this pool, and a write from here could destroy it.
   [ -e "/run/zvolt/lost/$1" ] && return
@@ -54,6 +76,7 @@ case ${1:-} in
       command -v $tool > /dev/null || { echo "$tool is missing" >&2; exit 1; }
     done
     ;;
+  linger) linger ;;
   cut-off) cut_off_nodes ;;
   flush)
     exec 9>> "$lock"
@@ -64,5 +87,5 @@ case ${1:-} in
     done
     wait
     ;;
-  *) echo "usage: $0 check | flush" >&2; exit 2 ;;
+  *) echo "usage: $0 check | linger | flush" >&2; exit 2 ;;
 esac
