@@ -36,6 +36,17 @@ pub fn write_unit(name: &str, text: &str) -> Result<(), SysError> {
     }
 }
 
+/// Adds settings to a unit, which need not be installed yet. systemd reads them when it next loads the unit.
+pub fn write_drop_in(unit: &str, text: &str) -> Result<(), SysError> {
+    let folder = Path::new(HOST_ROOT).join(UNITS).join(format!("{unit}.d"));
+    let path = folder.join("zvolt.conf");
+    if fs::read(&path).is_ok_and(|old| old == text.as_bytes()) {
+        return Ok(());
+    }
+    fs::create_dir_all(&folder).map_err(|error| SysError::io("mkdir", &folder, &error))?;
+    replace_file(&path, text)
+}
+
 /// Replaces a file atomically, so that systemd never reads a partial file.
 pub fn replace_file(path: &Path, text: &str) -> Result<(), SysError> {
     let partial = path.with_extension("partial");

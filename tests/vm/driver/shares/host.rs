@@ -136,6 +136,9 @@ fn fault_a_dataset_that_is_unmounted_comes_back_and_another_nfs_daemon_is_named(
         .unwrap();
     writer.finish_and_check(lab()).unwrap();
     storage.ok("mountpoint /run/zvolt/nfs/*").unwrap();
+    let started = storage.ok("systemctl unmask nfs-server && systemctl start nfs-server && ! systemctl is-active nfs-server nfs-mountd");
+    storage.ok("systemctl mask nfs-server; systemctl stop nfsdcld nfs-idmapd fsidd proc-fs-nfsd.mount; true").unwrap();
+    started.unwrap();
 
     let sum = volume.write("node0");
     let object = format!("{STORE}/volumes/pvc-shared.json");

@@ -7,6 +7,7 @@ use std::fmt;
 use std::path::Path;
 
 use zvolt_kernel::nfsd::{self, Daemon, State};
+use zvolt_kernel::systemd;
 
 use super::{CONTROL, LEASE_SECONDS, RUN};
 use crate::agent::host::failure::Failure;
@@ -56,6 +57,20 @@ pub fn is_server_taken(proc: &Path) -> bool {
     folders
         .iter()
         .any(|f| OtherNfsUser::find(proc, f).is_some())
+}
+
+/// Makes systemd skip the services of nfs-utils while this host has shares. Installing that package would start them.
+pub(crate) fn keep_rivals_out() {
+    let text = format!(
+        "# Written by zvolt's agent, whose shares need the kernel's only NFS server.\n[Unit]\nConditionPathExistsGlob=!{RUN}/nfs/*\n"
+    );
+    for unit in ["nfs-server.service", "nfs-mountd.service"] {
+        if systemd::is_running()
+            && let Err(error) = systemd::write_drop_in(unit, &text)
+        {
+            tracing::warn!(%error, "starting {unit} would disturb the volumes of type filesystem");
+        }
+    }
 }
 
 #[cfg(test)]
