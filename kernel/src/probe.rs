@@ -322,7 +322,8 @@ pub fn find_data(device: &File, path: &Path, area: Range<u64>) -> Result<Option<
     }
 }
 
-fn first_data(device: &File, path: &Path, area: Range<u64>) -> Result<Option<u64>, SysError> {
+/// The offset of the first non-zero byte in `area`. It reads all of it if there is none.
+pub fn first_data(device: &File, path: &Path, area: Range<u64>) -> Result<Option<u64>, SysError> {
     let zeros = vec![0_u8; EDGE_BYTES as usize];
     let mut buffer = zeros.clone();
     for offset in area.clone().step_by(zeros.len()) {

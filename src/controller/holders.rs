@@ -172,7 +172,7 @@ pub fn check_not_imported(volume: &Volume, what: &str, instead: &str) -> Result<
         return Ok(());
     }
     Err(Error::failed_precondition(format!(
-        "volume {} is the imported {}, which {what}: {instead}",
+        "volume {} is the imported {}, which {what}: {instead}, or run zvolt volume promote",
         volume.metadata.name, volume.spec.backend_path
     )))
 }

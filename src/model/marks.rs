@@ -54,6 +54,18 @@ pub struct Annotations {
         skip_serializing_if = "Option::is_none"
     )]
     pub deletions: Option<String>,
+    /// The [`super::promotion::PromotedFrom`] of a Volume, as JSON.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/promoted-from",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub promoted_from: Option<String>,
+    /// The PersistentVolume that a promotion has yet to create, as JSON. It is empty afterwards.
+    #[serde(
+        rename = "zfs.csi.randomvariable.co.uk/next-persistent-volume",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub next_persistent_volume: Option<String>,
 }
 
 /// The labels that zvolt knows. It writes none.

@@ -32,6 +32,7 @@ pub mod persistent_volume;
 pub mod placement;
 pub mod pool;
 pub mod portals;
+pub mod promotion;
 pub mod publish;
 pub mod readiness;
 pub mod reason;

@@ -262,6 +262,16 @@ impl Parameters {
         };
         (parameters, given.finish())
     }
+
+    /// How nodes connect to a new volume with this tuning. A failover from a dead host ends the volume's connection. So by default, a
+    /// volume with a replica shares it with no other.
+    pub fn attach_with(&self, tuning: &Tuning) -> AttachMode {
+        let has_replica = self.volume_type == VolumeType::Block && !tuning.replica_pool.is_empty();
+        match has_replica && !self.is_attach_explicit {
+            true => AttachMode::PerVolume,
+            false => self.attach,
+        }
+    }
 }
 
 /// Reads the type of the volume and the filesystem on a zvol, and refuses the parameters that are for the other type.

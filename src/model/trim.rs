@@ -7,12 +7,23 @@ use serde::{Deserialize, Serialize};
 
 use super::parameters::parse_trim_interval;
 use super::volume::copies::parse_interval;
+use super::volume::{Tuning, VolumeType};
 
 /// The key of the interval in a publish context.
 pub(super) const CONTEXT_KEY: &str = "trimInterval";
 /// What a new volume gets if its class says nothing.
 pub const DEFAULT: &str = "1d";
 pub(super) const OFF: &str = "off";
+
+/// The tuning of a new volume. The default of `trimInterval` is stored, which tells it from those of earlier releases. A raw volume gets
+/// it too, since it may be mounted later.
+pub fn with_default(tuning: &Tuning, volume_type: VolumeType) -> Tuning {
+    let mut tuning = tuning.clone();
+    if volume_type == VolumeType::Block && tuning.trim_interval.is_empty() {
+        DEFAULT.clone_into(&mut tuning.trim_interval);
+    }
+    tuning
+}
 
 /// The time between two trims in the background.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,6 +21,9 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 /// The user property of a raw volume that has failed over to a time when a node had it. Such a volume is not converted.
 pub(crate) const PARTIAL_IMAGE: &str = "partial-image";
 
+/// The user property of an imported zvol that had nothing after its filesystem. It has the uid of the Volume for which that was checked.
+pub(crate) const END_CHECKED: &str = "end-checked";
+
 /// The full name of the user property `key` of zvolt.
 pub fn property_name(key: &str) -> String {
     format!("{PROPERTY_PREFIX}:{key}")

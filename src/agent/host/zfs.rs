@@ -158,7 +158,12 @@ pub enum DatasetAct {
         /// Full dataset name.
         dataset: String,
     },
-    /// Fail if the end of an imported zvol contains data that does not belong to its filesystem.
+    /// Fail while an imported filesystem is mounted on this host, even at its own `mountpoint`.
+    CheckUnmounted {
+        /// Full dataset name.
+        dataset: String,
+    },
+    /// Fail if an imported zvol has data after the end of its filesystem.
     CheckEnd {
         /// Full dataset name.
         dataset: String,
@@ -194,7 +199,7 @@ pub enum DatasetAct {
         /// `dataset@component`.
         snapshot: String,
     },
-    /// Rename a dataset that enters or leaves the trash. If it becomes a volume, its parent is made if that is missing.
+    /// Rename a dataset that enters or leaves the trash, or was imported. If it becomes a volume, its parent is made if that is missing.
     Rename {
         /// Full dataset name.
         from: String,
@@ -227,7 +232,7 @@ impl ops::Step for DatasetAct {
             Self::RecordFormat { .. } => "zfs.record-format",
             Self::ReplayJournal { .. } => "zvol.replay",
             Self::CheckUnused { .. } | Self::CheckNotAttachedByHand { .. } => "zvol.released",
-            Self::CheckImportable { .. } => "import.check-users",
+            Self::CheckImportable { .. } | Self::CheckUnmounted { .. } => "import.check-users",
             Self::CheckEnd { .. } => "import.check-end",
             Self::Destroy { .. } => "zfs.destroy",
             Self::Clone { .. } => "zfs.clone",

@@ -152,6 +152,8 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             _ => {}
         }
         let (timeline, deadline) = (&mut self.operation.timeline, self.deadline);
+        // A promotion must not rename the dataset meanwhile.
+        let _lock = reconciler.lock_volume(&handle, deadline)?;
         let storage = timeline.step("zfs.observe", || reconciler.host.storage(path))?;
         let (pool, dataset) = check_backend(import, &storage, &reconciler.site)?;
         let check = DatasetAct::CheckImportable {

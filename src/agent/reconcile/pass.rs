@@ -179,7 +179,7 @@ impl<'a, S: Store, H: Host> Pass<'a, S, H> {
                 }
                 can_take_long = matches!(
                     act,
-                    VolumeAct::Dataset(DatasetAct::Format { .. })
+                    VolumeAct::Dataset(DatasetAct::Format { .. } | DatasetAct::CheckEnd { .. })
                         | VolumeAct::Key(KeyAct::Change { .. })
                 );
                 reconciler.act(&act, deadline, effects)?;

@@ -7,6 +7,7 @@ pub(crate) mod existing;
 mod flushes;
 mod observe;
 pub(crate) mod plan;
+mod promotion;
 pub(crate) mod restore;
 mod rollbacks;
 mod room;
@@ -182,6 +183,9 @@ impl Reconciled for Volume {
                 Plan::ObserveStorage => {
                     let timeline = &mut pass.operation.timeline;
                     seen = reconciler.observe_for_admission(self, seen, timeline)?;
+                    if let Some(work) = pass.promote(self, &seen)? {
+                        return Ok(Some(work));
+                    }
                     if pass.take_from_trash(self, &seen)? {
                         return Ok(Some(Work::Run(operation::CONVERGE, Vec::new())));
                     }

@@ -5,6 +5,7 @@ mod access;
 mod auto_assembled;
 mod channel;
 mod cluster;
+mod imports;
 mod kernels;
 mod layout;
 mod machine;

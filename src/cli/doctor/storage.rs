@@ -11,7 +11,7 @@ use zvolt_kernel::{block, net, process, udev};
 use super::auto_assembled::LVM_FILTER;
 use super::machine::{Machine, read_settings};
 use super::write_caches::exported_zvols;
-use super::{nfs, space};
+use super::{imports, nfs, space};
 use crate::model::names;
 use crate::serve::scratch;
 
@@ -27,6 +27,7 @@ pub(super) fn findings(machine: &Machine) -> Vec<Finding> {
             findings.extend(locked.iter().map(|root| missing_key(root)));
             let zvols = exported_zvols(machine, names::NQN_PREFIX);
             findings.extend(space::findings(zfs, &machine.bases, &zvols));
+            findings.extend(imports::findings(machine, zfs, &zvols));
             findings.extend(pools.is_empty().then(no_pool));
             findings.extend(few_zvol_threads(machine));
             findings.extend(unlinked_zvols(machine));

@@ -1,11 +1,12 @@
-//! `zvolt volume`: shows the copies of volumes, moves a volume, and fails over to its replica. The commands record what is wanted, and
-//! then show the progress. So each can be interrupted, and run again.
+//! `zvolt volume`: shows the copies of volumes, moves a volume, fails over to its replica, and promotes an imported one. The commands
+//! record what is wanted, and then show the progress. So each can be interrupted, and run again.
 
 mod copies;
 pub(super) mod drain;
 mod failover;
 mod moves;
 mod objects;
+mod promote;
 #[cfg(test)]
 mod tests;
 mod wait;
@@ -57,6 +58,15 @@ Exit status: with --yes, 1 also when one of the volumes has no usable replica.")
     Failover(failover::Options),
     /// Destroy the copy that a failover has left behind, if it has not gone to the trash yet
     Resync(copies::Resync),
+    /// Make an imported volume an ordinary one, which can have snapshots, clones, replicas and limits, and can move
+    #[command(after_help = "\
+Example:
+    zvolt volume promote shop/db --namespace zvolt-system
+
+Stop its pods first. The claim stays, and no data is copied. The dataset is renamed and gets the
+settings of its class, so it cannot go back to its old driver. From then on, deleting the volume
+destroys its data. If the command is interrupted, run it again.")]
+    Promote(promote::Options),
 }
 
 pub(super) fn run(options: &Options) -> Result<Exit> {
@@ -65,6 +75,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
             Command::Copies(options) => copies::list(options).await,
             Command::Move(options) => moves::run(options).await,
             Command::Failover(options) => failover::run(options).await,
+            Command::Promote(options) => promote::run(options).await,
             Command::Resync(options) => copies::resync(options).await,
         }
     })

@@ -39,7 +39,7 @@ pub fn check_movable(seen: &Observed, volume: &Volume) -> Result<()> {
     let suffix = &seen.setting.suffix;
     require!(
         !volume.is_imported(),
-        "it is imported, and zvolt leaves such a dataset where it is: copy its data to a new volume"
+        "it is imported, and zvolt leaves such a dataset where it is: run zvolt volume promote first"
     );
     require!(!volume.is_deleting(), "it is being deleted");
     require!(

@@ -67,7 +67,8 @@ impl Filesystem {
         let fs_type = volume.filesystem_on_zvol()?;
         let is_copy = spec.source_snapshot_id.is_some() || spec.source_volume_id.is_some();
         let is_converted = volume.converted_filesystem().is_some();
-        Some(match is_copy || is_converted || volume.is_imported() {
+        let was_imported = volume.is_imported() || volume.promoted_from().is_some();
+        Some(match is_copy || is_converted || was_imported {
             true => Self::inherited(fs_type),
             false => Self::made_with(fs_type, &spec.mkfs_options),
         })

@@ -28,7 +28,7 @@ pub fn destinations(
     host: Option<&str>,
 ) -> Result<Vec<Place>, String> {
     if volume.is_imported() {
-        return Err("an imported volume cannot move: copy its data into a new volume".into());
+        return Err("an imported volume cannot move: run zvolt volume promote first".into());
     }
     let found = Origin::of(volume).other_pools(hosts, base, host)?;
     let (closed, found): (Vec<_>, Vec<_>) = found

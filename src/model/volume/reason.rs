@@ -40,9 +40,12 @@ reasons! {
     /// A different dataset has taken the name of the volume's zvol or dataset.
     DATASET_FOREIGN = "DatasetForeign", on "Volume, claim",
         remedy "rename that dataset";
-    /// An imported zvol has data after the end of its filesystem, so it is not expanded.
+    /// An imported zvol has data after the end of its filesystem, so it is neither expanded nor promoted.
     FOREIGN_DATA = "ForeignData", on "Volume, claim",
         remedy "[remove that data](import.md#expansion), if nothing needs it";
+    /// The Volume is about to replace an imported one.
+    PROMOTION_PENDING = "PromotionPending", on "Volume, claim",
+        remedy "if [`zvolt volume promote`](import.md#make-it-an-ordinary-volume) was interrupted, run it again";
     /// The pool or the volume is encrypted, and its key is not loaded.
     KEY_NOT_LOADED = "KeyNotLoaded", on "Volume, claim",
         remedy "run `zfs load-key`; the volumes then recover automatically";

@@ -1,7 +1,8 @@
-//! Reads and creates objects of any kind, for the commands that an administrator runs.
+//! Reads, creates and removes objects of any kind, for the commands that an administrator runs.
 
 use http::Method;
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 
 use super::{KubeStore, VERSION, api};
 use crate::model::DRIVER_NAME;
@@ -24,5 +25,30 @@ impl KubeStore {
     /// Adds an object to the list at a path of the API.
     pub async fn create_at(&self, path: &str, object: &Value) -> Result<(), Error> {
         api::write(&self.client, Method::POST, path, (api::JSON, object)).await
+    }
+
+    /// Removes the object with this UID at once, whatever finalizers it has.
+    pub async fn remove_at(&self, path: &str, uid: &Value) -> Result<(), Error> {
+        let options =
+            json!({"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": uid}});
+        api::send::<IgnoredAny>(
+            &self.client,
+            Method::DELETE,
+            path,
+            Some((api::JSON, &options)),
+        )
+        .await?;
+        let change = json!({"metadata": {"uid": uid, "finalizers": null}});
+        match api::write(
+            &self.client,
+            Method::PATCH,
+            path,
+            (api::MERGE_PATCH, &change),
+        )
+        .await
+        {
+            Err(Error::Refused { code: 404, .. }) => Ok(()),
+            written => written,
+        }
     }
 }

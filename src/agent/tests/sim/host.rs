@@ -521,7 +521,9 @@ impl Datasets for SimHost {
             DatasetAct::CreateFilesystem { .. } | DatasetAct::SetRoot { .. } => {
                 panic!("no filesystem volume is simulated: {act:?}")
             }
-            DatasetAct::CheckEnd { .. } | DatasetAct::CheckRoom { .. } => {}
+            DatasetAct::CheckEnd { .. }
+            | DatasetAct::CheckUnmounted { .. }
+            | DatasetAct::CheckRoom { .. } => {}
             DatasetAct::Reserve {
                 dataset, volsize, ..
             } => {

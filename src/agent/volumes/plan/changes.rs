@@ -4,7 +4,7 @@ use super::{bad_property, kind, quota, record};
 use crate::agent::host::checks::CHECKED;
 use crate::agent::host::dataset::{Dataset, Reserved};
 use crate::agent::host::failure::Failure;
-use crate::agent::host::properties::{KEY_RETENTION, KEY_ROTATION, property_name};
+use crate::agent::host::properties::{END_CHECKED, KEY_RETENTION, KEY_ROTATION, property_name};
 use crate::agent::host::zfs::DatasetAct;
 use crate::agent::keys::acts::KeyAct;
 use crate::agent::reconcile::steps::VolumeStep;
@@ -146,9 +146,13 @@ fn zvol_sizing(
             return Ok(steps);
         }
         // Metadata at the end of a raw device belongs to the workload, which must move it.
-        if volume.spec.volume_mode != VolumeMode::Block {
+        let uid = &volume.metadata.uid;
+        if volume.spec.volume_mode != VolumeMode::Block
+            && dataset.property(END_CHECKED) != Some(uid)
+        {
             let dataset = volume.dataset();
             steps.push(VolumeStep::of(DatasetAct::CheckEnd { dataset }));
+            steps.push(set(&property_name(END_CHECKED), uid));
         }
         is_thick = dataset.reserved == Reserved::All;
     }

@@ -11,6 +11,7 @@ pub(crate) mod ended;
 pub(crate) mod kind;
 pub(crate) mod observed;
 pub(crate) mod preconditions;
+pub(crate) mod promotion;
 mod quota;
 pub(crate) mod record;
 pub(crate) mod restoration;

@@ -67,7 +67,7 @@ pub(super) fn check_supported(volume: &Volume) -> Result<(), Failure> {
 }
 
 /// Checks the dataset that a volume is to be created below, if it has one. It belongs to the user, so zvolt never creates it.
-pub(super) fn check_base(
+pub(crate) fn check_base(
     volume: &Volume,
     found: Option<&Dataset>,
     site: &Site,
@@ -226,7 +226,7 @@ pub(crate) fn check_unlocked(dataset: Option<&Dataset>, site: &Site) -> Result<(
 }
 
 /// The volume's pool, if it is usable and still the one that the volume was made in.
-pub(super) fn check_pool<'a>(
+pub(crate) fn check_pool<'a>(
     volume: &Volume,
     storage: &'a Storage,
     site: &Site,

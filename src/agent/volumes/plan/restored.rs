@@ -1,6 +1,6 @@
 //! Plans for a Volume that a backup tool has restored without its status. It gets its own dataset back, and never a new one (rule 2).
 
-use super::{Plan, preconditions};
+use super::{Plan, preconditions, promotion};
 use crate::agent::host::dataset::Storage;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::site::Site;
@@ -21,7 +21,9 @@ pub(super) fn plan(volume: &Volume, storage: &Storage, site: &Site) -> Result<Pl
     };
     preconditions::check_served(volume, dataset, site)?;
     let identity = volume.identity(pool.guid, dataset.guid);
-    if volume.metadata.annotations.had_data != Some(identity.nguid_hex()) {
+    if volume.metadata.annotations.had_data != Some(identity.nguid_hex())
+        && !promotion::is_meant(volume, pool, dataset)
+    {
         let message = format!(
             "this Volume was restored from a backup, and nothing proves that {place} is its data: if it is, run zvolt adopt {}",
             pool.name

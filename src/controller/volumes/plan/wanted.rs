@@ -56,7 +56,7 @@ pub struct WantedVolume {
     /// Empty for a copy, which inherits its source's filesystem.
     mkfs_options: Vec<String>,
     attach: AttachMode,
-    is_attach_explicit: bool,
+    attach_of_new_volume: AttachMode,
     authentication: Option<authentication::Method>,
     pub tuning: Tuning,
     deletion_policy: DeletionPolicy,
@@ -83,6 +83,8 @@ impl WantedVolume {
         let (parameters, changes) = parse_classes(&request)?;
         let capabilities = request.capabilities;
         changes.replica.check(&parameters.tuning)?;
+        let tuning = changes.apply(&parameters.tuning);
+        let attach_of_new_volume = parameters.attach_with(&tuning);
         let reach = request.reach?;
         let volume_mode = capabilities.volume_mode();
         // One StorageClass may serve all kinds of volumes, so ignore its fsType and mkfs options unless we format a zvol.
@@ -118,9 +120,9 @@ impl WantedVolume {
             pools: parameters.pools,
             reach,
             attach: parameters.attach,
-            is_attach_explicit: parameters.is_attach_explicit,
             authentication: parameters.authentication,
-            tuning: changes.apply(&parameters.tuning),
+            attach_of_new_volume,
+            tuning,
             deletion_policy: parameters.deletion_policy,
             encryption: parameters.encryption,
             claim: parameters.claim,
@@ -240,12 +242,12 @@ impl WantedVolume {
             vol_block_size: layout.block.map(vol_block_size).unwrap_or_default(),
             volume_mode: self.volume_mode,
             wants_filesystem: false,
-            tuning: self.tuning_of_new_volume(),
+            tuning: trim::with_default(&self.tuning, self.volume_type),
             tuning_before: None,
             mkfs_options: self.mkfs_options.clone(),
             encryption_key_ref: self.key_ref(layout, reservation.pool_guid.as_deref()),
             transport: Default::default(),
-            attach: self.attach_of_new_volume(),
+            attach: self.attach_of_new_volume,
             authentication: self.authentication,
             pool: String::new(),
             base_dataset: None,
@@ -275,26 +277,6 @@ impl WantedVolume {
             metadata,
             spec,
             status: VolumeStatus::default(),
-        }
-    }
-
-    /// The default of `trimInterval` is stored, which tells a new volume from those of earlier releases. A raw volume gets it too, since it
-    /// may be mounted later.
-    fn tuning_of_new_volume(&self) -> Tuning {
-        let mut tuning = self.tuning.clone();
-        if self.volume_type == VolumeType::Block && tuning.trim_interval.is_empty() {
-            trim::DEFAULT.clone_into(&mut tuning.trim_interval);
-        }
-        tuning
-    }
-
-    /// A failover from a dead host ends the volume's connection. So by default, a volume with a replica shares it with no other.
-    fn attach_of_new_volume(&self) -> AttachMode {
-        let has_replica =
-            self.volume_type == VolumeType::Block && !self.tuning.replica_pool.is_empty();
-        match has_replica && !self.is_attach_explicit {
-            true => AttachMode::PerVolume,
-            false => self.attach,
         }
     }
 
@@ -384,7 +366,7 @@ impl WantedVolume {
                 spec.mkfs_options.join(" "),
                 self.mkfs_options.join(" ")
             ))
-        } else if spec.attach != self.attach && spec.attach != self.attach_of_new_volume() {
+        } else if spec.attach != self.attach && spec.attach != self.attach_of_new_volume {
             Some(format!(
                 "its attach is {}, not {}",
                 spec.attach.as_str(),
@@ -415,7 +397,7 @@ impl WantedVolume {
                 spec.vol_block_size
             ))
         } else if spec.tuning != self.tuning
-            && spec.tuning != self.tuning_of_new_volume()
+            && spec.tuning != trim::with_default(&self.tuning, self.volume_type)
             && existing.metadata.generation == 1
         {
             // Compare the properties only in generation 1. Later, ControllerModifyVolume may have changed them.

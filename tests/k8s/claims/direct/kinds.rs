@@ -16,6 +16,7 @@ use crate::fixture::kubernetes::{
 };
 use crate::fixture::machines::lab;
 use crate::fixture::objects::{Bound, USERS, claim_at, volume_at};
+use crate::fixture::processes::zvolt_command;
 
 /// The Secret by which nodes authenticate.
 const SECRET: &str = "zvolt-claims-nodes";
@@ -79,6 +80,7 @@ fn every_kind_of_volume_is_admitted_and_released() {
         a_claim_that_only_has_the_name_of_an_ephemeral_one_is_not_admitted,
         a_retained_volume_is_not_admitted_for_a_later_claim_of_the_same_name,
         an_imported_volume_moves,
+        a_promoted_volume_keeps_its_claim,
         volumes_with_a_key_and_with_authentication_move,
         a_pod_on_a_node_without_the_driver_gets_no_admission,
         the_storage_host_uses_a_zvol_itself,
@@ -271,7 +273,7 @@ fn a_retained_volume_is_not_admitted_for_a_later_claim_of_the_same_name(cluster:
     objects.wait_until_gone(&volume_at(&old.volume));
 }
 
-fn an_imported_volume_moves(cluster: &mut Cluster) {
+fn imported_claim(cluster: &Cluster, class: &str) -> Bound {
     const ZVOL: &str = "tank/old/imported";
     let (objects, storage) = (&cluster.objects, lab().vm("storage0"));
     let make = format!(
@@ -282,12 +284,64 @@ fn an_imported_volume_moves(cluster: &mut Cluster) {
     let import = json!({
         "apiVersion": format!("{DRIVER}/v1alpha1"), "kind": "VolumeImport", "metadata": {"name": "imported"},
         "spec": {
-            "backendPath": ZVOL, "ownerNode": "storage0", "storageClassName": "old",
+            "backendPath": ZVOL, "ownerNode": "storage0", "storageClassName": class,
             "claim": {"namespace": "default", "name": "imported"},
         },
     });
     objects.create(&driver_objects("volumeimports"), &import);
-    let Bound { volume, handle, .. } = new_claim_of(cluster, "imported", "old", json!({}));
+    let handle = objects.wait_for(
+        &driver_objects("volumeimports/imported"),
+        "Ready",
+        |found| {
+            found["status"]
+                .get("volumeHandle")
+                .filter(|handle| *handle != "")
+                .cloned()
+        },
+    );
+    new_claim_of(cluster, "imported", class, json!({"volumeName": handle}))
+}
+
+fn a_promoted_volume_keeps_its_claim(cluster: &mut Cluster) {
+    let objects = &cluster.objects;
+    let old = imported_claim(cluster, "per-volume");
+    let uid = || objects.get(&claim_at("imported"))["metadata"]["uid"].clone();
+    let before = uid();
+    let pod = Pod::run(cluster, "imported", "node0");
+    let sum = pod.write();
+    pod.stop();
+    for _ in 0..2 {
+        let output = zvolt_command(NAMESPACE, "volume promote default/imported")
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let new = objects.bound("imported");
+    assert_eq!((uid(), &new.volume), (before, &old.volume));
+    assert_eq!(objects.find(&volume_of(&old.handle)), None);
+    let spec = &objects.get(&volume_of(&new.handle))["spec"];
+    assert_eq!(
+        [&spec["provenance"], &spec["attach"]],
+        ["Dynamic", "per-volume"]
+    );
+    let source = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "imported"}});
+    let clone = new_claim_of(cluster, "clone", "per-volume", source);
+    for claim in ["imported", "clone"] {
+        let pod = Pod::run(cluster, claim, "node1");
+        assert_eq!(pod.read(), sum);
+        pod.stop();
+    }
+    objects.delete_claim(&clone);
+    let delete = json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}});
+    objects.patch(&volume_at(&new.volume), &delete);
+    objects.delete_claim(&new);
+    lab().vm("storage0").ok("zfs destroy tank/old").unwrap();
+}
+
+fn an_imported_volume_moves(cluster: &mut Cluster) {
+    let objects = &cluster.objects;
+    let storage = lab().vm("storage0");
+    let Bound { volume, handle, .. } = imported_claim(cluster, "old");
     hand_over(cluster, &Pod::run(cluster, "imported", "node0"), "node1");
     for target in [
         claim_at("imported"),

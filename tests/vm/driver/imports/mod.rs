@@ -1,5 +1,7 @@
 //! `zvolt import`: zvols and datasets of other drivers, as those make them, become volumes and are given back.
 
+mod promotion;
+
 use serde_json::Value;
 use tonic::Code;
 use zvolt_lab::fleet::STORE;
@@ -71,7 +73,7 @@ const BACKENDS: [Backend; 5] = [
 fn properties(vm: &Vm, path: &str) -> String {
     vm.ok(&format!(
         "zfs get -H -o property,value,source all {path} | \
-         grep -vE '^(used|available|referenced|written|logical|refcompress|compressratio|snapshots_changed|mounted|quota|refquota|volsize|refreservation)|:write-cache|:ended'"
+         grep -vE '^(used|available|referenced|written|logical|refcompress|compressratio|snapshots_changed|mounted|quota|refquota|volsize|refreservation)|:write-cache|:ended|:end-checked'"
     ))
     .unwrap()
 }
@@ -191,7 +193,7 @@ fn what_cannot_be_imported_is_refused_with_the_reason_and_left_as_it_is() {
     assert_eq!(head.unwrap().trim(), "0", "nothing was written");
 
     // A raw device may hold anything, but nothing is exported while somebody uses it here.
-    let volume = import_zvol(&fleet, "tank/odd/used", "ext4");
+    let volume = import_as(&fleet, "tank/odd/used", "ext4");
     vm.ok("mount /dev/zvol/tank/odd/used /mnt").unwrap();
     let attached = fleet.controller.within(std::time::Duration::from_secs(5));
     let attached = attached.controller_publish(&volume.id, "node0", "ext4");
@@ -208,9 +210,13 @@ fn what_cannot_be_imported_is_refused_with_the_reason_and_left_as_it_is() {
     fleet.assert_clean();
 }
 
-/// Imports a zvol with this filesystem.
-fn import_zvol<'a>(fleet: &'a Fleet, path: &str, fs_type: &str) -> TestVolume<'a> {
-    let imported = import(fleet.vm("storage0"), path, "");
+/// Imports a zvol with this filesystem, or a dataset.
+fn import_as<'a>(fleet: &'a Fleet, path: &str, fs_type: &str) -> TestVolume<'a> {
+    let options = match fs_type {
+        SHARED => "--nfs-network 10.77.0.0/24",
+        _ => "",
+    };
+    let imported = import(fleet.vm("storage0"), path, options);
     assert_eq!(imported.status, 0, "{}{}", imported.stdout, imported.stderr);
     let object: Value = serde_json::from_str(&imported.stdout).unwrap();
     TestVolume {
@@ -241,7 +247,7 @@ fn an_import_is_not_grown_over_foreign_metadata_and_not_repaired() {
     };
     let before = run(&behind);
 
-    let volume = import_zvol(&fleet, "tank/member", "ext4");
+    let volume = import_as(&fleet, "tank/member", "ext4");
     volume.attach_and_mount("node0");
     let words = ["other data at byte"];
     assert_refused(volume.expand(96 * MIB), Code::FailedPrecondition, &words);
@@ -253,6 +259,12 @@ fn an_import_is_not_grown_over_foreign_metadata_and_not_repaired() {
     assert_eq!(run(&behind), before);
 
     run(&format!("dd if=/dev/zero {superblock}"));
+    // This was the end of the zvol, before somebody enlarged it.
+    let earlier = superblock.replace("16382", "14334");
+    run(&format!("dd if=/dev/urandom {earlier}"));
+    assert_refused(volume.expand(96 * MIB), Code::FailedPrecondition, &words);
+    promotion::assert_is_refused(&volume, "", words[0]);
+    run(&format!("dd if=/dev/zero {earlier}"));
     assert_eq!(volume.expand(96 * MIB).unwrap(), 96 * MIB);
     volume.attach_and_mount("node0");
     volume.expand_on_node("node0", 96 * MIB).unwrap();
@@ -278,7 +290,7 @@ fn an_imported_xfs_is_expanded_twice_in_a_row() {
     let vm = fleet.vm("storage0");
     vm.ok("zfs destroy tank/xfs 2>/dev/null; zfs create -s -V 320M tank/xfs && udevadm settle && mkfs.xfs -q /dev/zvol/tank/xfs")
         .unwrap();
-    let volume = import_zvol(&fleet, "tank/xfs", "xfs");
+    let volume = import_as(&fleet, "tank/xfs", "xfs");
     volume.attach_and_mount("node0");
     let explained = vm.ok(&format!("zvolt explain {}", volume.id)).unwrap();
     assert!(explained.contains("of pool tank"), "{explained}");
@@ -328,7 +340,12 @@ fn rule_04_what_somebody_else_exports_or_mounts_is_not_imported() {
     let mount = |source: &str| (format!("mount {source} /mnt"), "umount /mnt".to_owned());
     let network = "--nfs-network 10.77.0.0/24";
     for (name, options, (begin, end), words) in [
-        ("disk", "", (nvmet, no_nvmet), "is still exported by nvmet"),
+        (
+            "disk",
+            "",
+            (nvmet.clone(), no_nvmet.clone()),
+            "is still exported by nvmet",
+        ),
         ("moved", "", renamed, "has another name now"),
         (
             "disk",
@@ -371,7 +388,25 @@ fn rule_04_what_somebody_else_exports_or_mounts_is_not_imported() {
         "{}",
         waiting.stdout
     );
-    import_zvol(&fleet, "tank/taken/disk", "ext4").delete();
+    let volumes = [("disk", "ext4"), ("files", SHARED)].map(|(name, fs_type)| {
+        let volume = import_as(&fleet, &format!("tank/taken/{name}"), fs_type);
+        volume.attach("node0").unwrap();
+        volume
+    });
+    let doctor = || vm.run("zvolt doctor").unwrap().stdout;
+    assert!(!doctor().contains("import."));
+    vm.ok(&format!("{nvmet} && zfs create tank/taken/files/late"))
+        .unwrap();
+    let found = doctor();
+    vm.ok(&no_nvmet).unwrap();
+    assert!(
+        found.contains("import.export") && found.contains("import.child"),
+        "{found}"
+    );
+    for volume in volumes {
+        volume.detach("node0").unwrap();
+        volume.delete();
+    }
     destroy(vm, "tank/taken");
     fleet.assert_clean();
 }

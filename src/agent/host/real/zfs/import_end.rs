@@ -1,4 +1,4 @@
-//! Checks for foreign data at the end of an imported zvol before it is expanded.
+//! Checks for foreign data at the end of an imported zvol before it is expanded or promoted.
 
 use zvolt_kernel::probe::{self, Content};
 use zvolt_kernel::{SysError, block};
@@ -7,11 +7,9 @@ use crate::agent::host::failure::Failure;
 use crate::model::volume::reason;
 use crate::zvols::Zvols;
 
-/// Fails if the end of the zvol contains data that does not belong to its filesystem. md and DRBD keep their metadata at the end of a
-/// device, and would not find it after an expansion.
+/// Fails if the zvol has data after its filesystem. md and DRBD keep their metadata there, and a growing filesystem would overwrite it.
 ///
-/// The node checks the rest of the space after the filesystem, because only it knows the size of the mounted filesystem. XFS writes a new
-/// size to its superblock only some time after it has grown.
+/// The filesystem must not have grown lately, because it writes a new size to its superblock only after some time.
 pub(crate) fn check_end(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
     let device = zvols.device_of(dataset)?;
     let find = || -> Result<_, SysError> {
@@ -24,7 +22,7 @@ pub(crate) fn check_end(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
             ));
         };
         let unused = found.size_bytes..block::size_bytes(&file, &device)?;
-        let data = probe::find_data_at_end(&file, &device, unused)?;
+        let data = probe::first_data(&file, &device, unused)?;
         Ok(data.map(|at| {
             format!(
                 "its filesystem ends at byte {}, and there is other data at byte {at}, such as the metadata of md or DRBD",
@@ -36,7 +34,7 @@ pub(crate) fn check_end(zvols: &Zvols, dataset: &str) -> Result<(), Failure> {
         None => Ok(()),
         Some(why) => Err(Failure::permanent(
             reason::FOREIGN_DATA,
-            format!("{dataset} is not expanded: {why}: see \"Expansion\" in docs/import.md"),
+            format!("{dataset} cannot grow: {why}: see \"Expansion\" in docs/import.md"),
         )),
     }
 }

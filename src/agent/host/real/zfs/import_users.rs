@@ -32,6 +32,14 @@ pub(crate) fn check(host: &KernelHost, dataset: &str) -> Result<(), Failure> {
     }
 }
 
+/// Fails while the dataset is mounted. ZFS would rename it, but could neither destroy it nor roll it back later.
+pub(crate) fn check_unmounted(dataset: &str) -> Result<(), Failure> {
+    match other_mount(dataset, &[], &process::mount_namespaces(Path::new(PROC))?) {
+        Some(why) => refuse(dataset, format!("{why} (zfs unmount {dataset})")),
+        None => Ok(()),
+    }
+}
+
 /// A volume is a single dataset, so pods would find empty folders in place of the datasets below it.
 fn check_no_children(dataset: &str, children: &[String]) -> Result<(), Failure> {
     const SHOWN: usize = 3;
@@ -141,7 +149,11 @@ fn lasting_use(
             ));
         }
     }
-    let own = mount_points(dataset, properties);
+    other_mount(dataset, &mount_points(dataset, properties), namespaces)
+}
+
+/// Describes a mount of the dataset that is at none of the paths in `own`.
+fn other_mount(dataset: &str, own: &[PathBuf], namespaces: &[MountNamespace]) -> Option<String> {
     for namespace in namespaces {
         let mounts = namespace.mounts.iter();
         for mount in mounts.filter(|m| m.fs_type == "zfs" && m.source == dataset) {

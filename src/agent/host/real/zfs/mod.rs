@@ -213,6 +213,7 @@ impl Datasets for KernelHost {
                 format::replay_journal(&self.zvols.device_of(dataset)?, dataset, *uuid)
             }
             DatasetAct::CheckImportable { dataset } => import_users::check(self, dataset),
+            DatasetAct::CheckUnmounted { dataset } => import_users::check_unmounted(dataset),
             DatasetAct::CheckEnd { dataset } => import_end::check_end(&self.zvols, dataset),
             DatasetAct::CheckNotAttachedByHand { dataset } => {
                 local_use::check_not_attached_by_hand(dataset)

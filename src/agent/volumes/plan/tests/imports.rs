@@ -26,7 +26,7 @@ fn an_import_grows_only_on_request_and_after_its_end_is_checked() {
         "an imported zvol that is smaller than its spec is not resized"
     );
     volume.metadata.generation += 1;
-    assert_eq!(planned(&volume), ["import.check-end", "zfs.set"]);
+    assert_eq!(planned(&volume), ["import.check-end", "zfs.set", "zfs.set"]);
     volume.spec.volume_mode = VolumeMode::Block;
     assert_eq!(planned(&volume), ["zfs.set"]);
 }

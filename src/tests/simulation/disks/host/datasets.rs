@@ -161,7 +161,9 @@ impl Datasets for SimHost {
             DatasetAct::ReplayJournal { dataset, uuid } => zfs.replay_journal(dataset, *uuid),
             // Nothing on a simulated storage host uses a volume.
             DatasetAct::CheckUnused { .. } | DatasetAct::CheckNotAttachedByHand { .. } => Ok(()),
-            DatasetAct::CheckImportable { .. } | DatasetAct::CheckEnd { .. } => {
+            DatasetAct::CheckImportable { .. }
+            | DatasetAct::CheckUnmounted { .. }
+            | DatasetAct::CheckEnd { .. } => {
                 unreachable!("the simulation imports no datasets")
             }
             DatasetAct::Destroy { dataset, guid } => {
