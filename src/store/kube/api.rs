@@ -17,8 +17,6 @@ use super::Resource;
 
 /// Maximum time for an answer. Without a limit, a request to a server that hangs could wait for ever.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// A server that hangs, or is dead behind a load balancer, shows only by not ending a watch in this time.
-pub(super) const WATCH_SECONDS: u64 = 60;
 pub(super) const JSON: &str = "application/json";
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 pub(super) const JSON_PATCH: &str = "application/json-patch+json";
@@ -126,16 +124,14 @@ pub(super) async fn send_about<T: Resource, R: DeserializeOwned>(
 pub(super) type Events<T> = Pin<Box<dyn Stream<Item = Result<WatchEvent<T>, Error>> + Send>>;
 
 /// Watches a list for changes after `version`. `target` is its path with the beginning of a query. The server ends the watch after
-/// [`WATCH_SECONDS`].
+/// some time, usually half an hour or more.
 pub(super) async fn watch<T: Clone + DeserializeOwned + Send + 'static>(
     client: &Client,
     target: &str,
     version: &str,
     detail: Detail,
 ) -> Result<Events<T>, Error> {
-    let target = format!(
-        "{target}watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_SECONDS}&resourceVersion={version}"
-    );
+    let target = format!("{target}watch=true&allowWatchBookmarks=true&resourceVersion={version}");
     let (info, mut request) = request(Method::GET, &target, None, None)?;
     if detail == Detail::Metadata {
         let accepted = HeaderValue::from_static(METADATA);

@@ -17,15 +17,13 @@ use uuid::Uuid;
 
 use super::super::{Change, Error, Watch};
 use super::Resource;
-use super::api::{Events, WATCH_SECONDS, metadata_of, name_of};
+use super::api::{Events, metadata_of, name_of};
 use super::objects::Endpoint;
 use crate::model::object::Object;
 use crate::ops::backoff::Backoff;
 
-/// A watch that is silent for so long should have been ended by its server. It resumes on another connection.
-const OVERDUE: Duration = Duration::from_secs(WATCH_SECONDS + 10);
-/// Maximum time without an event, over all watches. The server sends a bookmark every minute. After a longer silence, it may be waiting
-/// for a version that it has not reached.
+/// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, either the server
+/// hangs although its machine keeps the connection alive, or it waits for a version that it has not reached.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// How many times the idle timeout is doubled while nothing arrives. By default, etcd reports its progress only every
 /// ten minutes, and until then a server without changes has no bookmark to send.
@@ -92,10 +90,7 @@ pub(super) struct WatchTask<F> {
     next: Next,
     /// The idle timeout before it is doubled.
     idle_timeout: Duration,
-    overdue: Duration,
-    /// When the last event or list came.
-    heard_at: Instant,
-    /// How many times in a row the idle timeout has passed.
+    /// How many watches in a row have timed out without an event.
     timeouts: u32,
 }
 
@@ -115,8 +110,6 @@ impl<F: Follower> WatchTask<F> {
             position: String::new(),
             next: Next::List,
             idle_timeout: IDLE_TIMEOUT,
-            overdue: OVERDUE,
-            heard_at: Instant::now(),
             timeouts: 0,
         }
     }
@@ -147,20 +140,11 @@ impl<F: Follower> WatchTask<F> {
         if self.next == Next::List {
             self.position = self.follower.list(&self.position).await?;
             self.next = Next::Resume;
-            self.heard_at = Instant::now();
         }
         let mut events = self.follower.watch(&self.position).await?;
         while self.next == Next::Resume {
             let limit = self.idle_timeout * 2_u32.pow(self.timeouts.min(MAX_DOUBLINGS));
-            let left = limit.saturating_sub(self.heard_at.elapsed());
-            let Ok(event) = timeout(left.min(self.overdue), events.next()).await else {
-                if left > self.overdue {
-                    tracing::info!(
-                        kind = F::KIND,
-                        "the API server has not ended a watch: connecting again"
-                    );
-                    return Ok(());
-                }
+            let Ok(event) = timeout(limit, events.next()).await else {
                 tracing::info!(
                     kind = F::KIND,
                     "the watch has been silent for too long: listing the objects again"
@@ -190,7 +174,6 @@ impl<F: Follower> WatchTask<F> {
     /// Records the version that the server has reached. If it is older than the last one, a new list is necessary.
     fn advance_to(&mut self, version: &str) {
         self.timeouts = 0;
-        self.heard_at = Instant::now();
         match is_before(version, &self.position) {
             true => self.next = Next::List,
             false => version.clone_into(&mut self.position),
@@ -465,7 +448,6 @@ mod tests {
             last: LastReported::default(),
         });
         task.idle_timeout = idle_timeout;
-        task.overdue = Duration::from_millis(100);
         let receive = async {
             let mut changes = Vec::new();
             while changes.len() < count {
@@ -496,18 +478,6 @@ mod tests {
             assert!(received[1].contains("resourceVersion=100"), "{received:?}");
             assert!(!received[2].contains("watch=true"), "{received:?}");
         }
-    }
-
-    #[tokio::test]
-    async fn a_watch_that_its_server_does_not_end_is_resumed_without_a_list() {
-        let events = ["41", "42"]
-            .map(|version| json!({"type": "MODIFIED", "object": object("v", "1", version)}));
-        let (client, received) = server(vec![list("40", &[])], events.into());
-        assert_eq!(
-            changes_from(client, IDLE_TIMEOUT, 2).await,
-            ["v 41", "v 42"]
-        );
-        assert!(received.lock().unwrap()[2].ends_with("timeoutSeconds=60&resourceVersion=41"));
     }
 
     #[tokio::test]
