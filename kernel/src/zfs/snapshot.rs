@@ -29,6 +29,8 @@ pub struct Snapshot {
     pub used: u64,
     /// Size of the data that it refers to, in bytes.
     pub referenced: u64,
+    /// The same before compression.
+    pub logical: u64,
     /// Size of the zvol at the time of the snapshot, in bytes; `None` for a snapshot of a
     /// filesystem.
     pub volsize: Option<u64>,
@@ -258,7 +260,7 @@ const READ: &CStr = c"
         return false
     end
     local found = {user = {}}
-    local properties = {'guid', 'createtxg', 'creation', 'used', 'referenced', 'userrefs', 'defer_destroy'}
+    local properties = {'guid', 'createtxg', 'creation', 'used', 'referenced', 'logicalreferenced', 'userrefs', 'defer_destroy'}
     for _, property in ipairs(properties) do
         found[property] = zfs.get_prop(name, property)
     end
@@ -354,6 +356,7 @@ fn from_answer(name: &str, all: NvRef<'_>) -> Result<Snapshot, &'static str> {
         creation: number("creation")?,
         used: unsigned("used")?,
         referenced: unsigned("referenced")?,
+        logical: unsigned("logicalreferenced")?,
         volsize: unsigned("volsize").ok(),
         holds: unsigned("userrefs")?,
         is_deferred: all.text("defer_destroy").is_some_and(|on| on == "on"),
@@ -384,6 +387,7 @@ fn from_properties(name: &str, all: NvRef<'_>) -> Result<SnapshotAndClones, &'st
         creation: i64::try_from(number("creation")?).map_err(|_| "creation")?,
         used: number("used")?,
         referenced: number("referenced")?,
+        logical: number("logicalreferenced")?,
         volsize: props::number_of(all, "volsize"),
         holds: number("userrefs")?,
         is_deferred: number("defer_destroy")? != 0,

@@ -23,9 +23,10 @@ use crate::store::Store;
 
 /// After an interrupted round, the snapshot of the one before still has what was deleted since.
 fn logical_bytes(copy: &Held, snapshots: &[SnapshotAndClones]) -> u64 {
-    let space = &copy.dataset.space;
     let oldest = snapshots.iter().find(|s| is_of_round(s));
-    space.logical + oldest.map_or(0, |s| s.referenced.saturating_sub(space.referenced))
+    oldest
+        .map_or(0, |s| s.logical)
+        .max(copy.dataset.space.logical)
 }
 
 impl<S: Store, H: CopyHost> Visit<'_, S, H> {

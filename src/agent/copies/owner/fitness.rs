@@ -38,6 +38,13 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         }
     }
 
+    /// For an earlier round, of which it is not known any more whether a node had the device. A mark that it already has stays.
+    pub(super) fn mark_images_open(&self, routes: &mut [Route]) -> Result<(), Failure> {
+        routes
+            .iter_mut()
+            .try_for_each(|route| self.examine_replica(route, Some(Image::Open)))
+    }
+
     fn image(&self, before: &[Volume], route: &mut Route) -> Result<Image, Failure> {
         let mut is_open = before
             .iter()

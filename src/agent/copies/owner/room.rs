@@ -34,13 +34,18 @@ fn is_at_floor(kept: u64, free: u64, margin: u64) -> bool {
     kept > TRIFLE.max(free / SPARE_PART) && free < margin.max(kept / 2)
 }
 
-/// Notes whether a round leaves its copies smaller. A group counts as one, because no member frees anything until all have arrived.
+/// Notes whether a round leaves its copies smaller. Those of a group in one place count as one, because no member frees anything until
+/// all have arrived.
 pub(super) fn note_shrinking(routes: &mut [Route]) {
-    let before: u64 = routes.iter().map(|r| r.found.logical_bytes).sum();
-    let after = routes.iter().map(|r| r.source.dataset.space.logical).sum();
-    // The metadata of a volume and its copy differ a little even if their data does not.
-    let shrinks = before.saturating_sub(after) > TRIFLE.max(before / 100);
-    routes.iter_mut().for_each(|route| route.shrinks = shrinks);
+    for at in 0..routes.len() {
+        let beside = routes
+            .iter()
+            .filter(|r| r.subject.place == routes[at].subject.place);
+        let before: u64 = beside.clone().map(|r| r.found.logical_bytes).sum();
+        let after = beside.map(|r| r.source.dataset.space.logical).sum();
+        // The metadata of a volume and its copy differ a little even if their data does not.
+        routes[at].shrinks = before.saturating_sub(after) > TRIFLE.max(before / 100);
+    }
 }
 
 impl<S: Store, H: CopyHost> Job<'_, S, H> {

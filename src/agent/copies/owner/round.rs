@@ -4,6 +4,7 @@
 //! moment. So every member of a group can always be rolled back to the oldest moment that any of them records.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use super::room::note_shrinking;
 use super::route::Route;
@@ -14,6 +15,7 @@ use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
 use crate::agent::host::copy_record::{label, snapshot_name};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::key_record::KeyRecord;
+use crate::agent::host::properties::property_name;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::snapshots::SnapshotAct;
 use crate::model::volume::copies::{CopySpace, CopyState, Place, format_moment, parse_moment};
@@ -34,17 +36,29 @@ fn now() -> i64 {
     clock::timestamp().as_millisecond()
 }
 
+/// The moments of the rounds that a copy has.
+fn rounds(route: &Route) -> impl Iterator<Item = i64> {
+    route
+        .found
+        .snapshots
+        .iter()
+        .filter_map(|s| match s.purpose {
+            Purpose::Round(moment) => Some(moment),
+            _ => None,
+        })
+}
+
+/// A copy's moment in the status.
+fn reported(route: &Route) -> Option<i64> {
+    parse_moment(route.volume.copy_at(&route.subject.place)?.as_of.as_ref()?)
+}
+
 /// The newest moment that these copies know.
 fn last_moment(routes: &[Route]) -> i64 {
-    let snapshots = routes.iter().flat_map(|route| &route.found.snapshots);
-    let taken = snapshots.filter_map(|s| match s.purpose {
-        Purpose::Round(moment) => Some(moment),
-        _ => None,
-    });
-    let reported = routes.iter().filter_map(|route| {
-        parse_moment(route.volume.copy_at(&route.subject.place)?.as_of.as_ref()?)
-    });
-    taken.chain(reported).max().unwrap_or(0)
+    let all = routes
+        .iter()
+        .flat_map(|route| rounds(route).chain(reported(route)));
+    all.max().unwrap_or(0)
 }
 
 /// The moment of the next snapshots, and their names. Moments rise even if the clock is set back.
@@ -77,7 +91,58 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         routes.sort_by_key(|route| Reverse(self.tally(route, |tally| tally.failed_at)));
         let reached = self.send_round(&mut routes);
         self.examine_replicas(&volumes, &mut routes, reached.as_ref().err());
+        if reached
+            .as_ref()
+            .is_err_and(|failure| failure.reason == reason::NO_SPACE)
+        {
+            self.commit_arrived(&mut routes, group)?;
+        }
         self.commit(&mut routes, reached?, group)
+    }
+
+    /// Commits a round that was interrupted after all its data had arrived. Until then the copies also keep the round before, whose space
+    /// the next one may need.
+    fn commit_arrived(&self, routes: &mut [Route], group: &str) -> Result<(), Failure> {
+        // Only a copy's newest snapshot can be marked, so that does not wait until its round is complete.
+        let has_news = |route: &Route| rounds(route).max() > reported(route);
+        if routes.iter().any(has_news) {
+            self.mark_images_open(routes)?;
+        }
+        let mut moments = BTreeSet::from_iter(routes.iter().flat_map(rounds));
+        while let Some(moment) = moments.pop_last() {
+            if routes.iter().all(|route| reported(route) >= Some(moment)) {
+                return self.for_each(routes, |route| self.prune(route, Some(moment)));
+            }
+            let mut is_complete = true;
+            for route in &*routes {
+                is_complete &= self.can_commit(route, moment)?;
+            }
+            if is_complete {
+                return self.commit(
+                    routes,
+                    Reached {
+                        moment,
+                        has_sent: true,
+                    },
+                    group,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a copy has all data up to this moment, and has not committed a later one.
+    fn can_commit(&self, route: &Route, moment: i64) -> Result<bool, Failure> {
+        let recorded = route.found.record.as_ref().and_then(|record| record.as_of);
+        // A commit sends the present properties, and a newer format would not fit that data.
+        let format = property_name("format");
+        if recorded.max(reported(route)) > Some(moment)
+            || route.source.properties().get(&format) != route.found.properties.get(&format)
+        {
+            return Ok(false);
+        }
+        Ok(rounds(route).any(|taken| taken == moment)
+            || (rounds(route).max() < Some(moment) && !self.has_changes(route)?))
     }
 
     /// Sends all that the volumes have now.

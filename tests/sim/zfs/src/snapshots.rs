@@ -240,6 +240,7 @@ fn describe(name: &str, dataset: &Dataset, position: usize) -> zfs::Snapshot {
             .count() as u64
             * BLOCK,
         referenced: bytes_after(&snapshot.data, 0),
+        logical: bytes_after(&snapshot.data, 0),
         volsize: snapshot.geometry.map(|it| it.volsize),
         holds: snapshot.holds.len() as u64,
         is_deferred: snapshot.is_deferred,

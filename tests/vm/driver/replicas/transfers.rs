@@ -94,12 +94,12 @@ fn transfer_uses_the_margin_only_if_it_frees_space() {
         .unwrap();
     volume.on_node(&format!("blkdiscard -f -o 1M {}", volume.target()));
     WAIT.until("the agent is killed", || agent.vm().ok("! pgrep -x zvolt"));
-    volume.write(1);
+    volume.write(8);
     hosts.restart(FIRST);
     volume.round();
     WAIT.until("the space is back", || {
         let used = hosts.ok(SECOND, "zfs list -Hpo used depot/csi/replicas/pvc-shrinks");
-        used.trim().parse::<u64>().unwrap() < 4 << 20
+        used.trim().parse::<u64>().unwrap() < 11 << 20
     });
     hosts.ok(SECOND, "zfs set quota=none depot");
     for volume in [volume, other] {

@@ -46,6 +46,7 @@ fn snapshots_of_a_group_are_of_one_transaction_group() {
             ("creation", snapshot.creation.cast_unsigned()),
             ("used", snapshot.used),
             ("referenced", snapshot.referenced),
+            ("logicalreferenced", snapshot.logical),
             ("userrefs", snapshot.holds),
         ];
         let numbers = numbers.map(|(property, value)| (property, value.to_string()));
