@@ -9,7 +9,6 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
-use uuid::Uuid;
 
 use super::{parse_base, parse_volume, say};
 use crate::cli::Exit;
@@ -122,6 +121,12 @@ impl<S: Store> Promotion<'_, S> {
                 self.withdraw(&named.metadata.name).await?;
                 bail!("{name} is no longer imported");
             }
+            Some(imported)
+                if is_confirmed(named) && named.metadata.name == plan::new_handle(imported) =>
+            {
+                self.confirm(&former, &named.metadata.name).await?;
+                named.clone()
+            }
             Some(imported) => {
                 ensure!(
                     imported.is_imported(),
@@ -152,6 +157,13 @@ impl<S: Store> Promotion<'_, S> {
         let imported = self.wait(former, RELEASE_SECONDS, is_released).await?;
         plan::check_unused(&imported)?;
         let wanted = self.plan_successor(&imported).await?;
+        // This fails as soon as the Volume of an earlier attempt is gone.
+        drop(
+            self.wait(&wanted.metadata.name, self.options.timeout, |v| {
+                !v.is_deleting()
+            })
+            .await,
+        );
         let handle = self.store.volumes().create(wanted).await?.metadata.name;
         let has_answer = |v: &Volume| v.can_be_promoted() || v.status.state != State::Pending;
         let checked = self.wait(&handle, self.options.timeout, has_answer).await?;
@@ -182,7 +194,7 @@ impl<S: Store> Promotion<'_, S> {
     }
 
     async fn plan_successor(&self, imported: &Volume) -> Result<Volume> {
-        let handle = format!("pvc-{}", Uuid::new_v4());
+        let handle = plan::new_handle(imported);
         let to = self.options.to.as_ref();
         let Some(cluster) = self.cluster else {
             return plan::successor(imported, &handle, None, to);
@@ -235,6 +247,11 @@ impl<S: Store> Promotion<'_, S> {
             Ok(())
         })
         .await?;
+        let confirmed = self.store.volumes().get(handle).await?;
+        ensure!(
+            confirmed.is_some_and(|v| is_confirmed(&v) && !v.is_deleting()),
+            "another command has taken over"
+        );
         self.change(former, async |volume| {
             plan::check_unused(&volume)?;
             for import in self.store.imports().list().await?.objects {

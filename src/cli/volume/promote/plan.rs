@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use crate::model::parameters::{Parameters, vol_block_size};
 use crate::model::promotion::PromotedFrom;
@@ -39,6 +40,14 @@ pub(super) fn parameters_of(class: &Value, volume: &Volume) -> Result<Option<Par
         Err(_) if is_for_zvols => Ok(None),
         Err(faults) => Err(faults).context("correct its StorageClass"),
     }
+}
+
+/// It is the same each time, so that two commands cannot make two Volumes.
+pub(super) fn new_handle(imported: &Volume) -> String {
+    format!(
+        "pvc-{}",
+        Uuid::new_v5(&Uuid::NAMESPACE_OID, imported.metadata.uid.as_bytes())
+    )
 }
 
 /// The ordinary Volume. It has the settings of the class, as far as they can change in an existing dataset.
