@@ -31,12 +31,12 @@ pub fn write_unit(name: &str, text: &str) -> Result<(), SysError> {
     let path = Path::new(HOST_ROOT).join(UNITS).join(name);
     match fs::read(&path) {
         Ok(old) if old == text.as_bytes() => Ok(()),
-        Ok(_) => replace_file(&path, text).and_then(|()| systemctl(&["daemon-reload"])),
+        Ok(_) => replace_file(&path, text).and_then(|()| systemctl(&["daemon-reload"]).map(drop)),
         Err(_) => replace_file(&path, text),
     }
 }
 
-/// Adds settings to a unit, which need not be installed yet. systemd reads them when it next loads the unit.
+/// Adds settings to a unit, which need not be installed yet. Runs `systemctl daemon-reload` if systemd has loaded it without them.
 pub fn write_drop_in(unit: &str, text: &str) -> Result<(), SysError> {
     let folder = Path::new(HOST_ROOT).join(UNITS).join(format!("{unit}.d"));
     let path = folder.join("zvolt.conf");
@@ -44,7 +44,11 @@ pub fn write_drop_in(unit: &str, text: &str) -> Result<(), SysError> {
         return Ok(());
     }
     fs::create_dir_all(&folder).map_err(|error| SysError::io("mkdir", &folder, &error))?;
-    replace_file(&path, text)
+    replace_file(&path, text)?;
+    if systemctl(&["show", "--value", "--property=NeedDaemonReload", unit])?.starts_with(b"yes") {
+        systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
 }
 
 /// Replaces a file atomically, so that systemd never reads a partial file.
@@ -56,11 +60,11 @@ pub fn replace_file(path: &Path, text: &str) -> Result<(), SysError> {
 
 /// Starts a unit, and waits until it is active.
 pub fn start(name: &str) -> Result<(), SysError> {
-    systemctl(&["start", name])
+    systemctl(&["start", name]).map(drop)
 }
 
-/// Runs the host's own `systemctl`. We need it only once per boot, which does not justify a D-Bus client.
-fn systemctl(arguments: &[&str]) -> Result<(), SysError> {
+/// Runs the host's own `systemctl`, and returns its output. We need it only after a boot, which does not justify a D-Bus client.
+fn systemctl(arguments: &[&str]) -> Result<Vec<u8>, SysError> {
     let subject = format!("systemctl {}", arguments.join(" "));
     let failed = |error: io::Error| SysError::os("execve", &subject, error);
     // Use a throwaway thread, because `run_on_host` changes the thread's root directory.
@@ -69,7 +73,7 @@ fn systemctl(arguments: &[&str]) -> Result<(), SysError> {
         .unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))
         .map_err(failed)?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(output.stdout),
         false => {
             let message = String::from_utf8_lossy(&output.stderr).replace('\n', " ");
             Err(SysError::new("execve", &subject, Errno::ECHILD).with_detail(message.trim()))
@@ -90,7 +94,7 @@ fn run_on_host(arguments: &[&str]) -> io::Result<std::process::Output> {
         .args(arguments)
         .env_clear()
         .stdin(Stdio::null())
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
     drop(no_exclusive_open);

@@ -109,7 +109,6 @@ impl KernelHost {
         let Roots { sys, dev, .. } = &config.roots;
         // Do this first, because it waits while the shutdown script is cutting off the nodes.
         let shutdown_lock = shutdown::install();
-        nfs::rival::keep_rivals_out();
         let boot_id = attr::read("/proc/sys/kernel/random/boot_id".as_ref());
         let host_events = Arc::new(HostEventSender::default());
         let zvols = zvols::start(sys, dev, host_events.clone())?;

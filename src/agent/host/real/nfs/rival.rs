@@ -65,9 +65,7 @@ pub(crate) fn keep_rivals_out() {
         "# Written by zvolt's agent, whose shares need the kernel's only NFS server.\n[Unit]\nConditionPathExistsGlob=!{RUN}/nfs/*\n"
     );
     for unit in ["nfs-server.service", "nfs-mountd.service"] {
-        if systemd::is_running()
-            && let Err(error) = systemd::write_drop_in(unit, &text)
-        {
+        if let Err(error) = systemd::write_drop_in(unit, &text) {
             tracing::warn!(%error, "starting {unit} would disturb the volumes of type filesystem");
         }
     }

@@ -12,6 +12,7 @@ use std::path::Path;
 use zvolt_kernel::SysError;
 use zvolt_kernel::systemd::{self, HOST_ROOT};
 
+use super::nfs::rival::keep_rivals_out;
 use crate::agent::host::properties::{FLUSHED, WRITE_CACHE, property_name};
 use crate::model::names::NQN_PREFIX;
 
@@ -69,6 +70,7 @@ pub(crate) fn install() -> Option<AgentLock> {
             false => systemd::start(SERVICE),
         });
         drop(installed.inspect_err(warn));
+        keep_rivals_out();
     };
     let thread = std::thread::Builder::new().name("shutdown-hook".into());
     if let Err(error) = thread.spawn(start) {
