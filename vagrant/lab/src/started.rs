@@ -21,6 +21,7 @@ use crate::accelerator::Accelerator;
 use crate::control::{self, Request};
 use crate::folders::private_run_dir;
 use crate::keeper::{Plan, plan_file};
+use crate::kubernetes::cluster::Cluster;
 use crate::machine::{self, Spec};
 use crate::{BOOT, Lab, Vm, image};
 
@@ -192,9 +193,11 @@ pub(crate) fn with_lab<T>(machines: &[Spec], work: impl FnOnce(&Lab) -> Result<T
     work(started.lab())
 }
 
-/// The running lab, if there is one. Tells that it is used.
+/// The running lab, if there is one. Tells that it is used. A cluster does not count, because tests would replace its kubelets and drivers.
 pub fn running_lab() -> Option<Lab> {
-    let lab = Lab::attach().ok()?;
+    let lab = Lab::attach()
+        .ok()
+        .filter(|lab| Cluster::attach(lab).is_err())?;
     let place = lab.run_dir().display();
     progress::note(format!("using the lab that runs at {place}"));
     Some(lab)
