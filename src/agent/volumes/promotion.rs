@@ -34,6 +34,11 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         match &storage.dataset {
             None => self.rename_import(volume, &from, pool),
             Some(found) if promotion::is_meant(volume, pool, found) => {
+                preconditions::check_served(volume, found, &self.reconciler.site)?;
+                // The store was restored to a time before the promotion.
+                if !from.confirmed {
+                    return Err(pending(&from));
+                }
                 let acts = promotion::properties(volume, &from, found);
                 let steps = Vec::from_iter(acts.into_iter().map(VolumeStep::of));
                 Ok((!steps.is_empty()).then_some(Work::Run(operation::IMPORT, steps)))
@@ -67,10 +72,7 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             self.check_promotion(volume, name, &found)?;
         }
         if !may_go_ahead {
-            let message = format!(
-                "{name} can be promoted, once zvolt volume promote has deleted the Volume {handle}"
-            );
-            return Err(Failure::transient(reason::PROMOTION_PENDING, message).into());
+            return Err(pending(from));
         }
         for act in promotion::rename(volume, name, &found) {
             self.act(&act.into())?;
@@ -102,6 +104,14 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         self.renew_deadline();
         Ok(())
     }
+}
+
+fn pending(from: &PromotedFrom) -> ReconcileError {
+    let message = format!(
+        "{} can be promoted, once zvolt volume promote has deleted its imported Volume",
+        from.dataset
+    );
+    Failure::transient(reason::PROMOTION_PENDING, message).into()
 }
 
 fn parents<'a>(host: &impl Host, name: &'a str) -> Result<Vec<(&'a str, Dataset)>, Failure> {

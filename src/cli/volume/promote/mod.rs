@@ -172,8 +172,9 @@ impl<S: Store> Promotion<'_, S> {
         } else if checked.status.was_ready {
             // An agent that knows no marks has made an empty volume.
             Err(anyhow!(
-                "upgrade the agent of {} first",
-                checked.spec.owner_node
+                "upgrade the agent of {} first, and rename or remove the {} that it has made",
+                checked.spec.owner_node,
+                checked.dataset()
             ))
         } else {
             Err(anyhow!("{}", why_not(&checked)))
@@ -222,15 +223,14 @@ impl<S: Store> Promotion<'_, S> {
         Ok(volume)
     }
 
-    /// Deletes a new Volume that has not got the dataset. If a second command has just caused that, the dataset stays.
+    /// Deletes a new Volume, but never a dataset (rule 15). After a restore of the store, the data can have the new name already.
     async fn withdraw(&self, handle: &str) -> Result<()> {
         let volumes = self.store.volumes();
         self.change(handle, async |mut volume| {
             ensure!(!has_the_data(&volume), "another command has promoted it");
-            if is_confirmed(&volume) {
-                volume.spec.deletion_policy = DeletionPolicy::Retain;
-                volume = volumes.update_spec(volume).await?;
-            }
+            volume.spec.deletion_policy = DeletionPolicy::Retain;
+            let mut volume = volumes.update_spec(volume).await?;
+            // The chart's policy lets no Volume go without this.
             volume.metadata.annotations.destroy_data = Some(YES.into());
             Ok(volumes.delete(&volumes.annotate(volume).await?).await?)
         })

@@ -125,8 +125,8 @@ fn a_zvol_is_checked_first_and_promoted_although_the_agent_is_killed() {
 }
 
 #[test]
-fn a_dataset_is_promoted_once_it_is_unmounted() {
-    let fleet = Fleet::fresh();
+fn rule_15_a_dataset_is_promoted_once_it_is_unmounted_and_again_after_a_restore_of_the_store() {
+    let mut fleet = Fleet::fresh();
     let vm = fleet.vm("storage0");
     vm.ok("zfs destroy -r tank/files 2>/dev/null; zfs create -o quota=64M -o mountpoint=/srv/files tank/files && chmod 777 /srv/files")
         .unwrap();
@@ -137,7 +137,25 @@ fn a_dataset_is_promoted_once_it_is_unmounted() {
     assert_is_refused(&volume, "", "zfs unmount tank/files");
     vm.ok("zfs unmount tank/files && zfs snapshot tank/files@daily")
         .unwrap();
-    let volume = promote(&volume, "");
+    vm.ok(&format!(
+        "rm -rf /tmp/volumes && cp -a {STORE}/volumes /tmp"
+    ))
+    .unwrap();
+    promote(&volume, "");
+
+    let TestVolume { id, fs_type, .. } = volume;
+    fleet.storage.stop().unwrap();
+    vm.ok(&format!("rm -r {STORE}/volumes && mv /tmp/volumes {STORE}"))
+        .unwrap();
+    fleet.start_storage();
+    let volume = promote(
+        &TestVolume {
+            fleet: &fleet,
+            id,
+            fs_type,
+        },
+        "",
+    );
     let name = format!("tank/csi/fs/{}", volume.id);
     let found = vm.ok(&format!(
         "zfs destroy {name}@daily && zfs list -Ho quota,refquota,mountpoint {name}"
