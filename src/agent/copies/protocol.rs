@@ -270,13 +270,16 @@ impl Refusal {
     }
 }
 
+/// What every release answers to a request that it does not know.
+pub(super) const INVALID_REQUEST: &str = "the request is invalid";
+
 impl Request {
     /// Parses a request, and checks the names that become part of a dataset's name (rule 12).
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Failure> {
         let invalid = |why: String| {
             Failure::transient(
                 reason::PEER,
-                format!("the request is invalid ({why}): run one version of zvolt on both hosts"),
+                format!("{INVALID_REQUEST} ({why}): run one version of zvolt on both hosts"),
             )
         };
         let request: Self = serde_json::from_slice(bytes)

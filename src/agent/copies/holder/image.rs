@@ -6,6 +6,7 @@
 use zvolt_kernel::zfs::{Properties, Snapshot};
 
 use super::Held;
+use super::aside::is_of_round;
 use crate::agent::copies::protocol::Image;
 use crate::agent::copies::{Copies, plan};
 use crate::agent::host::copies::CopyHost;
@@ -37,7 +38,8 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         Ok(at.map(|at| snapshots.swap_remove(at).snapshot))
     }
 
-    /// Marks the snapshot with which a round has ended.
+    /// Marks the snapshot with which a round has ended. An open image also marks the interrupted rounds before it, because one of those
+    /// is committed if this one does not fit.
     pub(super) fn mark_image(
         &self,
         volume: &Volume,
@@ -51,15 +53,20 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
         let Some(snapshot) = self.snapshot_as_of(copy, None)? else {
             return Ok(());
         };
-        let value = match (user_property(&snapshot, IMAGE), image) {
-            (None, Image::Open) => OPEN,
-            (None | Some(OPEN), Image::Closed) => CLOSED,
-            _ => return Ok(()),
+        let mark = |snapshot: &Snapshot, value: &str| {
+            let mark = Properties::from([(property_name(IMAGE), value.to_owned())]);
+            self.set_properties(&snapshot.name, &mark)
         };
-        self.set_properties(
-            &snapshot.name,
-            &Properties::from([(property_name(IMAGE), value.to_owned())]),
-        )
+        match (user_property(&snapshot, IMAGE), image) {
+            (None | Some(OPEN), Image::Closed) => mark(&snapshot, CLOSED),
+            (_, Image::Closed) => Ok(()),
+            (_, Image::Open) => self
+                .host()
+                .snapshots(&copy.name)?
+                .iter()
+                .filter(|s| is_of_round(s) && user_property(s, IMAGE).is_none())
+                .try_for_each(|s| mark(s, OPEN)),
+        }
     }
 
     /// Refuses the failover of a converted volume to the time at which its image was being written.

@@ -3,7 +3,7 @@
 use super::Job;
 use super::route::Route;
 use crate::agent::copies::is_blocked;
-use crate::agent::copies::protocol::{Action, Examination, Image};
+use crate::agent::copies::protocol::{Action, Examination, INVALID_REQUEST, Image};
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::model::truncate;
@@ -40,9 +40,14 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
 
     /// For an earlier round, of which it is not known any more whether a node had the device. A mark that it already has stays.
     pub(super) fn mark_images_open(&self, routes: &mut [Route]) -> Result<(), Failure> {
-        routes
-            .iter_mut()
-            .try_for_each(|route| self.examine_replica(route, Some(Image::Open)))
+        for route in routes {
+            match self.examine_replica(route, Some(Image::Open)) {
+                // An older agent keeps no marks.
+                Err(failure) if failure.message.contains(INVALID_REQUEST) => {}
+                marked => marked?,
+            }
+        }
+        Ok(())
     }
 
     fn image(&self, before: &[Volume], route: &mut Route) -> Result<Image, Failure> {

@@ -103,7 +103,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
     /// Commits a round that was interrupted after all its data had arrived. Until then the copies also keep the round before, whose space
     /// the next one may need.
     fn commit_arrived(&self, routes: &mut [Route], group: &str) -> Result<(), Failure> {
-        // Only a copy's newest snapshot can be marked, so that does not wait until its round is complete.
+        self.for_each(routes, |route| self.drop_bookmarks_of_older_rounds(route))?;
         let has_news = |route: &Route| rounds(route).max() > reported(route);
         if routes.iter().any(has_news) {
             self.mark_images_open(routes)?;

@@ -243,6 +243,24 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         self.tally(route, |tally| *tally = Tally::default());
         self.bookmark(&mut route.source, last, &route.label)?;
         self.drop_snapshots(route)?;
+        self.drop_bookmarks(route, |_| true)
+    }
+
+    /// Destroys the bookmarks of the rounds before the copy's newest one. An interrupted delivery leaves them, and the copy keeps each
+    /// snapshot that has a bookmark.
+    pub(super) fn drop_bookmarks_of_older_rounds(&self, route: &mut Route) -> Result<(), Failure> {
+        let snapshots = route.found.snapshots.iter();
+        let rounds = snapshots.filter(|s| matches!(s.purpose, Purpose::Round(_)));
+        let older = BTreeSet::from_iter(rounds.rev().skip(1).map(|s| s.guid));
+        self.drop_bookmarks(route, |guid| older.contains(&guid))
+    }
+
+    /// Destroys the copy's bookmarks with these GUIDs, but never its base.
+    fn drop_bookmarks(
+        &self,
+        route: &mut Route,
+        is_meant: impl Fn(u64) -> bool,
+    ) -> Result<(), Failure> {
         let (volume, base) = (&route.volume, route.base()?.map(|base| base.guid));
         // Any bookmark may be the base of a replica that has none of its own yet.
         let is_replica = volume
@@ -257,7 +275,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             label == route.label || (is_replica && others.iter().all(|other| other != label))
         };
         self.destroy_bookmarks(&mut route.source, |label, guid| {
-            is_ours(label) && Some(guid) != base
+            is_ours(label) && Some(guid) != base && is_meant(guid)
         })
     }
 

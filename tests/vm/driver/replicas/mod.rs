@@ -3,6 +3,7 @@
 //! Moves in use need a cluster, and are in `tests/k8s/cluster/moves.rs`.
 
 mod checks;
+mod interrupted;
 mod outages;
 mod postgres;
 mod transfers;

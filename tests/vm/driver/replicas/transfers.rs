@@ -64,52 +64,6 @@ fn transfer_that_fits_outlasts_its_snapshot_and_the_other_takes_no_space() {
 }
 
 #[test]
-fn transfer_uses_the_margin_only_if_it_frees_space() {
-    let hosts = start();
-    let [volume, other] = ["pvc-shrinks", "pvc-other"].map(|name| {
-        let volume = hosts.create(
-            &hosts
-                .replicated(name, RAW)
-                .parameter("replicaGroup", "both"),
-        );
-        volume.attach_and_mount();
-        volume.round();
-        volume
-    });
-    volume.write(16);
-    volume.round();
-    hosts.ok(
-        SECOND,
-        "zpool sync; zfs set quota=$(($(zfs get -Hpo value used depot) + (6 << 20))) depot",
-    );
-    other.write(1);
-    other.start_round();
-    other.wait("it does not fit", |v| failure(v).contains("no space"));
-
-    hosts.scene("one member discards its data, and the round is interrupted");
-    let agent = &hosts.agents[FIRST];
-    agent.stop().unwrap();
-    agent
-        .start_with(&[("ZVOLT_KILL_AT", "copy.commit:before")])
-        .unwrap();
-    volume.on_node(&format!("blkdiscard -f -o 1M {}", volume.target()));
-    WAIT.until("the agent is killed", || agent.vm().ok("! pgrep -x zvolt"));
-    volume.write(8);
-    hosts.restart(FIRST);
-    volume.round();
-    WAIT.until("the space is back", || {
-        let used = hosts.ok(SECOND, "zfs list -Hpo used depot/csi/replicas/pvc-shrinks");
-        used.trim().parse::<u64>().unwrap() < 11 << 20
-    });
-    hosts.ok(SECOND, "zfs set quota=none depot");
-    for volume in [volume, other] {
-        volume.unmount_and_detach();
-        volume.delete();
-    }
-    hosts.assert_clean();
-}
-
-#[test]
 fn transfer_starts_over_after_a_foreign_snapshot_and_a_raw_one_waits_for_the_setting() {
     let hosts = start();
     hosts.restart_with(FIRST, "--copy-bandwidth 1Mi");
