@@ -35,8 +35,9 @@ fn fill(hosts: &Hosts, large: &Copied<'_>, blocked: &Copied<'_>) {
 fn interrupt(hosts: &Hosts, point: &str, change: impl FnOnce()) {
     let agent = &hosts.agents[FIRST];
     agent.stop().unwrap();
-    agent.start_with(&[("ZVOLT_KILL_AT", point)]).unwrap();
     change();
+    // It begins with a round.
+    agent.start_with(&[("ZVOLT_KILL_AT", point)]).unwrap();
     WAIT.until("the agent is killed", || agent.vm().ok("! pgrep -x zvolt"));
 }
 
@@ -97,7 +98,6 @@ fn round_that_is_committed_late_says_that_its_image_was_open() {
     interrupt(hosts, "copy.commit:before", || {
         small.write(1);
         large.write(1);
-        small.start_round();
     });
     let before = replicated_at(&small.object().unwrap());
     // A kill just before that point leaves the round without a mark.
