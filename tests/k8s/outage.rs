@@ -1,4 +1,4 @@
-//! The store while the API server is killed and started again.
+//! The store while the API server is killed and started again, or is dead behind a load balancer.
 
 use std::time::Duration;
 
@@ -6,7 +6,9 @@ use zvolt::model::volume::Volume;
 use zvolt::store::conformance::volume;
 use zvolt::store::kube::KubeStore;
 use zvolt::store::{Change, Error, Objects, Store, Watch};
+use zvolt_lab::wait::Wait;
 
+use crate::fixture::relay::Relay;
 use crate::plane::{namespace, open, plane};
 
 async fn next(watch: &mut Watch<Volume>) -> Change<Volume> {
@@ -111,4 +113,51 @@ async fn fault_a_watch_outlives_the_api_server_and_reports_each_state_once() {
     write_state(&store, "changed", 7).await;
     assert_eq!(states_until(&mut one, "changed", 7).await.len(), 1);
     assert_eq!(states_until(&mut all, "changed", 7).await.len(), 1);
+}
+
+async fn open_behind(balancer: &Relay, namespace: &str) -> KubeStore {
+    let port = plane().port();
+    balancer.lead_to(port);
+    let direct = std::fs::read_to_string(plane().kubeconfig("tests")).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let relayed = direct.replace(&format!(":{port}"), &format!(":{}", balancer.port()));
+    std::fs::write(&file, relayed).unwrap();
+    KubeStore::open(namespace, Some(file.path())).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_api_server_dies_behind_a_load_balancer() {
+    namespace("hung").await;
+    let direct = open("hung").await;
+    direct.volumes().create(volume("v")).await.unwrap();
+    let _healthy = direct.volumes().watch(Some("quiet"));
+    let balancer = Relay::start();
+    let store = open_behind(&balancer, "hung").await;
+    // A burst of claims has more watches than the server allows streams on one connection.
+    let mut watches = Vec::new();
+    for _ in 0..110 {
+        let mut watch = store.volumes().watch(Some("v"));
+        next(&mut watch).await;
+        watches.push(watch);
+    }
+    write_state(&direct, "v", 1).await;
+    for watch in &mut watches {
+        states_until(watch, "v", 1).await;
+    }
+    let others = balancer.connections() - watches.len();
+    watches.truncate(1);
+    Wait::seconds(10).until("dropped watches close their connections", || {
+        balancer.connections() <= others + 1
+    });
+
+    balancer.silence_connections();
+    write_state(&direct, "v", 2).await;
+    let early = tokio::time::timeout(Duration::from_secs(25), watches[0].next()).await;
+    assert!(early.is_err(), "the connection is not silent: {early:?}");
+    // Without pings, this would take 150 s.
+    states_until(&mut watches[0], "v", 2).await;
+
+    let mut audited = plane().audited("store").unwrap();
+    audited.retain(|event| event["verb"] == "watch" && event["objectRef"]["namespace"] == "hung");
+    assert_eq!(audited.len(), 1, "the healthy watch has ended: {audited:?}");
 }

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use http::header::{ACCEPT, CONTENT_TYPE};
-use http::{HeaderValue, Method, Request};
+use http::{HeaderValue, Method, Request, Uri};
 use kube::core::{Status, WatchEvent};
 use kube::{Client, Error as ClientError};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -145,6 +145,11 @@ pub(super) async fn watch<T: Clone + DeserializeOwned + Send + 'static>(
         Ok(WatchEvent::Error(status)) => Err(info.rejection(&status)),
         event => event.map_err(|e| info.plain_error(&e)),
     })))
+}
+
+pub(super) fn is_watch(target: &Uri) -> bool {
+    let query = target.query().unwrap_or_default();
+    query.split('&').any(|parameter| parameter == "watch=true")
 }
 
 fn request(

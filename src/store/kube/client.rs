@@ -3,21 +3,27 @@
 //! A server whose machine loses power sends no reset, and a watch sends nothing that could go unanswered. So we let the kernel probe each
 //! connection, and close it when the other side has gone silent. The default client of the crate `kube` has no setting for that, so we
 //! assemble the same layers on a connector of our own.
+//!
+//! The kernel's probes are still answered if the server is frozen, or dead behind a load balancer. So watches use HTTP/2, which has pings.
+//! Other requests have a timeout, and stay on HTTP/1.1.
 
 use std::path::Path;
 use std::time::Duration;
 
+use http::Request;
+use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt as _};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
+use rustls::pki_types::ServerName;
 use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
 
-use super::api::with_causes;
+use super::api::{is_watch, with_causes};
 use crate::store::Error;
 
 /// How long the server's machine may acknowledge nothing before we close a connection. A retry may pick an idle connection that is dead
@@ -25,6 +31,9 @@ use crate::store::Error;
 pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 /// The time for a new connection. If the server's name has several addresses, each gets an equal part of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// After how much silence a watch pings the server, and how long the answer may take. kubelet has the same times.
+const PING_AFTER: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client for the cluster that [`read_config`] finds. Does not contact the API server.
 pub(super) async fn new_client(kubeconfig: Option<&Path>) -> Result<Client, Error> {
@@ -52,21 +61,50 @@ fn build(config: Config, silence_limit: Duration) -> Result<Client, Error> {
     }
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
+    // HTTP/2 begins with several small writes, of which the second would wait for a delayed ACK.
+    tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     // An idle connection gets three probes. The user timeout ends it when none is answered, and also ends a connection whose request
     // is not acknowledged (tcp(7)).
     tcp.set_keepalive(Some(silence_limit / 4));
     tcp.set_keepalive_interval(Some(silence_limit / 4));
     tcp.set_tcp_user_timeout(Some(silence_limit));
-    let tls = config.rustls_https_connector_with_connector(tcp);
-    let http = HttpClient::builder(TokioExecutor::new()).build::<_, Body>(tls.map_err(no_client)?);
+
+    let tls = config.rustls_client_config().map_err(no_client)?;
+    let server_name = config.tls_server_name.clone().map(ServerName::try_from);
+    let server_name = server_name.transpose().map_err(no_client)?;
+    let connector = || {
+        let mut builder = HttpsConnectorBuilder::new()
+            .with_tls_config(tls.clone())
+            .https_or_http();
+        if let Some(name) = server_name.clone() {
+            builder = builder.with_server_name_resolver(FixedServerNameResolver::new(name));
+        }
+        builder.enable_http1()
+    };
+    let requests =
+        HttpClient::builder(TokioExecutor::new()).build(connector().wrap_connector(tcp.clone()));
+    let watches = HttpClient::builder(TokioExecutor::new())
+        // Each watch gets its own connection. By default, the server allows 100 streams on one, and hyper would queue the rest.
+        .pool_max_idle_per_host(0)
+        .timer(TokioTimer::new())
+        .http2_keep_alive_interval(PING_AFTER)
+        .http2_keep_alive_timeout(PING_TIMEOUT)
+        // Without a pool, hyper takes a connection with one stream for idle.
+        .http2_keep_alive_while_idle(true)
+        .build(connector().enable_http2().wrap_connector(tcp));
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .layer(RetryLayer::new(RetryPolicy::server_retry()))
         .option_layer(config.auth_layer().map_err(no_client)?)
         .layer(config.extra_headers_layer().map_err(no_client)?)
         .map_err(BoxError::from)
-        .service(http);
+        .service_fn(
+            move |request: Request<Body>| match is_watch(request.uri()) {
+                true => watches.request(request),
+                false => requests.request(request),
+            },
+        );
     Ok(Client::new(service, config.default_namespace))
 }
 

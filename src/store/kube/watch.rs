@@ -22,8 +22,8 @@ use super::objects::Endpoint;
 use crate::model::object::Object;
 use crate::ops::backoff::Backoff;
 
-/// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, either the server
-/// hangs although its machine keeps the connection alive, or it waits for a version that it has not reached.
+/// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, it may be waiting for a version
+/// that it has not reached, or be stuck although our pings are answered.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// How many times the idle timeout is doubled while nothing arrives. By default, etcd reports its progress only every
 /// ten minutes, and until then a server without changes has no bookmark to send.
@@ -125,6 +125,9 @@ impl<F: Follower> WatchTask<F> {
             }
             match outcome {
                 Err(Error::Refused { code: GONE, .. }) => self.next = Next::List,
+                Err(error) if failures == 0 => {
+                    tracing::info!(kind = F::KIND, %error, "the watch is started again");
+                }
                 Err(error) if failures.is_power_of_two() => {
                     tracing::warn!(kind = F::KIND, failures, %error, "the watch has failed and is retried");
                 }
