@@ -192,30 +192,38 @@ pub const DATASETS_MAX: usize = 128;
 
 /// The number of ranges of controller IDs.
 pub const CONTROLLER_RANGES: u16 = 16;
+const IDS_IN_RANGE: u16 = 4094;
+/// At how many IDs of its range a subsystem can begin.
+const STARTS: u16 = 1024;
+/// The step is odd, so every start value occurs. It is near 1024 divided by the golden ratio, so successive starts are far apart.
+const STEP: u16 = 633;
 
 /// The NVMe controller IDs in a range. A node rejects a controller whose ID it already knows in the same subsystem. Storage hosts that
 /// serve the same pool in turn use the same NQNs, so they need different ranges. A range has 4,094 IDs. Each connected node needs one,
 /// and so does each volume with its own subsystem.
 pub fn controller_ids(range: u16) -> RangeInclusive<u16> {
-    const EACH: u16 = 4094;
-    let first = 1 + (range % CONTROLLER_RANGES) * EACH;
-    first..=first + EACH - 1
+    let first = 1 + (range % CONTROLLER_RANGES) * IDS_IN_RANGE;
+    first..=first + IDS_IN_RANGE - 1
 }
 
 /// The controller IDs that a pooled subsystem may assign after it gets the namespace `nsid`. Each admission moves the first ID.
 ///
 /// The target assigns the lowest free ID, and frees the ID of a lost connection after the keep-alive timeout. But the node's kernel
-/// keeps reconnecting for much longer, and meanwhile rejects a new controller with the same ID. A node connects to another address of
-/// the storage host only after an admission, so moving the first ID then avoids this clash. The lowest quarter of the range is left for
+/// keeps reconnecting for much longer, and meanwhile rejects a new controller with the same ID. A stage that connects to another
+/// address of the storage host follows an admission, so moving the first ID avoids this clash. The lowest quarter of the range is left for
 /// per-volume subsystems. At least half of the range lies above the first ID, so that the IDs do not run out.
 pub fn controller_ids_with(nsid: u32, range: u16) -> RangeInclusive<u16> {
-    const STARTS: u32 = 1024;
-    // The step is odd, so every start value occurs. It is near 1024 divided by the golden ratio, so successive admissions start far apart.
-    const STEP: u32 = 633;
     let ids = controller_ids(range);
-    let offset = nsid.wrapping_mul(STEP) % STARTS;
-    let first = ids.start() + 1023 + u16::try_from(offset).unwrap_or_default();
+    let offset = nsid.wrapping_mul(STEP.into()) % u32::from(STARTS);
+    let first = ids.start() + STARTS - 1 + u16::try_from(offset).unwrap_or_default();
     first..=*ids.end()
+}
+
+/// The IDs that follow `ids` in the order of [`controller_ids_with`], for a node that meets the clash without a new admission.
+pub fn controller_ids_after(ids: &RangeInclusive<u16>) -> RangeInclusive<u16> {
+    let lowest = controller_ids_with(0, ids.start().saturating_sub(1) / IDS_IN_RANGE);
+    let offset = ids.start().wrapping_sub(*lowest.start()).wrapping_add(STEP) % STARTS;
+    lowest.start() + offset..=*ids.end()
 }
 
 /// One imported pool.
@@ -360,6 +368,19 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn shifted_controller_ids_stay_in_their_range() {
+        for range in [0, 3, CONTROLLER_RANGES - 1] {
+            let mut ids = controller_ids(range);
+            let mut starts = std::collections::BTreeSet::from([*ids.start()]);
+            for _ in 0..STARTS {
+                ids = controller_ids_after(&ids);
+                assert!(starts.insert(*ids.start()));
+                assert!(controller_ids(range).contains(ids.start()) && ids.len() >= 2047);
+            }
+        }
+    }
 
     #[test]
     fn successive_admissions_begin_at_other_controller_ids_of_the_range() {

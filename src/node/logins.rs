@@ -32,6 +32,8 @@ struct State {
     /// Why the hosts are not listed yet.
     unlisted: Option<String>,
     hosts: BTreeMap<String, HostState>,
+    /// For each address that was ever listed, the last host that had it.
+    owners: HashMap<IpAddr, String>,
     /// By the pool's GUID.
     pools: HashMap<u64, PoolLogin>,
 }
@@ -40,7 +42,7 @@ struct State {
 struct HostState {
     addresses: Vec<IpAddr>,
     /// `None` while there is no connection to its agent.
-    requests: Option<mpsc::UnboundedSender<KeyRequest>>,
+    requests: Option<mpsc::UnboundedSender<AgentRequest>>,
     /// Why the last connection has ended.
     problem: Option<String>,
     /// Whether a login has arrived on the current connection.
@@ -61,6 +63,14 @@ pub struct PoolLogin {
     pub is_only: bool,
     /// The port for TLS that belongs to each plain port.
     pub tls_ports: BTreeMap<u16, u16>,
+}
+
+/// What this node asks of an agent.
+#[derive(Debug)]
+pub enum AgentRequest {
+    Keys(KeyRequest),
+    /// Other controller IDs for the subsystem with this NQN.
+    ControllerIds(String),
 }
 
 /// A request for the keys of an admission to a volume whose class has `authentication`.
@@ -136,13 +146,16 @@ impl Logins {
                 .retain(|_, login| hosts.contains_key(&login.host));
             state.hosts.retain(|name, _| hosts.contains_key(name));
             for (name, addresses) in hosts {
+                state
+                    .owners
+                    .extend(addresses.iter().map(|address| (*address, name.clone())));
                 state.hosts.entry(name).or_default().addresses = addresses;
             }
         });
     }
 
     /// Notes a new connection to a host, and returns the requests for it.
-    pub fn set_connected(&self, name: &str) -> mpsc::UnboundedReceiver<KeyRequest> {
+    pub fn set_connected(&self, name: &str) -> mpsc::UnboundedReceiver<AgentRequest> {
         let (requests, receiver) = mpsc::unbounded_channel();
         self.change_host(name, |host| {
             (host.requests, host.problem, host.has_answered) = (Some(requests), None, false);
@@ -265,12 +278,12 @@ impl Logins {
         };
         let (answer, answered) = blocking::channel();
         // If this fails, so does the wait below.
-        drop(requests.send(KeyRequest {
+        drop(requests.send(AgentRequest::Keys(KeyRequest {
             subsystem: nqn.to_owned(),
             authentication: authentication.clone(),
             guest,
             answer,
-        }));
+        })));
         let keys = threads::receive(&answered, deadline);
         let keys = keys.unwrap_or_else(|_| Err("the storage host has not answered".into()));
         keys.map(Some).map_err(no_key)
@@ -324,6 +337,36 @@ impl Logins {
         let portals = state.hosts.get(host).and_then(|host| host.offers.get(nqn));
         portals.cloned().unwrap_or_default()
     }
+
+    /// If the host of a subsystem's pool is connected and has given up the address `old`: its login, and the portals that it has now.
+    /// Another host does not count, because it would not notice that the pool has come to it without its last writes (rule 14).
+    pub(super) fn portals_instead_of(
+        &self,
+        old: IpAddr,
+        nqn: &str,
+    ) -> Option<(PoolLogin, Vec<SocketAddr>)> {
+        let state = self.state.locked();
+        let login = state.pools.get(&pool_with_keys(nqn, None)?)?;
+        let host = state.hosts.get(&login.host)?;
+        if !host.has_answered
+            || host.addresses.contains(&old)
+            || state.owners.get(&old) != Some(&login.host)
+        {
+            return None;
+        }
+        // An agent also offers its former portals, for the nodes that are still connected there.
+        let mut portals = host.offers.get(nqn)?.clone();
+        portals.retain(|portal| host.addresses.contains(&portal.ip()));
+        Some((login.clone(), portals))
+    }
+
+    /// Does not wait for an answer, and does nothing without a connection to that agent.
+    pub(super) fn ask_for_controller_ids(&self, host: &str, nqn: &str) {
+        let state = self.state.locked();
+        if let Some(requests) = state.hosts.get(host).and_then(|h| h.requests.as_ref()) {
+            drop(requests.send(AgentRequest::ControllerIds(nqn.to_owned())));
+        }
+    }
 }
 
 fn no_key(why: String) -> Error {
@@ -335,6 +378,34 @@ mod tests {
     use super::*;
     use crate::model::login::Secret;
     use crate::model::subsystem::Subsystem;
+
+    #[test]
+    fn rule_14_a_node_follows_a_host_to_another_address_but_no_pool_to_another_host() {
+        let nqn = Subsystem::Pool {
+            pool: 7,
+            node: "a",
+            number: 0,
+        }
+        .nqn();
+        let [old, new] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 4420)));
+        for (host, addresses, expected) in [
+            ("first", vec![new.ip()], Some(vec![new])),
+            ("first", vec![new.ip(), old.ip()], None),
+            ("second", vec![new.ip()], None),
+        ] {
+            let logins = Logins::default();
+            logins.set_hosts([("first".into(), vec![old.ip()])].into());
+            logins.set_hosts([(host.into(), addresses)].into());
+            logins.set_offer(host, nqn.clone(), vec![old, new]);
+            let login = PoolLogin {
+                host: host.into(),
+                ..PoolLogin::default()
+            };
+            logins.set_login(7, login);
+            let found = logins.portals_instead_of(old.ip(), &nqn);
+            assert_eq!(found.map(|(_, portals)| portals), expected);
+        }
+    }
 
     #[test]
     fn closed_a_connect_waits_for_the_key_of_a_listed_host_and_no_other_host_gets_it() {

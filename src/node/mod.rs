@@ -73,7 +73,7 @@ pub use devices::udev::RULES_DIR;
 pub use inspect::faults::FaultMetrics;
 pub use inspect::stats::Stats;
 pub use inspect::{health, holders, orphans, survey};
-pub use logins::{KeyRequest, Logins, PoolLogin};
+pub use logins::{AgentRequest, KeyRequest, Logins, PoolLogin};
 pub use paths::KubeletDir;
 pub(crate) use release::AWAITS_UNPUBLISH;
 pub use release::StagingMount;

@@ -116,6 +116,14 @@ impl Target {
         Ok(outcome)
     }
 
+    /// The range of controller IDs that a subsystem assigns; `None` if it does not exist.
+    pub fn controller_ids(&self, nqn: &str) -> Result<Option<RangeInclusive<u16>>, Error> {
+        let dir = self.subsystem_dir(nqn)?;
+        let read = |name| attr::parse_if_present(&dir.join(name), |text| text.parse().ok());
+        let bounds = read("attr_cntlid_min")?.zip(read("attr_cntlid_max")?);
+        Ok(bounds.map(|(min, max)| min..=max))
+    }
+
     /// Changes the range of controller IDs that an existing subsystem assigns. Connected controllers keep their IDs.
     pub fn set_controller_ids(&self, nqn: &str, ids: &RangeInclusive<u16>) -> Result<(), Error> {
         let dir = self.subsystem_dir(nqn)?;

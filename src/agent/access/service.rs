@@ -237,7 +237,7 @@ impl OpenQuestions {
 
 /// Passes messages between a session and its node, until one of them ends.
 async fn relay(
-    access: &Access,
+    access: &Arc<Access>,
     (number, peer): (u64, Option<IpAddr>),
     (confirms_paths, confirms_flushes): (bool, bool),
     mut notices: mpsc::Receiver<Notice>,
@@ -293,6 +293,12 @@ async fn relay(
                     if let Some((_, asker)) = questions.askers.remove(&answer.request) {
                         let problem = answer.problem.map(|text| text.chars().take(PROBLEM_MAX).collect::<String>());
                         drop(asker.send(problem.map_or(Ok(answer.has_path), Err)));
+                    }
+                }
+                Some(node_message::Body::ShiftControllerIds(asked)) => {
+                    let access = access.clone();
+                    if let Ok(Err(error)) = spawn_blocking(move || access.shift_controller_ids(number, &asked.subsystem)).await {
+                        tracing::warn!(%error, "a node may not be able to connect to this host's new address");
                     }
                 }
                 None => {}

@@ -40,6 +40,7 @@ mod model;
 mod modes;
 mod mount_options;
 mod neighbours;
+mod new_address;
 mod outages;
 mod parameters;
 mod paths;

@@ -134,6 +134,13 @@ impl<'a> Member<'a> {
         self
     }
 
+    /// The same, with a portal at this address instead of the machine's usual IPv4 address.
+    #[must_use]
+    pub fn with_address(mut self, address: &str) -> Self {
+        self.arguments = self.arguments.replace(self.vm.ipv4(), address);
+        self
+    }
+
     /// The same, which replaces all keys if they were made with another text.
     #[must_use]
     pub fn with_rotation(mut self, text: &str) -> Self {

@@ -3,6 +3,7 @@
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 
 use zvolt_kernel::SysError;
 use zvolt_kernel::dhchap::DhchapKeys;
@@ -36,6 +37,8 @@ pub(crate) trait AccessKernel: PortKernel {
     fn observe_one(&self, nqn: &str, nsid: u32) -> Result<Option<ObservedSubsystem>, Failure>;
     fn observe_links(&self, nqn: &str) -> Result<Option<ObservedSubsystem>, Failure>;
     fn allowed_hosts(&self, nqn: &str) -> Result<Vec<String>, Failure>;
+    fn controller_ids(&self, nqn: &str) -> Result<Option<RangeInclusive<u16>>, Failure>;
+    fn set_controller_ids(&self, nqn: &str, ids: &RangeInclusive<u16>) -> Result<(), Failure>;
     fn set_host_keys(&self, host: &str, keys: &DhchapKeys) -> Result<(), Failure>;
     fn allow_host(&self, nqn: &str, host: &str) -> Result<(), Failure>;
     fn disallow_host(&self, nqn: &str, host: &str) -> Result<(), Failure>;

@@ -148,6 +148,11 @@ impl State {
             .extend(offer.map(|offer| (nqn.to_owned(), offer)));
     }
 
+    pub(super) fn is_offered_to(&self, session: u64, nqn: &str) -> bool {
+        let both = self.sessions.get(&session).zip(self.offers.get(nqn));
+        both.is_some_and(|(session, offer)| offer.nodes.contains(&session.node))
+    }
+
     /// The nodes that some subsystem allows.
     pub(super) fn exported_nodes(&self) -> BTreeSet<&String> {
         self.offers

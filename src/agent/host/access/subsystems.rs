@@ -14,6 +14,7 @@ use crate::model::authentication::{Authentication, Guest, KeyMaterial};
 use crate::model::host_access::AccessLevel;
 use crate::model::login::{Login, tls_subsystem};
 use crate::model::names;
+use crate::model::storage_node::controller_ids_after;
 use crate::model::subsystem::Subsystem;
 use crate::ops::Locked as _;
 
@@ -187,6 +188,20 @@ impl Access {
             self.ports.link(nqn, id)?;
         }
         self.announce(nqn)
+    }
+
+    /// Lets a subsystem assign other controller IDs, if it allows the node of this session.
+    pub(crate) fn shift_controller_ids(&self, session: u64, nqn: &str) -> Result<(), Failure> {
+        let _target = self.target_lock.locked();
+        if !self.state.locked().is_offered_to(session, nqn) {
+            return Ok(());
+        }
+        match self.kernel.controller_ids(nqn)? {
+            Some(ids) => self
+                .kernel
+                .set_controller_ids(nqn, &controller_ids_after(&ids)),
+            None => Ok(()),
+        }
     }
 
     /// Tells the nodes of a subsystem where they find it, or that it is gone. The caller holds `target_lock`.

@@ -101,8 +101,7 @@ impl Node {
                 match entrance.controllers(self)?.is_empty() {
                     true if is_pooled => self.connect_to(nqn, identity()?),
                     false if is_multipath_portal => self.add_path(entrance, portal, identity),
-                    // The kernel reconnects a lost connection by itself. If the old address never comes back, the next stage
-                    // connects to another one.
+                    // The kernel reconnects a lost connection by itself, and `new_address` replaces one whose address is gone.
                     _ => Ok(None),
                 }
             };

@@ -9,6 +9,7 @@ mod in_flight;
 pub(crate) mod left_behind;
 mod limits;
 pub(crate) mod metrics;
+mod new_address;
 pub(crate) mod new_path;
 pub(crate) mod pins;
 pub(crate) mod plan;

@@ -25,6 +25,16 @@ use crate::node::Node;
 /// The files of further controllers are opened anew each time, because a container may have only 1,024 descriptors.
 const MAX_OPEN_FILES: usize = 128;
 
+/// The controllers that are connecting.
+#[derive(Default)]
+struct Reconnecting {
+    with_disks: Vec<nvme::Controller>,
+    empty: Vec<nvme::Controller>,
+    /// For each portal, the state of one with disks. One is enough, because a guard protects all connections to its portal, and is
+    /// renewed when it ends.
+    by_portal: BTreeMap<SocketAddr, Arc<StateFile>>,
+}
+
 impl Node {
     /// Watches the reconnects of this node's controllers for as long as the process runs.
     pub async fn guard_reconnects(self: Arc<Self>) {
@@ -32,13 +42,18 @@ impl Node {
         let mut empty = EmptyControllers::default();
         let mut guarded = BTreeSet::new();
         let mut guards = JoinSet::new();
+        let mut following = JoinSet::new();
         // The kernel waits for the reconnect delay first, so we see each attempt before it can have been silent for long.
         let period =
             Duration::from_secs(self.config.reconnect_delay.into()) + self.tenths_of_keep_alive(4);
         loop {
-            let (with_disks, without) = self.reconnecting(&mut states);
-            self.delete_empty_controllers(&mut empty, without);
-            for (portal, state) in with_disks {
+            let found = self.reconnecting(&mut states);
+            self.delete_empty_controllers(&mut empty, found.empty);
+            following.try_join_next();
+            if following.is_empty() && !found.with_disks.is_empty() {
+                following.spawn(self.clone().follow_new_addresses(found.with_disks));
+            }
+            for (portal, state) in found.by_portal {
                 if guarded.insert(portal) {
                     guards.spawn(self.clone().guard_portal(portal, state));
                 }
@@ -55,15 +70,10 @@ impl Node {
         Duration::from_secs(self.config.keep_alive_tmo.into()) * tenths / 10
     }
 
-    /// For each portal, a controller that is connecting and has disks to lose; and all that are connecting and have none.
     /// `states` keeps a file open for each controller.
-    fn reconnecting(
-        &self,
-        states: &mut BTreeMap<String, Arc<StateFile>>,
-    ) -> (BTreeMap<SocketAddr, Arc<StateFile>>, Vec<nvme::Controller>) {
+    fn reconnecting(&self, states: &mut BTreeMap<String, Arc<StateFile>>) -> Reconnecting {
         let sys = &self.config.roots.sys;
-        let mut found = BTreeMap::new();
-        let mut empty = Vec::new();
+        let mut found = Reconnecting::default();
         let mut known = std::mem::take(states);
         for name in self.devices.controller_names() {
             let read = |file: Arc<StateFile>| Some((file.is_connecting().ok()?, file));
@@ -78,17 +88,17 @@ impl Node {
                 && let Ok(paths) = nvme::paths_of(sys, &name)
             {
                 if paths.is_empty() {
-                    empty.push(controller);
+                    found.empty.push(controller);
                 } else {
-                    // One is enough, because the guard protects all connections to the portal, and is renewed when it ends.
-                    found.insert(portal, file.clone());
+                    found.with_disks.push(controller);
+                    found.by_portal.insert(portal, file.clone());
                 }
             }
             if states.len() < MAX_OPEN_FILES {
                 states.insert(name, file);
             }
         }
-        (found, empty)
+        found
     }
 
     /// Looks for stalls until this controller is live or gone. Returns the portal.
@@ -135,7 +145,7 @@ impl Node {
     }
 
     /// Opens a TCP connection by the route of the controllers, and closes it again.
-    async fn knock(&self, portal: SocketAddr) -> io::Result<()> {
+    pub(super) async fn knock(&self, portal: SocketAddr) -> io::Result<()> {
         let socket = match portal {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,

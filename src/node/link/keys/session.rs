@@ -24,7 +24,7 @@ use crate::channel::{self, NODE_ID_KEY};
 use crate::model::authentication::KeyMaterial;
 use crate::node::link::LinkedNode;
 use crate::node::link::to_controller::{WELCOME_TIMEOUT, pause_after};
-use crate::node::{KeyRequest, PoolLogin};
+use crate::node::{AgentRequest, KeyRequest, PoolLogin};
 use crate::ops::backoff::Backoff;
 
 /// The maximum size of a message from an agent, in bytes.
@@ -114,7 +114,13 @@ async fn follow_once(
                 let message = message.map_err(failed)?.context("the agent has ended the connection")?;
                 session.handle(message).await?;
             }
-            Some(request) = requests.recv() => session.fetch_keys(request),
+            Some(request) = requests.recv() => match request {
+                AgentRequest::Keys(asked) => session.fetch_keys(asked),
+                AgentRequest::ControllerIds(subsystem) => {
+                    let asked = proto::ShiftControllerIds { subsystem };
+                    session.send(Some(node_message::Body::ShiftControllerIds(asked))).await?;
+                }
+            },
             Some(_) = session.tasks.join_next() => {}
             Ok(()) = address_changes.changed() => {
                 let now = hello_of(node, role).await?;

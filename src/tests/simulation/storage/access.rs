@@ -1,6 +1,7 @@
 //! The kernel below the product's ports and logins.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 
 use tokio::sim::{self, Process};
 use zvolt_kernel::SysError;
@@ -155,6 +156,15 @@ impl AccessKernel for StorageMachine {
     fn allowed_hosts(&self, nqn: &str) -> Result<Vec<String>, Failure> {
         let found = self.observe_links(nqn)?;
         Ok(found.map(|s| s.allowed_hosts).unwrap_or_default())
+    }
+
+    /// The simulated target has none.
+    fn controller_ids(&self, _: &str) -> Result<Option<RangeInclusive<u16>>, Failure> {
+        Ok(None)
+    }
+
+    fn set_controller_ids(&self, _: &str, _: &RangeInclusive<u16>) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn set_host_keys(&self, host: &str, keys: &DhchapKeys) -> Result<(), Failure> {

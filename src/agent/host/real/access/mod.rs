@@ -3,6 +3,7 @@
 pub(crate) mod file;
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 
 use zvolt_kernel::dhchap::DhchapKeys;
@@ -135,6 +136,14 @@ impl AccessKernel for Kernel {
 
     fn allowed_hosts(&self, nqn: &str) -> Result<Vec<String>, Failure> {
         Ok(self.target.allowed_hosts(nqn)?)
+    }
+
+    fn controller_ids(&self, nqn: &str) -> Result<Option<RangeInclusive<u16>>, Failure> {
+        Ok(self.target.controller_ids(nqn)?)
+    }
+
+    fn set_controller_ids(&self, nqn: &str, ids: &RangeInclusive<u16>) -> Result<(), Failure> {
+        Ok(self.target.set_controller_ids(nqn, ids)?)
     }
 
     fn set_host_keys(&self, host: &str, keys: &DhchapKeys) -> Result<(), Failure> {
