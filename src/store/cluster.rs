@@ -23,6 +23,8 @@ pub struct TokenNode {
     pub name: String,
     /// The UID that the Node had when the token was made. It is empty if there was no such Node then.
     pub uid: String,
+    /// The driver's pod, to which the token is bound.
+    pub pod: Option<PodRef>,
 }
 
 /// A value for each object of a list, by name; `None` until the list was read completely.
@@ -50,6 +52,8 @@ pub trait Cluster: Store {
     ) -> impl Future<Output = Result<bool, Error>> + Send;
     /// Reads the newest state of a Node; `None` if it is gone.
     fn node(&self, name: &str) -> impl Future<Output = Result<Option<Node>, Error>> + Send;
+    /// Like `node`, for its UID.
+    fn node_uid(&self, name: &str) -> impl Future<Output = Result<Option<String>, Error>> + Send;
     /// The private key that all controllers share. If there is none yet, `offer` becomes that key.
     fn channel_key(
         &self,

@@ -20,7 +20,8 @@ use crate::channel::{PublicKey, ServerKey};
 use crate::model::names;
 use crate::model::pool::{self, Pool};
 use crate::model::storage_node::StorageNode;
-use crate::store::{Cluster, Mirrored, TokenNode, send_if_changed};
+use crate::model::workload::Deletion;
+use crate::store::{self, Cluster, Mirrored, TokenNode, send_if_changed};
 
 /// How long we wait for our watch to show the Node that a token names. It also slows the retries of a node that is refused.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -188,13 +189,32 @@ impl<S: Cluster> Issuer<S> {
             ));
         }
         let found = timeout(NODE_TIMEOUT, uids.wait_for(|uids| is_member(node, uids)));
-        found.await.map(drop).map_err(|_| {
-            Status::permission_denied(format!(
-                "Node {} was deleted, or is newer than the token: if it exists, wait until kubelet renews the token, or delete the \
-                 driver's pod on that node",
-                node.name
-            ))
-        })
+        if found.await.is_ok() {
+            return Ok(());
+        }
+        if let Err(error) = self.replace_driver(node).await {
+            // Not every installation lets the controller delete pods.
+            tracing::debug!(node = node.name, %error, "its driver has to wait for its next token");
+        }
+        Err(Status::permission_denied(format!(
+            "Node {} was deleted, or is newer than the token: if it exists, wait until kubelet renews the token, or delete the \
+             driver's pod on that node",
+            node.name
+        )))
+    }
+
+    /// Deletes the driver's pod if its Node was created again. The next pod has a new token, while kubelet would renew this one only
+    /// after minutes. Mounts and connections belong to the kernel, and stay.
+    async fn replace_driver(&self, node: &TokenNode) -> Result<(), store::Error> {
+        // We ask the server, because it may be our watch that is out of date.
+        if let Some(pod) = &node.pod
+            && let Some(uid) = self.store.node_uid(&node.name).await?
+            && uid != node.uid
+            && self.store.delete_pod(pod, Deletion::Graceful).await?
+        {
+            tracing::info!(%pod, "this driver is replaced, because its token is older than its Node");
+        }
+        Ok(())
     }
 
     fn hosts_for(&self, node: &TokenNode, domain: &str) -> Option<proto::Hosts> {

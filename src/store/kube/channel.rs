@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 use super::KubeStore;
 use super::api::{JSON, MERGE_PATCH, metadata_of, read, send, write};
 use crate::model::DRIVER_NAME;
+use crate::model::workload::PodRef;
 use crate::store::{Error, TokenNode};
 
 /// The name of the channel's Service, Secret and ConfigMap.
@@ -22,6 +23,8 @@ const NODE_ACCOUNT: &str = "zvolt-node";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 /// The field with the UID that this Node had when the token was made.
 const NODE_UID: &str = "authentication.kubernetes.io/node-uid";
+const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
+const POD_UID: &str = "authentication.kubernetes.io/pod-uid";
 
 impl KubeStore {
     /// The private key that all controllers share. If the Secret has no key yet, `offer` is stored in it. This is the only key that
@@ -75,6 +78,14 @@ impl KubeStore {
         Ok(node_in_review(&answer["status"], &self.namespace))
     }
 
+    /// Reads the UID of a Node; `None` if it is gone.
+    pub async fn node_uid(&self, name: &str) -> Result<Option<String>, Error> {
+        match read(&self.client, &format!("/api/v1/nodes/{name}")).await {
+            Err(Error::Refused { code: 404, .. }) => Ok(None),
+            node => Ok(Some(metadata_of(&node?, "uid").to_owned())),
+        }
+    }
+
     fn channel_object(&self, plural: &str) -> String {
         format!("/api/v1/namespaces/{}/{plural}/{NAME}", self.namespace)
     }
@@ -117,6 +128,13 @@ fn node_in_review(status: &Value, namespace: &str) -> Result<TokenNode, String> 
     Ok(TokenNode {
         name: extra(NODE_NAME).ok_or("the token is not bound to a pod on a node")?,
         uid: extra(NODE_UID).unwrap_or_default(),
+        pod: extra(POD_NAME)
+            .zip(extra(POD_UID))
+            .map(|(name, uid)| PodRef {
+                namespace: namespace.to_owned(),
+                name,
+                uid,
+            }),
     })
 }
 

@@ -58,6 +58,10 @@ impl Cluster for KubeStore {
         Self::mirror_issuer(self, key)
     }
 
+    fn node_uid(&self, name: &str) -> impl Future<Output = Result<Option<String>, Error>> {
+        Self::node_uid(self, name)
+    }
+
     fn mirror_node_uids(&self, uids: &Sender<Mirrored<String>>) -> impl Future<Output = ()> {
         Self::mirror_node_uids(self, uids)
     }

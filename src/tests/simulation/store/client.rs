@@ -160,6 +160,13 @@ impl Cluster for SimStore {
         Ok(found.await?.as_deref().copied())
     }
 
+    async fn node_uid(&self, name: &str) -> Result<Option<String>, Error> {
+        let found = self
+            .link
+            .request(|server| server.workloads.node_uids.get(name));
+        Ok(found.await?.as_deref().cloned())
+    }
+
     async fn channel_key(&self, offer: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
         let key = |server: &ApiServer| server.channel.secret.get_or_init(|| offer.to_vec()).clone();
         self.link.request(key).await.map(Zeroizing::new)

@@ -43,6 +43,7 @@ impl ApiServer {
             self.channel.issue_token(TokenNode {
                 name: name.to_owned(),
                 uid,
+                pod: None,
             });
         }
         let ready_changed = match old {

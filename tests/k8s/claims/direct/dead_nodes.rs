@@ -13,7 +13,7 @@ use crate::claims::admissions::assert_exported_only_to;
 use crate::claims::fixture::Cluster;
 use crate::claims::kubelet::{Pod, pod_object};
 use crate::fixture::drivers::prepare_node;
-use crate::fixture::kubernetes::{NODES, create_node};
+use crate::fixture::kubernetes::{NODES, create_node, in_release};
 use crate::fixture::machines::lab;
 use crate::fixture::objects::{USERS, pod_at};
 
@@ -35,8 +35,12 @@ fn set_ready(cluster: &Cluster, status: &str) {
     cluster.objects.patch(&target, &change);
 }
 
-/// Creates the Node again, and renews the token of its driver as kubelet would. The old token gets no tickets.
+/// Creates the Node again, with a new pod for its driver. The controller would delete the old one, and no kubelet is there to finish that.
 fn register_again(cluster: &Cluster) {
+    let pods = in_release("/api/v1", "pods");
+    cluster.objects.delete(&format!(
+        "{pods}?labelSelector=app.kubernetes.io/component=node&fieldSelector=spec.nodeName=node0&gracePeriodSeconds=0"
+    ));
     create_node(&cluster.objects, "node0");
     prepare_node(&cluster.objects, "node0");
 }

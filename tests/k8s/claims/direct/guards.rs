@@ -75,6 +75,11 @@ fn closed_a_token_gets_tickets_only_for_the_node_object_that_it_was_made_for() {
         .run(async |_| tokio::time::timeout(TIMEOUT, ended).await)
         .expect("the call ends with its Node");
     assert_eq!(follow(&old).err(), Some(Code::PermissionDenied));
+    let deleted = &pod_on(objects, "node", NODE)["metadata"]["deletionTimestamp"];
+    assert!(
+        deleted.is_string(),
+        "the pod with the old token is replaced"
+    );
 
     let mut lists = follow(&new_token()).unwrap();
     let list = objects
