@@ -82,6 +82,10 @@ rules:
   # Failover deletes the pods of a node that it has fenced, and healing those of a dead mount.
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
   {{- end }}
+  {{- if include "zvolt.failover-after" . }}
+  # Failover marks the pod of a Job as failed, because the Job may wait for that.
+  - {apiGroups: [""], resources: [pods/status], verbs: [patch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -208,6 +208,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         if let Some(access) = &self.reconciler.access {
             admitted.ports.extend(access.tls_ports().values());
             admitted.add_drivers(access.addresses_of_drivers());
+            admitted.add_last_addresses(|node| access.last_addresses_of(node));
         }
         if let Some(sampler) = &mut self.sampler {
             sampler.sample(admitted);

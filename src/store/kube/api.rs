@@ -19,6 +19,7 @@ use super::Resource;
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const JSON: &str = "application/json";
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
+pub(super) const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 pub(super) const JSON_PATCH: &str = "application/json-patch+json";
 /// Query parameters that set our name in `managedFields`, and make unknown fields an error.
 pub(super) const WRITE: &str = "fieldManager=zvolt&fieldValidation=Strict";

@@ -40,6 +40,7 @@ fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
     let all = [&lost[0], &lost[1], &idle];
     let writers = lost.each_ref().map(start_writer);
     set_finalizers(&lost[1], &json!(["example.com/kept"]));
+    let job = start_job(&cluster);
 
     step("nodes that are not Ready, but connected, keep their pods");
     for node in ["node0", "node1"] {
@@ -79,6 +80,10 @@ fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
         wait_for_event(&cluster, &pod.uid, "FailedOver");
         wait_until_fenced(objects, &pod.volume.handle, "node0");
     }
+    objects.wait_for(&job, "ended by its failure policy", |job| {
+        (job["status"]["conditions"][0]["reason"] == "PodFailurePolicy").then_some(())
+    });
+    objects.delete_and_wait(&job);
     assert_untouched(&[&idle]);
     let next = [Pod::run(&cluster, "block", "node1"), idle];
     assert_exported_only_to(&next[0].volume.handle, "node1");
@@ -99,6 +104,17 @@ fn rule_04_a_node_is_given_up_only_when_its_storage_host_has_lost_it_too() {
     next.into_iter().for_each(Pod::stop);
     volumes.iter().for_each(|v| objects.delete_claim(v));
     cluster.assert_clean();
+}
+
+/// Starts a Job on node0 that reacts only when its pod has the phase `Failed` and was disrupted. Returns its path.
+fn start_job(cluster: &Cluster) -> String {
+    let jobs = format!("{}/jobs", USERS.replace("/api/", "/apis/batch/"));
+    let mut pod = pod_object("job", "shared", Some("node0"))["spec"].take();
+    pod["restartPolicy"] = json!("Never");
+    let rule = json!({"action": "FailJob", "onPodConditions": [{"type": "DisruptionTarget"}]});
+    let job = json!({"metadata": {"name": "job"}, "spec": {"podFailurePolicy": {"rules": [rule]}, "template": {"spec": pod}}});
+    cluster.objects.create(&jobs, &job);
+    format!("{jobs}/job")
 }
 
 /// `bare` has the volume, and no controller. The test writes the condition itself, with a clock that is far ahead.

@@ -1,8 +1,10 @@
 //! The rights of each service account of an installed chart, by SubjectAccessReview.
 
+use serde_json::json;
 use zvolt::model::DRIVER_NAME;
 
 use super::fixture::{PROPAGATION, Release, chart_folder};
+use crate::plane::Api;
 
 /// The values with the fewest rights. `access.rs` tests what the access modes add.
 const NO_CHANNEL: &str =
@@ -258,11 +260,13 @@ async fn only_the_controller_gains_rights_by_direct_attach_and_by_failover() {
         (1, "get list watch", "pods", ""),
         (1, "create", "authentication.k8s.io:tokenreviews", ""),
         (2, "delete", "pods", ""),
+        (2, "patch", "pods/status", ""),
         (never, "get patch", channel, "kube-system"),
         (never, "list watch create update delete", channel, here),
         (never, "get list patch", "secrets secrets=other", here),
         (never, "patch", "services=zvolt-channel", here),
-        (never, "create patch update", "pods pods/status nodes", ""),
+        (never, "create patch update", "pods nodes", ""),
+        (never, "create update", "pods/status", ""),
     ];
     let steps = [
         "attach.mode=attacher",
@@ -288,5 +292,38 @@ async fn only_the_controller_gains_rights_by_direct_attach_and_by_failover() {
         }
         let may_report = release.may("controller", "create", "events.k8s.io:events", "");
         assert_eq!(may_report.await, step >= 1, "{values}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_the_status_of_pods_the_controller_may_write_only_the_failure_of_a_job() {
+    let release = Release::install("pod-status").await;
+    let controller = Api::with_token(&release.token("controller").await).await;
+    for (kind, phase, is_allowed) in [
+        ("ReplicaSet", "Failed", false),
+        ("Job", "Running", false),
+        ("Job", "Failed", true),
+    ] {
+        let name = kind.to_lowercase();
+        let owner = json!({"apiVersion": "batch/v1", "kind": kind, "name": "any", "uid": "1"});
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": release.namespace, "ownerReferences": [owner]},
+            "spec": {"serviceAccountName": "zvolt-node", "containers": [{"name": "any", "image": "none"}]},
+        });
+        Api::new().await.apply(&pod, "").await.unwrap();
+        let target = format!(
+            "/api/v1/namespaces/{}/pods/{name}/status?dryRun=All",
+            release.namespace
+        );
+        let change = json!({"status": {"phase": phase}});
+        let is_as_expected = || async {
+            match controller.try_send("PATCH", &target, Some(&change)).await {
+                Ok(_) => is_allowed,
+                Err(error) => !is_allowed && format!("{error:?}").contains("zvolt-failover"),
+            }
+        };
+        PROPAGATION
+            .until_async(&format!("{kind} {phase}"), is_as_expected)
+            .await;
     }
 }

@@ -59,6 +59,14 @@ impl Admitted {
         }
     }
 
+    /// Adds what `find` has for the label of each node. Behind NAT, a node is known only by the address from which its driver has
+    /// connected, and that connection ends when the node dies.
+    pub(crate) fn add_last_addresses(&mut self, find: impl Fn(&str) -> BTreeSet<IpAddr>) {
+        for (name, node) in &mut self.nodes {
+            node.addresses.extend(find(&names::node_label(name)));
+        }
+    }
+
     /// Adds the addresses that drivers have reported to this agent, by node label. Call it after the last volume was added.
     pub(crate) fn add_drivers(&mut self, drivers: Vec<(String, BTreeSet<IpAddr>)>) {
         let nodes = self.nodes.iter_mut();

@@ -179,6 +179,28 @@ fn an_idle_node_that_reconnects_does_not_hide_a_silent_node() {
 }
 
 #[test]
+fn a_node_behind_nat_is_known_by_the_address_that_its_driver_came_from() {
+    for (owners, silence) in [("", None), ("a", Some(58)), ("a b", None)] {
+        let mut host = Host::new();
+        let mut admitted = Admitted {
+            nodes: host.nodes.clone(),
+            ..Admitted::default()
+        };
+        let address = IpAddr::from([192, 0, 2, 77]);
+        admitted.add_last_addresses(|node| {
+            owners
+                .contains(node)
+                .then_some(address)
+                .into_iter()
+                .collect()
+        });
+        host.nodes = admitted.nodes;
+        assert_eq!(host.run(30, &["192.0.2.77"]), None);
+        assert_eq!(host.run(60, &[]), silence, "{owners}");
+    }
+}
+
+#[test]
 fn a_former_node_that_reboots_is_known_without_a_session_for_keys() {
     let mut host = Host::connected();
     host.nodes.remove("b");

@@ -266,6 +266,12 @@ impl Access {
         state.sessions.values().filter_map(reported).collect()
     }
 
+    /// The addresses that a node's driver has last reported to this process, by the node's label. The driver may be gone by now.
+    pub(crate) fn last_addresses_of(&self, node: &str) -> BTreeSet<IpAddr> {
+        let state = self.state.locked();
+        state.addresses.get(node).cloned().unwrap_or_default()
+    }
+
     /// Sends a notice to the newest driver of a node. If none is connected, the notice is dropped.
     pub(super) fn tell_driver(&self, node: &str, notice: Notice) {
         let mut state = self.state.locked();

@@ -72,6 +72,9 @@ impl KubeStore {
     /// Deletes the pod with this uid, and never a later pod with the same name. Returns false if the pod was already gone.
     pub async fn delete_pod(&self, id: &PodRef, deletion: Deletion) -> Result<bool, Error> {
         let path = format!("/api/v1/namespaces/{}/pods/{}", id.namespace, id.name);
+        if deletion == Deletion::Forced {
+            self.fail_pod_of_job(id, &path).await?;
+        }
         let options = json!({
             "apiVersion": "v1",
             "kind": "DeleteOptions",
@@ -84,6 +87,37 @@ impl KubeStore {
                 Ok(false)
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// A Job with a failure policy replaces a pod only when that has ended, which a dead kubelet never reports. So we write the status that
+    /// Kubernetes gives to the pods of a node that is out of service.
+    async fn fail_pod_of_job(&self, id: &PodRef, path: &str) -> Result<(), Error> {
+        let owner = self.pod(id).await?.and_then(|pod| pod.owner_kind);
+        if owner.as_deref() != Some("Job.batch") {
+            return Ok(());
+        }
+        let change = json!({
+            "metadata": {"uid": id.uid},
+            "status": {"phase": "Failed", "conditions": [{
+                "type": "DisruptionTarget", "status": "True", "reason": "DeletionByZvolt", "message": "its node does not answer",
+            }]},
+        });
+        let path = format!("{path}/status");
+        match api::write(
+            &self.client,
+            Method::PATCH,
+            &path,
+            (api::STRATEGIC_PATCH, &change),
+        )
+        .await
+        {
+            // An older chart does not allow this, and the deletion must not wait for it.
+            Err(error @ Error::Refused { .. }) => {
+                tracing::warn!(pod = %id, %error, "its Job may wait until the node returns or is tainted");
+                Ok(())
+            }
+            outcome => outcome,
         }
     }
 
