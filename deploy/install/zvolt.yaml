@@ -3017,6 +3017,8 @@ rules:
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
   # Failover deletes the pods of a node that it has fenced, and healing those of a dead mount.
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
+  # Failover marks the pod of a Job as failed, because the Job may wait for that.
+  - {apiGroups: [""], resources: [pods/status], verbs: [patch]}
 
 ---
 # Source: zvolt/templates/guards.yaml
@@ -4247,6 +4249,34 @@ spec:
       reason: Forbidden
 
 ---
+# Source: zvolt/templates/failover.yaml
+# Whoever can write the status of pods can redirect Services. So the controller may only mark the pods of Jobs as failed.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-failover
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods/status]}
+  matchConditions:
+    - name: by-the-controller
+      expression: request.userInfo.?username.orValue("") == "system:serviceaccount:zvolt-system:zvolt-controller"
+  validations:
+    - expression: >-
+        object.status.phase == "Failed" && oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.kind == "Job")
+        && object.metadata.?labels == oldObject.metadata.?labels
+      message: the controller may only mark the pod of a Job as failed
+      reason: Forbidden
+
+---
 # Source: zvolt/templates/guards.yaml
 # This namespace allows privileged pods and has the agents' Secrets. The controller must get at neither through a pod.
 apiVersion: admissionregistration.k8s.io/v1
@@ -4281,6 +4311,41 @@ spec:
         && !c.?securityContext.?capabilities.?add.hasValue())
       message: the controller may create only guards, which have no privileges, volumes, ports or Secrets
       reason: Forbidden
+
+---
+# Source: zvolt/templates/modes.yaml
+# A rollback, or manifests that were rendered without the modes, skip the chart's checks. This policy only warns, because such a
+# change works while no volume is in use.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: zvolt-modes
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: "zvolt-system"}
+    resourceRules:
+      - {apiGroups: [apps], apiVersions: [v1], operations: [UPDATE], resources: [deployments], resourceNames: [zvolt-controller]}
+  variables:
+    - {name: before, expression: "oldObject.metadata.?annotations.orValue({})"}
+    - {name: after, expression: "object.metadata.?annotations.orValue({})"}
+    - {name: attach, expression: '"zfs.csi.randomvariable.co.uk/attach-mode"'}
+    - {name: access, expression: '"zfs.csi.randomvariable.co.uk/access-mode"'}
+  validations:
+    - expression: variables.before[?variables.attach].orValue("") != "direct" || variables.attach in variables.after
+      message: >-
+        this turns direct attach off without the mode switching, so new pods may get no volumes: to undo it, set attach.mode=direct,
+        or run `kubectl zvolt attach-mode direct`
+    - expression: variables.before[?variables.access].orValue("open") == "open" || variables.access in variables.after
+      messageExpression: >-
+        "this opens the storage hosts to anybody, and volumes in use can hang: to undo it, set access.mode=" + string(variables.before[variables.access])
 
 ---
 # Source: zvolt/templates/admission.yaml
@@ -4364,6 +4429,22 @@ spec:
   validationActions: [Deny]
 
 ---
+# Source: zvolt/templates/failover.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-failover
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  policyName: zvolt-failover
+  validationActions: [Deny]
+
+---
 # Source: zvolt/templates/guards.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -4378,6 +4459,22 @@ metadata:
 spec:
   policyName: zvolt-guard
   validationActions: [Deny]
+
+---
+# Source: zvolt/templates/modes.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: zvolt-modes
+  labels:
+    app.kubernetes.io/name: zvolt
+    app.kubernetes.io/instance: zvolt
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: zvolt-0.1.0
+spec:
+  policyName: zvolt-modes
+  validationActions: [Warn, Audit]
 
 ---
 # Source: zvolt/templates/classes.yaml

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use zvolt::model::DRIVER_NAME;
 use zvolt_lab::chart::Helm;
+use zvolt_lab::wait::{Wait, accept};
 
 use super::fixture::{Release, chart_folder};
 use crate::plane::plane;
@@ -377,6 +378,26 @@ async fn a_rollback_from_direct_attach_is_no_way_around_the_checks() {
     }
     release.choose("upgrade", "switching").unwrap();
     assert_eq!(release.mode().await, "switching");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_that_drops_the_modes_says_how_to_undo_it() {
+    let open = "--set=dataPolicy.enabled=false,attach.mode=attacher,access.mode=none";
+    let release = Release::install_with("dropped-modes", &[open]).await;
+    release.delete(&driver()).await;
+    let closed = "--set=dataPolicy.enabled=false,attach.mode=direct,access.mode=closed";
+    let warns = || async {
+        release.helm("upgrade", &[&chart_folder(), closed]);
+        let said = release.try_helm("rollback", &["1"]).unwrap_err();
+        accept(said, |said| {
+            said.contains("set attach.mode=direct") && said.contains("set access.mode=closed")
+        })
+    };
+    // A new policy applies only after some moments.
+    Wait::seconds(30)
+        .every_ms(3000)
+        .until_async("Helm prints both warnings", warns)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
