@@ -24,6 +24,8 @@ module Lab
     end
     config.vm.box_check_update = false
     config.vm.boot_timeout = 1200
+    # kubelet stops its pods first, and a storage host waits for its nodes.
+    config.vm.graceful_halt_timeout = 300
     config.vm.synced_folder ".", "/vagrant", disabled: true
     config.vm.provider("libvirt") { |libvirt| accelerate(libvirt) }
     # A file provisioner would want the program to exist before it is built.
@@ -87,21 +89,28 @@ module Lab
     SHELL
   end
 
-  # Copies the driver of `cargo lab box` to the machine. People with a stock box may have none, and build it here.
-  def install_driver(machine)
+  # The driver of `cargo lab box`. People with a stock box may have none, and build it here.
+  def driver
     program = File.join(TARGET, "box/zvolt")
-    unless File.exist?(program)
-      run(*%w[cargo build --release --locked --package zvolt])
-      program = File.join(TARGET, "release/zvolt")
-    end
-    machine.communicate.upload(program, "/tmp/zvolt")
+    return program if File.exist?(program)
+
+    run(*%w[cargo build --release --locked --package zvolt])
+    File.join(TARGET, "release/zvolt")
+  end
+
+  def install_driver(machine)
+    machine.communicate.upload(driver, "/tmp/zvolt")
     machine.communicate.sudo("install -m 755 /tmp/zvolt /usr/local/bin/zvolt && rm /tmp/zvolt")
   end
 
-  # Runs a command on this host, without the libraries and variables that Vagrant has for itself. `files` redirects its input or output.
-  def run(*command, **files)
-    is_done = Vagrant::Util::Env.with_original_env { system(*command, chdir: PROJECT, **files) }
-    raise Failed, "`#{command.join(' ')}` failed on this host: see its output above" unless is_done
+  # Runs a command on this host, without the libraries and variables that Vagrant has for itself.
+  def run(*command)
+    is_done = Vagrant::Util::Env.with_original_env do
+      # If `cargo lab` has started Vagrant, these would make Cargo build again.
+      ENV.delete_if { |name, _| name.start_with?("CARGO_PKG_", "CARGO_MANIFEST_") }
+      system(*command, chdir: PROJECT)
+    end
+    raise Failed, "`#{command.grep(String).join(' ')}` failed on this host: see its output above" unless is_done
   end
 
   # An error that Vagrant shows without a stack trace.

@@ -172,8 +172,8 @@ enum Verb {
         /// Folder for the box
         #[arg(long, value_name = "DIR", default_value = "target/box")]
         folder: PathBuf,
-        /// Also make the archive for a small Kubernetes (vagrant/kubernetes)
-        #[arg(long)]
+        /// Ignored, because the cluster needs only the box
+        #[arg(long, hide = true)]
         kubernetes: bool,
     },
     /// Write the plain manifests in deploy/install and deploy/manifests from the chart in deploy/chart
@@ -188,6 +188,12 @@ enum Verb {
     /// Run the supervisor of a lab's cluster
     #[command(hide = true)]
     Supervise,
+    /// Start the cluster on the machines of vagrant/kubernetes
+    #[command(hide = true)]
+    VagrantCluster {
+        ssh_config: PathBuf,
+        driver: PathBuf,
+    },
 }
 
 #[derive(Args)]
@@ -399,11 +405,12 @@ fn run(verb: Verb) -> Result<ExitCode> {
             let files = zvolt_release::build(&folder)?;
             print(&files, output.output, || lines_of_paths(&files))?;
         }
-        Verb::Box { folder, kubernetes } => {
-            println!("{}", vagrant::make_box(&folder)?.display());
-            if kubernetes {
-                println!("{}", vagrant::make_cluster_archive(&folder)?.display());
-            }
+        Verb::Box { folder, .. } => println!("{}", vagrant::make_box(&folder)?.display()),
+        Verb::VagrantCluster { ssh_config, driver } => {
+            explain_cluster(
+                &vagrant::provision_cluster(&ssh_config, &driver)?,
+                "vagrant destroy",
+            );
         }
         Verb::Manifests => {
             for manifests in chart::MANIFESTS {
@@ -459,13 +466,7 @@ fn up(size: &Size, format: Format) -> Result<()> {
     started.keep()?;
     show(&state, format)?;
     if let Some(variables) = variables {
-        eprintln!(
-            "\nThe cluster runs until `cargo lab down`. Pods can use the image {}. To use it from this shell:\n  \
-             . {}\n  \
-             kubectl get pods --all-namespaces",
-            cluster::BUSYBOX,
-            variables.display()
-        );
+        explain_cluster(&variables, "cargo lab down");
     } else if std::io::stderr().is_terminal() {
         eprintln!(
             "\nThe machines run until you stop them:\n  \
@@ -475,6 +476,16 @@ fn up(size: &Size, format: Format) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn explain_cluster(variables: &Path, last_command: &str) {
+    eprintln!(
+        "\nThe cluster runs until `{last_command}`. Pods can use the image {}. To use it from this shell:\n  \
+         . {}\n  \
+         kubectl get pods --all-namespaces",
+        cluster::BUSYBOX,
+        variables.display()
+    );
 }
 
 /// Returns the file with the variables for a shell.

@@ -72,7 +72,7 @@ pub struct MachineState {
     pub ipv6: String,
     /// Port on 127.0.0.1 that leads to its SSH server.
     pub ssh_port: u16,
-    /// Its QEMU process; none when it is off.
+    /// Its QEMU process; none when it is off. For a machine of Vagrant, the keeper's SSH process.
     pub pid: Option<u32>,
 }
 

@@ -2,6 +2,7 @@
 //! network. It ends the lab when it is asked to, or when the program that started the lab ends, which closes the keeper's
 //! standard input.
 
+mod foreign;
 mod machine;
 
 use std::fs::{self, File};
@@ -13,7 +14,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{SigSet, Signal};
 use serde::{Deserialize, Serialize};
 use zvolt_support::command::run as run_command;
@@ -23,6 +24,7 @@ use crate::control::{self, Reply, Request, State};
 use crate::hub::Hub;
 use crate::image::Image;
 use crate::machine::{POOL_GIB, SHELF, Spec};
+use foreign::ForeignMachine;
 use machine::Machine;
 
 /// How often the keeper looks at its machines.
@@ -41,6 +43,8 @@ pub struct Plan {
     pub accelerator: Accelerator,
     /// The machines.
     pub machines: Vec<Spec>,
+    /// If Vagrant runs them, the file with their SSH configuration. There is no image then.
+    pub ssh_config: Option<PathBuf>,
 }
 
 struct Keeper {
@@ -48,6 +52,7 @@ struct Keeper {
     image: Image,
     hub: Hub,
     machines: Vec<Machine>,
+    foreign: Vec<ForeignMachine>,
 }
 
 enum Event {
@@ -86,7 +91,11 @@ pub fn run(plan: Plan) -> Result<()> {
     let (sender, events) = mpsc::channel();
     watch_for_end(&sender, signals);
     let image = Image::at(plan.image.clone());
-    let _in_use = image.lock()?;
+    let _in_use = plan
+        .ssh_config
+        .is_none()
+        .then(|| image.lock())
+        .transpose()?;
     fs::DirBuilder::new()
         .mode(0o700)
         .create(&plan.disk_dir)
@@ -98,6 +107,7 @@ pub fn run(plan: Plan) -> Result<()> {
         image,
         hub: Hub::new(plan.machines.iter().map(|m| m.number)),
         machines: Vec::new(),
+        foreign: Vec::new(),
         plan,
     };
     let outcome = keeper.start(&sender).and_then(|()| keeper.serve(&events));
@@ -151,6 +161,11 @@ impl Keeper {
         let run_dir = self.plan.run_dir.clone();
         fs::write(plan_file(&run_dir), serde_json::to_vec(&self.plan)?)?;
         for spec in &self.plan.machines {
+            if let Some(config) = &self.plan.ssh_config {
+                self.foreign
+                    .push(ForeignMachine::new(spec.clone(), config, &run_dir)?);
+                continue;
+            }
             self.create_disks(spec)?;
             self.machines.push(Machine::new(spec.clone(), &run_dir)?);
         }
@@ -202,6 +217,9 @@ impl Keeper {
             for machine in &mut self.machines {
                 machine.check(&self.image)?;
             }
+            self.foreign
+                .iter_mut()
+                .try_for_each(ForeignMachine::check)?;
         }
     }
 
@@ -215,6 +233,7 @@ impl Keeper {
             | Request::Pause(name)
             | Request::Resume(name) => name,
         };
+        ensure!(self.foreign.is_empty(), "only Vagrant controls {name}");
         let mut machines = self.machines.iter_mut();
         let machine = machines
             .find(|m| m.spec.name == *name)
@@ -232,11 +251,17 @@ impl Keeper {
     }
 
     fn state(&self) -> State {
+        let foreign = self.foreign.iter().map(ForeignMachine::state);
         State {
             run_dir: self.plan.run_dir.clone(),
             image: self.plan.image.clone(),
             accelerator: self.plan.accelerator.clone(),
-            machines: self.machines.iter().map(Machine::state).collect(),
+            machines: self
+                .machines
+                .iter()
+                .map(Machine::state)
+                .chain(foreign)
+                .collect(),
         }
     }
 

@@ -10,6 +10,19 @@ use crate::image::Image;
 /// The destination in ssh's arguments. The socket decides where it really leads.
 pub(crate) const HOST: &str = "root@lab";
 
+/// The options of every connection that a keeper holds.
+const OPTIONS: [&str; 8] = [
+    "BatchMode=yes",
+    "ControlPersist=no",
+    "StreamLocalBindUnlink=yes",
+    "ConnectTimeout=20",
+    "ServerAliveInterval=15",
+    "ServerAliveCountMax=4",
+    "LogLevel=ERROR",
+    // An emulated machine receives files twice as fast with it as with the default.
+    "Ciphers=aes128-gcm@openssh.com",
+];
+
 /// The socket of the keeper's connection. Its name is short, because a Unix socket's path has at most 107 bytes, and ssh
 /// adds 17 for a while.
 pub(crate) fn master_socket(run_dir: &Path, name: &str) -> PathBuf {
@@ -31,19 +44,24 @@ pub(crate) fn master(image: &Image, socket: &Path, port: u16) -> Command {
         "StrictHostKeyChecking=yes",
         "IdentitiesOnly=yes",
         "IdentityAgent=none",
-        "BatchMode=yes",
-        "ControlPersist=no",
-        "StreamLocalBindUnlink=yes",
-        "ConnectTimeout=20",
-        "ServerAliveInterval=15",
-        "ServerAliveCountMax=4",
-        "LogLevel=ERROR",
-        // An emulated machine receives files twice as fast with it as with the default.
-        "Ciphers=aes128-gcm@openssh.com",
-    ] {
+    ]
+    .into_iter()
+    .chain(OPTIONS)
+    {
         command.args(["-o", option]);
     }
     command.args(["-p", &port.to_string(), "root@127.0.0.1"]);
+    command.stdin(Stdio::null());
+    command
+}
+
+/// The beginning of a command that logs in as root, with the address and the key from a configuration file.
+pub(crate) fn as_configured(config: &Path) -> Command {
+    let mut command = killed_with_parent("ssh");
+    command.arg("-F").arg(config).args(["-l", "root"]);
+    for option in OPTIONS {
+        command.args(["-o", option]);
+    }
     command.stdin(Stdio::null());
     command
 }

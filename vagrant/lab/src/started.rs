@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -49,6 +49,21 @@ struct Keeper {
 impl Started {
     /// Builds what is missing, starts the machines, and waits until all are ready.
     pub fn new(run_dir: &Path, machines: &[Spec]) -> Result<Self> {
+        let disk_dir = Self::prepare(run_dir)?;
+        let image = image::ensure()?;
+        let plan = Plan {
+            run_dir: run_dir.to_owned(),
+            disk_dir,
+            image: image.dir().to_owned(),
+            accelerator: Accelerator::for_this_host(&image)?,
+            machines: machines.to_vec(),
+            ssh_config: None,
+        };
+        Self::with_plan(&plan, "starting")
+    }
+
+    /// Checks that a lab can start at this run folder, and returns the name of its folder for disks.
+    pub(crate) fn prepare(run_dir: &Path) -> Result<PathBuf> {
         ensure!(
             run_dir.is_absolute() && run_dir.as_os_str().len() <= RUN_DIR_MAX,
             "the run folder {} must be an absolute path of at most {RUN_DIR_MAX} bytes, because a longer one has no room for \
@@ -61,21 +76,19 @@ impl Started {
             run_dir.display()
         );
         host::require(TOOLS)?;
-        let image = image::ensure()?;
         let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
         let cache = cache_dir()?;
         remove_old_disks(&cache)?;
-        let plan = Plan {
-            run_dir: run_dir.to_owned(),
-            disk_dir: cache.join(format!("{DISKS}{}-{name}", std::process::id())),
-            image: image.dir().to_owned(),
-            accelerator: Accelerator::for_this_host(&image)?,
-            machines: machines.to_vec(),
-        };
+        Ok(cache.join(format!("{DISKS}{}-{name}", std::process::id())))
+    }
+
+    /// Starts the keeper, and waits until all machines are ready. `activity` begins the message about that.
+    pub(crate) fn with_plan(plan: &Plan, activity: &str) -> Result<Self> {
+        let run_dir = &plan.run_dir;
         remove_stale(run_dir)?;
-        let names = machine::names(machines);
-        progress::part(&format!("starting the machines {names}"), || {
-            let keeper = Keeper::start(&plan)?;
+        let names = machine::names(&plan.machines);
+        progress::part(&format!("{activity} the machines {names}"), || {
+            let keeper = Keeper::start(plan)?;
             let lab = Lab::attach_to(run_dir)?;
             let begin = Instant::now();
             for vm in lab.vms() {

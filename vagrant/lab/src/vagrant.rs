@@ -19,8 +19,9 @@ use zvolt_support::{host, progress};
 
 use crate::accelerator::Accelerator;
 use crate::image::{self, Image};
+use crate::kubernetes::test_groups::given_driver_or;
 
-pub use kubernetes::make_cluster_archive;
+pub use kubernetes::provision_cluster;
 pub(crate) use machines::have_started;
 pub use machines::{folder, with_lab};
 
@@ -61,11 +62,10 @@ pub fn make_box(folder: &Path) -> Result<PathBuf> {
     }
     let text = serde_json::to_string(&accelerator)?;
     fs::write(folder.join("accelerator.json"), text).context("write accelerator.json")?;
+    let driver = given_driver_or(|| program::release("zvolt"))?;
     // Without what only a debugger needs, it is a fraction as large.
     let mut strip = Command::new("strip");
-    run(strip
-        .arg("-o")
-        .args([&folder.join("zvolt"), &program::release("zvolt")?]))?;
+    run(strip.arg("-o").args([&folder.join("zvolt"), &driver]))?;
     Ok(file)
 }
 

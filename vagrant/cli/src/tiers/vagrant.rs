@@ -83,7 +83,7 @@ pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     let left: Vec<String> = left.difference(&before.0).cloned().collect();
     let outcome = match left.is_empty() {
         true => Ok(()),
-        false => Err(anyhow!("libvirt still has {}", left.join(", "))),
+        false => Err(anyhow!("this host still has {}", left.join(", "))),
     };
     counts.record(CLEAN, outcome);
     Ok(())
@@ -135,13 +135,11 @@ fn bench(machines: &Machines) -> Result<()> {
     Ok(())
 }
 
-/// The claim and the pod wait for the driver, which is still starting on an emulated machine.
 const POD: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data}
 spec:
-  storageClassName: zvolt
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: 1Gi}}
 ---
@@ -153,7 +151,6 @@ spec:
   containers:
     - name: shell
       image: busybox
-      imagePullPolicy: Never
       command: [sleep, infinity]
       volumeMounts: [{name: data, mountPath: /data}]
   volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
@@ -183,11 +180,7 @@ struct Machines {
 impl Machines {
     /// Starts them. `before` is what libvirt has already, and keeps.
     fn start(source: &str, before: &Traces) -> Result<Self> {
-        let made = workspace().join("target/box");
-        vagrant::make_box(&made)?;
-        if source == "kubernetes" {
-            vagrant::make_cluster_archive(&made)?;
-        }
+        vagrant::make_box(&workspace().join("target/box"))?;
         let source = vagrant::folder().join(source);
         let folder = TemporaryFolder::new("vagrant")?;
         let mut destroy = command(&source, folder.path(), "vagrant");
@@ -227,7 +220,7 @@ fn command(source: &Path, folder: &Path, program: &str) -> Command {
     command
 }
 
-/// What libvirt has: machines, networks, storage pools and the volumes of Vagrant, one line each.
+/// What libvirt has: machines, networks, storage pools and the volumes of Vagrant, one line each. Also the run folders of clusters.
 #[derive(Clone)]
 struct Traces(BTreeSet<String>);
 
@@ -247,6 +240,9 @@ impl Traces {
             let volumes = virsh(&["vol-list", "--pool", "default"])?;
             all.extend(volumes_of_vagrant(&volumes).map(|name| format!("{VOLUME}{name}")));
         }
+        let folders = fs::read_dir("/tmp")?.flatten();
+        let folders = folders.map(|entry| entry.path().display().to_string());
+        all.extend(folders.filter(|path| path.starts_with("/tmp/zvolt-vagrant-cluster-")));
         Ok(Self(all))
     }
 

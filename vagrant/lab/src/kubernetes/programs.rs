@@ -10,8 +10,6 @@ use crate::programs::{Code, Folder, Programs, Release};
 /// The program in the container image for pods of Kubernetes' own tests.
 pub(crate) const AGNHOST: &str = "agnhost";
 
-pub(crate) const KUBEADM: &str = "kubeadm";
-
 const KUBERNETES: Option<Release> = Some(Release {
     variable: "k8s.io/component-base/version.gitVersion",
     module: "k8s.io/kubernetes",
@@ -147,11 +145,8 @@ pub(crate) const NETWORK: Programs = Programs {
 pub(crate) const ADMINISTRATION: Programs = Programs {
     module: "tests/k8s",
     prefix: "administration-",
-    message: "building kubeadm and kubectl (once; 1 to 5 minutes)",
-    programs: &[
-        (KUBEADM, "k8s.io/kubernetes/cmd/kubeadm"),
-        ("kubectl", "k8s.io/kubernetes/cmd/kubectl"),
-    ],
+    message: "building kubectl (once; 1 to 5 minutes)",
+    programs: &[("kubectl", "k8s.io/kubernetes/cmd/kubectl")],
     release: KUBERNETES,
     ..Programs::NONE
 };

@@ -124,13 +124,13 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Installs zvolt as the manual says, with this program in its images.
+    /// Installs zvolt as the manual says, or upgrades it, with this program in its images.
     pub fn install(&self, driver: &Path) -> Result<()> {
         let images = self.push_driver(driver)?;
         self.label_storage_hosts()?;
         progress::part("installing zvolt", || {
             self.ok(&format!(
-                "helm install zvolt deploy/chart --namespace {NAMESPACE} --create-namespace --wait --timeout 15m {images} --set pool=tank"
+                "helm upgrade --install zvolt deploy/chart --namespace {NAMESPACE} --create-namespace --wait --timeout 15m {images} --set pool=tank"
             ))
         })
         .map(drop)

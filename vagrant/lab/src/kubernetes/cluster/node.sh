@@ -17,7 +17,7 @@ write /etc/cni/net.d/10-bridge.conflist <<END
 END
 {
   # The machines have no default route, and kube-proxy's rules see only packets that have a route.
-  echo "route replace 10.0.0.0/24 dev lan0"
+  echo "route replace 10.0.0.0/24 dev $(ip -brief address show to "$address" | cut -d' ' -f1)"
   echo "address replace 10.77.1.1/32 dev lo"
   for node in $nodes; do
     [ "$node" = "$address" ] || echo "route replace 10.244.${node##*.}.0/24 via $node"
