@@ -13,15 +13,34 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Reads a pool's keys, unless that was done since its import. A failure is reported by the act that needs the keys, so that other
     /// work on the pool goes on.
     pub(crate) fn load_access(&self, pool: &str, guid: u64) {
-        let Some(access) = self
+        if let Some(access) = self
             .access
             .as_ref()
             .filter(|access| !access.is_loaded(guid))
-        else {
-            return;
-        };
-        access.note_in_use(guid);
-        if let Err(error) = self.update_access(pool, guid) {
+        {
+            access.note_in_use(guid);
+            self.load_unless_backup(pool, guid);
+        }
+    }
+
+    /// The same for the pool in which a volume's dataset was found. If that has another GUID, it may still be receiving a copy of the
+    /// volume's pool, and new keys would be in the way of that stream.
+    pub(crate) fn load_access_for(&self, volume: &Volume, pool: &str, guid: u64) {
+        match &volume.status.pool_guid {
+            Some(own) if own.parse() != Ok(guid) && volume.pending_arrival().is_none() => {
+                self.load_unless_backup(pool, guid)
+            }
+            _ => self.load_access(pool, guid),
+        }
+    }
+
+    fn load_unless_backup(&self, pool: &str, guid: u64) {
+        if self
+            .access
+            .as_ref()
+            .is_some_and(|access| !access.is_loaded(guid))
+            && let Err(error) = self.update_access(pool, guid)
+        {
             tracing::warn!(%error, pool, "the keys of nodes are not loaded");
         }
     }

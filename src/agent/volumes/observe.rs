@@ -102,7 +102,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             // Opening a device of a suspended pool might hang.
             if let Some(pool) = storage.pool.as_ref().filter(|p| p.health != SUSPENDED) {
                 if storage.dataset.is_some() && !volume.is_deleting() {
-                    self.load_access(&pool.name, pool.guid);
+                    self.load_access_for(volume, &pool.name, pool.guid);
                     self.check_progress(&pool.name, pool.guid)?;
                     self.observe_stale_mounts(volume, &mut seen);
                 }

@@ -145,6 +145,12 @@ fn a_pool_that_was_sent_to_new_disks_is_adopted_and_serves_its_volumes() {
     on_host(
         "zfs receive -u brim/csi < /var/tmp/sent && rm /var/tmp/sent && zfs destroy -r brim/csi@sent",
     );
+    // In a stream, a volume can come before the keys.
+    on_host("zfs rename brim/csi/access brim/later");
+    fleet.storage.start().unwrap();
+    volume.attach("node1").expect_err("it is not adopted");
+    fleet.storage.stop().unwrap();
+    on_host("zfs rename brim/later brim/csi/access");
     on_host(&format!(
         "zvolt adopt brim --node-id storage0 --store {STORE} --replica --yes"
     ));
@@ -190,6 +196,31 @@ fn a_running_agent_finds_the_trash_of_a_pool_that_was_sent_to_new_disks() {
     volume.delete();
     on_host("zvolt trash purge --all --yes");
     crate::trash::wait_until_empty(&fleet);
+    fleet.assert_clean();
+}
+
+/// A stream without properties leaves the container as every `zfs receive` has it for its first moments.
+#[test]
+fn the_agent_creates_nothing_in_a_container_that_has_just_been_received() {
+    let fleet = Fleet::fresh();
+    let _pool = Pool::create(1);
+    fleet.storage.stop().unwrap();
+    on_host(
+        "zfs create -u brim/old && zfs snapshot brim/old@sent && zfs send brim/old@sent | zfs receive -u brim/csi",
+    );
+    fleet.storage.start().unwrap();
+    WAIT.until("the agent has claimed the pool", || {
+        on_host("zfs get -s local all brim/csi").contains(":owner")
+    });
+    let datasets = on_host("sleep 10; zfs list -Hro name brim/csi");
+    assert_eq!(datasets.trim(), "brim/csi");
+    fleet.storage.wait_for_keys().unwrap();
+
+    let wanted = Wanted::named("pvc-first").size(64 << 20);
+    let volume = fleet.create(&wanted.parameter("pool", "brim"));
+    volume.attach_and_mount("node0");
+    volume.unmount_and_detach("node0");
+    volume.delete();
     fleet.assert_clean();
 }
 

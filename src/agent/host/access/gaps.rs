@@ -39,6 +39,7 @@ impl Access {
                 .and_then(|guid| state.pools.get(&guid));
             match pool.and_then(|pool| pool.failure.as_ref()) {
                 Some(failure) => drop(problems.insert(failure.message.clone())),
+                None if pool.is_some_and(|pool| pool.needs_no_keys) => {}
                 None if status.tenure > 0 && pool.is_none_or(|pool| !pool.is_applied) => {
                     problems.insert(format!("those of pool {} are being applied", status.name));
                 }

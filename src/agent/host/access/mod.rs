@@ -115,6 +115,8 @@ struct PoolAccess {
     is_lost: bool,
     /// Whether a volume has needed the pool's keys, so that the pool is no mere backup.
     is_in_use: bool,
+    /// Whether the last update has left the pool alone, because it has no volume to serve.
+    needs_no_keys: bool,
     /// Whether a removed node keeps its logins because it still has an admission.
     awaits_fences: bool,
     revocations_enforced: u64,
@@ -274,7 +276,10 @@ impl Access {
         }
         // Writing the keys into a backup would break the stream that is being received, or the next one.
         let may_be_backup = cached.is_none() && !self.with_pool(guid, |pool| pool.is_in_use);
-        if !self.kernel.has_container(name)? || (may_be_backup && self.kernel.is_backup(name)?) {
+        let needs_no_keys =
+            !self.kernel.has_container(name)? || (may_be_backup && self.kernel.is_backup(name)?);
+        self.with_pool(guid, |pool| pool.needs_no_keys = needs_no_keys);
+        if needs_no_keys {
             self.with_pool(guid, |pool| (pool.record, pool.is_applied) = (None, false));
             return Ok(());
         }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use zvolt_kernel::zfs::{self, Zfs};
 
+use crate::agent::host::access;
 use crate::agent::host::aside::trash_parents;
 use crate::agent::host::properties::property_name;
 use crate::model::names;
@@ -82,13 +83,15 @@ impl Bases {
     }
 }
 
-/// Whether the container of a pool or a dataset in it was received, and none has a record of its own yet. Blocks.
+/// Whether the container of a pool or a dataset in it may have been received, and none has a record of its own yet. Blocks.
 pub(crate) fn is_unadopted(zfs: &Zfs, pool: &str) -> Result<bool, zfs::Error> {
     let is_received = |dataset: &str| {
         let mut keys = zfs.received_properties(dataset)?.into_keys();
         Ok::<_, zfs::Error>(keys.any(|key| key.starts_with(names::PROPERTY_PREFIX)))
     };
-    let mut has_received = is_received(&names::container(pool))?;
+    // A container that is just arriving has no properties yet. If it lacks the dataset for keys, that can wait for its first volume.
+    let mut has_received =
+        !zfs.exists(&access::dataset_of(pool))? || is_received(&names::container(pool))?;
     for name in Bases::find(zfs, pool).own_datasets(zfs)? {
         match zfs.properties(&name) {
             Ok(found) if found.contains_key(&property_name("handle")) => return Ok(false),
