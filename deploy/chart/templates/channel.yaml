@@ -82,7 +82,7 @@ rules:
   # Failover deletes the pods of a node that it has fenced, and healing those of a dead mount.
   - {apiGroups: [""], resources: [pods], verbs: [delete]}
   {{- end }}
-  {{- if include "zvolt.failover-after" . }}
+  {{- if and .Values.admissionPolicy.enabled (include "zvolt.failover-after" .) }}
   # Failover marks the pod of a Job as failed, because the Job may wait for that.
   - {apiGroups: [""], resources: [pods/status], verbs: [patch]}
   {{- end }}
