@@ -113,7 +113,7 @@ controller:
   # The chart adds tolerations of 15 s for a dead node, and one for the control plane if all images come from registries. Your own
   # tolerations of those taints replace them.
   tolerations: []
-  # If empty, the replicas run on different nodes, and prefer those outside the control plane.
+  # If empty, the replicas prefer nodes outside the control plane. If it leaves them only one node, set `replicas` to 1.
   affinity: {}
 
 # Where the keys of encrypted volumes come from (docs/encryption.md). Only the agents use these settings.
@@ -279,8 +279,8 @@ csiDriver:
   # later, with the feature VolumeLimitScaling (alpha).
   preventPodSchedulingIfMissing: false
 
-# An admission policy that lets each agent change only the volumes of its own host, and create Events only in its own name. It
-# identifies the agent by the node name in its token.
+# Admission policies. They keep each agent to the volumes and Events of its own host, and limit what the controller does to pods.
+# Without them, hosts get no guards by default, some Jobs do not fail over, and a rollback gets no warning.
 admissionPolicy:
   enabled: true
 

@@ -56,8 +56,8 @@ metadata:
     helm.sh/chart: zvolt-0.1.0
 spec:
   maxUnavailable: 1
-  # A replica that is not ready serves nobody, and must not block a drain.
-  unhealthyPodEvictionPolicy: AlwaysAllow
+  # A replica still serves the nodes while one of its sidecars restarts. So it may leave only if another one is ready.
+  unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels:
       app.kubernetes.io/name: zvolt
@@ -3745,6 +3745,8 @@ metadata:
   annotations: {"zfs.csi.randomvariable.co.uk/access-mode":"closed","zfs.csi.randomvariable.co.uk/attach-mode":"direct","zfs.csi.randomvariable.co.uk/unattended":"true"}
 spec:
   replicas: 2
+  # Helm gives up at this deadline, whatever its --timeout. Slow pulls can take longer than the default of ten minutes.
+  progressDeadlineSeconds: 1800
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -3842,7 +3844,8 @@ spec:
             - --http-endpoint=:8081
             - --extra-create-metadata
             - --default-fstype=ext4
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3863,7 +3866,8 @@ spec:
             - --http-endpoint=:8083
             # Volumes can grow while they are in use, so the sidecar need not watch all pods of the cluster.
             - --handle-volume-inuse-error=false
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3883,7 +3887,8 @@ spec:
             - --kube-api-burst=100
             - --http-endpoint=:8084
             - --extra-create-metadata
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -3366,6 +3366,8 @@ metadata:
     app.kubernetes.io/component: controller
 spec:
   replicas: 2
+  # Helm gives up at this deadline, whatever its --timeout. Slow pulls can take longer than the default of ten minutes.
+  progressDeadlineSeconds: 1800
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -3452,7 +3454,8 @@ spec:
             - --http-endpoint=:8081
             - --extra-create-metadata
             - --default-fstype=ext4
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8081}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3471,7 +3474,8 @@ spec:
             - --kube-api-qps=50
             - --kube-api-burst=100
             - --http-endpoint=:8082
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8082}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8082}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8082}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3492,7 +3496,8 @@ spec:
             - --http-endpoint=:8083
             # Volumes can grow while they are in use, so the sidecar need not watch all pods of the cluster.
             - --handle-volume-inuse-error=false
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8083}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3512,7 +3517,8 @@ spec:
             - --kube-api-burst=100
             - --http-endpoint=:8084
             - --extra-create-metadata
-          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+          livenessProbe: {httpGet: {path: /healthz/leader-election, port: 8084}, periodSeconds: 20, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -17,6 +17,7 @@ mod copies;
 mod gitops;
 mod install;
 mod modes;
+mod placement;
 mod rollout;
 mod space;
 

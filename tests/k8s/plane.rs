@@ -119,6 +119,17 @@ impl Api {
         Self(client(kubeconfig).await.unwrap())
     }
 
+    /// A client that takes the status 429 for an answer. The others repeat the request for minutes.
+    pub(crate) async fn without_retries() -> Self {
+        let file = Kubeconfig::read_from(plane().kubeconfig("tests")).unwrap();
+        let options = KubeConfigOptions::default();
+        let mut config = Config::from_custom_kubeconfig(file, &options)
+            .await
+            .unwrap();
+        config.default_retry = false;
+        Self(Client::try_from(config).unwrap())
+    }
+
     /// A client with this bearer token.
     pub(crate) async fn with_token(token: &str) -> Self {
         let text = fs::read_to_string(plane().kubeconfig("tests")).unwrap();

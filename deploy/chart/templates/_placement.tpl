@@ -32,6 +32,8 @@
 only rendered. */}}
 {{- define "zvolt.controller-nodes" -}}
 {{- $tolerations := include "zvolt.controller-tolerations" . | fromJsonArray }}
+{{- /* The taints of a node that is cordoned, down, or still starting. */}}
+{{- $temporary := `^node\.(cloudprovider\.)?kubernetes\.io/|/(agent-not-ready|uninitialized|unregistered)$` }}
 {{- $usually := 0 }}
 {{- $now := 0 }}
 {{- range $node := (lookup "v1" "Node" "" "").items }}
@@ -42,7 +44,7 @@ only rendered. */}}
 {{- end }}
 {{- range dig "spec" "taints" list $node }}
 {{- if not (or (eq .effect "PreferNoSchedule") (include "zvolt.tolerates" (dict "tolerations" $tolerations "taint" .))) }}
-{{- $fits = and $fits (hasPrefix "node.kubernetes.io/" .key) }}
+{{- $fits = and $fits (regexMatch $temporary .key) }}
 {{- $isFree = false }}
 {{- end }}
 {{- end }}

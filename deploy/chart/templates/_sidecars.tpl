@@ -6,9 +6,10 @@ imagePullPolicy: {{ .root.Values.sidecars.pullPolicy }}
 resources: {{ toJson .root.Values.sidecars.resources }}
 {{- end }}
 
-{{/* The liveness probe for a port. On a busy node a sidecar can need minutes to open it, and each restart would begin that anew. */}}
-{{- define "zvolt.sidecar-probe" -}}
-{httpGet: {path: /healthz/leader-election, port: {{ . }}}, initialDelaySeconds: 300, periodSeconds: 20, timeoutSeconds: 5}
+{{/* The probes for a port. On a busy node a sidecar can need minutes to open it. Until then it is not restarted, and Helm waits. */}}
+{{- define "zvolt.sidecar-probes" -}}
+startupProbe: {httpGet: {path: /healthz/leader-election, port: {{ . }}}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 72}
+livenessProbe: {httpGet: {path: /healthz/leader-election, port: {{ . }}}, periodSeconds: 20, timeoutSeconds: 5}
 {{- end }}
 
 {{/* A cluster whose images were imported by hand may reach no registry, so an upgrade and a reinstall keep their names. */}}

@@ -34,6 +34,8 @@ metadata:
   {{- end }}
 spec:
   replicas: {{ $replicas }}
+  # Helm gives up at this deadline, whatever its --timeout. Slow pulls can take longer than the default of ten minutes.
+  progressDeadlineSeconds: 1800
   {{- with int (include "zvolt.min-ready-seconds" $) }}
   minReadySeconds: {{ . }}
   {{- end }}
@@ -76,15 +78,17 @@ spec:
             - weight: 100
               preference:
                 matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}]
+      {{- end }}
+      {{- /* The chart cannot count the nodes that a required affinity leaves. */}}
+      {{- $hasNodes := and (le $replicas (int $nodes.now)) (not (contains "requiredDuringScheduling" (toJson .Values.controller.affinity))) }}
       # With DoNotSchedule, the replica of a drained node does not join the other one. That needs a node for each, or no rollout ends.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
-          whenUnsatisfiable: {{ le $replicas (int $nodes.now) | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          whenUnsatisfiable: {{ $hasNodes | ternary "DoNotSchedule" "ScheduleAnyway" }}
           matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 14 }}
-      {{- end }}
       containers:
         - name: zvolt
           image: {{ include "zvolt.image" (dict "root" . "image" .Values.image) }}
@@ -180,7 +184,7 @@ spec:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- end }}
-          livenessProbe: {{ include "zvolt.sidecar-probe" 8081 }}
+          {{- include "zvolt.sidecar-probes" 8081 | nindent 10 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -190,7 +194,7 @@ spec:
           args:
             {{- toYaml $calls | nindent 12 }}
             - --http-endpoint=:8082
-          livenessProbe: {{ include "zvolt.sidecar-probe" 8082 }}
+          {{- include "zvolt.sidecar-probes" 8082 | nindent 10 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -202,7 +206,7 @@ spec:
             - --http-endpoint=:8083
             # Volumes can grow while they are in use, so the sidecar need not watch all pods of the cluster.
             - --handle-volume-inuse-error=false
-          livenessProbe: {{ include "zvolt.sidecar-probe" 8083 }}
+          {{- include "zvolt.sidecar-probes" 8083 | nindent 10 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -213,7 +217,7 @@ spec:
             {{- toYaml $calls | nindent 12 }}
             - --http-endpoint=:8084
             - --extra-create-metadata
-          livenessProbe: {{ include "zvolt.sidecar-probe" 8084 }}
+          {{- include "zvolt.sidecar-probes" 8084 | nindent 10 }}
           securityContext: {{- include "zvolt.confined" . | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -257,8 +261,8 @@ metadata:
   labels: {{- include "zvolt.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
-  # A replica that is not ready serves nobody, and must not block a drain.
-  unhealthyPodEvictionPolicy: AlwaysAllow
+  # A replica still serves the nodes while one of its sidecars restarts. So it may leave only if another one is ready.
+  unhealthyPodEvictionPolicy: {{ gt $replicas 1 | ternary "IfHealthyBudget" "AlwaysAllow" }}
   selector:
     matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 6 }}
 {{- end }}

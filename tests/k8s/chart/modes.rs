@@ -164,6 +164,17 @@ fn failover_is_off_by_default_and_needs_direct_attach() {
 }
 
 #[test]
+fn the_controller_may_write_the_status_of_pods_only_under_its_policy() {
+    for has_policy in [true, false] {
+        let objects = with(&format!(
+            "attach.mode=direct,attach.failoverAfterSeconds=60,admissionPolicy.enabled={has_policy}"
+        ));
+        let roles = json!(of_kind(&objects, "ClusterRole")).to_string();
+        assert_eq!(roles.contains("pods/status"), has_policy);
+    }
+}
+
+#[test]
 fn one_value_turns_healing_and_failover_on_in_a_rendered_chart() {
     for (values, heals, fails_over) in [
         ("unattended=auto", false, false),

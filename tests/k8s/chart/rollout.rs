@@ -31,6 +31,17 @@ fn every_workload_waits_for_pods_that_stay_ready() {
 }
 
 #[test]
+fn helm_waits_until_each_sidecar_has_started() {
+    let objects = with("attach.mode=direct");
+    let spec = &named(&objects, "Deployment", "zvolt-controller")["spec"];
+    for container in spec["template"]["spec"]["containers"].as_array().unwrap() {
+        assert!(container["startupProbe"].is_object(), "{container}");
+    }
+    // The manual installs with `--timeout 15m`.
+    assert!(spec["progressDeadlineSeconds"].as_u64() > Some(15 * 60));
+}
+
+#[test]
 fn the_probe_of_agents_can_be_moved_or_turned_off() {
     let agent = |values| pod(&with(values), "DaemonSet", AGENT)["spec"]["containers"][0].clone();
     let moved = agent("agent.healthPort=9900");

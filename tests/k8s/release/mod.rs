@@ -10,6 +10,7 @@ pub(crate) mod fixture;
 mod guards;
 mod install;
 mod modes;
+mod placement;
 mod policies;
 mod pools;
 
