@@ -2,8 +2,10 @@
 
 use serde_json::json;
 use zvolt::model::DRIVER_NAME;
+use zvolt::model::workload::{Deletion, PodRef};
+use zvolt::store::kube::KubeStore;
 
-use super::fixture::{PROPAGATION, Release, chart_folder};
+use super::fixture::{PROPAGATION, Release, chart_folder, kubeconfig_of};
 use crate::plane::Api;
 
 /// The values with the fewest rights. `access.rs` tests what the access modes add.
@@ -326,4 +328,38 @@ async fn of_the_status_of_pods_the_controller_may_write_only_the_failure_of_a_jo
             .until_async(&format!("{kind} {phase}"), is_as_expected)
             .await;
     }
+}
+
+/// `zvolt volume failover` does this with its caller's rights.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_deletion_needs_only_the_right_to_delete_pods() {
+    let release = Release::install("only-delete").await;
+    let api = &release.api;
+    let here = release.namespace;
+    let rights = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{here}");
+    let role = json!({"metadata": {"name": "delete"}, "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["delete"]}]});
+    api.send("POST", &format!("{rights}/roles"), &role).await;
+    let binding = json!({
+        "metadata": {"name": "delete"},
+        "roleRef": {"kind": "Role", "name": "delete"},
+        "subjects": [{"kind": "User", "name": release.account("node")}],
+    });
+    api.send("POST", &format!("{rights}/rolebindings"), &binding)
+        .await;
+    PROPAGATION
+        .until_async("the role applies", || {
+            release.may("node", "delete", "pods", here)
+        })
+        .await;
+    let pod = json!({
+        "metadata": {"name": "stuck"},
+        "spec": {"serviceAccountName": "zvolt-node", "nodeName": "off", "containers": [{"name": "a", "image": "a"}]},
+    });
+    let mut created = api.send("POST", &release.core("pods"), &pod).await;
+    let id: PodRef = serde_json::from_value(created["metadata"].take()).unwrap();
+
+    let kubeconfig = kubeconfig_of(&release.token("node").await);
+    let store = KubeStore::open(here, Some(&kubeconfig)).await.unwrap();
+    assert!(store.delete_pod(&id, Deletion::Forced).await.unwrap());
+    assert_eq!(api.get(&release.core("pods")).await["items"], json!([]));
 }

@@ -93,7 +93,11 @@ impl KubeStore {
     /// A Job with a failure policy replaces a pod only when that has ended, which a dead kubelet never reports. So we write the status that
     /// Kubernetes gives to the pods of a node that is out of service.
     async fn fail_pod_of_job(&self, id: &PodRef, path: &str) -> Result<(), Error> {
-        let owner = self.pod(id).await?.and_then(|pod| pod.owner_kind);
+        let owner = match self.pod(id).await {
+            // The caller of a command may only have the right to delete pods.
+            Err(Error::Refused { code: 403, .. }) => None,
+            found => found?.and_then(|pod| pod.owner_kind),
+        };
         if owner.as_deref() != Some("Job.batch") {
             return Ok(());
         }
