@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use zvolt_lab::{BOOT, Vm};
 
-use super::fixture::{Admin, STORAGE, lab};
+use super::fixture::{Admin, RECOVERY, STORAGE, lab};
 use super::writers::Writers;
 use crate::{print_uncaptured, scenarios};
 
@@ -75,22 +75,58 @@ fn slow_pods_write_again_after_a_power_cut_whatever_starts_first() {
     assert!(has_run, "ZVOLT_K8S_SCENARIOS selects no order");
 }
 
+/// Unlike a power cut, this ends the driver's pods, so Kubernetes has to create them again.
+#[test]
+fn slow_pods_write_again_after_all_machines_were_switched_off_at_once() {
+    let admin = Admin::with_zvolt();
+    let mut writers = Writers::start(&admin);
+    writers.note_during(|| {
+        for vm in lab().vms() {
+            // The connection may end before the command's status arrives.
+            drop(vm.run("systemctl poweroff"));
+        }
+        for vm in lab().vms() {
+            RECOVERY.until(&format!("{} is off", vm.name()), || {
+                vm.console_tail(20).contains("Power down")
+            });
+            vm.kill().unwrap();
+        }
+    });
+    admin.cluster.stop_control_plane().unwrap();
+    for part in [Api, Nodes, Storage] {
+        power_on(&admin, part);
+    }
+    admin.cluster.wait_for_nodes().unwrap();
+    writers.check();
+    writers.remove();
+}
+
 /// These are kured's steps. It waits for neither zvolt nor the pods before it goes on to the next node.
 #[test]
 fn slow_each_node_is_drained_and_rebooted_in_turn() {
     let admin = Admin::with_zvolt();
     let mut writers = Writers::start(&admin);
     for vm in lab().vms() {
-        writers.note_confirmed();
         let node = vm.name();
         let begin = Instant::now();
-        admin.ok(&format!(
-            "kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --force --timeout 15m"
-        ));
-        vm.ok("systemd-inhibit --list | grep kubelet")
-            .expect("kubelet delays the shutdown");
+        writers.note_during(|| {
+            admin.ok(&format!(
+                "kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --force --timeout 15m"
+            ));
+        });
+        let shutdowns = format!(
+            "kubectl get events --field-selector reason=Shutdown,involvedObject.name={node} --output name"
+        );
+        let before = admin.ok(&shutdowns);
         vm.reboot().unwrap();
         admin.cluster.wait_for_nodes().unwrap();
+        assert!(
+            admin
+                .ok(&shutdowns)
+                .lines()
+                .any(|event| !before.contains(event)),
+            "the kubelet of {node} has not noticed the shutdown"
+        );
         admin.ok(&format!("kubectl uncordon {node}"));
         print_uncaptured(&format!("{node} is back after {:.0?}", begin.elapsed()));
     }

@@ -1,5 +1,8 @@
 //! Upgrades and reinstalls, while pods write.
 
+use std::fs;
+use std::path::Path;
+
 use serde_json::json;
 use zvolt_lab::earlier;
 use zvolt_lab::wait::accept;
@@ -16,12 +19,29 @@ fn channel_key(admin: &Admin) -> String {
     key
 }
 
+/// On emulated machines, a sidecar can need longer to start than the old chart's probe allows.
+fn allow_a_slow_start(chart: &Path) {
+    let file = chart.join("templates/controller.yaml");
+    let text = fs::read_to_string(&file)
+        .unwrap()
+        .replace(
+            "periodSeconds: 20,",
+            "periodSeconds: 20, initialDelaySeconds: 300,",
+        )
+        .replace(
+            "\n  replicas:",
+            "\n  progressDeadlineSeconds: 1800\n  replicas:",
+        );
+    fs::write(file, text).unwrap();
+}
+
 #[test]
 fn slow_pods_write_throughout_an_upgrade() {
     let admin = Admin::with_pool();
     let cluster = &admin.cluster;
     let folder = chart_of(BUILD);
     let chart = folder.path().join("deploy/chart");
+    allow_a_slow_start(&chart);
     let values = format!("--values {}/examples/first.yaml", chart.display());
     let images = cluster
         .push_driver(&earlier::program(BUILD).unwrap())

@@ -1,9 +1,11 @@
 //! The pods of `writers.yaml`, and what they have confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use zvolt::model::DRIVER_NAME;
 
 use super::fixture::{Admin, RECOVERY, lab};
@@ -53,6 +55,29 @@ impl<'a> Writers<'a> {
         }
     }
 
+    /// Runs something that stops the pods, and notes what they confirm until then.
+    pub(super) fn note_during(&mut self, stop: impl FnOnce()) {
+        let followers = PODS.map(|pod| {
+            let log = NamedTempFile::new().unwrap();
+            let mut follow = self
+                .admin
+                .cluster
+                .shell(&format!("exec kubectl logs --follow {pod}"));
+            (
+                pod,
+                follow.stdout(log.reopen().unwrap()).spawn().unwrap(),
+                log,
+            )
+        });
+        self.note_confirmed();
+        stop();
+        for (pod, mut follower, log) in followers {
+            follower.kill().unwrap();
+            follower.wait().unwrap();
+            self.note(pod, &fs::read_to_string(log).unwrap());
+        }
+    }
+
     /// Waits until each pod confirms another write. Fails if a volume lacks a line that was ever confirmed.
     pub(super) fn check(&mut self) {
         for pod in PODS {
@@ -95,10 +120,12 @@ impl<'a> Writers<'a> {
     pub(super) fn move_each(&mut self) {
         for pod in PODS {
             let node = self.node_of(pod);
-            self.note_confirmed();
-            self.admin.ok(&format!(
-                "kubectl cordon {node}; kubectl delete pod {pod} --timeout 10m"
-            ));
+            let admin = self.admin;
+            self.note_during(|| {
+                admin.ok(&format!(
+                    "kubectl cordon {node}; kubectl delete pod {pod} --timeout 10m"
+                ));
+            });
             self.check();
             self.admin.ok(&format!("kubectl uncordon {node}"));
         }
@@ -122,6 +149,10 @@ impl<'a> Writers<'a> {
             .admin
             .cluster
             .ok(&format!("kubectl logs {pod} --request-timeout 1m"))?;
+        Ok(self.note(pod, &log))
+    }
+
+    fn note(&mut self, pod: &'static str, log: &str) -> usize {
         let confirmed = self.confirmed.entry(pod).or_default();
         let before = confirmed.len();
         confirmed.extend(
@@ -129,6 +160,6 @@ impl<'a> Writers<'a> {
                 .filter(|line| line.starts_with('<') && line.ends_with('>'))
                 .map(str::to_owned),
         );
-        Ok(confirmed.len() - before)
+        confirmed.len() - before
     }
 }

@@ -50,10 +50,9 @@ impl Shell {
         // Cargo and the lab have set these for the test program.
         for (key, _) in env::vars_os() {
             let name = key.to_string_lossy();
-            if ["CARGO_", "ZVOLT_"]
+            if ["CARGO_PKG_", "CARGO_MANIFEST_", "ZVOLT_"]
                 .iter()
                 .any(|prefix| name.starts_with(prefix))
-                && !["CARGO_HOME", "CARGO_INCREMENTAL", "CARGO_TARGET_DIR"].contains(&&*name)
             {
                 shell.env_remove(&key);
             }
