@@ -41,7 +41,7 @@ fn wait_until_connected_only_to(addresses: &[&str]) {
 }
 
 #[test]
-fn outage_nodes_follow_a_host_to_its_new_address() {
+fn rule_17_outage_nodes_follow_a_host_to_its_new_address() {
     let fleet = Fleet::fresh();
     let _restore = RestoreAddresses;
     let host = fleet.vm("storage0");
