@@ -71,7 +71,8 @@ impl Hosts {
         volume
     }
 
-    fn track(&self, host: usize, wanted: &Wanted) -> Copied<'_> {
+    /// A volume that exists on this host, or is about to.
+    pub(crate) fn track(&self, host: usize, wanted: &Wanted) -> Copied<'_> {
         self.ids.borrow_mut().insert(wanted.name.clone());
         Copied {
             hosts: self,

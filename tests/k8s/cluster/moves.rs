@@ -1,5 +1,6 @@
 //! Volumes move to another host while programs write to them.
 
+use serde_json::{Value, json};
 use zvolt::model::volume::copies::MovePhase;
 use zvolt_bench::job::RAW;
 use zvolt_lab::orchestrator::SHARED;
@@ -249,5 +250,49 @@ fn volume_move_is_cancelled_swaps_with_the_replica_or_waits_for_the_detach() {
     volume.assert_gone_from(FIRST);
     volume.unmount_and_detach();
     volume.delete();
+    hosts.assert_clean();
+}
+
+#[test]
+fn a_promoted_volume_gets_a_snapshot_a_limit_and_a_replica_and_moves() {
+    let hosts = start();
+    let ask = |command: &str, field: &str| {
+        let answer = hosts.zvolt(FIRST, &format!("{command} --output json"));
+        let answer: Value = serde_json::from_str(&answer).unwrap();
+        answer.pointer(field).unwrap().as_str().unwrap().to_owned()
+    };
+    hosts.ok(FIRST, "zfs destroy -r tank/old 2>/dev/null; zfs create -V 64M tank/old && udevadm settle && mkfs.ext4 -q /dev/zvol/tank/old");
+    let former = ask(
+        "import tank/old --node-id storage0 --claim shop/db",
+        "/status/volumeHandle",
+    );
+    let objects = Objects::new();
+    let persistent = format!("/api/v1/persistentvolumes/{former}");
+    objects.wait_for(&persistent, "created", |_| Some(()));
+    let imported = hosts.track(FIRST, &small(&former, "ext4"));
+    imported.attach_and_mount();
+    let sum = imported.write(2);
+    imported.unmount_and_detach();
+
+    let handle = ask(&format!("volume promote {former}"), "/volume");
+    let volume = hosts.track(FIRST, &small(&handle, "ext4"));
+    let snapshot = volume.snapshot();
+    volume.attach_and_mount();
+    let writer = volume.start_writer();
+    volume.modify(&[("readIOPS", "50000")]);
+    WAIT.until_ok(hosts.node.vm(), "grep riops=50000 /sys/fs/cgroup/*/io.max");
+    volume.modify(&hosts.replica_parameters());
+    volume.round();
+    volume.move_to(SECOND);
+    volume.finish_writer(volume.assert_writes(writer));
+    volume.unmount_and_detach();
+    volume.assert_has(&sum);
+    volume.assert_restores(&snapshot, &sum);
+
+    volume.delete_snapshot(&snapshot);
+    volume.delete();
+    // No controller manager runs here.
+    objects.patch(&persistent, &json!({"metadata": {"finalizers": null}}));
+    objects.delete(&persistent);
     hosts.assert_clean();
 }

@@ -2,12 +2,13 @@
 
 use serde_json::Value;
 use zvolt_lab::Output;
+use zvolt_lab::earlier::{EarlierDriver, runs_on};
 use zvolt_lab::fleet::STORE;
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 use zvolt_lab::snapshots::ContentSource;
 
 use super::{MIB, destroy, import_as, properties};
-use crate::fleet::{Fleet, TestVolume};
+use crate::fleet::{Fleet, TestVolume, lab};
 use crate::shares;
 
 fn run(volume: &TestVolume<'_>, options: &str) -> Output {
@@ -163,4 +164,64 @@ fn rule_15_a_dataset_is_promoted_once_it_is_unmounted_and_again_after_a_restore_
     assert_eq!(found.unwrap(), "none\t64M\tnone\n");
     assert_is_ordinary(&volume, shares::wanted("pvc-clone"), &sum);
     fleet.assert_clean();
+}
+
+#[test]
+fn upgrade_an_older_agent_promotes_nothing_but_serves_a_promoted_volume() {
+    const PATH: &str = "tank/mixed";
+    let mut fleet = Fleet::fresh();
+    let vm = fleet.vm("storage0");
+    // The commands stay those of this build.
+    let start_older_agent = |fleet: &mut Fleet| {
+        fleet.storage.stop().unwrap();
+        let _earlier = EarlierDriver::install(lab(), "ab42570").unwrap();
+        fleet.start_storage();
+        assert!(runs_on(vm).unwrap());
+    };
+    vm.ok(&format!(
+        "zfs destroy -r {PATH} 2>/dev/null; zfs create -V 64M {PATH} && udevadm settle && mkfs.ext4 -q /dev/zvol/{PATH}"
+    ))
+    .unwrap();
+    let volume = import_as(&fleet, PATH, "ext4");
+    // This sets a property that the older agent does not know.
+    volume.expand(80 * MIB).unwrap();
+
+    let TestVolume { id, fs_type, .. } = volume;
+    start_older_agent(&mut fleet);
+    let volume = TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type,
+    };
+    volume.attach_and_mount("node0");
+    let sum = volume.write("node0");
+    volume.unmount_and_detach("node0");
+    assert_is_refused(&volume, "", "upgrade the agent of storage0 first");
+
+    let TestVolume { id, fs_type, .. } = volume;
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    let empty = vm
+        .ok("zfs list -Ho name -r -t volume tank/csi/block")
+        .unwrap();
+    destroy(vm, empty.trim());
+    let volume = promote(
+        &TestVolume {
+            fleet: &fleet,
+            id,
+            fs_type,
+        },
+        "",
+    );
+
+    let TestVolume { id, fs_type, .. } = volume;
+    start_older_agent(&mut fleet);
+    let volume = TestVolume {
+        fleet: &fleet,
+        id,
+        fs_type,
+    };
+    assert_is_ordinary(&volume, Wanted::named("pvc-clone").fs("ext4"), &sum);
+    fleet.assert_clean();
+    fleet.storage.stop().unwrap();
 }
