@@ -48,6 +48,9 @@ pub fn clean() -> Result<PathBuf> {
 /// Removes the disks of labs that ended with this host, as by a power cut. Their run folders, which name the disks, are mostly
 /// gone after a boot.
 pub fn remove_old_disks(cache: &Path) -> Result<()> {
+    if !cache.exists() {
+        return Ok(());
+    }
     for folder in folders(cache, DISKS)? {
         if is_old(&folder) && !is_locked(&folder) {
             remove_folder(&folder)?;
@@ -226,6 +229,12 @@ mod tests {
         lock.lock_shared().unwrap();
         remove_old_disks(dir.path()).unwrap();
         assert!(!left.exists() && used.exists() && new.exists());
+    }
+
+    #[test]
+    fn a_host_without_a_cache_has_no_old_disks() {
+        let dir = tempfile::tempdir().unwrap();
+        remove_old_disks(&dir.path().join("absent")).unwrap();
     }
 
     #[test]
