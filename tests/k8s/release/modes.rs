@@ -398,6 +398,9 @@ async fn a_rollback_that_drops_the_modes_says_how_to_undo_it() {
         .every_ms(3000)
         .until_async("Helm prints both warnings", warns)
         .await;
+    release.helm("upgrade", &[&chart_folder(), closed]);
+    assert_eq!(release.mode().await, "direct");
+    assert_eq!(release.access_mode().await, "closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
