@@ -8,3 +8,6 @@ appVersion: 0.1.0
 # channel of direct attach rely on that name.
 kubeVersion: ">=1.30.0-0"
 keywords: [csi, storage, zfs, nvme]
+annotations:
+  # Where the images of this chart are. A release sets it to the registry that it pushes them to.
+  zfs.csi.randomvariable.co.uk/registry: localhost

@@ -64,6 +64,28 @@ pub(crate) fn parse(text: &str) -> Vec<Value> {
     all.into_iter().filter(|object| !object.is_null()).collect()
 }
 
+/// Packs the chart as a release to this registry does. Returns a folder, and the chart's file in it.
+pub(crate) fn released_chart(registry: &str) -> (tempfile::TempDir, String) {
+    let folder = tempfile::tempdir().unwrap();
+    let path = format!(
+        "{}:{}",
+        Helm::from_env()
+            .unwrap()
+            .program()
+            .parent()
+            .unwrap()
+            .display(),
+        std::env::var("PATH").unwrap()
+    );
+    let mut script = Command::new(".github/scripts/package-chart");
+    script.arg(folder.path()).arg(registry).env("PATH", path);
+    let output = script.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let version = env!("CARGO_PKG_VERSION");
+    let file = format!("{}/zvolt-{version}.tgz", folder.path().display());
+    (folder, file)
+}
+
 /// A folder whose `deploy/chart` is that of the last release without attach modes.
 pub(crate) fn earlier_chart() -> tempfile::TempDir {
     chart_of("911c8b5")

@@ -51,12 +51,6 @@ app.kubernetes.io/instance: {{ .root.Release.Name }}
 app.kubernetes.io/component: {{ .component }}
 {{- end }}
 
-{{- define "zvolt.image" -}}
-{{- with .image -}}
-{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.root.Chart.AppVersion }}{{ end }}
-{{- end -}}
-{{- end }}
-
 {{/* The security context of containers that need no privileges. */}}
 {{- define "zvolt.confined" -}}
 allowPrivilegeEscalation: false

@@ -8,7 +8,7 @@
   (dict "key" "node.kubernetes.io/not-ready" "effect" "NoExecute" "tolerationSeconds" 15)
   (dict "key" "node.kubernetes.io/unreachable" "effect" "NoExecute" "tolerationSeconds" 15) }}
 {{- /* Images that were imported by hand may be missing on the control plane. */}}
-{{- if not (or (hasPrefix "localhost/" .Values.image.repository) (hasPrefix "localhost/" (include "zvolt.sidecar-repository" .))) }}
+{{- if not (or (hasPrefix "localhost/" (include "zvolt.image" .)) (hasPrefix "localhost/" (include "zvolt.sidecar-repository" .))) }}
 {{- $own = append $own (dict "key" "node-role.kubernetes.io/control-plane" "effect" "NoSchedule") }}
 {{- end }}
 {{- range $own }}

@@ -54,7 +54,7 @@ spec:
       {{- end }}
       containers:
         - name: zvolt
-          image: {{ include "zvolt.image" (dict "root" $ "image" $.Values.image) }}
+          image: {{ include "zvolt.image" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args:
             - agent

@@ -91,7 +91,7 @@ spec:
             matchLabels: {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 14 }}
       containers:
         - name: zvolt
-          image: {{ include "zvolt.image" (dict "root" . "image" .Values.image) }}
+          image: {{ include "zvolt.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - controller

@@ -29,7 +29,7 @@ template:
     tolerations: [{operator: Exists, effect: NoExecute}]
     containers:
       - name: guard
-        image: {{ include "zvolt.image" (dict "root" . "image" .Values.image) }}
+        image: {{ include "zvolt.image" . }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
         args: [guard]
         resources:

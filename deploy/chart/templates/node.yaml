@@ -66,7 +66,7 @@ spec:
       {{- end }}
       containers:
         - name: zvolt
-          image: {{ include "zvolt.image" (dict "root" $ "image" $.Values.nodeImage) }}
+          image: {{ include "zvolt.node-image" $ }}
           imagePullPolicy: {{ $.Values.nodeImage.pullPolicy }}
           args:
             - node

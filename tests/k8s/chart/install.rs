@@ -1,13 +1,12 @@
 //! What a new installation gets from a chart that is only rendered, and from a released one.
 
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::json;
 use zvolt_lab::chart::{self, Helm};
 
 use super::modes::{named, pod, with};
-use super::{objects, of_kind, refusal};
+use super::{objects, of_kind, refusal, released_chart};
 
 #[test]
 fn snapshots_follow_the_apis_that_argo_cd_reports() {
@@ -47,26 +46,10 @@ fn a_toleration_of_the_user_replaces_that_of_the_chart() {
 
 #[test]
 fn a_released_chart_names_the_images_of_its_registry() {
-    let helm = Helm::from_env().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let path = format!(
-        "{}:{}",
-        helm.program().parent().unwrap().display(),
-        std::env::var("PATH").unwrap()
-    );
-    let mut script = Command::new(".github/scripts/package-chart");
-    let output = script
-        .arg(folder.path())
-        .arg("example.com/team")
-        .env("PATH", path)
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    let (_folder, packed) = released_chart("example.com/team");
     let version = env!("CARGO_PKG_VERSION");
-    let packed = folder.path().join(format!("zvolt-{version}.tgz"));
-    let text = helm
-        .run(&["template", "zvolt", packed.to_str().unwrap()])
-        .unwrap();
+    let helm = Helm::from_env().unwrap();
+    let text = helm.run(&["template", "zvolt", &packed]).unwrap();
     for image in ["zvolt", "zvolt-node"] {
         assert!(
             text.contains(&format!("image: example.com/team/{image}:{version}\n")),

@@ -5,7 +5,8 @@ use zvolt::model::DRIVER_NAME;
 use zvolt::model::network::OF_NODES;
 
 use super::define_snapshots;
-use super::fixture::{Release, chart_folder};
+use super::fixture::{Release, chart_folder, helm_in};
+use crate::chart::{chart_of, released_chart};
 
 const VALUES: &str = "--set=dataPolicy.enabled=false,pool=tank";
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
@@ -112,4 +113,35 @@ async fn a_reinstall_keeps_the_registry_of_the_sidecars_and_starts_no_healing() 
         &[&chart_folder(), VALUES, "--set=unattended=true"],
     );
     assert!(reinstall().contains("- --heal\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_chart_keeps_the_names_of_imported_images() {
+    let release = Release::install("imported-images").await;
+    let earlier = chart_of("ab42570");
+    let earlier = format!("{}/deploy/chart", earlier.path().display());
+    let values = "--set=dataPolicy.enabled=false";
+    release.helm("upgrade", &[&earlier, values, "--force-conflicts"]);
+    let (_folder, released) = released_chart("example.com/team");
+    let images_are_in = |registry: &str| {
+        let manifests = helm_in(release.namespace, &["get", "manifest", "zvolt"]).unwrap();
+        ["zvolt", "zvolt-node"]
+            .iter()
+            .all(|name| manifests.contains(&format!("image: {registry}/{name}:")))
+    };
+
+    let notes = release.helm("upgrade", &[&released, values]);
+    assert!(images_are_in("localhost"));
+    release.helm("uninstall", &[]);
+    release.helm("install", &[&released, values]);
+    assert!(images_are_in("localhost"));
+
+    let pulled = [
+        "image.repository=example.com/team/zvolt",
+        "nodeImage.repository=example.com/team/zvolt-node",
+    ];
+    assert!(notes.contains(&pulled.join(" and ")), "{notes}");
+    release.helm("upgrade", &[&released, values, "--set", &pulled.join(",")]);
+    release.helm("upgrade", &[&released, values]);
+    assert!(images_are_in("example.com/team"));
 }
