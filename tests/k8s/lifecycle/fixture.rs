@@ -29,8 +29,16 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
+    /// Switches on what a failed test has left off.
     fn attach() -> Self {
         let cluster = Cluster::attach(lab()).unwrap();
+        cluster.start_control_plane().unwrap();
+        for machine in &Lab::attach().unwrap().state().machines {
+            if machine.pid.is_none() {
+                lab().vm(&machine.spec.name).start().unwrap();
+            }
+        }
+        cluster.wait_for_nodes().unwrap();
         Self { cluster }
     }
 
@@ -59,7 +67,8 @@ impl Admin {
     pub(super) fn with_zvolt() -> Self {
         let admin = Self::attach();
         let is_usable = "helm get values zvolt --namespace zvolt-system | grep -x 'pool: tank'
-            [ -z \"$(kubectl get pvc --output name)\" ]";
+            helm status zvolt --namespace zvolt-system | grep -x 'STATUS: deployed'
+            [ -z \"$(kubectl get pvc,pv,zvoltvol --all-namespaces --output name)\" ]";
         if admin.cluster.ok(is_usable).is_ok() {
             admin.helm("upgrade", "--set pool=tank");
             return admin;
@@ -123,7 +132,7 @@ impl Drop for Admin {
             let seen = self.cluster.ok(
                 "kubectl get nodes,pods,pvc,volumeattachments --all-namespaces --output wide
                 kubectl events --all-namespaces --types Warning | tail -n 40
-                kubectl --namespace zvolt-system logs --selector app.kubernetes.io/name=zvolt --container zvolt --prefix --tail 20",
+                kubectl --namespace zvolt-system logs --selector app.kubernetes.io/name=zvolt --ignore-errors --prefix --tail 40",
             );
             eprintln!("{}", seen.unwrap_or_else(|error| format!("{error:#}")));
         }

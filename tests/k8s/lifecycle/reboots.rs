@@ -1,7 +1,7 @@
 //! Power cuts and planned reboots.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, slice, thread};
 
 use zvolt_lab::{BOOT, Vm};
 
@@ -44,6 +44,46 @@ fn power_on(admin: &Admin, part: Part) {
     machines.iter().for_each(|vm| vm.wait_ready(BOOT).unwrap());
 }
 
+/// Runs something that shuts these machines down, and fails unless their kubelets have noticed it.
+fn shut_down_gracefully(admin: &Admin, machines: &[Vm], shut_down: impl FnOnce()) {
+    let events = |vm: &Vm| {
+        admin.ok(&format!(
+            "kubectl get events --field-selector reason=Shutdown,involvedObject.name={} --output name",
+            vm.name()
+        ))
+    };
+    let before: String = machines.iter().map(events).collect();
+    shut_down();
+    for vm in machines {
+        let has_noticed = events(vm).lines().any(|event| !before.contains(event));
+        assert!(
+            has_noticed,
+            "the kubelet of {} has not noticed the shutdown",
+            vm.name()
+        );
+    }
+}
+
+/// Switches all machines off at once, as a UPS does, and waits until they are off.
+fn power_off_all() {
+    // The console has the messages of earlier boots too.
+    let power_offs = |vm: &Vm| {
+        let console = fs::read(vm.console_log_path()).unwrap();
+        String::from_utf8_lossy(&console)
+            .matches("Power down")
+            .count()
+    };
+    let before: Vec<usize> = lab().vms().iter().map(power_offs).collect();
+    for vm in lab().vms() {
+        // The connection may end before the command's status arrives.
+        drop(vm.run("systemctl poweroff"));
+    }
+    for (vm, before) in lab().vms().iter().zip(before) {
+        RECOVERY.until(&format!("{} is off", vm.name()), || power_offs(vm) > before);
+        vm.kill().unwrap();
+    }
+}
+
 #[test]
 fn slow_pods_write_again_after_a_power_cut_whatever_starts_first() {
     let admin = Admin::with_zvolt();
@@ -80,18 +120,7 @@ fn slow_pods_write_again_after_a_power_cut_whatever_starts_first() {
 fn slow_pods_write_again_after_all_machines_were_switched_off_at_once() {
     let admin = Admin::with_zvolt();
     let mut writers = Writers::start(&admin);
-    writers.note_during(|| {
-        for vm in lab().vms() {
-            // The connection may end before the command's status arrives.
-            drop(vm.run("systemctl poweroff"));
-        }
-        for vm in lab().vms() {
-            RECOVERY.until(&format!("{} is off", vm.name()), || {
-                vm.console_tail(20).contains("Power down")
-            });
-            vm.kill().unwrap();
-        }
-    });
+    writers.note_during(|| shut_down_gracefully(&admin, lab().vms(), power_off_all));
     admin.cluster.stop_control_plane().unwrap();
     for part in [Api, Nodes, Storage] {
         power_on(&admin, part);
@@ -114,19 +143,10 @@ fn slow_each_node_is_drained_and_rebooted_in_turn() {
                 "kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --force --timeout 15m"
             ));
         });
-        let shutdowns = format!(
-            "kubectl get events --field-selector reason=Shutdown,involvedObject.name={node} --output name"
-        );
-        let before = admin.ok(&shutdowns);
-        vm.reboot().unwrap();
-        admin.cluster.wait_for_nodes().unwrap();
-        assert!(
-            admin
-                .ok(&shutdowns)
-                .lines()
-                .any(|event| !before.contains(event)),
-            "the kubelet of {node} has not noticed the shutdown"
-        );
+        shut_down_gracefully(&admin, slice::from_ref(vm), || {
+            vm.reboot().unwrap();
+            admin.cluster.wait_for_nodes().unwrap();
+        });
         admin.ok(&format!("kubectl uncordon {node}"));
         print_uncaptured(&format!("{node} is back after {:.0?}", begin.elapsed()));
     }

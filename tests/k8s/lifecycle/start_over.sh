@@ -1,6 +1,6 @@
 # Removes every object that a test may have left. No driver has to work for that.
 helm uninstall zvolt --namespace zvolt-system --ignore-not-found --cascade foreground
-kubectl delete validatingadmissionpolicybindings,validatingadmissionpolicies,storageclasses,statefulsets --all
+kubectl delete validatingadmissionpolicybindings,validatingadmissionpolicies,storageclasses,statefulsets,daemonsets --all
 # The API server needs a moment to forget a policy.
 sleep 3
 kubectl --namespace kube-system delete deployment snapshot-controller --ignore-not-found

@@ -8,11 +8,14 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use zvolt::model::DRIVER_NAME;
 
-use super::fixture::{Admin, RECOVERY, lab};
+use super::fixture::{Admin, RECOVERY, STORAGE, lab};
 
 const PODS: [&str; 2] = ["writer-0", "writer-1"];
 /// This is less than an upgrade or a reinstall takes, and than the grace period of an NFS server that has restarted.
 const MAX_PAUSE_SECONDS: u64 = 60;
+/// Leaves a fifth of the pool's space.
+const FILL_POOL: &str =
+    "zfs create -u -o reservation=$(($(zfs list -Hpo available tank) * 4 / 5)) tank/other";
 
 pub(super) struct Writers<'a> {
     admin: &'a Admin,
@@ -31,6 +34,7 @@ impl<'a> Writers<'a> {
             "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "shared"},
             "provisioner": DRIVER_NAME, "parameters": parameters,
         });
+        lab().vm(STORAGE).ok(FILL_POOL).unwrap();
         admin.cluster.apply(&class.to_string()).unwrap();
         admin.cluster.apply(include_str!("writers.yaml")).unwrap();
         let mut writers = Self {
@@ -44,6 +48,8 @@ impl<'a> Writers<'a> {
             lab().vms().len().min(2),
             "both are on {nodes:?}"
         );
+        admin.cluster.apply(include_str!("neighbour.yaml")).unwrap();
+        admin.ok("kubectl rollout status daemonset/neighbour --timeout 10m");
         writers
     }
 
@@ -135,6 +141,8 @@ impl<'a> Writers<'a> {
     pub(super) fn remove(self) {
         self.admin.ok("kubectl delete statefulset/writer storageclass/shared; kubectl delete pvc --all --timeout 10m");
         self.admin.assert_no_volumes();
+        self.admin.ok("kubectl delete daemonset/neighbour");
+        lab().vm(STORAGE).ok("zfs destroy tank/other").unwrap();
     }
 
     fn node_of(&self, pod: &str) -> String {

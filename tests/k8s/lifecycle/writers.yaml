@@ -25,6 +25,8 @@ spec:
       containers:
         - name: writer
           image: busybox:1.37
+          # Without a request, a busy node would pause this pod for longer than its volumes do.
+          resources: {requests: {cpu: 100m}}
           command:
             - sh
             - -ec

@@ -144,9 +144,12 @@ impl<'a> Cluster<'a> {
             .map_err(anyhow::Error::msg)
     }
 
-    /// Starts them again, and waits for the API server.
+    /// Starts them again if they are off, and waits for the API server.
     pub fn start_control_plane(&self) -> Result<()> {
-        fs::remove_file(self.folder.join(supervisor::OFF))?;
+        let off = self.folder.join(supervisor::OFF);
+        if off.exists() {
+            fs::remove_file(off)?;
+        }
         self.wait_for_api_server()
     }
 
