@@ -98,6 +98,7 @@ pub fn run(plan: Plan) -> Result<()> {
         .transpose()?;
     fs::DirBuilder::new()
         .mode(0o700)
+        .recursive(true)
         .create(&plan.disk_dir)
         .with_context(|| format!("create {}", plan.disk_dir.display()))?;
     // While they are locked, no other lab removes the disks as old ones.
