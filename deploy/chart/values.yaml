@@ -10,8 +10,8 @@ defaultClass: auto
 # The image for the controller and the agents. It includes the ZFS libraries, mkfs.xfs and e2fsck. A released chart names the images
 # that were published with it. From a checkout, `cargo lab image --push REGISTRY` builds this image and nodeImage.
 image:
-  # The name of the image, without a tag. If empty, it is the published one, or localhost/zvolt in a checkout. An upgrade or a
-  # reinstall with Helm keeps localhost/zvolt.
+  # The name of the image, without a tag. If empty, it is the published one, or localhost/zvolt in a checkout. `helm upgrade`
+  # keeps localhost/zvolt.
   repository: ""
   # If empty, the chart's appVersion.
   tag: ""
@@ -21,7 +21,7 @@ image:
 
 # The image for the nodes. It has the same program, but no ZFS.
 nodeImage:
-  # If empty, zvolt-node in the same default registry.
+  # The same for zvolt-node.
   repository: ""
   tag: ""
   digest: ""

@@ -40,7 +40,8 @@ metadata:
   annotations:
     {{- include "zvolt.keep" . | fromYaml | toYaml | nindent 4 }}
     {{ include "zvolt.driver" . }}/unattended: {{ not (empty (include "zvolt.is-unattended" .)) | quote }}
-    {{ include "zvolt.driver" . }}/image: {{ include "zvolt.image" . | quote }}
+    {{ include "zvolt.driver" . }}/controller-image: {{ include "zvolt.image" . | quote }}
+    {{ include "zvolt.driver" . }}/node-image: {{ include "zvolt.node-image" . | quote }}
     {{ include "zvolt.driver" . }}/sidecars: {{ include "zvolt.sidecar-repository" . | quote }}
   {{- else }}
   annotations: {{ include "zvolt.keep" . }}

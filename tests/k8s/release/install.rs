@@ -123,25 +123,32 @@ async fn a_released_chart_keeps_the_names_of_imported_images() {
     let values = "--set=dataPolicy.enabled=false";
     release.helm("upgrade", &[&earlier, values, "--force-conflicts"]);
     let (_folder, released) = released_chart("example.com/team");
-    let images_are_in = |registry: &str| {
+    let assert_registries = |of_controller: &str, of_nodes: &str| {
         let manifests = helm_in(release.namespace, &["get", "manifest", "zvolt"]).unwrap();
-        ["zvolt", "zvolt-node"]
-            .iter()
-            .all(|name| manifests.contains(&format!("image: {registry}/{name}:")))
+        for image in [
+            format!("{of_controller}/zvolt"),
+            format!("{of_nodes}/zvolt-node"),
+        ] {
+            assert!(manifests.contains(&format!(" image: {image}:")), "{image}");
+        }
     };
 
     let notes = release.helm("upgrade", &[&released, values]);
-    assert!(images_are_in("localhost"));
+    assert_registries("localhost", "localhost");
     release.helm("uninstall", &[]);
     release.helm("install", &[&released, values]);
-    assert!(images_are_in("localhost"));
+    assert_registries("localhost", "localhost");
 
-    let pulled = [
-        "image.repository=example.com/team/zvolt",
-        "nodeImage.repository=example.com/team/zvolt-node",
-    ];
-    assert!(notes.contains(&pulled.join(" and ")), "{notes}");
-    release.helm("upgrade", &[&released, values, "--set", &pulled.join(",")]);
-    release.helm("upgrade", &[&released, values]);
-    assert!(images_are_in("example.com/team"));
+    for (pulled, of_nodes) in [
+        ("image.repository=example.com/team/zvolt", "localhost"),
+        (
+            "nodeImage.repository=example.com/team/zvolt-node",
+            "example.com/team",
+        ),
+    ] {
+        assert!(notes.contains(&format!("set {pulled}.")), "{notes}");
+        release.helm("upgrade", &[&released, values, "--set", pulled]);
+        release.helm("upgrade", &[&released, values]);
+        assert_registries("example.com/team", of_nodes);
+    }
 }
