@@ -21,7 +21,7 @@ image:
 
 # The image for the nodes. It has the same program, but no ZFS.
 nodeImage:
-  # The same for zvolt-node.
+  # The name of the image. If empty, it is chosen like that of `image`, with zvolt-node for zvolt.
   repository: ""
   tag: ""
   digest: ""
