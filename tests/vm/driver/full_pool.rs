@@ -90,6 +90,35 @@ fn fill_and_empty(fleet: &Fleet, base: &str, reserve: &str, while_full: impl Fn(
 }
 
 #[test]
+fn a_pool_is_set_up_once_and_in_few_transaction_groups_for_its_first_volumes() {
+    let fleet = Fleet::fresh();
+    let _pool = Pool::create(1);
+    let create = |name| fleet.create(&Wanted::named(name).size(32 << 20).parameter("pool", "brim"));
+    let volumes = std::thread::scope(|scope| {
+        let threads = ["pvc-a", "pvc-b", "pvc-c"].map(|name| scope.spawn(move || create(name)));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let listed = on_host("zfs list -Hpo createtxg -s createtxg -d 1 brim/csi | tail -n +2");
+    let groups = Vec::from_iter(listed.lines().map(|line| line.parse::<usize>().unwrap()));
+    assert_eq!(groups.len(), 7, "{listed}");
+    // In turn, each dataset would take two groups: one to be created, and one for its properties.
+    assert!(groups[6] - groups[0] < groups.len(), "{listed}");
+    let history = on_host("zpool history -i brim | grep txg:");
+    let (before_volumes, _) = history.split_once("pvc-").unwrap();
+    for change in ["volmode=", "snapdev=", "refreservation=67108864"] {
+        assert_eq!(
+            before_volumes.matches(change).count(),
+            1,
+            "{change} {history}"
+        );
+    }
+    for volume in volumes {
+        volume.delete();
+    }
+    fleet.assert_clean();
+}
+
+#[test]
 fn fault_files_are_deleted_and_keys_are_written_in_a_full_pool() {
     let fleet = Fleet::fresh();
     let _pool = Pool::create(1);

@@ -31,6 +31,7 @@ use self::zfs::zvols;
 use super::access::Access;
 use super::config::{AgentConfig, Roots};
 use super::failure::Failure;
+use super::locks::PoolLocks;
 use super::machine::{HostEvent, HostEventSender, Machine};
 use crate::agent::host::aside::ASIDE;
 use crate::agent::host::properties::property_name;
@@ -55,6 +56,8 @@ pub struct KernelHost {
     host_events: Arc<HostEventSender>,
     /// The bases in which the parent datasets of zvols are known to exist, each with the GUID of its pool.
     parent_datasets: Mutex<HashMap<String, u64>>,
+    /// A base is locked while its parent datasets are checked or created.
+    base_locks: PoolLocks,
     /// A cache of the space that a full GiB takes in a pool, by block size. The key is the pool's GUID and size.
     costs: Mutex<HashMap<(u64, u64), BTreeMap<u64, u64>>>,
     /// For each pool with very many datasets, by its GUID: which of them are reported, and when they were chosen.
@@ -137,6 +140,7 @@ impl KernelHost {
             ),
             host_events,
             parent_datasets: Mutex::default(),
+            base_locks: PoolLocks::default(),
             costs: Mutex::default(),
             reported_datasets: Mutex::default(),
         })

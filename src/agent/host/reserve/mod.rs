@@ -51,15 +51,25 @@ pub(crate) fn lent_bytes(host: &impl Datasets, base: &str) -> Result<u64, Failur
         .fold(0, u64::saturating_add))
 }
 
+/// The size of the working reserve of a base.
+pub(crate) fn size_in(host: &impl Datasets, base: &str) -> Result<u64, Failure> {
+    limit_of(host, &names::container(base)).map(size_for)
+}
+
+/// The empty datasets that a base needs once it is full, if its working reserve has this size.
+pub(crate) fn needed_datasets(base: &str, size: u64) -> Vec<String> {
+    let mut needed = Vec::from(volume_parents(base));
+    needed.push(names::replica_parent(base));
+    needed.extend((!base.contains('/')).then(|| notes_dataset(base)));
+    needed.extend((size > 0).then(|| dataset_of(base)));
+    needed
+}
+
 /// Creates what a base needs once it is full, and raises its reservations as far as there is room. Its container must exist. Blocks.
 pub(crate) fn prepare(host: &impl Datasets, base: &str) -> Result<(), Failure> {
     let is_pool = !base.contains('/');
-    let size = size_for(limit_of(host, &names::container(base))?);
-    let mut needed = Vec::from(volume_parents(base));
-    needed.push(names::replica_parent(base));
-    needed.extend(is_pool.then(|| notes_dataset(base)));
-    needed.extend((size > 0).then(|| dataset_of(base)));
-    for dataset in needed {
+    let size = size_in(host, base)?;
+    for dataset in needed_datasets(base, size) {
         if host.dataset(&dataset)?.is_none() {
             host.act_on_dataset(&DatasetAct::CreateEmpty { dataset }, clock::now())?;
         }

@@ -1,12 +1,16 @@
 //! Creates datasets, and the parent datasets that they inherit from.
 
-use std::time::Instant;
+use std::collections::BTreeSet;
+use std::panic::resume_unwind;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use zvolt_kernel::mount;
 use zvolt_kernel::zfs::{self, FilesystemSpec, ZvolSpec};
 
 use super::zvols::DEVICE_TIMEOUT;
 use super::{format, mount_dataset, write_user_properties};
+use crate::agent::host::access::dataset_of;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::real::keys::job::NewDataset;
@@ -20,6 +24,9 @@ use crate::ops::Locked as _;
 /// Tells tools that snapshot whole pools to skip volumes, because a foreign snapshot keeps a deleted volume around. An administrator who
 /// wants such snapshots can set another value.
 const NO_AUTO_SNAPSHOTS: (&str, &str) = ("com.sun:auto-snapshot", "false");
+
+/// How long a volume waits while another one sets up their base.
+const SETUP_LIMIT: Duration = Duration::from_secs(30);
 
 impl KernelHost {
     pub(super) fn create(
@@ -89,10 +96,24 @@ impl KernelHost {
     /// Creates a parent dataset of volumes if it is missing, and sets the `inherited` properties on it. Also sets `readonly=off` and
     /// disables automatic snapshots, unless an administrator has set those properties on the parent itself.
     fn ensure_parent(&self, parent: &str, inherited: &[(&str, &str)]) -> Result<(), Failure> {
+        let base = names::base_of(parent);
+        // Otherwise each volume of a burst would repeat this work, or take the space before the reserve has it.
+        let lock = self.base_locks.lock(base, Instant::now() + SETUP_LIMIT);
+        let _lock = lock.map_err(|_| {
+            let message = format!(
+                "zvolt's own datasets in {base} wait for the disks: see zpool status {}",
+                pool_of(base)
+            );
+            Failure::transient(reason::BUSY, message)
+        })?;
         let found = match self.zfs.properties_and_sources(parent) {
             Err(zfs::Error::NotFound { .. }) => {
+                // The volume does not need them all. The next call reports those that it does need.
+                if let Err(error) = self.create_own_datasets(base) {
+                    tracing::debug!(%error, parent, "not all of zvolt's datasets were created");
+                }
                 self.create_parent(parent).map_err(zfs_failure)?;
-                self.prepare_for_full_pool(names::base_of(parent));
+                self.prepare_for_full_pool(base);
                 self.zfs.properties_and_sources(parent)
             }
             found => found,
@@ -104,11 +125,30 @@ impl KernelHost {
         let defaults = [NO_AUTO_SNAPSHOTS, ("readonly", "off")];
         let is_unset = |(property, _): &&(&str, &str)| !found.own.contains_key(*property);
         let wrong = inherited.iter().filter(differs);
-        for (property, value) in wrong.chain(defaults.iter().filter(is_unset)) {
-            let set = self.zfs.set_property(parent, property, value);
-            set.map_err(zfs_failure)?;
+        let wrong = Vec::from_iter(wrong.chain(defaults.iter().filter(is_unset)));
+        at_once(&wrong, |(property, value)| {
+            self.zfs.set_property(parent, property, value)
+        })
+        .map_err(zfs_failure)
+    }
+
+    /// Creates all of zvolt's own datasets that the first volume of a base waits for.
+    fn create_own_datasets(&self, base: &str) -> Result<(), Failure> {
+        let pool = pool_of(base);
+        self.create_containers(base).map_err(zfs_failure)?;
+        let for_keys = self.access.settings.mode.map(|_| dataset_of(pool));
+        let mut datasets = Vec::from_iter(for_keys.clone());
+        for base in BTreeSet::from([pool, base]) {
+            datasets.extend(reserve::needed_datasets(
+                base,
+                reserve::size_in(self, base)?,
+            ));
         }
-        Ok(())
+        let create = |dataset: &String| match for_keys.as_ref() == Some(dataset) {
+            true => access::file::create_dataset(&self.zfs, pool),
+            false => self.create_empty(dataset),
+        };
+        at_once(&datasets, create).map_err(zfs_failure)
     }
 
     /// Does not wait for the next report, because the first volume may take all the space.
@@ -123,27 +163,30 @@ impl KernelHost {
     /// missing.
     pub(super) fn create_parent(&self, parent: &str) -> Result<(), zfs::Error> {
         let base = names::base_of(parent);
-        // The pool's own container comes first, even for another base: it records which cluster and which host the volumes belong to.
-        let mut datasets = vec![
-            names::container(pool_of(base)),
-            names::container(base),
-            parent.to_owned(),
-        ];
-        datasets.dedup();
-        for dataset in datasets {
-            // Look first: if the key of a dataset is not loaded, ZFS refuses to create a child even if that exists already.
-            if self.zfs.exists(&dataset)? {
-                continue;
-            }
-            match self.zfs.create_parent_filesystem(&dataset) {
-                Err(zfs::Error::Exists { .. }) => {}
-                created => created?,
-            }
-        }
+        self.create_containers(base)?;
+        self.create_empty(parent)?;
         // Reserve the room for the keys of nodes now, because the first volume may take all the rest.
         match self.access.settings.mode.is_some() {
             true => access::file::create_dataset(&self.zfs, pool_of(base)),
             false => Ok(()),
+        }
+    }
+
+    /// The pool's own container comes first, even for another base: it records which cluster and which host the volumes belong to.
+    fn create_containers(&self, base: &str) -> Result<(), zfs::Error> {
+        self.create_empty(&names::container(pool_of(base)))?;
+        self.create_empty(&names::container(base))
+    }
+
+    /// Creates a filesystem that is never mounted, unless it exists.
+    pub(super) fn create_empty(&self, dataset: &str) -> Result<(), zfs::Error> {
+        // Look first: if the key of a dataset is not loaded, ZFS refuses to create a child even if that exists already.
+        if self.zfs.exists(dataset)? {
+            return Ok(());
+        }
+        match self.zfs.create_parent_filesystem(dataset) {
+            Err(zfs::Error::Exists { .. }) => Ok(()),
+            created => created,
         }
     }
 
@@ -225,4 +268,25 @@ impl KernelHost {
             .reservation_for(pool, volsize, block)
             .map_err(zfs_failure)
     }
+}
+
+/// Makes a change for each item, all at the same time, so that they share their transaction groups. Returns the first error.
+fn at_once<T: Sync>(
+    items: &[T],
+    change: impl Fn(&T) -> Result<(), zfs::Error> + Sync,
+) -> Result<(), zfs::Error> {
+    thread::scope(|scope| {
+        let spawn = |item| {
+            let change = &change;
+            thread::Builder::new().spawn_scoped(scope, move || change(item))
+        };
+        let threads = Vec::from_iter(items.iter().map(spawn));
+        threads
+            .into_iter()
+            .zip(items)
+            .try_for_each(|(thread, item)| match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                Err(_) => change(item),
+            })
+    })
 }

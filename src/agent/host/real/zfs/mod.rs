@@ -175,11 +175,7 @@ impl Datasets for KernelHost {
             DatasetAct::CreateFilesystem { spec, key } => {
                 self.create_filesystem(spec, key.as_deref(), deadline)
             }
-            DatasetAct::CreateEmpty { dataset } => match self.zfs.create_parent_filesystem(dataset)
-            {
-                Err(zfs::Error::Exists { .. }) => Ok(()),
-                created => created.map_err(zfs_failure),
-            },
+            DatasetAct::CreateEmpty { dataset } => self.create_empty(dataset).map_err(zfs_failure),
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline),
             DatasetAct::SetRoot { dataset, root } => {
                 let tree = mount_dataset(dataset)?;
