@@ -116,6 +116,9 @@ pub mod reason {
         /// A storage host with data was cordoned, so it may be about to be [rebooted or removed](maintenance.md#automatic-reboots-and-removals).
         HOST_CORDONED = "StorageHostCordoned", on "Node",
             remedy "nothing for a reboot; before a removal, run `zvolt host drain`";
+        /// The [guard](maintenance.md#automatic-reboots-and-removals) of a storage host with data cannot be created.
+        HOST_UNGUARDED = "StorageHostUnguarded", on "Node",
+            remedy "exempt the pods `zvolt-guard-…` from the quota, policy or webhook that refuses or changes them";
         /// A pool is not imported any more.
         POOL_MISSING = "PoolMissing", on "StorageNode",
             remedy "import it: `zpool import`";
@@ -449,12 +452,24 @@ pub fn host_cordoned(node: &str, uid: &str, namespace: &str) -> Event {
     let note = format!(
         "its pools hold volumes, whose pods wait while it is down. Before you remove it, run zvolt host drain {node} --namespace {namespace}"
     );
+    guard_warning(node, uid, reason::HOST_CORDONED, note)
+}
+
+/// The Event for a Node whose guard the API server has refused.
+pub fn host_unguarded(node: &str, uid: &str, refusal: &str) -> Event {
+    let note = format!(
+        "its pools hold volumes, but the pod that keeps autoscalers and Cluster API from removing it was refused: {refusal}"
+    );
+    guard_warning(node, uid, reason::HOST_UNGUARDED, note)
+}
+
+fn guard_warning(node: &str, uid: &str, reason: &str, note: String) -> Event {
     let subject = Subject {
         kind: Kind::Node,
         name: node.to_owned(),
         uid: uid.to_owned(),
     };
-    Event::warning("Guard", reason::HOST_CORDONED, note, subject)
+    Event::warning("Guard", reason, note, subject)
 }
 
 /// The Event for a pod that waits for a volume, with direct attach.

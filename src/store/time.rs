@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::civil::{DateTime, datetime};
 
+use crate::model::object::Metadata;
 use crate::ops::clock;
 
 // We do not use `jiff::Timestamp`, because its range ends a day before the last date that RFC 3339 allows.
@@ -34,6 +35,20 @@ pub fn seconds(text: &str) -> Option<i64> {
 
 fn in_utc(moment: SystemTime) -> DateTime {
     EPOCH.saturating_add(moment.duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+/// By how many seconds the clocks of a controller and the store may differ.
+const CLOCK_SKEW: u64 = 300;
+
+/// Whether this is the very object that CreateVolume has written. A backup tool keeps its annotations, but creates it later.
+pub(crate) fn is_as_requested(metadata: &Metadata) -> bool {
+    let requested = metadata
+        .annotations
+        .requested_at
+        .as_deref()
+        .and_then(seconds);
+    let times = requested.zip(seconds(&metadata.creation_timestamp));
+    times.is_some_and(|(requested, created)| requested.abs_diff(created) <= CLOCK_SKEW)
 }
 
 #[cfg(test)]

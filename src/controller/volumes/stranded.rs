@@ -16,21 +16,6 @@ use crate::model::forgotten::Forgettable as _;
 use crate::model::volume::{FINALIZER, State, Volume};
 use crate::store::{self, Objects, Store, time};
 
-/// By how many seconds the clocks of a controller and the store may differ.
-const CLOCK_SKEW: u64 = 300;
-
-/// Whether this is the very object that CreateVolume has written. A backup tool keeps its annotations, but creates it later.
-fn is_as_requested(volume: &Volume) -> bool {
-    let metadata = &volume.metadata;
-    let requested = metadata
-        .annotations
-        .requested_at
-        .as_deref()
-        .and_then(time::seconds);
-    let times = requested.zip(time::seconds(&metadata.creation_timestamp));
-    times.is_some_and(|(requested, created)| requested.abs_diff(created) <= CLOCK_SKEW)
-}
-
 /// Whether the volume was never Ready, and can be placed in another pool. A copy has to stay with its source.
 fn is_empty_and_movable(volume: &Volume) -> bool {
     let spec = &volume.spec;
@@ -46,7 +31,8 @@ impl<S: Store> Controller<S> {
     /// Whether the volume is waiting for a host that is down, and may be withdrawn. If it is already being deleted, any controller may
     /// finish the withdrawal.
     pub fn is_stranded(&self, volume: &Volume) -> bool {
-        let is_waiting = volume.status.state == State::Pending && is_as_requested(volume);
+        let is_waiting =
+            volume.status.state == State::Pending && time::is_as_requested(&volume.metadata);
         is_empty_and_movable(volume)
             && (is_waiting || volume.is_deleting())
             && self.agents().is_down(&volume.spec.owner_node)

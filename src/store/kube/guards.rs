@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http::Method;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep_until};
@@ -15,12 +16,14 @@ use crate::model::forgotten::Forgettable;
 use crate::model::guards::{Guard, State, Step, plan};
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
-use crate::store::{Error, Mirrored, Store as _};
+use crate::store::{Error, Mirrored, Store as _, time};
 
 /// The pause after a write. A kubelet that shuts down rejects each new pod at once.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The pause after a failed write.
 const RETRY: Duration = Duration::from_secs(15);
+/// The status codes with which the API server only asks for another try.
+const OVERLOADED: [u16; 2] = [429, 503];
 /// The annotation with the version of a guard's template.
 const VERSION: &str = "zfs.csi.randomvariable.co.uk/template";
 
@@ -77,6 +80,15 @@ impl Mirrors {
         })
     }
 
+    /// The UID of a Node, unless it has a guard. An outdated one protects it too.
+    fn uid_if_unguarded(&self, node: &str) -> Option<String> {
+        let protects = |guard: &Guard| guard.node == node && guard.state == State::Active;
+        if self.guards.borrow().as_ref()?.values().any(protects) {
+            return None;
+        }
+        self.nodes.borrow().as_ref()?.get(node).cloned()
+    }
+
     /// Ends with the first change after this call.
     fn changed(&self) -> impl Future<Output = ()> + use<> {
         let mut template = self.template.subscribe();
@@ -117,7 +129,7 @@ impl KubeStore {
             self.mirror(&guards, Detail::Whole, guard_of, &all.guards),
             self.mirror_node_uids(&all.nodes),
             self.mirror(cordoned, Detail::Metadata, uid_of, &all.cordoned),
-            self.mirror(&volumes, Detail::Whole, hosts_of::<Volume>, &all.volumes),
+            self.mirror(&volumes, Detail::Whole, hosts_of_volume, &all.volumes),
             self.mirror(
                 &snapshots,
                 Detail::Whole,
@@ -152,6 +164,13 @@ impl KubeStore {
                     Err(error) => {
                         tracing::warn!(%error, ?step, "the guard of a storage host was not written: this is tried again");
                         pause = RETRY;
+                        if let Step::Create { node, .. } = step
+                            && let Error::Refused { code, message, .. } = &error
+                            && !OVERLOADED.contains(code)
+                            && let Some(uid) = mirrors.uid_if_unguarded(node)
+                        {
+                            self.publish_event(event::host_unguarded(node, &uid, message));
+                        }
                     }
                 }
             }
@@ -217,6 +236,16 @@ fn guard_of(pod: &Value) -> Guard {
     }
 }
 
+/// A volume has no data while it is being created. A guard that started then would only slow down the first volume of its host.
+fn hosts_of_volume(object: &Value) -> Vec<String> {
+    let is_new =
+        |volume: Volume| time::is_as_requested(&volume.metadata) && !volume.metadata.had_data();
+    match object["status"]["wasReady"] != true && Volume::deserialize(object).is_ok_and(is_new) {
+        true => Vec::new(),
+        false => hosts_of::<Volume>(object),
+    }
+}
+
 /// The hosts on which an object has data. It counts even if this version cannot parse it.
 fn hosts_of<T: Forgettable>(object: &Value) -> Vec<String> {
     let has_mark =
@@ -233,6 +262,29 @@ mod tests {
     use super::*;
     use crate::model::volume::copies::CopyStatus;
     use crate::store::conformance::volume;
+
+    #[test]
+    fn a_volume_counts_unless_it_is_known_to_be_new() {
+        let counts = |change: fn(&mut Volume)| {
+            let mut volume = volume("v");
+            volume.metadata.creation_timestamp = "2026-01-01T00:00:01Z".into();
+            volume.metadata.annotations.requested_at = Some("2026-01-01T00:00:00Z".into());
+            change(&mut volume);
+            !hosts_of_volume(&json!(volume)).is_empty()
+        };
+        assert!(!counts(|_| ()));
+        assert!(counts(|ready| ready.status.was_ready = true));
+        assert!(counts(|adopted| adopted
+            .metadata
+            .annotations
+            .requested_at = None));
+        assert!(counts(
+            |marked| marked.metadata.annotations.had_data = Some("7".into())
+        ));
+        assert!(counts(
+            |restored| restored.metadata.creation_timestamp = "2026-01-02T00:00:00Z".into()
+        ));
+    }
 
     #[test]
     fn a_forgotten_volume_has_data_only_where_its_copies_are() {

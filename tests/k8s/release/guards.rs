@@ -7,6 +7,12 @@ use super::fixture::{PROPAGATION, Release, chart_folder, kubeconfig_of};
 use crate::plane::Api;
 
 impl Release {
+    async fn wait_for_event(&self, reason: &str, text: &str) {
+        let events = format!("/api/v1/events?fieldSelector=reason={reason}");
+        let is_told = || async { self.api.get(&events).await.to_string().contains(text) };
+        PROPAGATION.until_async(reason, is_told).await;
+    }
+
     /// Waits until exactly these pods are not terminating.
     async fn wait_for_guards(&self, expected: &[&str]) {
         let look = || async {
@@ -46,6 +52,14 @@ async fn a_host_has_a_guard_through_a_drain_and_an_upgrade_until_its_last_volume
     }
     release.volume("data", "used").await;
     release.volume("other", "beside-the-cluster").await;
+    let quota = release.core("resourcequotas/no-pods");
+    let none = json!({"pods": "0"});
+    let object = json!({"metadata": {"name": "no-pods"}, "spec": {"hard": none}});
+    api.send("POST", &release.core("resourcequotas"), &object)
+        .await;
+    // This cluster has no controller manager to write that.
+    let status = json!({"status": {"hard": none, "used": none}});
+    api.send("PATCH", &format!("{quota}/status"), &status).await;
     let kubeconfig = kubeconfig_of(&release.token("controller").await);
     for name in ["first", "second"] {
         let store = KubeStore::open(release.namespace, Some(&kubeconfig))
@@ -54,6 +68,10 @@ async fn a_host_has_a_guard_through_a_drain_and_an_upgrade_until_its_last_volume
             .with_events(Reporter::controller(name.into()));
         tokio::spawn(async move { store.guard_hosts("zvolt-guard").await });
     }
+    release
+        .wait_for_event("StorageHostUnguarded", "exceeded quota: no-pods")
+        .await;
+    release.delete(&quota).await;
     release.wait_for_guards(&["zvolt-guard-used-0"]).await;
 
     api.send(
@@ -70,15 +88,8 @@ async fn a_host_has_a_guard_through_a_drain_and_an_upgrade_until_its_last_volume
     )
     .await;
     release.wait_for_guards(&["zvolt-guard-used-1"]).await;
-    let events = "/api/v1/events?fieldSelector=reason=StorageHostCordoned";
-    let is_told = || async {
-        api.get(events)
-            .await
-            .to_string()
-            .contains("zvolt host drain used")
-    };
-    PROPAGATION
-        .until_async("the Node has an Event", is_told)
+    release
+        .wait_for_event("StorageHostCordoned", "zvolt host drain used")
         .await;
 
     release.helm(
