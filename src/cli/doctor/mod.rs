@@ -50,6 +50,9 @@ pub(super) struct Options {
     /// Another TCP port that this machine must reach; can be given several times
     #[arg(long = "port", value_name = "ADDR:PORT", value_delimiter = ',', value_parser = parse_portal)]
     ports: Vec<SocketAddr>,
+    /// Like --port, but nothing has to listen there yet, so a refused connection passes
+    #[arg(long = "idle-port", value_name = "ADDR:PORT", value_delimiter = ',', value_parser = parse_portal)]
+    idle_ports: Vec<SocketAddr>,
     /// Also check that the pools are built for production: redundant, with a fast log, and apart from the operating system
     #[arg(long)]
     production: bool,
@@ -90,12 +93,7 @@ pub(super) fn run(options: &Options) -> Result<Exit> {
     let channel = options.socket.channel(&machine.kubelet_dir);
     findings.extend(channel.as_ref().and_then(channel::finding));
     findings.extend(probes.iter().filter_map(portals::PortalProbe::finding));
-    let ports = portals::probe_all(&options.ports);
-    findings.extend(
-        ports
-            .iter()
-            .filter_map(portals::PortalProbe::finding_of_port),
-    );
+    findings.extend(portals::check_ports(&options.ports, &options.idle_ports));
     let access = access::check(&machine, &roles);
     findings.extend(access.warnings);
     let mut notes = access.notes;

@@ -55,6 +55,18 @@ pub(super) fn probe_all(portals: &[SocketAddr]) -> Vec<PortalProbe> {
     })
 }
 
+/// Tries ports that are not portals. An `idle` one may refuse the connection, which shows that no firewall has dropped it.
+pub(super) fn check_ports(listening: &[SocketAddr], idle: &[SocketAddr]) -> Vec<Finding> {
+    let mut probes = probe_all(&[listening, idle].concat());
+    probes.retain(|probe| {
+        listening.contains(&probe.portal) || probe.connect != Err(ErrorKind::ConnectionRefused)
+    });
+    probes
+        .iter()
+        .filter_map(PortalProbe::finding_of_port)
+        .collect()
+}
+
 impl PortalProbe {
     fn run(portal: SocketAddr) -> Self {
         let route = net::route(portal);
@@ -137,7 +149,7 @@ impl PortalProbe {
     }
 
     /// The same for a port that is not a portal.
-    pub(super) fn finding_of_port(&self) -> Option<Finding> {
+    fn finding_of_port(&self) -> Option<Finding> {
         let error = self.connect.err()?;
         let port = self.portal.port();
         Some(Finding::fault(
@@ -235,5 +247,7 @@ mod tests {
         assert_eq!(probes[0].reachable().unwrap().interface, "lo");
         assert_eq!(probes[1].finding().unwrap().check, "portal.refused");
         assert!(probes[1].reachable().is_none());
+        assert_eq!(check_ports(&[open], &[closed]), []);
+        assert_eq!(check_ports(&[closed], &[open]).len(), 1);
     }
 }

@@ -10,10 +10,11 @@ use super::objects::{
     Claim, DriverPod, Id, Node, PersistentVolume, Pod, Role, Warning, seconds, text,
 };
 use crate::model::object::Object;
+use crate::model::parameters::Parameters;
 use crate::model::pool::Pool;
 use crate::model::snapshot::Snapshot;
 use crate::model::storage_node::StorageNode;
-use crate::model::volume::Volume;
+use crate::model::volume::{Volume, VolumeType};
 use crate::model::volume_import::VolumeImport;
 use crate::model::{DRIVER_NAME, names};
 use crate::store::agents::LEASE_DURATION;
@@ -43,8 +44,8 @@ pub(super) struct Cluster {
     /// Why the objects of a kind could not be read.
     pub(super) gaps: BTreeMap<Kind, String>,
     pub(super) unreadable: Vec<Unreadable>,
-    /// The names of zvolt's StorageClasses.
-    classes: BTreeSet<String>,
+    /// zvolt's StorageClasses, by name.
+    pub(super) classes: BTreeMap<String, Parameters>,
     /// When each agent last renewed its Lease, by the name of the Lease.
     renewals: BTreeMap<String, i64>,
     /// The names of the PersistentVolumes by their handles.
@@ -145,7 +146,7 @@ impl Cluster {
             unreadable,
             classes: all(lists::CLASSES)
                 .filter(|class| class["provisioner"] == DRIVER_NAME)
-                .map(name_of)
+                .map(|class| (name_of(class), parameters_of(class)))
                 .collect(),
             renewals: all(lists::LEASES).filter_map(renewal).collect(),
             users,
@@ -205,7 +206,7 @@ impl Cluster {
     /// Whether a claim has a volume of zvolt, or is to get one.
     pub(super) fn is_own_claim(&self, id: &Id) -> bool {
         self.claims.get(id).is_some_and(|claim| {
-            let is_of_class = claim.is_requested || self.classes.contains(&claim.class);
+            let is_of_class = claim.is_requested || self.classes.contains_key(&claim.class);
             self.handle_of(claim).is_some() || is_of_class && claim.phase != "Bound"
         })
     }
@@ -257,4 +258,10 @@ impl Cluster {
     pub(super) fn is_silent(&self, node: &str) -> bool {
         self.nodes.get(node).is_some_and(|node| node.is_silent)
     }
+}
+
+/// The valid parameters of a StorageClass. `zvolt check` reports the others.
+fn parameters_of(class: &Value) -> Parameters {
+    let given = serde_json::from_value(class["parameters"].clone()).unwrap_or_default();
+    Parameters::read(&given, VolumeType::Block).0
 }

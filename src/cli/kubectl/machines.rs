@@ -64,6 +64,8 @@ impl Task<'_> {
         if self == Self::Production {
             let ports = ports::others_for(cluster, pod).into_iter();
             words.extend(ports.map(|port| format!("--port={port}")));
+            let idle = ports::idle_for(cluster, pod).into_iter();
+            words.extend(idle.map(|port| format!("--idle-port={port}")));
         }
         words
     }

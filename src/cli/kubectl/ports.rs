@@ -7,7 +7,9 @@ use zvolt_kernel::nfsd;
 
 use super::cluster::Cluster;
 use super::objects::{DriverPod, Role};
+use crate::model::names;
 use crate::model::storage_node::{ENCRYPTED_PORT, StorageNode};
+use crate::model::volume::VolumeType;
 
 /// The portals that a node must reach, even if it has not used them yet: the first one of each storage host in its network domain. A pool
 /// with an address of its own is not reached through them.
@@ -36,6 +38,29 @@ pub(super) fn others_for(cluster: &Cluster, pod: &DriverPod) -> BTreeSet<SocketA
         }
     }
     &all - &BTreeSet::from_iter(portals_for(cluster, pod))
+}
+
+/// The NFS ports that a node will need for the volumes of some class. A host starts its server only for its first one.
+pub(super) fn idle_for(cluster: &Cluster, pod: &DriverPod) -> BTreeSet<SocketAddr> {
+    let classes = cluster.classes.values();
+    let shared = classes
+        .filter(|class| pod.role == Role::Node && class.volume_type == VolumeType::Filesystem);
+    let pools = BTreeSet::from_iter(
+        shared
+            .flat_map(|class| &class.pools)
+            .map(|base| names::pool_of(base)),
+    );
+    let all: BTreeSet<_> = hosts_for(cluster, pod)
+        .filter(|host| {
+            host.status
+                .pools
+                .iter()
+                .any(|pool| pools.contains(&*pool.name))
+        })
+        .flat_map(|host| addresses_of(host, cluster.driver_pod(Role::Agent, &host.spec.node_name)))
+        .map(|address| SocketAddr::new(address, nfsd::PORT))
+        .collect();
+    &all - &others_for(cluster, pod)
 }
 
 fn hosts_for<'a>(

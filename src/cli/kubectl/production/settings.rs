@@ -5,20 +5,18 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::cli::kubectl::cluster::Cluster;
-use crate::cli::kubectl::lists::{CLASSES, DAEMON_SETS, Lists};
+use crate::cli::kubectl::lists::{DAEMON_SETS, Lists};
 use crate::cli::kubectl::objects::{Role, items, text};
 use crate::cli::kubectl::problems::{Problem, fault};
 use crate::model::DRIVER_NAME;
 use crate::model::host_access::AccessLevel;
-use crate::model::parameters::Parameters;
-use crate::model::volume::VolumeType;
 
 pub(in crate::cli::kubectl) fn find(cluster: &Cluster, lists: &Lists) -> Vec<Problem> {
     let parts = [
         hosts(cluster),
         controller(cluster),
         labels(lists),
-        classes(lists),
+        classes(cluster),
         volumes(cluster),
     ];
     parts.into_iter().flatten().map(Problem::warning).collect()
@@ -82,7 +80,7 @@ fn controller(cluster: &Cluster) -> Vec<Problem> {
             nodes.len() == 1 && cluster.nodes.len() > 1,
             "OneNode",
             "it runs on one node only, so no pod gets a volume for a while if that node dies. Upgrade the chart with \
-             controller.replicas set to auto, and let a second node run it",
+             controller.replicas set to 2, and let a second node run it",
         ),
         (
             pods.iter().any(|pod| !pod.has_switch("--heal")),
@@ -129,20 +127,12 @@ fn labels(lists: &Lists) -> Vec<Problem> {
     .collect()
 }
 
-fn classes(lists: &Lists) -> Vec<Problem> {
+fn classes(cluster: &Cluster) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for class in lists
-        .of(CLASSES)
-        .iter()
-        .filter(|class| class["provisioner"] == DRIVER_NAME)
-    {
-        let name = text(class, "/metadata/name");
-        let given = serde_json::from_value(class["parameters"].clone()).unwrap_or_default();
-        // `zvolt check` judges the rest of a class.
-        let (parameters, _) = Parameters::read(&given, VolumeType::Block);
+    for (name, parameters) in &cluster.classes {
         if parameters.tuning.sync == "disabled" {
             let message = "its volumes lose confirmed writes in a power cut. Create it again without the parameter sync";
-            problems.push(fault("class", &name, "SyncDisabled", message));
+            problems.push(fault("class", name, "SyncDisabled", message));
         }
         if parameters
             .sharing
@@ -151,7 +141,7 @@ fn classes(lists: &Lists) -> Vec<Problem> {
             .any(|network| network.ends_with("/0"))
         {
             let message = "its nfsExportCIDRs include every address. On closed hosts, create it again without that parameter";
-            problems.push(fault("class", &name, "AllNetworks", message));
+            problems.push(fault("class", name, "AllNetworks", message));
         }
     }
     problems

@@ -147,3 +147,21 @@ fn a_node_tries_the_ports_that_the_options_of_an_agent_open() {
         );
     }
 }
+
+#[test]
+fn a_node_tries_the_nfs_port_before_the_first_shared_volume() {
+    for (parameters, expected) in [
+        (json!({"pool": "tank"}), None),
+        (json!({"pool": "other", "type": "filesystem"}), None),
+        (
+            json!({"pool": "tank/k8s", "type": "filesystem"}),
+            Some(2049),
+        ),
+    ] {
+        let mut scene = Scene::new();
+        scene.get(lists::CLASSES, "zvolt")["parameters"] = parameters;
+        let cluster = scene.cluster();
+        let tried = ports::idle_for(&cluster, cluster.driver_pod(Role::Node, "node0").unwrap());
+        assert_eq!(tried.first().map(|address| address.port()), expected);
+    }
+}
