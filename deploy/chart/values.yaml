@@ -116,7 +116,7 @@ controller:
   # The chart adds tolerations of 15 s for a dead node, and one for the control plane if all images come from registries. Your own
   # tolerations of those taints replace them.
   tolerations: []
-  # If empty, the replicas prefer nodes outside the control plane. If it leaves them only one node, set `replicas` to 1.
+  # If empty, the replicas prefer nodes outside the control plane. If a pod affinity leaves them only one node, set `replicas` to 1.
   affinity: {}
 
 # Where the keys of encrypted volumes come from (docs/encryption.md). Only the agents use these settings.

@@ -3304,6 +3304,11 @@ spec:
       # `zvolt holders` looks in the host's /proc for the processes that keep a volume busy.
       hostPID: true
       terminationGracePeriodSeconds: 120
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: kubernetes.io/os, operator: NotIn, values: [windows]}]
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: zvolt
@@ -3395,9 +3400,18 @@ spec:
       affinity:
         nodeAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              preference:
-                matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}]
+          - preference:
+              matchExpressions:
+              - key: node-role.kubernetes.io/control-plane
+                operator: DoesNotExist
+            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: kubernetes.io/os
+                operator: NotIn
+                values:
+                - windows
       # With DoNotSchedule, the replica of a drained node does not join the other one. That needs a node for each, or no rollout ends.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname

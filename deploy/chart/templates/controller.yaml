@@ -20,6 +20,13 @@
 {{- if include "zvolt.has-tickets" . -}}
 {{- $_ := set $modes (printf "%s/access-mode" (include "zvolt.driver" .)) (include "zvolt.access-mode" .) -}}
 {{- end -}}
+{{- $apis := dict -}}
+{{- if include "zvolt.has-kubernetes" (dict "root" . "version" "1.34") -}}
+{{- $_ := set $apis (printf "%s/attributes-classes" (include "zvolt.driver" .)) "true" -}}
+{{- end -}}
+{{- if .Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1" -}}
+{{- $_ := set $apis (printf "%s/group-snapshots" (include "zvolt.driver" .)) "true" -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -45,9 +52,9 @@ spec:
     metadata:
       labels:
         {{- include "zvolt.selector" (dict "root" . "component" "controller") | nindent 8 }}
-      {{- if include "zvolt.has-kubernetes" (dict "root" . "version" "1.34") }}
-      # The sidecars look for the API of VolumeAttributesClasses only when they start. This restarts them once the cluster has it.
-      annotations: {"{{ include "zvolt.driver" . }}/attributes-classes": "true"}
+      {{- with $apis }}
+      # The sidecars look for these APIs only when they start. This restarts them once the cluster has one.
+      annotations: {{ toJson . }}
       {{- end }}
     spec:
       serviceAccountName: zvolt-controller
@@ -69,17 +76,8 @@ spec:
       nodeSelector: {{ toJson . }}
       {{- end }}
       tolerations: {{ include "zvolt.controller-tolerations" . }}
-      {{- with .Values.controller.affinity }}
-      affinity: {{ toJson . }}
-      {{- else }}
-      affinity:
-        nodeAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              preference:
-                matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: DoesNotExist}]
-      {{- end }}
-      {{- /* The chart cannot count the nodes that a required affinity leaves. */}}
+      affinity: {{- include "zvolt.controller-affinity" . | nindent 8 }}
+      {{- /* Only with the cluster at hand, and only for a node affinity, can the chart count the nodes that a required term leaves. */}}
       {{- $hasNodes := and (le $replicas (int $nodes.now)) (not (contains "requiredDuringScheduling" (toJson .Values.controller.affinity))) }}
       # With DoNotSchedule, the replica of a drained node does not join the other one. That needs a node for each, or no rollout ends.
       topologySpreadConstraints:

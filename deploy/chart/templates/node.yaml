@@ -61,6 +61,8 @@ spec:
       {{- with merge (dict) ($domain.nodeSelector | default dict) $.Values.node.nodeSelector }}
       nodeSelector: {{ toJson . }}
       {{- end }}
+      affinity:
+        nodeAffinity: {{- include "zvolt.not-on-windows" $ | nindent 10 }}
       {{- with $.Values.node.tolerations }}
       tolerations: {{ toJson . }}
       {{- end }}

@@ -7,7 +7,7 @@ use zvolt::model::DRIVER_NAME;
 use zvolt_lab::chart::{self, Helm};
 use zvolt_lab::kubernetes::OLDEST_RELEASE;
 
-use super::modes::{named, with};
+use super::modes::{named, pod, with};
 use super::{objects, of_kind};
 
 #[test]
@@ -60,4 +60,16 @@ fn the_controller_reaches_the_api_server_of_microk8s_and_the_dns_of_openshift() 
         5353,
         "UDP"
     ));
+}
+
+#[test]
+fn the_sidecars_restart_when_the_cluster_gets_group_snapshots() {
+    let before = objects(&["--api-versions=snapshot.storage.k8s.io/v1".to_owned()]);
+    let after = objects(&[
+        "--api-versions=snapshot.storage.k8s.io/v1,groupsnapshot.storage.k8s.io/v1".to_owned(),
+    ]);
+    assert_ne!(
+        pod(&before, "Deployment", "zvolt-controller"),
+        pod(&after, "Deployment", "zvolt-controller")
+    );
 }

@@ -1,6 +1,6 @@
 //! How many replicas the controller gets, and which of them a drain may evict.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::fixture::{Release, chart_folder};
 use crate::plane::Api;
@@ -62,4 +62,59 @@ async fn a_starting_node_counts_and_a_drain_leaves_the_last_replica_that_may_ser
     let refusal = evict_with_ready(0).await.unwrap_err();
     assert!(refusal.message.contains("disruption budget"), "{refusal:?}");
     evict_with_ready(1).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_budget_blocks_the_drain_of_the_only_node_that_an_affinity_leaves() {
+    let release = Release::install("affinity").await;
+    let here = release.namespace;
+    let nodes = [
+        ("small", json!({"test": here, "cores": "8"})),
+        (
+            "large",
+            json!({"test": here, "cores": "64", "kubernetes.io/os": "windows"}),
+        ),
+    ];
+    for (name, labels) in &nodes {
+        let node = json!({"metadata": {"name": name, "labels": labels}});
+        release.api.send("POST", "/api/v1/nodes", &node).await;
+    }
+    let label = |key: &str, operator: &str, values: &[&str]| json!({"matchExpressions": [{"key": key, "operator": operator, "values": values}]});
+    let name =
+        json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["small"]}]});
+    let any_of = |terms: &[Value]| json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
+    let mut wrong = Vec::new();
+    for (affinity, has_budget) in [
+        (json!({}), false),
+        (json!({"podAntiAffinity": {}}), false),
+        (any_of(&[label("cores", "Exists", &[])]), true),
+        (
+            any_of(&[label("kubernetes.io/os", "DoesNotExist", &[])]),
+            false,
+        ),
+        (any_of(&[label("cores", "Lt", &["9"]), json!({})]), false),
+        (any_of(&[label("cores", "Gt", &["9"]), name]), true),
+    ] {
+        let selector = format!("--set=controller.nodeSelector.test={here}");
+        let option = format!("--set-json=controller.affinity={affinity}");
+        let said = release.helm(
+            "upgrade",
+            &[
+                &chart_folder(),
+                "--reuse-values",
+                "--dry-run=server",
+                &selector,
+                &option,
+            ],
+        );
+        if said.contains("kind: PodDisruptionBudget") != has_budget
+            || said.contains("The controller has one replica") == has_budget
+        {
+            wrong.push(option);
+        }
+    }
+    for (name, _) in nodes {
+        release.delete(&format!("/api/v1/nodes/{name}")).await;
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
