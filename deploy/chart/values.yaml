@@ -1,7 +1,7 @@
 # The values of the chart. values.schema.json rejects all others. docs/kubernetes.md explains the installation.
 
 # The ZFS pool, or a dataset in it, for the StorageClass `zvolt`. With snapshots, there is also a VolumeSnapshotClass of that name.
-# If empty, the chart creates only the classes that you list.
+# A new installation creates zvolt's own datasets there at once. If empty, the chart creates only the classes that you list.
 pool: ""
 
 # Whether that StorageClass is the cluster's default. With `auto`, it becomes the default if Helm finds no other.

@@ -3600,6 +3600,7 @@ spec:
             - {name: HOST_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             # This is a variable and not an option, because the agent of an older image would exit on an unknown option.
             - {name: ZVOLT_HEALTHZ, value: "127.0.0.1:9814"}
+            - {name: ZVOLT_PREPARE_POOL, value: "tank"}
             - {name: ZVOLT_COPY_PORT, value: "4418"}
             - {name: ZVOLT_LOG_FORMAT, value: text}
             - {name: RUST_LOG, value: "info"}

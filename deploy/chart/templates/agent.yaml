@@ -134,6 +134,9 @@ spec:
             # This is a variable and not an option, because the agent of an older image would exit on an unknown option.
             - {name: ZVOLT_HEALTHZ, value: "127.0.0.1:{{ . }}"}
             {{- end }}
+            {{- with $.Values.pool }}
+            - {name: ZVOLT_PREPARE_POOL, value: {{ quote . }}}
+            {{- end }}
             {{- with include "zvolt.copy-variables" $ }}
             {{- . | nindent 12 }}
             {{- end }}

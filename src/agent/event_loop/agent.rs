@@ -293,7 +293,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             reconciler,
         };
         tokio::select! {
-            started = agent.start() => started?,
+            started = agent.start(self.config.prepare_pool.as_deref()) => started?,
             () = stop_requested(&mut stop) => return agent.finish().await,
         }
         let _copy_tasks = start_copies.map(|start| start());

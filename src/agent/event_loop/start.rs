@@ -23,8 +23,9 @@ const FIRST_RECONCILES_LIMIT: Duration = Duration::from_secs(20);
 
 impl<S: Store, H: Host> AgentLoop<S, H> {
     /// Creates the ports, restores every export, reconciles every volume once, and sends the first report.
-    pub(crate) async fn start(&mut self) -> Result<(), Error> {
+    pub(crate) async fn start(&mut self, prepare_pool: Option<&str>) -> Result<(), Error> {
         let listed = list_when_reachable(self.reconciler.store.volumes()).await?;
+        let has_volumes = !listed.objects.is_empty() || !listed.unreadable.is_empty();
         self.list_forgotten_pools().await;
         let node = &self.reconciler.site.node;
         // The volumes of a pool that has just moved here may still name the previous host.
@@ -82,6 +83,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             }
         }
         self.list_imports().await;
+        if let Some(base) = prepare_pool.filter(|_| !has_volumes) {
+            self.reconciler.prepare_at_first_start(base).await;
+        }
         self.finish_report(self.reconciler.clone().report().await);
         Ok(())
     }

@@ -59,6 +59,8 @@ pub struct AgentConfig {
     /// How long start-up keeps the ports closed while an attached volume cannot be exported, because its pool is missing or a kernel call
     /// fails.
     pub await_pools: Duration,
+    /// The pool or dataset to set up at the first start of a new installation.
+    pub prepare_pool: Option<String>,
     /// To how many percent of its size the volumes of a pool may add up.
     pub overcommit_limit: Option<u32>,
     /// The maximum number of namespaces in a node's pooled subsystem, 1 to 1,024. A node with more volumes gets several subsystems.

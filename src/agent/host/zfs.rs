@@ -71,6 +71,11 @@ pub enum DatasetAct {
         /// Full dataset name.
         dataset: String,
     },
+    /// Create zvolt's own datasets below a pool or dataset, as its first zvol would.
+    Prepare {
+        /// The pool or dataset.
+        base: String,
+    },
     /// Load the key of the dataset's encryption root.
     LoadKey {
         /// Full dataset name.
@@ -222,6 +227,7 @@ impl ops::Step for DatasetAct {
             Self::Create { .. } | Self::CreateFilesystem { .. } | Self::CreateEmpty { .. } => {
                 "zfs.create"
             }
+            Self::Prepare { .. } => "zfs.prepare",
             Self::LoadKey { .. } => "zfs.load-key",
             Self::SetRoot { .. } => "zfs.set-root",
             Self::Set { .. } => "zfs.set",

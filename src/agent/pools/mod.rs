@@ -7,6 +7,7 @@
 //! the pool's address.
 
 mod decide;
+mod first_start;
 pub(crate) mod history;
 mod importer;
 pub(crate) mod known;

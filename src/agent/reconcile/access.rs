@@ -13,11 +13,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Reads a pool's keys, unless that was done since its import. A failure is reported by the act that needs the keys, so that other
     /// work on the pool goes on.
     pub(crate) fn load_access(&self, pool: &str, guid: u64) {
-        if let Some(access) = self
-            .access
-            .as_ref()
-            .filter(|access| !access.is_loaded(guid))
-        {
+        if let Some(access) = &self.access {
             access.note_in_use(guid);
             self.load_unless_backup(pool, guid);
         }

@@ -517,6 +517,7 @@ fn invalid_settings_are_refused() {
             roots: Roots::default(),
             parallel: 1,
             await_pools: Duration::ZERO,
+            prepare_pool: None,
             overcommit_limit: None,
             namespaces: 1024,
             network_domain: None,

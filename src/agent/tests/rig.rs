@@ -210,6 +210,7 @@ pub(super) fn config() -> AgentConfig {
         port_id_base: 1,
         roots: Roots::default(),
         parallel: 4,
+        prepare_pool: None,
         overcommit_limit: None,
         await_pools: std::time::Duration::from_secs(15),
         namespaces: 2,

@@ -358,6 +358,10 @@ pub struct Storage {
     /// need them. Otherwise they wait without a limit, because a node that is refused loses its mounts. With 0 they do not wait
     #[arg(long, value_name = "SECONDS", default_value_t = 60, env = "ZVOLT_AWAIT_POOLS", value_parser = clap::value_parser!(u32).range(0..=3600))]
     pub await_pools: u32,
+    /// Pool, or dataset in a pool, in which to create zvolt's own datasets before the first volume needs them. This is done only at the
+    /// host's first start, and only if there are no volumes on any host
+    #[arg(long, value_name = "POOL", env = "ZVOLT_PREPARE_POOL")]
+    pub prepare_pool: Option<String>,
     /// Refuse new volumes and expansions with which the sizes of a pool's volumes would add up to more than this many percent of the
     /// pool, such as 150. Default: no limit
     #[arg(long, value_name = "PERCENT", env = "ZVOLT_OVERCOMMIT_LIMIT", value_parser = clap::value_parser!(u32).range(10..=10_000))]
@@ -395,6 +399,7 @@ impl Storage {
             roots: agent::Roots::default(),
             parallel: self.parallel.into(),
             await_pools: Duration::from_secs(self.await_pools.into()),
+            prepare_pool: self.prepare_pool,
             overcommit_limit: self.overcommit_limit,
             namespaces: self.namespaces,
             network_domain: network.network_domain.clone(),

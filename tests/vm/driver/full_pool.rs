@@ -11,7 +11,7 @@ use crate::fleet::{Fleet, lab};
 
 const MIB: u64 = 1 << 20;
 
-fn on_host(script: &str) -> String {
+pub(crate) fn on_host(script: &str) -> String {
     lab().vm("storage0").ok(script).unwrap()
 }
 

@@ -25,6 +25,7 @@ mod encryption;
 mod explain;
 mod faults;
 mod fences;
+mod first_start;
 mod fleet;
 mod full_pool;
 mod hung;

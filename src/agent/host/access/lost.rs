@@ -4,14 +4,15 @@
 use super::{Access, dataset_of};
 use crate::agent::host::access::record::AccessRecord;
 use crate::agent::host::failure::Failure;
+use crate::model::names;
 use crate::ops::Locked as _;
 
 impl Access {
-    /// Notes that a dataset has lost its content.
+    /// Notes that a dataset has lost its content. ZFS reports a rename only for the topmost dataset.
     pub(crate) fn note_content_lost(&self, dataset: &str) {
         let state = &mut *self.state.locked();
         for pool in state.pools.values_mut() {
-            if pool.record.is_some() && dataset_of(&pool.name) == dataset {
+            if pool.record.is_some() && names::is_within(&dataset_of(&pool.name), dataset) {
                 pool.is_lost = true;
                 // The next report of the pools starts the update. If we started it now, `zfs destroy -r` could never remove the parent.
                 state.version += 1;

@@ -448,6 +448,7 @@ impl Datasets for SimHost {
                     .filesystems
                     .insert(dataset.clone());
             }
+            DatasetAct::Prepare { .. } => {}
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline)?,
             DatasetAct::Create {
                 spec,

@@ -53,6 +53,7 @@ pub(crate) fn config(machine: &str, mode: Option<AccessLevel>, rotation: &str) -
             nvmet: "/nonexistent".into(),
         },
         parallel: 8,
+        prepare_pool: None,
         overcommit_limit: None,
         await_pools: Duration::from_secs(60),
         namespaces: 32,

@@ -13,6 +13,7 @@ use super::{format, mount_dataset, write_user_properties};
 use crate::agent::host::access::dataset_of;
 use crate::agent::host::dataset::pool_of;
 use crate::agent::host::failure::Failure;
+use crate::agent::host::properties::{NAMESPACES, property_name};
 use crate::agent::host::real::keys::job::NewDataset;
 use crate::agent::host::real::zfs_errors::zfs_failure;
 use crate::agent::host::real::{KernelHost, access};
@@ -236,8 +237,15 @@ impl KernelHost {
         self.parent_datasets.locked().remove(base);
     }
 
-    /// Creates the container of a base and `block` in it, if this has not been done yet. Zvols inherit `volmode=dev` and
-    /// `snapdev=hidden` from the latter, so each zvol has a device and its snapshots have none.
+    /// Creates the container of a base and `block` in it, if they are missing. Zvols inherit `volmode=dev` and `snapdev=hidden` from the
+    /// latter, so each zvol has a device and its snapshots have none. It starts no counter of namespace IDs, which would hide one that
+    /// `zfs receive` brings later.
+    pub(super) fn ensure_block_parent(&self, base: &str) -> Result<(), Failure> {
+        let devices = [("volmode", "dev"), ("snapdev", "hidden")];
+        self.ensure_parent(&names::block_parent(base), &devices)
+    }
+
+    /// Makes a base ready for a zvol, if this has not been done yet.
     pub(crate) fn ensure_parent_datasets(&self, base: &str) -> Result<(), Failure> {
         let pool = pool_of(base);
         let state = self.zfs.pool_state(pool).map_err(zfs_failure)?;
@@ -250,8 +258,12 @@ impl KernelHost {
         if self.parent_datasets.locked().get(base) == Some(&guid) {
             return Ok(());
         }
-        let devices = [("volmode", "dev"), ("snapdev", "hidden")];
-        self.ensure_parent(&names::block_parent(base), &devices)?;
+        self.ensure_block_parent(base)?;
+        // Without a counter this is the pool's first zvol, and no report has finished a set-up that was interrupted.
+        let records = self.zfs.properties(&names::container(pool));
+        if records.is_ok_and(|found| !found.contains_key(&property_name(NAMESPACES))) {
+            self.prepare_for_full_pool(base);
+        }
         self.parent_datasets.locked().insert(base.to_owned(), guid);
         self.namespace_ids.reserve_ahead(pool, guid);
         Ok(())

@@ -176,6 +176,7 @@ impl Datasets for KernelHost {
                 self.create_filesystem(spec, key.as_deref(), deadline)
             }
             DatasetAct::CreateEmpty { dataset } => self.create_empty(dataset).map_err(zfs_failure),
+            DatasetAct::Prepare { base } => self.ensure_block_parent(base),
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline),
             DatasetAct::SetRoot { dataset, root } => {
                 let tree = mount_dataset(dataset)?;

@@ -120,6 +120,7 @@ impl Datasets for SimHost {
                 .disks
                 .ensure_filesystem(dataset, &[])
                 .map_err(zfs_failure),
+            DatasetAct::Prepare { base } => self.ensure_parent_of(Children::Zvols, base),
             DatasetAct::LoadKey { dataset } => self.load_keys(vec![dataset.clone()], deadline),
             DatasetAct::SetRoot { dataset, .. } => zfs.mount_briefly(dataset),
             DatasetAct::Set {
