@@ -172,6 +172,12 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn get(&self, name: &str) -> impl Future<Output = Result<Option<T>, Error>> + Send;
     /// Lists all objects. One that cannot be parsed is reported and does not hide the others.
     fn list(&self) -> impl Future<Output = Result<ObjectList<T>, Error>> + Send;
+    /// The readable objects, sorted by name, and from memory if the store has a cache. They are no older than any state that this process
+    /// has read or written, but may lack the newest writes of others. So they must never decide a fence or a destruction.
+    fn cached(&self) -> impl Future<Output = Result<Vec<Arc<T>>, Error>> + Send {
+        let listed = self.list();
+        async { Ok(listed.await?.objects.into_iter().map(Arc::new).collect()) }
+    }
     /// Writes `spec` and finalizers, and leaves `status` as it is. The resource version must be the newest. If deletion
     /// was requested, the object is removed with its last finalizer.
     fn update_spec(&self, object: T) -> impl Future<Output = Result<T, Error>> + Send;

@@ -73,7 +73,12 @@ pub(super) async fn follow(
             .get_mut(&handle)
             .filter(|shown| matches!(shown.0, Stage::Running | Stage::AwaitsDetach))
         {
-            let now = judge(&handle, volume.as_deref());
+            let mut now = judge(&handle, volume.as_deref());
+            // The watch may begin with a state from before the request.
+            if now.0 != Stage::Running {
+                let newest = with_store!(store, store.volumes().get(&handle).await?);
+                now = judge(&handle, newest.as_ref());
+            }
             if now != *shown {
                 say(output, &format!("{handle}: {}", now.1))?;
                 *shown = now;

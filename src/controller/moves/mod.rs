@@ -90,7 +90,7 @@ async fn notice_all<S: Store>(
     due: &mut BTreeSet<String>,
     listener: &impl Listener,
 ) -> Result<(), store::Error> {
-    for volume in store.volumes().list().await?.objects {
+    for volume in store.volumes().cached().await? {
         notice(&volume, due, listener);
     }
     Ok(())

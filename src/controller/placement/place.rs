@@ -1,7 +1,6 @@
 //! Chooses the storage host and the pool of a new volume. A controller places one volume at a time, so it never promises the same space
 //! twice. If two controllers promise the same space, the agent refuses one of the volumes.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 use tokio::time::timeout_at;
@@ -112,16 +111,14 @@ impl<S: Store> Controller<S> {
         deadline: Instant,
     ) -> Result<(Vec<StorageNode>, Vec<Claim>), Error> {
         // Read the reservations first. If one is dropped before we list the volumes, its volume is already in the list.
-        let reserved = self.reservations.claims.locked().clone();
+        let mut reserved = self.reservations.claims.locked().clone();
         let nodes = self.storage_nodes(deadline).await?;
-        let volumes = within(deadline, self.store.volumes().list()).await?.objects;
-        let mut claims: Vec<_> = volumes.iter().map(Claim::of).collect();
-        let written: BTreeSet<_> = volumes.iter().map(|v| v.metadata.name.as_str()).collect();
-        claims.extend(
-            reserved
-                .into_values()
-                .filter(|claim| !written.contains(claim.volume.as_str())),
-        );
+        let mut claims = Vec::new();
+        for volume in within(deadline, self.store.volumes().cached()).await? {
+            reserved.remove(&volume.metadata.name);
+            claims.push(Claim::of(&volume));
+        }
+        claims.extend(reserved.into_values());
         Ok((nodes, claims))
     }
 

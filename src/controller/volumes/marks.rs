@@ -66,12 +66,12 @@ async fn list_and_watch<T: Object>(
     let mut waiting = HashSet::new();
     // An object that cannot be written must not leave the others without their marks.
     let mut outcome = Ok(());
-    for object in objects.list().await?.objects {
+    for object in objects.cached().await? {
         let metadata = object.metadata();
         if unmarked == Unmarked::Wait && mark(&object).is_some() && !metadata.had_data() {
             waiting.insert(metadata.uid.clone());
         } else {
-            outcome = outcome.and(write(objects, &object, mark).await);
+            outcome = outcome.and(write(objects, &*object, mark).await);
         }
     }
     outcome?;

@@ -7,6 +7,7 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Uri};
 use kube::core::{Status, WatchEvent};
 use kube::{Client, Error as ClientError};
+use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -26,6 +27,24 @@ pub(super) const WRITE: &str = "fieldManager=zvolt&fieldValidation=Strict";
 
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+
+/// Number of objects in one page of a list. A whole page is in memory at once.
+pub(super) const PAGE: usize = 200;
+
+#[derive(Deserialize)]
+pub(super) struct Page<T> {
+    pub(super) metadata: PageMetadata,
+    pub(super) items: Vec<T>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct PageMetadata {
+    pub(super) resource_version: String,
+    /// Where the next page begins, in the URL-safe form of Base64; empty on the last page.
+    #[serde(default)]
+    pub(super) r#continue: String,
+}
 
 /// How much of each object the server should send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http::Method;
-use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep_until};
 
+use super::KubeStore;
 use super::api::{self, Detail, JSON, metadata_of, name_of};
-use super::{KubeStore, api_version};
+use super::objects::Parsed;
 use crate::model::event;
-use crate::model::forgotten::Forgettable;
+use crate::model::forgotten::Forgettable as _;
 use crate::model::guards::{Guard, State, Step, plan};
 use crate::model::snapshot::Snapshot;
 use crate::model::volume::Volume;
@@ -120,8 +120,6 @@ impl KubeStore {
             "{core}/pods?labelSelector=app.kubernetes.io/name%3Dzvolt,app.kubernetes.io/component%3Dguard&"
         );
         let cordoned = "/api/v1/nodes?fieldSelector=spec.unschedulable%3Dtrue&";
-        let [volumes, snapshots] = ["volumes", "snapshots"]
-            .map(|plural| format!("/apis/{}/namespaces/{namespace}/{plural}?", api_version()));
         let uid_of = |node: &Value| metadata_of(node, "uid").to_owned();
         let all = Mirrors::default();
         tokio::join!(
@@ -129,13 +127,8 @@ impl KubeStore {
             self.mirror(&guards, Detail::Whole, guard_of, &all.guards),
             self.mirror_node_uids(&all.nodes),
             self.mirror(cordoned, Detail::Metadata, uid_of, &all.cordoned),
-            self.mirror(&volumes, Detail::Whole, hosts_of_volume, &all.volumes),
-            self.mirror(
-                &snapshots,
-                Detail::Whole,
-                hosts_of::<Snapshot>,
-                &all.snapshots
-            ),
+            self.volumes.mirror(hosts_of_volume, &all.volumes),
+            self.snapshots.mirror(hosts_of_snapshot, &all.snapshots),
             self.keep_guards(&all),
         );
     }
@@ -237,23 +230,33 @@ fn guard_of(pod: &Value) -> Guard {
 }
 
 /// A volume has no data while it is being created. A guard that started then would only slow down the first volume of its host.
-fn hosts_of_volume(object: &Value) -> Vec<String> {
-    let is_new =
-        |volume: Volume| time::is_as_requested(&volume.metadata) && !volume.metadata.had_data();
-    match object["status"]["wasReady"] != true && Volume::deserialize(object).is_ok_and(is_new) {
-        true => Vec::new(),
-        false => hosts_of::<Volume>(object),
+fn hosts_of_volume(volume: &Parsed<Volume>) -> Vec<String> {
+    let volume = match volume {
+        Ok(volume) => volume,
+        Err(json) => return hosts_of_unreadable(json),
+    };
+    let metadata = &volume.metadata;
+    if !volume.status.was_ready && time::is_as_requested(metadata) && !metadata.had_data() {
+        return Vec::new();
+    }
+    let owner = (!volume.is_forgotten()).then_some(&volume.spec.owner_node);
+    let copies = volume.status.copies.iter().map(|copy| &copy.place.node);
+    copies.chain(owner).cloned().collect()
+}
+
+fn hosts_of_snapshot(snapshot: &Parsed<Snapshot>) -> Vec<String> {
+    match snapshot {
+        Ok(snapshot) if snapshot.is_forgotten() => Vec::new(),
+        Ok(snapshot) => vec![snapshot.spec.owner_node.clone()],
+        Err(json) => hosts_of_unreadable(json),
     }
 }
 
-/// The hosts on which an object has data. It counts even if this version cannot parse it.
-fn hosts_of<T: Forgettable>(object: &Value) -> Vec<String> {
-    let has_mark =
-        !object["metadata"]["annotations"]["zfs.csi.randomvariable.co.uk/forgotten"].is_null();
-    let is_forgotten = has_mark && T::deserialize(object).is_ok_and(|object| object.is_forgotten());
-    let owner = (!is_forgotten).then_some(&object["spec"]["ownerNode"]);
+fn hosts_of_unreadable(object: &Value) -> Vec<String> {
     let copies = object["status"]["copies"].as_array().into_iter().flatten();
-    let hosts = copies.map(|copy| &copy["node"]).chain(owner);
+    let hosts = copies
+        .map(|copy| &copy["node"])
+        .chain([&object["spec"]["ownerNode"]]);
     hosts.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
@@ -270,7 +273,7 @@ mod tests {
             volume.metadata.creation_timestamp = "2026-01-01T00:00:01Z".into();
             volume.metadata.annotations.requested_at = Some("2026-01-01T00:00:00Z".into());
             change(&mut volume);
-            !hosts_of_volume(&json!(volume)).is_empty()
+            !hosts_of_volume(&Ok(volume.into())).is_empty()
         };
         assert!(!counts(|_| ()));
         assert!(counts(|ready| ready.status.was_ready = true));
@@ -293,8 +296,9 @@ mod tests {
         let mut copy = CopyStatus::default();
         copy.place.node = "b".into();
         volume.status.copies.push(copy);
-        assert_eq!(hosts_of::<Volume>(&json!(volume)), ["b", "a"]);
+        assert_eq!(hosts_of_volume(&Ok(volume.clone().into())), ["b", "a"]);
+        assert_eq!(hosts_of_volume(&Err(json!(volume).into())), ["b", "a"]);
         volume.metadata.annotations.forgotten = Some(volume.forgotten_mark());
-        assert_eq!(hosts_of::<Volume>(&json!(volume)), ["b"]);
+        assert_eq!(hosts_of_volume(&Ok(volume.into())), ["b"]);
     }
 }

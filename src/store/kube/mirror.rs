@@ -4,21 +4,18 @@
 use std::collections::BTreeMap;
 
 use kube::Client;
-use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::sync::watch::Sender;
 
-use super::api::{self, Detail, Events, metadata_of, name_of};
+use super::api::{self, Detail, Events, PAGE, metadata_of, name_of};
+use super::objects::{KubeObjects, Parsed};
 use super::watch::{Follower, WatchTask};
-use super::{KubeStore, VERSION, channel};
-use crate::model::DRIVER_NAME;
+use super::{KubeStore, Resource, channel};
 use crate::model::pool::Pool;
 use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
+use crate::model::workload::Update;
 use crate::store::{Error, Mirrored, send_if_changed};
-
-/// Number of objects in one page of a list. A whole page is in memory at once.
-const PAGE: usize = 200;
 
 impl KubeStore {
     /// Mirrors the controllers' public key, for as long as the future runs. The map has at most one entry.
@@ -46,28 +43,25 @@ impl KubeStore {
         hosts: &Sender<Mirrored<Option<StorageNode>>>,
         pools: &Sender<Mirrored<Option<Pool>>>,
     ) {
-        let namespace = &self.namespace;
-        let [of_hosts, of_pools] = ["storagenodes", "pools"].map(|plural| {
-            format!("/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/{plural}?")
-        });
-        let host_of = |item: &Value| StorageNode::deserialize(item).ok();
-        let pool_of = |item: &Value| Pool::deserialize(item).ok();
         tokio::join!(
-            self.mirror(&of_hosts, Detail::Whole, host_of, hosts),
-            self.mirror(&of_pools, Detail::Whole, pool_of, pools),
+            self.storage_nodes
+                .mirror(|host| host.as_deref().ok().cloned(), hosts),
+            self.pools
+                .mirror(|pool| pool.as_deref().ok().cloned(), pools),
         );
     }
 
-    /// Mirrors what `extract` takes from each Volume, for as long as the future runs. Most volumes have never moved, and are not even parsed.
+    /// Mirrors what `extract` takes from each Volume that has moved, for as long as the future runs.
     pub async fn mirror_moved_volumes<T: Default + PartialEq + Send + Sync>(
         &self,
         extract: fn(&Volume) -> T,
         copy: &Sender<Mirrored<T>>,
     ) {
-        let namespace = &self.namespace;
-        let target = format!("/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/volumes?");
-        let of_item = |item: &Value| moved_volume(item).as_ref().map(extract).unwrap_or_default();
-        self.mirror(&target, Detail::Whole, of_item, copy).await;
+        let if_moved = |volume: &Parsed<Volume>| match volume {
+            Ok(volume) if has_moved(volume) => extract(volume),
+            _ => T::default(),
+        };
+        self.volumes.mirror(if_moved, copy).await;
     }
 
     pub(super) async fn mirror<T: PartialEq + Send + Sync>(
@@ -88,13 +82,41 @@ impl KubeStore {
     }
 }
 
-fn moved_volume(item: &Value) -> Option<Volume> {
-    let forgotten = &item["metadata"]["annotations"]["zfs.csi.randomvariable.co.uk/forgotten"];
-    if forgotten.is_null() && item["spec"]["moveTo"].is_null() && item["spec"]["arrival"].is_null()
-    {
-        return None;
+impl<T: Resource> KubeObjects<T> {
+    /// Mirrors what `extract` takes from each object in the cache, for as long as the future runs.
+    pub(super) async fn mirror<V: PartialEq>(
+        &self,
+        extract: impl Fn(&Parsed<T>) -> V,
+        copy: &Sender<Mirrored<V>>,
+    ) {
+        let mut updates = self.cache().updates();
+        while let Some(update) = updates.recv().await {
+            match update {
+                Update::All(all) => {
+                    let all = all
+                        .into_iter()
+                        .map(|(name, object)| (name, extract(&object)));
+                    send_if_changed(copy, Some(all.collect()));
+                }
+                Update::One(name, object) => set(copy, &name, object.as_ref().map(&extract)),
+            }
+        }
     }
-    Volume::deserialize(item).ok()
+}
+
+/// Sets or removes one value, and wakes the receivers only if that is a change.
+fn set<V: PartialEq>(copy: &Sender<Mirrored<V>>, name: &str, value: Option<V>) {
+    copy.send_if_modified(|all| match (all, value) {
+        (Some(all), Some(value)) => all.insert(name.to_owned(), value).as_ref() != all.get(name),
+        (Some(all), None) => all.remove(name).is_some(),
+        (None, _) => false,
+    });
+}
+
+fn has_moved(volume: &Volume) -> bool {
+    volume.metadata.annotations.forgotten.is_some()
+        || volume.spec.move_to.is_some()
+        || volume.spec.arrival.is_some()
 }
 
 struct Mirror<T, F> {
@@ -136,40 +158,31 @@ impl<T: PartialEq + Send + Sync, F: Fn(&Value) -> T + Send + Sync> Follower for 
     }
 
     fn stored(&mut self, item: Value) {
-        let (name, now) = (name_of(&item), (self.extract)(&item));
-        self.copy.send_if_modified(|all| {
-            all.as_mut()
-                .is_some_and(|all| all.insert(name.to_owned(), now).as_ref() != all.get(name))
-        });
+        set(&self.copy, name_of(&item), Some((self.extract)(&item)));
     }
 
     fn removed(&mut self, item: Value) {
-        self.copy.send_if_modified(|all| {
-            all.as_mut()
-                .is_some_and(|all| all.remove(name_of(&item)).is_some())
-        });
+        set(&self.copy, name_of(&item), None);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::model::volume::copies::{ArrivalKind, Place};
     use crate::store::conformance;
 
     #[test]
-    fn a_volume_is_parsed_from_its_first_move_on() {
+    fn a_volume_is_mirrored_from_its_first_move_on() {
         let mut volume = conformance::volume("v");
-        assert_eq!(moved_volume(&json!(volume)), None);
+        assert!(!has_moved(&volume));
         let place = Place {
             node: "b".into(),
             base: "tank".into(),
         };
         volume.spec.move_to = Some(place.clone());
-        assert!(moved_volume(&json!(volume)).is_some());
+        assert!(has_moved(&volume));
         volume.relocate(&place, ArrivalKind::Move);
-        assert_eq!(moved_volume(&json!(volume)), Some(volume));
+        assert!(has_moved(&volume));
     }
 }

@@ -6,6 +6,7 @@
 //! a field.
 
 mod api;
+mod cache;
 mod channel;
 mod claim;
 mod client;

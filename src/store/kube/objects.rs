@@ -1,28 +1,35 @@
 //! The objects of one kind in the Kubernetes API.
 
+use std::collections::BTreeMap;
+use std::future::pending;
 use std::marker::PhantomData;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use http::Method;
 use kube::Client;
-use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::watch::Sender;
 
-use super::api::{self, Events, JSON, JSON_PATCH, MERGE_PATCH, WRITE, metadata_of, name_of};
+use super::api::{
+    self, Events, JSON, JSON_PATCH, MERGE_PATCH, PAGE, Page, WRITE, metadata_of, name_of,
+};
+use super::cache::Cache;
 use super::events::EventQueue;
-use super::{Resource, VERSION, watch};
+use super::watch::is_before;
+use super::{Resource, VERSION};
 use crate::model::DRIVER_NAME;
 use crate::model::event::{Event, Severity, Subject, reason};
+use crate::ops::Locked as _;
 use crate::store::reported::Reported;
 use crate::store::{Error, ObjectList, Objects, Watch, check_name};
 
 /// The objects of one kind.
 pub(super) struct KubeObjects<T> {
     pub(super) endpoint: Arc<Endpoint<T>>,
+    cache: OnceLock<Arc<Cache<T>>>,
     runtime: Handle,
     /// Dropping it ends all watches.
     open: Sender<()>,
@@ -33,8 +40,40 @@ impl<T: Resource> KubeObjects<T> {
         Self {
             endpoint: Arc::new(Endpoint::new(client.clone(), namespace)),
             runtime: Handle::current(),
+            cache: OnceLock::new(),
             open: Sender::new(()),
         }
+    }
+
+    /// Its watch begins with the first call.
+    pub(super) fn cache(&self) -> &Cache<T> {
+        self.cache.get_or_init(|| {
+            let cache = Cache::new(self.endpoint.clone(), None);
+            self.fill(cache.clone(), pending());
+            cache
+        })
+    }
+
+    /// This does not use the shared cache. Callers wait for a fence here, and must not see a state from before their call (rule 4).
+    fn watch_one(&self, name: &str, known: Option<&T>) -> Watch<T> {
+        let cache = Cache::new(self.endpoint.clone(), Some(name));
+        let (watch, dropped) = cache.subscribe();
+        if let Some(known) = known {
+            cache.assume(known);
+        }
+        self.fill(cache, dropped);
+        watch
+    }
+
+    fn fill(&self, cache: Arc<Cache<T>>, until: impl Future<Output = ()> + Send + 'static) {
+        let mut closed = self.open.subscribe();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                () = cache.run() => {}
+                _ = closed.changed() => {}
+                () = until => {}
+            }
+        });
     }
 }
 
@@ -52,9 +91,17 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
             "spec": endpoint.serialize_part(&object, "spec")?,
         });
         let target = format!("{}?{WRITE}", endpoint.path);
-        endpoint
+        let seen = endpoint.newest_version();
+        let created = endpoint
             .write(Method::POST, &target, &object, (JSON, &body))
-            .await
+            .await?;
+        // Then etcd was restored, which the watch would notice only after minutes.
+        if is_before(&created.metadata().resource_version, &seen)
+            && let Some(cache) = self.cache.get()
+        {
+            cache.discard();
+        }
+        Ok(created)
     }
 
     async fn get(&self, name: &str) -> Result<Option<T>, Error> {
@@ -69,18 +116,24 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
 
     async fn list(&self) -> Result<ObjectList<T>, Error> {
         let (mut objects, mut unreadable) = (Vec::new(), Vec::new());
-        for item in self.endpoint.list_items(None).await?.items {
-            match self.endpoint.read_or_report(&item) {
-                Some(object) => objects.push(object),
-                None => unreadable.push(name_of(&item).to_owned()),
+        for (name, item) in self.endpoint.list_items(None).await?.0 {
+            match item.parsed {
+                Ok(object) => objects.push(Arc::unwrap_or_clone(object)),
+                Err(_) => unreadable.push(name),
             }
         }
-        objects.sort_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
-        unreadable.sort();
         Ok(ObjectList {
             objects,
             unreadable,
         })
+    }
+
+    async fn cached(&self) -> Result<Vec<Arc<T>>, Error> {
+        if let Some(objects) = self.cache().objects().await {
+            return Ok(objects);
+        }
+        let listed = self.list().await?.objects;
+        Ok(listed.into_iter().map(Arc::new).collect())
     }
 
     async fn update_spec(&self, object: T) -> Result<T, Error> {
@@ -160,20 +213,16 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     }
 
     fn watch(&self, name: Option<&str>) -> Watch<T> {
-        let (endpoint, closed) = (self.endpoint.clone(), self.open.subscribe());
-        watch::start(&self.runtime, endpoint, name, None, closed)
+        match name {
+            Some(name) => self.watch_one(name, None),
+            None => self.cache().subscribe().0,
+        }
     }
 
     /// A watch begins with a list, and a whole deletion can take less time than that. So the watch is told what was there.
     async fn get_and_watch(&self, name: &str) -> Result<(Option<T>, Watch<T>), Error> {
         let found = self.get(name).await?;
-        let watch = watch::start(
-            &self.runtime,
-            self.endpoint.clone(),
-            Some(name),
-            found.as_ref(),
-            self.open.subscribe(),
-        );
+        let watch = self.watch_one(name, found.as_ref());
         Ok((found, watch))
     }
 }
@@ -185,22 +234,19 @@ pub(super) struct Endpoint<T> {
     path: String,
     reported: Reported,
     events: OnceLock<EventQueue>,
+    /// The newest version of any object in an answer or an event.
+    newest: Mutex<String>,
     kind: PhantomData<fn() -> T>,
 }
 
-/// A list whose items have not been parsed yet, because some may be unreadable.
-#[derive(Debug, Deserialize)]
-pub(super) struct List {
-    pub(super) metadata: ListMeta,
-    pub(super) items: Vec<Value>,
-}
+/// An object, or its JSON if this version cannot parse that.
+pub(super) type Parsed<T> = Result<Arc<T>, Arc<Value>>;
 
-/// Metadata of a list.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct ListMeta {
-    /// The version from which a watch continues.
-    pub(super) resource_version: String,
+/// One state of an object.
+pub(super) struct Item<T> {
+    pub(super) uid: String,
+    pub(super) version: String,
+    pub(super) parsed: Parsed<T>,
 }
 
 impl<T: Resource> Endpoint<T> {
@@ -214,6 +260,7 @@ impl<T: Resource> Endpoint<T> {
             ),
             reported: Reported::default(),
             events: OnceLock::new(),
+            newest: Mutex::default(),
             kind: PhantomData,
         }
     }
@@ -224,7 +271,34 @@ impl<T: Resource> Endpoint<T> {
         let _ = self.events.set(events.clone());
     }
 
+    pub(super) fn newest_version(&self) -> String {
+        self.newest.locked().clone()
+    }
+
+    pub(super) fn note_version(&self, item: &Value) {
+        let version = metadata_of(item, "resourceVersion");
+        let mut newest = self.newest.locked();
+        if !is_before(version, &newest) {
+            version.clone_into(&mut newest);
+        }
+    }
+
+    /// Forgets the versions from before a restore of etcd.
+    pub(super) fn forget_versions(&self) {
+        self.newest.locked().clear();
+    }
+
+    pub(super) fn item_of(&self, item: &Value) -> Item<T> {
+        let object = self.read_or_report(item).map(Arc::new);
+        Item {
+            uid: metadata_of(item, "uid").to_owned(),
+            version: metadata_of(item, "resourceVersion").to_owned(),
+            parsed: object.ok_or_else(|| Arc::new(item.clone())),
+        }
+    }
+
     fn read(&self, item: &Value) -> Result<T, Error> {
+        self.note_version(item);
         T::deserialize(item).map_err(|e| Error::Unreadable {
             kind: T::KIND,
             name: name_of(item).to_owned(),
@@ -234,7 +308,7 @@ impl<T: Resource> Endpoint<T> {
     }
 
     /// Parses an object for a caller that can continue without it. If that fails, it is reported.
-    pub(super) fn read_or_report(&self, item: &Value) -> Option<T> {
+    fn read_or_report(&self, item: &Value) -> Option<T> {
         let error = match self.read(item) {
             Ok(object) => return Some(object),
             Err(error) => error,
@@ -267,9 +341,27 @@ impl<T: Resource> Endpoint<T> {
     }
 
     /// Lists all objects or one, with the version of the list.
-    pub(super) async fn list_items(&self, name: Option<&str>) -> Result<List, Error> {
-        let target = format!("{}?{}", self.path, selector(name));
-        self.send(Method::GET, &target, None, None).await
+    pub(super) async fn list_items(
+        &self,
+        name: Option<&str>,
+    ) -> Result<(BTreeMap<String, Item<T>>, String), Error> {
+        let mut all = BTreeMap::new();
+        let mut next = String::new();
+        loop {
+            let target = format!(
+                "{}?{}&limit={PAGE}&continue={next}",
+                self.path,
+                selector(name)
+            );
+            let page: Page<Value> = self.send(Method::GET, &target, None, None).await?;
+            for item in page.items {
+                all.insert(name_of(&item).to_owned(), self.item_of(&item));
+            }
+            next = page.metadata.r#continue;
+            if next.is_empty() {
+                return Ok((all, page.metadata.resource_version));
+            }
+        }
     }
 
     /// Watches all objects or one for changes after `version`.

@@ -2,24 +2,15 @@
 //! version that it saw. We list the objects again if the server no longer has that version (410 Gone), or seems to be behind it, as
 //! after etcd was restored from a backup. Subscribers then receive the differences.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use kube::core::WatchEvent;
-use serde_json::Value;
-use tokio::runtime::Handle;
-use tokio::sync::mpsc::{self, UnboundedSender};
-use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt as _;
 use uuid::Uuid;
 
-use super::super::{Change, Error, Watch};
-use super::Resource;
-use super::api::{Events, metadata_of, name_of};
-use super::objects::Endpoint;
-use crate::model::object::Object;
+use super::super::Error;
+use super::api::Events;
 use crate::ops::backoff::Backoff;
 
 /// Maximum time without an event. The server sends a bookmark every minute. After a longer silence, it may be waiting for a version
@@ -32,38 +23,6 @@ const MAX_DOUBLINGS: u32 = 3;
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// HTTP status if the server no longer has the version from which the watch should resume.
 const GONE: u16 = 410;
-
-/// Watches all objects or one. The watch ends with the store (`closed`), or when its receiver is dropped. If `known` is
-/// gone before the watch has begun, that is reported too.
-pub(super) fn start<T: Resource>(
-    runtime: &Handle,
-    endpoint: Arc<Endpoint<T>>,
-    name: Option<&str>,
-    known: Option<&T>,
-    mut closed: Receiver<()>,
-) -> Watch<T> {
-    let known = known.map(Object::metadata).map(|known| {
-        (
-            known.name.clone(),
-            (known.uid.clone(), known.resource_version.clone()),
-        )
-    });
-    let (sender, receiver) = mpsc::unbounded_channel();
-    let mut task = WatchTask::new(Changes {
-        endpoint,
-        name: name.map(str::to_owned),
-        sender: sender.clone(),
-        last: LastReported(known.into_iter().collect()),
-    });
-    runtime.spawn(async move {
-        tokio::select! {
-            () = task.run() => {}
-            _ = closed.changed() => {}
-            () = sender.closed() => {}
-        }
-    });
-    Watch(receiver)
-}
 
 /// Defines which objects a watch covers, and handles its events.
 pub(super) trait Follower: Send + Sync {
@@ -184,69 +143,6 @@ impl<F: Follower> WatchTask<F> {
     }
 }
 
-/// Reports the changes of the store's objects of one kind, each of them once.
-struct Changes<T> {
-    endpoint: Arc<Endpoint<T>>,
-    name: Option<String>,
-    sender: UnboundedSender<Change<T>>,
-    last: LastReported,
-}
-
-impl<T: Resource> Follower for Changes<T> {
-    type Item = Value;
-    const KIND: &'static str = T::KIND;
-
-    async fn list(&mut self, before: &str) -> Result<String, Error> {
-        let list = self.endpoint.list_items(self.name.as_deref()).await?;
-        let version = list.metadata.resource_version;
-        if is_before(&version, before) {
-            tracing::warn!(
-                kind = T::KIND,
-                name = self.name,
-                version,
-                before,
-                "the API server is at an older version than before, as after a restore of etcd: all objects are reported again"
-            );
-            self.last.forget_versions();
-        }
-        let endpoint = &self.endpoint;
-        let changes = self
-            .last
-            .apply_list(&list.items, |item| endpoint.read_or_report(item));
-        self.send(changes);
-        Ok(version)
-    }
-
-    async fn watch(&self, version: &str) -> Result<Events<Value>, Error> {
-        self.endpoint.watch(self.name.as_deref(), version).await
-    }
-
-    fn version_of(item: &Value) -> &str {
-        metadata_of(item, "resourceVersion")
-    }
-
-    fn stored(&mut self, item: Value) {
-        let changes = self.last.record(&item, self.endpoint.read_or_report(&item));
-        self.send(changes);
-    }
-
-    fn removed(&mut self, item: Value) {
-        let name = name_of(&item);
-        if self.last.remove(name) {
-            self.send([Change::Removed(name.to_owned())]);
-        }
-    }
-}
-
-impl<T> Changes<T> {
-    fn send(&self, changes: impl IntoIterator<Item = Change<T>>) {
-        for change in changes {
-            // If the receiver is gone, the task ends anyway.
-            let _ = self.sender.send(change);
-        }
-    }
-}
-
 /// Waits before a retry. The random part keeps many clients from returning to an API server at the same moment.
 #[expect(
     clippy::disallowed_methods,
@@ -262,149 +158,40 @@ async fn pause(failures: u32) {
 }
 
 /// Whether a resource version is older than another. Versions are numbers that increase across all objects of a kind.
-fn is_before(version: &str, other: &str) -> bool {
+pub(super) fn is_before(version: &str, other: &str) -> bool {
     let number = |version: &str| version.parse::<u128>().ok();
     matches!((number(version), number(other)), (Some(one), Some(other)) if one < other)
 }
 
-/// The uid and version of each object that were last reported, by name. Unreadable objects are included, so that their
-/// removal is reported to clients that know their names from a list.
-#[derive(Debug, Default)]
-struct LastReported(BTreeMap<String, (String, String)>);
-
-impl LastReported {
-    /// Records the newest state `item` of an object, and returns the changes to report. `object` is `None` if it cannot
-    /// be parsed.
-    fn record<T: Object>(&mut self, item: &Value, object: Option<T>) -> Vec<Change<T>> {
-        let field = |key| metadata_of(item, key).to_owned();
-        let (name, now) = (field("name"), (field("uid"), field("resourceVersion")));
-        let before = self.0.insert(name.clone(), now.clone());
-        let mut changes = Vec::new();
-        if before.as_ref() == Some(&now) {
-            return changes;
-        }
-        if before.is_some_and(|(uid, _)| uid != now.0) {
-            changes.push(Change::Removed(name));
-        }
-        changes.extend(object.map(|object| Change::Stored(Arc::new(object))));
-        changes
-    }
-
-    /// Records the removal of an object, and returns whether it must be reported.
-    fn remove(&mut self, name: &str) -> bool {
-        self.0.remove(name).is_some()
-    }
-
-    /// Makes the next list report every object again. After a restore of etcd, the same version may refer to a different state.
-    fn forget_versions(&mut self) {
-        self.0.values_mut().for_each(|(_, version)| version.clear());
-    }
-
-    /// Records the complete list of objects, and returns the changes to report.
-    fn apply_list<T: Object>(
-        &mut self,
-        items: &[Value],
-        read: impl Fn(&Value) -> Option<T>,
-    ) -> Vec<Change<T>> {
-        let names: BTreeSet<&str> = items.iter().map(name_of).collect();
-        let mut changes = Vec::new();
-        self.0.retain(|name, _| {
-            let is_there = names.contains(name.as_str());
-            if !is_there {
-                changes.push(Change::Removed(name.clone()));
-            }
-            is_there
-        });
-        changes.extend(items.iter().flat_map(|item| self.record(item, read(item))));
-        changes
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::convert::Infallible;
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
 
     use axum::body::Body;
     use http::{Request, Response};
     use kube::Client;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::model::volume::Volume;
-    use crate::store::Objects as _;
-    use crate::store::conformance::{unreadable_status, volume};
-    use crate::store::kube::objects::KubeObjects;
+    use crate::store::conformance::volume;
+    use crate::store::kube::cache::Cache;
+    use crate::store::kube::objects::{Endpoint, KubeObjects};
+    use crate::store::{Change, Objects as _};
 
-    fn object(name: &str, uid: &str, version: &str) -> Value {
+    pub(crate) fn object(name: &str, uid: &str, version: &str) -> Value {
         let mut volume = volume(name);
         volume.metadata.uid = uid.into();
         volume.metadata.resource_version = version.into();
         serde_json::to_value(volume).unwrap()
     }
 
-    fn read(item: &Value) -> Option<Volume> {
-        serde_json::from_value(item.clone()).ok()
-    }
-
-    fn describe(change: Change<Volume>) -> String {
+    pub(crate) fn describe(change: Change<Volume>) -> String {
         match change {
             Change::Stored(v) => format!("{} {}", v.metadata.name, v.metadata.resource_version),
             Change::Removed(name) => format!("{name} gone"),
         }
-    }
-
-    fn apply_list(last: &mut LastReported, items: &[Value]) -> Vec<String> {
-        last.apply_list(items, read)
-            .into_iter()
-            .map(describe)
-            .collect()
-    }
-
-    fn put(last: &mut LastReported, item: &Value) -> Vec<String> {
-        last.record(item, read(item))
-            .into_iter()
-            .map(describe)
-            .collect()
-    }
-
-    #[test]
-    fn a_new_list_reports_only_the_differences() {
-        let mut last = LastReported::default();
-        let before = ["changed", "removed", "replaced", "same"].map(|name| object(name, "1", "1"));
-        assert_eq!(apply_list(&mut last, &before).len(), 4);
-        let after = [
-            object("added", "1", "5"),
-            object("changed", "1", "3"),
-            object("replaced", "2", "4"),
-            object("same", "1", "1"),
-        ];
-        assert_eq!(
-            apply_list(&mut last, &after),
-            [
-                "removed gone",
-                "added 5",
-                "changed 3",
-                "replaced gone",
-                "replaced 4"
-            ]
-        );
-        assert!(apply_list(&mut last, &after).is_empty());
-        assert!(put(&mut last, &object("changed", "1", "3")).is_empty());
-        assert_eq!(put(&mut last, &object("changed", "1", "6")), ["changed 6"]);
-        assert!(last.remove("changed") && !last.remove("changed"));
-    }
-
-    #[test]
-    fn an_unreadable_object_is_reported_only_when_it_is_removed() {
-        let mut last = LastReported::default();
-        let mut odd = object("odd", "1", "1");
-        apply_list(&mut last, &[odd.clone(), object("good", "1", "1")]);
-        odd["metadata"]["resourceVersion"] = "2".into();
-        odd["status"] = unreadable_status();
-        let good = object("good", "1", "3");
-        assert_eq!(apply_list(&mut last, &[odd, good.clone()]), ["good 3"]);
-        assert_eq!(apply_list(&mut last, &[good]), ["odd gone"]);
     }
 
     #[test]
@@ -415,7 +202,10 @@ mod tests {
 
     /// An API server that answers with the given lists in turn. Each watch gets the next given event and then nothing
     /// more.
-    fn server(lists: Vec<Value>, watches: Vec<Value>) -> (Client, Arc<Mutex<Vec<String>>>) {
+    pub(crate) fn server(
+        lists: Vec<Value>,
+        watches: Vec<Value>,
+    ) -> (Client, Arc<Mutex<Vec<String>>>) {
         let received = Arc::new(Mutex::new(Vec::new()));
         let (queries, answers) = (received.clone(), Arc::new(Mutex::new((lists, watches))));
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
@@ -437,24 +227,20 @@ mod tests {
         (Client::new(service, "ns"), received)
     }
 
-    fn list(version: &str, items: &[Value]) -> Value {
+    pub(crate) fn list(version: &str, items: &[Value]) -> Value {
         json!({"metadata": {"resourceVersion": version}, "items": items})
     }
 
     /// Runs a watch until its receiver has got `count` changes.
     async fn changes_from(client: Client, idle_timeout: Duration, count: usize) -> Vec<String> {
-        let (sender, mut receiver) = mpsc::unbounded_channel();
-        let mut task = WatchTask::new(Changes::<Volume> {
-            endpoint: Arc::new(Endpoint::new(client, "ns")),
-            name: None,
-            sender,
-            last: LastReported::default(),
-        });
+        let cache = Cache::<Volume>::new(Arc::new(Endpoint::new(client, "ns")), None);
+        let (mut watch, _) = cache.subscribe();
+        let mut task = WatchTask::new(cache);
         task.idle_timeout = idle_timeout;
         let receive = async {
             let mut changes = Vec::new();
             while changes.len() < count {
-                changes.push(describe(receiver.recv().await.unwrap()));
+                changes.push(describe(watch.next().await.unwrap()));
             }
             changes
         };

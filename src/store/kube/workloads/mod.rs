@@ -6,19 +6,20 @@ use std::sync::Arc;
 
 use http::Method;
 use kube::Client;
-use serde::Deserialize;
+use serde::Deserialize as _;
 use serde_json::json;
 
-use self::parse::{ApiClaim, ApiNode, ApiObject, ApiPersistentVolume, ApiPod, ApiVolume};
-use super::api::{self, Events};
+use self::parse::{
+    ApiClaim, ApiNode, ApiObject, ApiPersistentVolume, ApiPod, ApiVolume, summary_of,
+};
+use super::KubeStore;
+use super::api::{self, Events, PAGE, Page};
+use super::objects::Parsed;
 use super::watch::{Follower, WatchTask};
-use super::{KubeStore, VERSION};
-use crate::model::DRIVER_NAME;
+use crate::model::volume::Volume;
 use crate::model::workload::{ClusterUpdate, Deletion, Node, Pod, PodRef, Update};
 use crate::store::Error;
 
-/// Number of objects in one page of a list. A whole page is in memory at once.
-const PAGE: usize = 200;
 /// Leaves out the pods that have no node yet, and those that have ended.
 const RUNNING_PODS: &str =
     "fieldSelector=spec.nodeName!%3D,status.phase!%3DSucceeded,status.phase!%3DFailed&";
@@ -29,11 +30,9 @@ impl KubeStore {
     /// Reports all objects of each kind to `receive`, and then their changes, for as long as the future runs.
     pub async fn follow_workloads(&self, receive: impl Fn(ClusterUpdate) + Send + Sync + 'static) {
         let receive: Receiver = Arc::new(receive);
-        let namespace = &self.namespace;
         let pods = format!("/api/v1/pods?{RUNNING_PODS}");
         let claims = "/api/v1/persistentvolumeclaims?";
         let persistent = "/api/v1/persistentvolumes?";
-        let volumes = format!("/apis/{DRIVER_NAME}/{VERSION}/namespaces/{namespace}/volumes?");
         tokio::join!(
             self.follow::<ApiPod>(&pods, ClusterUpdate::Pods, &receive),
             self.follow::<ApiClaim>(claims, ClusterUpdate::Claims, &receive),
@@ -43,8 +42,28 @@ impl KubeStore {
                 &receive
             ),
             self.follow::<ApiNode>("/api/v1/nodes?", ClusterUpdate::Nodes, &receive),
-            self.follow::<ApiVolume>(&volumes, ClusterUpdate::Volumes, &receive),
+            self.follow_volumes(&receive),
         );
+    }
+
+    async fn follow_volumes(&self, receive: &Receiver) {
+        let summarize = |volume: Parsed<Volume>| match volume {
+            Ok(volume) => Some(summary_of(&volume)),
+            Err(json) => ApiVolume::deserialize(&*json).ok().map(ApiVolume::summary),
+        };
+        let mut updates = self.volumes.cache().updates();
+        while let Some(update) = updates.recv().await {
+            receive(ClusterUpdate::Volumes(match update {
+                Update::One(name, volume) => Update::One(name, volume.and_then(summarize)),
+                Update::All(all) => {
+                    let all = all.into_iter();
+                    Update::All(
+                        all.filter_map(|(name, volume)| Some((name, summarize(volume)?)))
+                            .collect(),
+                    )
+                }
+            }));
+        }
     }
 
     async fn follow<T: ApiObject<Summary: Send>>(
@@ -148,21 +167,6 @@ struct Summaries<T: ApiObject> {
     target: String,
     wrap: fn(Update<T::Summary>) -> ClusterUpdate,
     receive: Receiver,
-}
-
-#[derive(Deserialize)]
-struct Page<T> {
-    metadata: PageMetadata,
-    items: Vec<T>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PageMetadata {
-    resource_version: String,
-    /// Where the next page begins, in the URL-safe form of Base64; empty on the last page.
-    #[serde(default)]
-    r#continue: String,
 }
 
 impl<T: ApiObject<Summary: Send>> Follower for Summaries<T> {

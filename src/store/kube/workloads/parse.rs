@@ -321,6 +321,7 @@ impl ApiObject for ApiNode {
     }
 }
 
+/// These fields count even if the rest of a Volume cannot be parsed.
 pub(super) type ApiVolume = Object<VolumeSpec, VolumeStatus>;
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -350,11 +351,8 @@ struct Direct {
     ending: bool,
 }
 
-impl ApiObject for ApiVolume {
-    type Summary = VolumeSummary;
-    const KIND: &'static str = "volume";
-
-    fn summarize(self) -> Option<VolumeSummary> {
+impl ApiVolume {
+    pub(super) fn summary(self) -> VolumeSummary {
         let host = self.spec.owner_node;
         let nodes = |matches: &dyn Fn(&Mapping) -> bool| {
             let mappings = self.status.mapped_initiators.iter().filter(|m| matches(m));
@@ -366,19 +364,17 @@ impl ApiObject for ApiVolume {
             found: condition.last_transition_time.clone().unwrap_or_default(),
             writers: nodes(&|m| !m.read_only && m.node_name != host),
         });
-        Some(VolumeSummary {
+        VolumeSummary {
             version: self.metadata.resource_version,
             nodes: nodes(&|m| m.direct.is_some()),
             ending: nodes(&|m| m.direct.as_ref().is_some_and(|direct| direct.ending)),
             other_nodes: nodes(&|m| m.direct.is_none()),
             host,
             loss,
-        })
+        }
     }
 }
 
-/// Summarizes a Volume without the detour through JSON, which would slow the simulation.
-#[cfg(test)]
 pub(crate) fn summary_of(volume: &crate::model::volume::Volume) -> VolumeSummary {
     let mappings = volume.status.mapped_initiators.iter().map(|m| Mapping {
         node_name: m.node_name.clone(),
@@ -403,7 +399,7 @@ pub(crate) fn summary_of(volume: &crate::model::volume::Volume) -> VolumeSummary
             conditions: conditions.collect(),
         },
     };
-    object.summarize().unwrap()
+    object.summary()
 }
 
 #[cfg(test)]
@@ -475,13 +471,13 @@ mod tests {
 
     #[test]
     fn a_lost_write_cache_affects_only_nodes_that_write_over_the_network() {
-        let volume = summary::<ApiVolume>(&json!({"spec": {"ownerNode": "s"}, "status": {
+        let volume = ApiVolume::deserialize(&json!({"spec": {"ownerNode": "s"}, "status": {
             "conditions": [{"type": "Ready"}, {"type": "WritesLost", "lastTransitionTime": "then"}],
             "mappedInitiators": [
                 {"nodeName": "a", "direct": {}}, {"nodeName": "s", "direct": {}}, {"nodeName": "b", "readOnly": true},
             ],
         }}));
-        let volume = volume.unwrap();
+        let volume = volume.unwrap().summary();
         assert!(volume.nodes == ["a", "s"] && volume.other_nodes == ["b"]);
         let (found, writers) = ("then".into(), vec!["a".into()]);
         assert_eq!(volume.loss, Some(Loss { found, writers }));
