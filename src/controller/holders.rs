@@ -4,7 +4,7 @@
 //! The controller writes `mappedInitiators`, and the agent answers in `publishedInitiators`. A node in either list is a holder: it has
 //! access to the volume, or may still have it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::Capability;
@@ -84,11 +84,12 @@ pub fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Error> 
         return Err(refusal);
     }
     // Refuse while another node is being fenced. Its access mode is no longer recorded, so assume that it can still write.
+    let mapped: HashSet<_> = mapped.iter().map(|m| &m.initiator_id).collect();
     let still_fenced = volume
         .status
         .published_initiators
         .iter()
-        .find(|host| **host != consumer.host && !volume.is_mapped(host));
+        .find(|host| **host != consumer.host && !mapped.contains(host));
     match still_fenced {
         None => Ok(()),
         Some(host) => Err(Error::failed_precondition(format!(
@@ -242,7 +243,7 @@ fn unfenced(volume: &Volume) -> &[String] {
     }
 }
 
-fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
+pub fn access(mapped: &MappedInitiator) -> (AccessMode, ReadOnly) {
     (
         mapped.access_mode,
         ReadOnly::of(mapped.access_mode, mapped.read_only),

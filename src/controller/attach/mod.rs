@@ -8,6 +8,7 @@ mod bindings;
 mod dead_nodes;
 mod healing;
 mod order;
+mod pace;
 mod plan;
 mod reconcile;
 mod service;

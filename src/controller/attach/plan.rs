@@ -8,11 +8,11 @@
 //! Only an ending admission is ever fenced, and none becomes active again under the same ID (rule 4). An admission that is marked with a
 //! fault counts only the pods that have its mount. Any other pod waits for the next admission, and so gets a new mount.
 
-use super::super::holders::{Consumer, blocker, check_publish, publish_context};
+use super::super::holders::{Consumer, access, blocker, check_publish, publish_context};
 use crate::channel::notice::Notice;
 use crate::controller::facts::{Facts, User, mapping_of};
 use crate::controller::volumes::plan::conversion;
-use crate::model::access::{AccessMode, ReadOnly};
+use crate::model::access::{AccessMode, ReadOnly, may_share};
 use crate::model::capability::{self, Capability, Form};
 use crate::model::event::reason;
 use crate::model::healing::MountFault;
@@ -57,6 +57,23 @@ impl Change {
         }
     }
 
+    /// A fence without a release is written right after its check, and does not wait for the checks of other changes.
+    pub(super) fn goes_alone(&self) -> bool {
+        match self {
+            Self::Fence(_, reason) => *reason != FenceReason::Released,
+            _ => matches!(self, Self::Convert(..)),
+        }
+    }
+
+    /// Whether one write may have both changes, if they were planned for the same state.
+    pub(super) fn goes_with(&self, other: &Self) -> bool {
+        match (self, other) {
+            _ if self.node() == other.node() => false,
+            (Self::Admit(one, _), Self::Admit(other, _)) => may_share(access(one), access(other)),
+            _ => !self.goes_alone() && !other.goes_alone(),
+        }
+    }
+
     /// Applies the change to `volume`. `new_id` must never have been used before.
     pub(super) fn apply(&self, volume: &mut Volume, new_id: String) {
         let mapped = &mut volume.status.mapped_initiators;
@@ -93,10 +110,11 @@ pub(super) fn add_addresses(volume: &mut Volume, node: &str, reported: &[String]
 }
 
 /// The changes that are due, the most urgent first. Each is valid only for this state of the volume, so the caller must plan again after it
-/// has applied one.
+/// has applied one, or several that [go together](Change::goes_with).
 pub(super) fn changes(volume: &Volume, facts: &Facts) -> Vec<Change> {
     let mapped = volume.status.mapped_initiators.iter();
     let mut changes: Vec<_> = mapped.filter_map(|m| change_of(volume, m, facts)).collect();
+    changes.sort_by_key(|change| !change.goes_alone());
     for user in &facts.users {
         let node = &user.pod.node;
         // Admit only connected nodes. A node without a driver could never release the volume, and would block all other nodes.

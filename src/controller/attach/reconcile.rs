@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::pace::Pace;
 use super::plan::{self, Change, FenceReason, Wait};
 use super::{DirectAttach, State};
 use crate::controller::facts::{Facts, mapping_of};
@@ -22,6 +23,8 @@ use crate::store::{Cluster, Error, Objects as _};
 
 /// The minimum and maximum backoff after a request has failed, or its answer has contradicted the view.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+/// For how long changes are collected for one write. Each conflict halves it, so that other writers cannot keep a large write out.
+const TIME_FOR_CHECKS: Duration = Duration::from_secs(1);
 /// How long a pod waits before it gets an Event. When a pod moves, the old node usually releases the volume sooner than this.
 const EVENT_DELAY: Duration = Duration::from_secs(3);
 /// How long a deleted Node has to release the volume after its last pod is gone. The machine may still be running and writing that pod's
@@ -41,9 +44,14 @@ pub(super) async fn run(
         fencing: HashMap::new(),
         waits: BTreeMap::new(),
         deleted: BTreeMap::new(),
+        pace: Pace::default(),
+        time_for_checks: TIME_FOR_CHECKS,
     };
     let mut backoff: Option<Backoff> = None;
     loop {
+        if let Some(turn) = task.pace.next_turn() {
+            sleep_until(turn).await;
+        }
         let permit = direct.turns.acquire().await;
         // Discard a queued message, because this reconcile covers it too.
         let _ = wake_ups.try_recv();
@@ -56,6 +64,7 @@ pub(super) async fn run(
         }
         backoff = match outcome {
             Ok(Outcome::Done) => None,
+            Ok(Outcome::Again) => continue,
             _ => backoff.or(Some(BACKOFF)),
         };
         let retry = backoff.as_mut().map(|b| Instant::now() + b.next_pause());
@@ -63,6 +72,12 @@ pub(super) async fn run(
             Some(due) => drop(timeout_at(due, wake_ups.recv()).await),
             None if task.is_under_way() => drop(wake_ups.recv().await),
             None => {
+                // A new task would begin with a new allowance.
+                if let Some(rested) = task.pace.rested_at()
+                    && timeout_at(rested, wake_ups.recv()).await.is_ok()
+                {
+                    continue;
+                }
                 // Messages are sent under this lock, so none can arrive between the check and the removal of the task.
                 let mut state = direct.lock();
                 if wake_ups.is_empty() {
@@ -74,8 +89,22 @@ pub(super) async fn run(
     }
 }
 
+/// The names of a change's operation, and of the step that writes it.
+fn names_of(change: &Change) -> (&'static str, &'static str) {
+    match change {
+        Change::Admit(..) => ("controller.admit", "volume.map"),
+        Change::Keep(..) => ("controller.admit", "admission.keep"),
+        Change::AddAddresses(..) => ("controller.update-admission", "admission.add-addresses"),
+        Change::Convert(..) => ("controller.convert", "volume.convert"),
+        Change::End(..) => ("controller.end-admission", "admission.end"),
+        Change::Fence(..) => ("controller.release", "volume.unmap"),
+    }
+}
+
 enum Outcome {
     Done,
+    /// More may be due, but has to wait for the [`Pace`].
+    Again,
     /// The view called for a change, but a fresh read from the API server contradicted it.
     Contradicted,
 }
@@ -90,10 +119,12 @@ struct Task<'a, S> {
     waits: BTreeMap<String, (Instant, Option<Wait>)>,
     /// The deleted Nodes that have an ending admission, each with the end of its grace period; `None` once that has expired.
     deleted: BTreeMap<String, Option<Instant>>,
+    pace: Pace,
+    time_for_checks: Duration,
 }
 
 impl<S: Cluster> Task<'_, S> {
-    /// Writes one change at a time, and plans again after each. After a conflict, reads the volume again.
+    /// Plans again after each write. After a conflict, reads the volume again.
     async fn reconcile(&mut self) -> Result<Outcome, Error> {
         'read: loop {
             let connected_before = self.direct.lock().connections_made;
@@ -101,25 +132,33 @@ impl<S: Cluster> Task<'_, S> {
             if let Some(volume) = &mut volume {
                 self.direct.heal(volume).await;
             }
-            'plan: loop {
+            let mut outcome = Outcome::Done;
+            loop {
                 let facts = self.direct.facts(self.handle, volume.as_ref());
                 self.send_notices(volume.as_ref(), &facts, connected_before);
                 self.finish_operations(volume.as_ref());
                 self.note_deleted_nodes(volume.as_ref(), &facts);
-                let mut outcome = Outcome::Done;
-                if let Some(current) = &volume {
+                if let (Some(current), Outcome::Done) = (&volume, &outcome) {
+                    self.pace.count(facts.nodes.len(), Instant::now());
                     let mut changes = plan::changes(current, &facts);
                     changes.retain(|change| !self.is_too_early(change));
-                    for change in changes {
-                        match self.write_change(&change, current, &facts).await {
-                            Ok(Some(written)) => {
-                                volume = Some(written);
-                                continue 'plan;
-                            }
-                            Ok(None) => outcome = Outcome::Contradicted,
+                    let is_planned = !changes.is_empty();
+                    let batch = self.verified(changes, &facts).await?;
+                    if let Some((first, _)) = batch.first() {
+                        // Dead nodes are fenced one by one, and should not each wait for a turn.
+                        if self.pace.is_limited() && !first.goes_alone() {
+                            outcome = Outcome::Again;
+                        }
+                        match self.write(batch, current, &facts).await {
+                            Ok(written) => volume = Some(written),
+                            Err(Error::Conflict(..)) if matches!(outcome, Outcome::Again) => {}
                             Err(Error::Conflict(..) | Error::NotFound(..)) => continue 'read,
                             Err(error) => return Err(error),
                         }
+                        continue;
+                    }
+                    if is_planned {
+                        outcome = Outcome::Contradicted;
                     }
                 }
                 self.report_waits(volume.as_ref(), &facts);
@@ -149,51 +188,94 @@ impl<S: Cluster> Task<'_, S> {
         matches!(change, Change::Fence(node, FenceReason::NodeDeleted) if self.deleted.get(node) != Some(&None))
     }
 
-    /// Writes a change, and returns the updated volume; `None` if the change is no longer valid.
-    async fn write_change(
+    /// The first change that is still valid, and the valid ones that go with it.
+    async fn verified(
+        &self,
+        changes: Vec<Change>,
+        facts: &Facts,
+    ) -> Result<Vec<(Change, Timeline)>, Error> {
+        let mut batch: Vec<(Change, Timeline)> = Vec::new();
+        let end = Instant::now() + self.time_for_checks;
+        for change in changes {
+            if !batch.is_empty() && Instant::now() >= end {
+                break;
+            }
+            if !batch.iter().all(|(other, _)| change.goes_with(other)) {
+                continue;
+            }
+            let (operation, _) = names_of(&change);
+            let mut timeline = Timeline::start(operation, self.handle, Some(&self.direct.journal));
+            match timeline
+                .wait("observe", self.is_still_valid(&change, facts))
+                .await
+            {
+                Ok(true) => batch.push((change, timeline)),
+                Ok(false) => drop(timeline.end(Ok(()))),
+                Err(error) => {
+                    timeline.finish(Err(error.to_string()));
+                    if batch.is_empty() {
+                        return Err(error);
+                    }
+                    break;
+                }
+            }
+        }
+        Ok(batch)
+    }
+
+    /// Makes the changes in one write, and returns the updated volume.
+    async fn write(
         &mut self,
-        change: &Change,
+        mut batch: Vec<(Change, Timeline)>,
         volume: &Volume,
         facts: &Facts,
-    ) -> Result<Option<Volume>, Error> {
-        let (operation, step) = match change {
-            Change::Admit(..) => ("controller.admit", "volume.map"),
-            Change::Keep(..) => ("controller.admit", "admission.keep"),
-            Change::AddAddresses(..) => ("controller.update-admission", "admission.add-addresses"),
-            Change::Convert(..) => ("controller.convert", "volume.convert"),
-            Change::End(..) => ("controller.end-admission", "admission.end"),
-            Change::Fence(..) => ("controller.release", "volume.unmap"),
-        };
-        let mut timeline = Timeline::start(operation, self.handle, Some(&self.direct.journal));
-        let write = async {
-            if !timeline
-                .wait("observe", self.is_still_valid(change, facts))
-                .await?
-            {
-                return Ok(None);
-            }
-            let mut changed = volume.clone();
+    ) -> Result<Volume, Error> {
+        let mut changed = volume.clone();
+        for (change, _) in &batch {
             change.apply(
                 &mut changed,
                 crate::model::random_uuid().simple().to_string(),
             );
-            if matches!(change, Change::Convert(..)) {
-                let volumes = self.direct.store.volumes();
-                let written = Box::pin(volumes.update_spec(changed));
-                return timeline.wait(step, written).await.map(Some);
-            }
             // Include the node's addresses now, so that a new admission needs no second write.
             let node_ips = facts.node(change.node()).addresses;
             plan::add_addresses(&mut changed, change.node(), &node_ips);
-            let volumes = self.direct.store.volumes();
-            let written = volumes.update_status_field(changed, MAPPED_INITIATORS);
-            timeline.wait(step, written).await.map(Some)
+        }
+        let volumes = self.direct.store.volumes();
+        let (first, timeline) = &mut batch[0];
+        let write = async {
+            match first {
+                Change::Convert(..) => Box::pin(volumes.update_spec(changed)).await,
+                _ => {
+                    volumes
+                        .update_status_field(changed, MAPPED_INITIATORS)
+                        .await
+                }
+            }
         };
-        let outcome = write.await;
+        let outcome = timeline.wait(names_of(first).1, write).await;
+        self.time_for_checks = match outcome {
+            Err(Error::Conflict(..)) => self.time_for_checks / 2,
+            _ => TIME_FOR_CHECKS,
+        };
+        for (change, timeline) in &mut batch[1..] {
+            timeline.record_wait(names_of(change).1);
+        }
+        for (change, timeline) in batch {
+            self.note_outcome(&change, timeline, &outcome);
+        }
+        outcome
+    }
+
+    fn note_outcome(
+        &mut self,
+        change: &Change,
+        timeline: Timeline,
+        outcome: &Result<Volume, Error>,
+    ) {
         let node = change.node().to_owned();
-        match (&outcome, change) {
+        match (outcome, change) {
             // Nothing was written, so discard the timeline. The volume will be planned again.
-            (Ok(None) | Err(Error::Conflict(..)), _) => drop(timeline.end(Ok(()))),
+            (Err(Error::Conflict(..)), _) => drop(timeline.end(Ok(()))),
             (Err(error), _) => timeline.finish(Err(error.to_string())),
             (Ok(_), Change::Admit(..)) => drop(self.admitting.insert(node, timeline)),
             (
@@ -212,7 +294,6 @@ impl<S: Cluster> Task<'_, S> {
                 self.fencing.insert(node, timeline);
             }
         }
-        outcome
     }
 
     /// Verifies a change by reading its pod or Node from the API server. Otherwise a replica with a stale view could undo another's work.

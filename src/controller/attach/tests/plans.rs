@@ -167,3 +167,19 @@ fn rule_04_a_raw_volume_is_converted_only_after_its_raw_admission_has_ended() {
     assert_eq!(volume.filesystem_on_zvol(), Some(FsType::Xfs));
     assert_eq!(admitted_nodes(&volume), ["a"]);
 }
+
+#[test]
+fn rule_04_two_nodes_share_a_write_only_if_they_may_share_the_volume() {
+    let go_together = |mode: &str, second_node| {
+        let mut facts = facts(&[pod("db-0", "a"), pod("db-1", second_node)]);
+        for user in &mut facts.users {
+            user.source.access_modes = vec![mode.into()];
+        }
+        let changes = plan::changes(&ready_volume(), &facts);
+        assert!(!changes[0].goes_with(&Change::Fence("c".into(), FenceReason::GivenUp)));
+        changes[0].goes_with(&changes[1])
+    };
+    assert!(go_together("ReadOnlyMany", "b"));
+    assert!(!go_together("ReadOnlyMany", "a"));
+    assert!(!go_together("ReadWriteOnce", "b"));
+}
