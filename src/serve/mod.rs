@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use rustix::process::setpriority_process;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::runtime;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -69,6 +70,8 @@ const JOURNAL_CAPACITY: usize = 1024;
 /// staged at once. With tokio's default of 512, further calls would not start. Neither would the agent's work, which the running calls are
 /// waiting for.
 const MAX_BLOCKING_THREADS: usize = 4096;
+/// The soft limit on open files that each role asks for.
+const OPEN_FILES: u64 = 65_536;
 /// How long an idle blocking thread is kept. It is long because starting a thread on the publish path would delay the
 /// call.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(3600);
@@ -464,6 +467,7 @@ fn set_priority(options::Priority { nice }: &options::Priority) {
 /// The runtime has one thread, because everything that waits for the kernel runs on blocking threads. More threads would not make any call
 /// faster, and would use 1 MiB more memory.
 fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Result<Ended> {
+    raise_limit_of_files();
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(MAX_BLOCKING_THREADS)
@@ -478,6 +482,16 @@ fn run_until_signal(serve: impl AsyncFnOnce(&mut Signals) -> Result<()>) -> Resu
     // Does not wait for blocking threads: one may hang in the kernel, and must not delay the exit.
     runtime.shutdown_background();
     outcome.map(|()| Ended::Stopped)
+}
+
+/// Containers often get a soft limit of 1,024, but a controller has two connections for each node.
+fn raise_limit_of_files() {
+    let mut limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(OPEN_FILES).min(OPEN_FILES);
+    limit.current = limit.current.map(|current| current.max(wanted));
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(%error, "the limit on open files was not raised");
+    }
 }
 
 /// The running gRPC server, and how to stop it.

@@ -20,7 +20,7 @@ use super::bindings::Waits;
 use super::healing::Exchange;
 use crate::channel::ADDRESSES_KEY;
 use crate::channel::notice::{MOUNT_REPORTS_KEY, MountReport, Notice};
-use crate::controller::channel::{CONNECTION_MAX, Reviews, WELCOME_TIMEOUT};
+use crate::controller::channel::{Reviews, WELCOME_TIMEOUT, connection_limit};
 use crate::model::volume::DirectAdmission;
 use crate::model::workload::Node;
 use crate::ops::clock;
@@ -196,7 +196,7 @@ impl<S: Cluster> Admissions for Service<S> {
         tracing::info!(node, "a node has connected");
         tokio::spawn(async move {
             tokio::select! {
-                _ = timeout(CONNECTION_MAX, direct.receive(&node, number, releases)) => {}
+                _ = timeout(connection_limit(&node), direct.receive(&node, number, releases)) => {}
                 _ = closed => {}
             }
             let connections = &mut direct.lock().connections;

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::channel::{NODE_ID_KEY, SPARE_TOKEN_KEY, ServerKey};
-use crate::model::quote;
+use crate::model::{names, quote};
 use crate::store::agents::Agents;
 use crate::store::{Cluster, TokenNode};
 
@@ -23,14 +23,18 @@ pub(super) const MESSAGE_MAX: usize = 1 << 10;
 const PARALLEL_REVIEWS: usize = 8;
 /// How long a new connection waits for its token review to start, and for a freshly started controller to complete its view.
 pub(super) const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
-/// After this time a node has to connect again, with a token that is still valid.
-pub(super) const CONNECTION_MAX: Duration = Duration::from_secs(3600);
 /// How often the channel's key and address are synced with the Secret, the Service and the ConfigMap.
 const PUBLISH_PERIOD: Duration = Duration::from_secs(60);
 /// The pause before a failed sync is retried.
 const PUBLISH_AGAIN: Duration = Duration::from_secs(2);
 /// If the agents' Leases stay unreadable for this long, the controller considers itself cut off from the API server.
 const CUT_OFF: Duration = Duration::from_secs(25);
+
+/// After this time a node has to connect again, with a token that is still valid. It is between 43 and 60 minutes, so that the nodes that
+/// connected together after a restart do not all come back together.
+pub(super) fn connection_limit(node: &str) -> Duration {
+    Duration::from_secs(3600 - 4 * u64::from(names::tag(node)[0]))
+}
 
 /// Periodically loads the controllers' shared key into `key`, and publishes its public key in the ConfigMap.
 pub(super) async fn publish_key(store: &impl Cluster, key: watch::Sender<Option<ServerKey>>) {

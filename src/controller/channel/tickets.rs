@@ -14,7 +14,7 @@ use zvolt_proto::access as proto;
 use zvolt_proto::access::tickets_server::{Tickets, TicketsServer};
 
 use super::relocations::{self, ByNode};
-use super::{CONNECTION_MAX, MESSAGE_MAX, Reviews, WELCOME_TIMEOUT, wait_until_cut_off};
+use super::{MESSAGE_MAX, Reviews, WELCOME_TIMEOUT, connection_limit, wait_until_cut_off};
 use crate::channel::ticket::Claim;
 use crate::channel::{PublicKey, ServerKey};
 use crate::model::names;
@@ -67,7 +67,16 @@ impl Host {
         domain.is_empty() || self.network_domain.as_ref().is_none_or(|own| own == domain)
     }
 
-    fn with_ticket(&self, node: &TokenNode, issuer: &ServerKey) -> proto::Host {
+    /// `signed` has tickets of the same issuer for this node. Otherwise each restart of an agent would cost one signature for every pair
+    /// of node and host.
+    fn with_ticket(
+        &self,
+        node: &TokenNode,
+        issuer: &ServerKey,
+        signed: &[proto::Host],
+    ) -> proto::Host {
+        let key = self.key.to_string();
+        let known = signed.iter().find(|host| host.key == key);
         let claim = Claim {
             node: &node.name,
             member: &node.uid,
@@ -76,10 +85,13 @@ impl Host {
         proto::Host {
             name: self.name.clone(),
             addresses: self.addresses.clone(),
-            key: self.key.to_string(),
-            ticket: Some(proto::Secret {
-                value: claim.sign(issuer),
-            }),
+            key,
+            ticket: match known {
+                Some(host) => host.ticket.clone(),
+                None => Some(proto::Secret {
+                    value: claim.sign(issuer),
+                }),
+            },
             pools: self.pools.clone(),
         }
     }
@@ -217,7 +229,12 @@ impl<S: Cluster> Issuer<S> {
         Ok(())
     }
 
-    fn hosts_for(&self, node: &TokenNode, domain: &str) -> Option<proto::Hosts> {
+    fn hosts_for(
+        &self,
+        node: &TokenNode,
+        domain: &str,
+        signed: &[proto::Host],
+    ) -> Option<proto::Hosts> {
         let (key, hosts) = (self.key.borrow(), self.hosts.borrow());
         let (key, hosts) = (key.as_ref()?, hosts.as_ref()?);
         let is_consumer = self.consumers.is_empty() || self.consumers.contains(&node.name);
@@ -226,7 +243,7 @@ impl<S: Cluster> Issuer<S> {
         let hosts = hosts
             .iter()
             .filter(is_used)
-            .map(|host| host.with_ticket(node, key))
+            .map(|host| host.with_ticket(node, key, signed))
             .collect();
         let relocations = self
             .relocations
@@ -243,11 +260,13 @@ impl<S: Cluster> Issuer<S> {
     /// Sends a node its list, at once and after each change.
     async fn send_lists(&self, node: &TokenNode, domain: &str, lists: &mpsc::Sender<proto::Hosts>) {
         let (mut hosts, mut key) = (self.hosts.subscribe(), self.key.clone());
-        let (mut relocations, mut last) = (self.relocations.subscribe(), None);
+        let mut relocations = self.relocations.subscribe();
+        let mut last: Option<proto::Hosts> = None;
+        key.mark_unchanged();
         loop {
-            // Ed25519 has no random part, so the same claim always gives the same ticket.
+            let signed = last.as_ref().map_or(&[][..], |last| &last.hosts);
             if let Some(now) = self
-                .hosts_for(node, domain)
+                .hosts_for(node, domain, signed)
                 .filter(|now| last.as_ref() != Some(now))
             {
                 last = Some(now.clone());
@@ -256,7 +275,7 @@ impl<S: Cluster> Issuer<S> {
             tokio::select! {
                 _ = hosts.changed() => {}
                 _ = relocations.changed() => {}
-                Ok(()) = key.changed() => {}
+                Ok(()) = key.changed() => last = None,
             }
         }
     }
@@ -287,7 +306,7 @@ impl<S: Cluster> Tickets for Service<S> {
             let mut uids = issuer.node_uids.subscribe();
             let sending = issuer.send_lists(&node, &wanted.network_domain, &lists);
             tokio::select! {
-                _ = timeout(CONNECTION_MAX, sending) => {}
+                _ = timeout(connection_limit(&node.name), sending) => {}
                 // The node then calls again, and sooner or later has a token for its new Node.
                 _ = uids.wait_for(|uids| !is_member(&node, uids)) => {}
                 () = wait_until_cut_off(&*issuer.store) => {}

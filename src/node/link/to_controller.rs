@@ -11,11 +11,17 @@ use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use uuid::Uuid;
 
 use crate::channel::{self, NODE_ID_KEY, SPARE_TOKEN_KEY};
+use crate::ops::backoff::Backoff;
 
 /// How long a server may take to accept the node.
 pub(super) const WELCOME_TIMEOUT: Duration = Duration::from_secs(30);
-/// The minimum time between two attempts to connect. A random jitter of up to the same length is added.
-const ATTEMPT_PERIOD: Duration = Duration::from_millis(750);
+/// The time between two attempts to connect. A random jitter of up to the same length is added. It stays short, because pods wait for it
+/// when the server is back.
+const ATTEMPT_PERIOD: Backoff = Backoff::new(Duration::from_millis(750), Duration::from_secs(3));
+/// That time doubles only after so many attempts, by which a restart of the server is usually over.
+const ATTEMPTS_PER_PERIOD: u32 = 24;
+/// An attempt that has taken this long has reached a server.
+const REACHED: Duration = Duration::from_secs(5);
 
 /// Connects as the files `address`, `key` and `token` in `folder` say. Returns the address, the connection, and a request with `message`
 /// that proves who this node is.
@@ -44,10 +50,26 @@ pub(super) async fn connect<T>(
     Ok((address, connection, request))
 }
 
-/// Waits until the next attempt to connect is due, after one that began at this time.
-pub(super) async fn pause_after(began: Instant) {
-    let jitter = f64::from(random_byte()) / 255.0;
-    sleep_until(began + ATTEMPT_PERIOD.mul_f64(1.0 + jitter)).await;
+/// Spaces the attempts to connect to one server.
+#[derive(Default)]
+pub(super) struct Attempts {
+    failures: u32,
+}
+
+impl Attempts {
+    /// Waits until the next attempt is due, after one that began at this time.
+    pub(super) async fn pause_after(&mut self, began: Instant) {
+        let jitter = f64::from(random_byte()) / 255.0;
+        sleep_until(began + self.period_after(began.elapsed()).mul_f64(1.0 + jitter)).await;
+    }
+
+    fn period_after(&mut self, took: Duration) -> Duration {
+        self.failures = match took < REACHED {
+            true => self.failures.saturating_add(1),
+            false => 0,
+        };
+        ATTEMPT_PERIOD.pause_after(self.failures / ATTEMPTS_PER_PERIOD)
+    }
 }
 
 fn random_byte() -> u8 {
@@ -75,4 +97,18 @@ async fn read(folder: &Path, name: &str) -> Result<String> {
         )
     })?;
     Ok(text.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_slow_down_in_a_long_outage_and_not_in_the_next_short_one() {
+        let mut attempts = Attempts::default();
+        let periods = [(); 100].map(|()| attempts.period_after(Duration::ZERO).as_millis());
+        assert_eq!([periods[20], periods[30], periods[99]], [750, 1500, 3000]);
+        attempts.period_after(REACHED);
+        assert_eq!(attempts.period_after(Duration::ZERO).as_millis(), 750);
+    }
 }

@@ -23,7 +23,7 @@ use crate::model::trim::TrimInterval;
 use crate::model::volume::DirectAdmission;
 use crate::node::io::{Instruction, Sender};
 use crate::node::link::LinkedNode;
-use crate::node::link::to_controller::{self, WELCOME_TIMEOUT, pause_after};
+use crate::node::link::to_controller::{self, Attempts, WELCOME_TIMEOUT};
 use crate::ops::{Running, clock};
 
 /// The maximum size of a message from the controller, in bytes.
@@ -37,7 +37,8 @@ pub async fn follow(
     folder: PathBuf,
     (mut stop, _running): (watch::Receiver<bool>, Running),
 ) {
-    let attempts = async {
+    let following = async {
+        let mut attempts = Attempts::default();
         loop {
             let began = clock::now();
             let why = match follow_once(&admissions, (&node, &node_id), &folder).await {
@@ -46,7 +47,7 @@ pub async fn follow(
             };
             admissions.disconnected(why);
             node.withdraw_all(&Sender::Controller);
-            pause_after(began.into()).await;
+            attempts.pause_after(began.into()).await;
         }
     };
     let stopped = async {
@@ -54,7 +55,7 @@ pub async fn follow(
         admissions.stop().await;
     };
     tokio::select! {
-        () = attempts => {}
+        () = following => {}
         () = stopped => {}
     }
     admissions.link.send_replace(Link::Closed);

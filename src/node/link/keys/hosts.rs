@@ -19,7 +19,7 @@ use crate::channel::PublicKey;
 use crate::channel::messages::addresses_in;
 use crate::model::quote;
 use crate::node::link::LinkedNode;
-use crate::node::link::to_controller::{self, WELCOME_TIMEOUT, pause_after};
+use crate::node::link::to_controller::{self, Attempts, WELCOME_TIMEOUT};
 use crate::ops::folder_changes::FolderChanges;
 
 /// A storage host that hands out keys.
@@ -98,6 +98,7 @@ impl TicketSource {
     /// Sends each new list of hosts, for ever. During an outage the last list stays in force.
     pub(super) async fn follow(self, node: Arc<dyn LinkedNode>, lists: watch::Sender<Vec<Host>>) {
         let (unseen, mut last_problem) = (lists.subscribe(), String::new());
+        let mut attempts = Attempts::default();
         loop {
             let began = Instant::now();
             let ended = match &self {
@@ -121,7 +122,7 @@ impl TicketSource {
                 }
             }
             last_problem = problem;
-            pause_after(began).await;
+            attempts.pause_after(began).await;
         }
     }
 }

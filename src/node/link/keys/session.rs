@@ -23,7 +23,7 @@ use crate::channel::ticket::TICKET_KEY;
 use crate::channel::{self, NODE_ID_KEY};
 use crate::model::authentication::KeyMaterial;
 use crate::node::link::LinkedNode;
-use crate::node::link::to_controller::{WELCOME_TIMEOUT, pause_after};
+use crate::node::link::to_controller::{Attempts, WELCOME_TIMEOUT};
 use crate::node::{AgentRequest, KeyRequest, PoolLogin};
 use crate::ops::backoff::Backoff;
 
@@ -46,6 +46,7 @@ pub(super) async fn follow(
     mut address_changes: watch::Receiver<()>,
 ) {
     let mut last_problem = String::new();
+    let mut attempts = Attempts::default();
     loop {
         let (began, name) = (Instant::now(), listed.borrow().name.clone());
         let ended = follow_once(
@@ -67,7 +68,7 @@ pub(super) async fn follow(
             last_problem = problem;
         }
         tokio::select! {
-            () = pause_after(began) => {}
+            () = attempts.pause_after(began) => {}
             Ok(()) = listed.changed() => {}
         }
     }
