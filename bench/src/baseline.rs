@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use zvolt_kernel::nvme::HostIdentity;
+use zvolt_kernel::nvme::{Credentials, HostIdentity};
 
 use crate::floor::shared;
 use crate::job::Volume;
@@ -37,31 +37,24 @@ fn arguments<'a>(line: &'a [&'a str]) -> Vec<&'a OsStr> {
     line.iter().map(OsStr::new).collect()
 }
 
-/// Stages and publishes over NVMe/TCP.
+/// Stages and publishes over NVMe/TCP. The keys are on the command line, so this is only for the lab's machines.
 pub fn attach(volume: &Volume, host: &HostIdentity) -> Result<Sample> {
     let (address, port) = (
         volume.portal.ip().to_string(),
         volume.portal.port().to_string(),
     );
     let id = host.id.to_string();
+    let mut line = vec!["connect", "--transport=tcp", "--nqn", &volume.nqn];
+    line.extend(["--traddr", &address, "--trsvcid", &port]);
+    line.extend(["--hostnqn", &host.nqn, "--hostid", &id]);
+    if let Some(Credentials::Dhchap(keys)) = &host.credentials {
+        line.extend(["--dhchap-secret", keys.host.text()]);
+        if let Some(key) = &keys.target {
+            line.extend(["--dhchap-ctrl-secret", key.text()]);
+        }
+    }
     let mut watch = Stopwatch::start();
-    run(
-        "nvme",
-        &arguments(&[
-            "connect",
-            "--transport=tcp",
-            "--traddr",
-            &address,
-            "--trsvcid",
-            &port,
-            "--nqn",
-            &volume.nqn,
-            "--hostnqn",
-            &host.nqn,
-            "--hostid",
-            &id,
-        ]),
-    )?;
+    run("nvme", &arguments(&line))?;
     watch.step("nvme connect");
     settle()?;
     watch.step("udevadm settle");

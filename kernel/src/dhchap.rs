@@ -26,8 +26,8 @@ impl DhchapKey {
         text.starts_with("DHHC-1:").then_some(Self(text))
     }
 
-    /// The key as text.
-    pub(crate) fn text(&self) -> &str {
+    /// The key as text. It must not get into a log or an error.
+    pub fn text(&self) -> &str {
         &self.0
     }
 }

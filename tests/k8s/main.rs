@@ -26,6 +26,7 @@ mod placement;
 mod plane;
 mod pods;
 mod release;
+mod scale;
 mod scenarios;
 mod store;
 mod tutorial;

@@ -14,14 +14,12 @@ const FOLDER: &str = "/etc/zvolt-bench-secrets";
 /// The name and the content of the secret.
 const SECRET: (&str, &str) = ("bench", "a secret of more than 32 bytes, for the benchmark");
 
-/// The driver on the storage host, with the secret. It is open, like the exports with which it is compared.
+/// The driver on the storage host, with the secret. It is closed, as in a new installation.
 pub(super) fn storage(lab: &Lab) -> Result<Member<'_>> {
     let (name, secret) = SECRET;
     let write = format!("mkdir -p {FOLDER} && echo '{secret}' > {FOLDER}/{name}");
     lab.vm(STORAGE).ok(&write)?;
-    Ok(Member::storage(lab)
-        .with_access(Some("open"))
-        .with_node_secrets(FOLDER))
+    Ok(Member::storage(lab).with_node_secrets(FOLDER))
 }
 
 impl Bench<'_> {

@@ -14,16 +14,11 @@ const REPEATS: usize = 2;
 impl Bench<'_> {
     /// Stage and publish of a pooled volume, with and without keys. Leaves `storage` running.
     pub(super) fn closed(&mut self, storage: &Member<'_>) -> Result<Vec<Sample>> {
-        let restart = |member: &Member<'_>| {
-            member.stop()?;
-            member.start_with(&[("RUST_LOG", "info")])?;
-            member.wait_for_keys()
-        };
         let id = self.volume("ext4", "pooled")?;
         let volume = self.admitted(&id, "ext4", NODE)?;
         let mut samples = Vec::new();
         for mode in MODES.repeat(REPEATS) {
-            restart(&storage.clone().with_access(Some(mode)))?;
+            self.restart(&storage.clone().with_access(Some(mode)))?;
             let mut measured = self.job(NODE, self.effort.others, Work::Warm(volume.clone()))?;
             measured.retain(|sample| sample.side == Side::Driver && sample.what == "attach");
             samples.extend(
@@ -32,8 +27,7 @@ impl Bench<'_> {
                     .map(|sample| sample.renamed(&format!("attach when {mode}"))),
             );
         }
-        restart(storage)?;
-        self.controller = storage.csi()?;
+        self.restart(storage)?;
         self.controller.controller_unpublish(&id, NODE)?;
         self.controller.delete(&id)?;
         Ok(samples)

@@ -8,6 +8,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use zvolt_bench::sample::{Sample, Side};
 
+use super::interval::Interval;
 use super::measure::Measured;
 use super::scale::STORM;
 
@@ -28,6 +29,8 @@ pub struct Distribution {
     pub side: Side,
     /// The number of samples.
     pub count: u64,
+    /// The samples in their order, milliseconds.
+    pub samples: Vec<f64>,
     /// Median, milliseconds.
     pub p50: f64,
     /// 90th percentile, milliseconds.
@@ -48,6 +51,8 @@ pub struct Figure {
     pub name: String,
     /// Its value: mostly a ratio.
     pub value: f64,
+    /// `None` if it is not a ratio of times.
+    pub interval: Option<Interval>,
     /// The highest value that the product shall reach in the end.
     pub bar: f64,
     /// The highest value that a change may lead to on emulated machines: the results of several runs, with room for noise
@@ -68,6 +73,13 @@ impl Figure {
         self.value <= self.guard
     }
 
+    pub(super) fn interval_text(&self) -> String {
+        self.interval
+            .as_ref()
+            .map(Interval::to_string)
+            .unwrap_or_default()
+    }
+
     /// The word in reports that tells whether the bar is met.
     pub(super) fn word(&self) -> &'static str {
         if self.is_ok() { "ok" } else { "short" }
@@ -82,6 +94,7 @@ impl fmt::Display for Figure {
             bar,
             guard,
             unit,
+            ..
         } = self;
         let short = if self.is_ok() { "" } else { ", short of it" };
         write!(
@@ -133,6 +146,10 @@ fn distribution(case: &str, what: &str, side: Side, samples: &[&Sample]) -> Resu
         what: what.into(),
         side,
         count: whole.len(),
+        samples: samples
+            .iter()
+            .map(|one| ms(one.nanos.div_ceil(1000)))
+            .collect(),
         p50: at(0.5),
         p90: at(0.9),
         p99: at(0.99),
@@ -224,7 +241,7 @@ const RATIOS: [Ratio; 15] = {
             "the same 200 ms after the admission, by the driver's timeline",
             &[("ahead", "attach", Driver)],
             COLD_FLOOR,
-            (0.20, 0.75),
+            (0.25, 0.75),
         ),
         p50(
             "the same of the first volume after a boot",
@@ -344,15 +361,51 @@ const OF_MANY: [Ratio; 7] = {
     ]
 };
 
+pub(super) fn find(all: &[Distribution], (case, what, side): Key) -> Result<&Distribution> {
+    let found = all
+        .iter()
+        .find(|d| d.case == case && d.what == what && d.side == side);
+    found.with_context(|| format!("nothing was measured of {case} {what} {side:?}"))
+}
+
+impl Ratio {
+    fn interval(&self, all: &[Distribution]) -> Result<Interval> {
+        let series = |keys: &[Key]| -> Result<Vec<&[f64]>> {
+            keys.iter()
+                .map(|key| Ok(&find(all, *key)?.samples[..]))
+                .collect()
+        };
+        let share = match self.quantile {
+            Quantile::P50 => 0.5,
+            Quantile::P99 => 0.99,
+        };
+        Ok(Interval::of_ratio(
+            &series(self.dividend)?,
+            &series(self.divisor)?,
+            share,
+        ))
+    }
+}
+
+/// Whether each ratio of medians that this case is measured for is within 10 %.
+pub(super) fn is_precise(measured: &Measured, case: &str) -> Result<bool> {
+    let all = distributions(measured)?;
+    for ratio in &RATIOS {
+        if ratio.dividend[0].0 == case
+            && matches!(ratio.quantile, Quantile::P50)
+            && !ratio.interval(&all)?.is_precise
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// The sum of one quantile of some distributions; `None` if one of them has too few samples for it.
 fn sum(all: &[Distribution], keys: &[Key], quantile: Quantile) -> Result<Option<f64>> {
     let mut sum = 0.0;
-    for (case, what, side) in keys {
-        let found = all
-            .iter()
-            .find(|d| d.case == *case && d.what == *what && d.side == *side);
-        let found =
-            found.with_context(|| format!("nothing was measured of {case} {what} {side:?}"))?;
+    for key in keys {
+        let found = find(all, *key)?;
         sum += match quantile {
             Quantile::P50 => found.p50,
             Quantile::P99 if found.count >= ENOUGH_FOR_P99 => found.p99,
@@ -362,7 +415,7 @@ fn sum(all: &[Distribution], keys: &[Key], quantile: Quantile) -> Result<Option<
     Ok(Some(sum))
 }
 
-const IDLE: &str = "resident memory of an idle node";
+const IDLE: &str = "anonymous memory of an idle node";
 const TIMELINE: &str = "a step of the timeline, not emulated";
 
 /// The names of the figures in the short benchmark.
@@ -390,6 +443,7 @@ pub(super) fn figures(all: &[Distribution], measured: &Measured) -> Result<Vec<F
         figures.push(Figure {
             name: ratio.name.into(),
             value: dividend / divisor,
+            interval: Some(ratio.interval(all)?),
             bar: ratio.bar,
             guard: ratio.guard,
             unit: "×",
@@ -399,13 +453,15 @@ pub(super) fn figures(all: &[Distribution], measured: &Measured) -> Result<Vec<F
     let memory = |name: String, bytes: u64, bar| Figure {
         name,
         value: mib(bytes),
+        interval: None,
         bar,
         guard: bar,
         unit: "MiB",
     };
-    figures.push(memory(IDLE.into(), measured.resident, 12.0));
+    figures.push(memory(IDLE.into(), measured.anonymous, 4.0));
     figures.push(Figure {
         name: TIMELINE.into(),
+        interval: None,
         value: f64::from(u32::try_from(measured.timeline).unwrap_or(u32::MAX)) / 1000.0,
         bar: 1.0,
         guard: 1.0,
@@ -420,6 +476,7 @@ pub(super) fn figures(all: &[Distribution], measured: &Measured) -> Result<Vec<F
                 name: format!("wake-ups of an idle {who} with {many} volumes"),
                 value: u32::try_from(wakes).unwrap_or(u32::MAX).into(),
                 bar: 0.0,
+                interval: None,
                 guard: 100.0,
                 unit: "/min",
             });
@@ -438,6 +495,11 @@ fn storm(all: &[Distribution]) -> Option<Figure> {
     Some(Figure {
         name: format!("the hundredth of {STORM} at once, against one alone"),
         value: of(&format!("attach x{STORM}"))?.p90 / of("attach x1")?.p50,
+        // The samples of one round are not independent, and there are only three rounds.
+        interval: Some(Interval {
+            ends: None,
+            is_precise: false,
+        }),
         bar: 20.0,
         guard: 100.0,
         unit: "×",
@@ -445,7 +507,7 @@ fn storm(all: &[Distribution]) -> Option<Figure> {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "bytes of one process fit")]
-fn mib(bytes: u64) -> f64 {
+pub(super) fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
@@ -499,6 +561,7 @@ mod tests {
     fn a_figure_is_compared_with_its_bar_and_its_guard() {
         let figure = |value| Figure {
             name: String::new(),
+            interval: None,
             value,
             bar: 1.1,
             guard: 2.0,

@@ -17,10 +17,13 @@ mod bars;
 mod closed;
 pub mod copies;
 mod figures;
+pub mod interval;
 pub mod io;
 mod measure;
 mod plot;
 pub mod pods;
+mod publish;
+pub mod recorded;
 mod report;
 mod scale;
 pub mod write_cache;
@@ -40,6 +43,7 @@ use zvolt_support::command::run as run_command;
 use zvolt_support::progress;
 
 pub use figures::Figure;
+pub use publish::publish;
 pub use report::Report;
 
 /// How much is measured.
@@ -49,6 +53,8 @@ pub struct Effort {
     pub rounds: u32,
     /// Rounds of everything else.
     pub others: u32,
+    /// How often these rounds may be repeated while a figure is not within 10 %.
+    pub repeats: u32,
     /// Whether XFS and raw block volumes are measured, too.
     pub whole: bool,
     /// How many volumes are staged and exported at the same time; 0 leaves that out.
@@ -60,6 +66,7 @@ impl Effort {
     pub const QUICK: Self = Self {
         rounds: 15,
         others: 10,
+        repeats: 0,
         whole: false,
         many: 0,
     };
@@ -67,6 +74,7 @@ impl Effort {
     pub const FULL: Self = Self {
         rounds: 100,
         others: 20,
+        repeats: 5,
         whole: true,
         many: 1000,
     };
@@ -106,12 +114,18 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 
 /// Writes `report.json`, `report.md` and the plots into a folder.
 pub fn write(report: &Report, folder: &Path) -> Result<()> {
+    write_page(report, folder)?;
+    let path = folder.join("report.json");
+    fs::write(&path, serde_json::to_string_pretty(report)?)
+        .with_context(|| format!("write {}", path.display()))
+}
+
+fn write_page(report: &Report, folder: &Path) -> Result<()> {
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let write = |name: &str, text: &str| {
         let path = folder.join(name);
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     };
-    write("report.json", &serde_json::to_string_pretty(report)?)?;
     let plots = plot::all(report)?;
     for (name, svg) in &plots {
         write(name, svg)?;

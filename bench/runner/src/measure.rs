@@ -11,7 +11,7 @@ use zvolt_lab::{Lab, Vm, logs, quote};
 use zvolt_support::progress;
 
 use super::scale::Scale;
-use super::{Effort, authenticated};
+use super::{Effort, authenticated, figures};
 
 /// The benchmark's place on the machines.
 pub(super) const PROGRAM: &str = "/usr/local/bin/zvolt-bench";
@@ -37,6 +37,8 @@ pub(super) struct Measured {
     pub(super) failed: Option<String>,
     /// Resident bytes of the node's driver with nothing staged.
     pub(super) resident: u64,
+    /// Those of them that are not pages of files.
+    pub(super) anonymous: u64,
     /// How many nanoseconds the timeline adds to each step, measured on this host.
     pub(super) timeline: u64,
 }
@@ -51,22 +53,18 @@ pub(super) fn all(lab: &Lab, effort: Effort) -> Result<Measured> {
     for member in [&storage, &node] {
         member.start_with(&[("RUST_LOG", "info")])?;
     }
+    storage.wait_for_keys()?;
     let mut bench = Bench {
         lab,
         controller: storage.csi()?,
         effort,
     };
     let mut measured = Measured {
-        resident: resident(node.vm())?,
+        resident: memory(node.vm(), "VmRSS")?,
+        anonymous: memory(node.vm(), "RssAnon")?,
         ..Measured::default()
     };
-    let outcome = bench.run(&node, &mut measured).and_then(|()| {
-        let samples = progress::part("stage and publish, closed and open", || {
-            bench.closed(&storage)
-        })?;
-        measured.cases.push(("closed".into(), samples));
-        Ok(())
-    });
+    let outcome = bench.run(&storage, &node, &mut measured);
     let mut scale = Scale::of(effort.many);
     let with_many = match (&outcome, effort.many) {
         (Ok(()), 1..) => bench.scale(&mut scale, &storage, &node),
@@ -100,7 +98,12 @@ pub(super) struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn run(&self, node: &Member<'_>, measured: &mut Measured) -> Result<()> {
+    fn run(
+        &mut self,
+        storage: &Member<'_>,
+        node: &Member<'_>,
+        measured: &mut Measured,
+    ) -> Result<()> {
         let kinds: &[&str] = match self.effort.whole {
             true => &["ext4", "xfs", RAW],
             false => &["ext4"],
@@ -108,11 +111,10 @@ impl Bench<'_> {
         for kind in kinds {
             let id = self.volume(kind, "per-volume")?;
             let pooled = self.volume(kind, "pooled")?;
-            let samples =
-                progress::part(&format!("stage and publish, {kind}, over NVMe/TCP"), || {
-                    self.remote(kind, &id, &pooled)
-                })?;
-            measured.cases.push(((*kind).to_owned(), samples));
+            let title = format!("stage and publish, {kind}, over NVMe/TCP");
+            self.repeat(measured, kind, &title, |this| {
+                this.remote(kind, &id, &pooled)
+            })?;
             if *kind == "ext4" {
                 self.on_storage_host(&id, measured)?;
             }
@@ -123,27 +125,56 @@ impl Bench<'_> {
         if self.effort.whole {
             measured.cases.push(("at once".into(), self.at_once()?));
         }
-        let samples = progress::part("stage and publish over NFS", || self.shared())?;
-        measured.cases.push(("shared".into(), samples));
-        let samples = progress::part("stage and read with authentication", || {
-            self.authenticated()
+        self.repeat(measured, "shared", "stage and publish over NFS", |this| {
+            this.shared()
         })?;
-        measured.cases.push(("authenticated".into(), samples));
-        let samples = progress::part("create and delete", || {
+        self.repeat(measured, "create", "create and delete", |this| {
             let work = Work::Create {
                 pool: "tank".into(),
                 size: 1 << 30,
                 fs_type: "ext4".into(),
                 port: 1,
             };
-            self.job(STORAGE, self.effort.others, work)
+            this.job(STORAGE, this.effort.others, work)
         })?;
-        measured.cases.push(("create".into(), samples));
-        let samples = progress::part("stage and publish after an admission, and a boot", || {
-            self.ahead(node)
+        let title = "stage and publish after an admission, and a boot";
+        self.repeat(measured, "ahead", title, |this| this.ahead(node))?;
+        // Only an open host has volumes without authentication to compare with.
+        self.restart(&storage.clone().with_access(Some("open")))?;
+        let title = "stage and read with authentication";
+        self.repeat(measured, "authenticated", title, |this| {
+            this.authenticated()
         })?;
-        measured.cases.push(("ahead".into(), samples));
+        let title = "stage and publish, closed and open";
+        self.repeat(measured, "closed", title, |this| this.closed(storage))
+    }
+
+    /// Measures a case until its figures are within 10 %, or the repeats are used up. All samples count.
+    fn repeat(
+        &mut self,
+        measured: &mut Measured,
+        case: &str,
+        title: &str,
+        measure: impl Fn(&mut Self) -> Result<Vec<Sample>>,
+    ) -> Result<()> {
+        let at = measured.cases.len();
+        measured.cases.push((case.to_owned(), Vec::new()));
+        for _ in 0..=self.effort.repeats {
+            measured.cases[at]
+                .1
+                .extend(progress::part(title, || measure(self))?);
+            if figures::is_precise(measured, case)? {
+                break;
+            }
+        }
         Ok(())
+    }
+
+    pub(super) fn restart(&mut self, storage: &Member<'_>) -> Result<()> {
+        storage.stop()?;
+        storage.start_with(&[("RUST_LOG", "info")])?;
+        self.controller = storage.csi()?;
+        storage.wait_for_keys()
     }
 
     /// Stage and publish over NVMe/TCP: of a volume with its own subsystem, and of a pooled one.
@@ -199,29 +230,27 @@ impl Bench<'_> {
     }
 
     /// Work on the storage host itself: stage and publish, and controller publish.
-    fn on_storage_host(&self, id: &str, measured: &mut Measured) -> Result<()> {
-        let samples = progress::part("stage and publish, ext4, on the storage host", || {
-            let mut volume = self.admitted(id, "ext4", STORAGE)?;
+    fn on_storage_host(&mut self, id: &str, measured: &mut Measured) -> Result<()> {
+        let title = "stage and publish, ext4, on the storage host";
+        self.repeat(measured, "local", title, |this| {
+            let mut volume = this.admitted(id, "ext4", STORAGE)?;
             let link = format!("readlink -f /dev/zvol/tank/csi/block/{id}");
-            let device = self.lab.vm(STORAGE).ok(&link)?;
+            let device = this.lab.vm(STORAGE).ok(&link)?;
             volume.device = Some(device.trim().into());
-            let samples = self.job(STORAGE, self.effort.others, Work::Local(volume))?;
-            self.controller.controller_unpublish(id, STORAGE)?;
+            let samples = this.job(STORAGE, this.effort.others, Work::Local(volume))?;
+            this.controller.controller_unpublish(id, STORAGE)?;
             Ok(samples)
         })?;
-        measured.cases.push(("local".into(), samples));
-        let samples = progress::part("controller publish", || {
-            let volume = self.admitted(id, "ext4", NODE)?;
-            self.controller.controller_unpublish(id, NODE)?;
+        self.repeat(measured, "admit", "controller publish", |this| {
+            let volume = this.admitted(id, "ext4", NODE)?;
+            this.controller.controller_unpublish(id, NODE)?;
             let work = Work::Admit {
                 volume,
                 node: NODE.into(),
                 host_nqn: "nqn.2014-08.org.nvmexpress:uuid:6f0c1b52-floor".into(),
             };
-            self.job(STORAGE, self.effort.others, work)
-        })?;
-        measured.cases.push(("admit".into(), samples));
-        Ok(())
+            this.job(STORAGE, this.effort.others, work)
+        })
     }
 
     /// Stage and publish of a filesystem volume.
@@ -311,10 +340,11 @@ impl Bench<'_> {
     }
 }
 
-/// How many bytes of memory the driver on a machine uses (`VmRSS`, proc_pid_status(5)).
-pub(super) fn resident(vm: &Vm) -> Result<u64> {
-    let out =
-        vm.ok("sed -n 's/^VmRSS:[^0-9]*\\([0-9]*\\) kB/\\1/p' /proc/$(pgrep -x zvolt)/status")?;
-    let kib: u64 = out.trim().parse().context("VmRSS")?;
+/// How many bytes of memory the driver on a machine uses, by a field of proc_pid_status(5).
+pub(super) fn memory(vm: &Vm, field: &'static str) -> Result<u64> {
+    let out = vm.ok(&format!(
+        "awk '/^{field}:/ {{ print $2 }}' /proc/$(pgrep -x zvolt)/status"
+    ))?;
+    let kib: u64 = out.trim().parse().context(field)?;
     Ok(kib * 1024)
 }

@@ -213,6 +213,7 @@ mod tests {
             what: "attach".into(),
             side,
             count: 1,
+            samples: Vec::new(),
             p50: 100.0,
             p90: 120.0,
             p99: 150.0,

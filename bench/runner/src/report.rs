@@ -30,6 +30,8 @@ pub struct Report {
     pub kernel: String,
     /// Rounds of stage and publish.
     pub rounds: u32,
+    /// The resident memory of an idle node in MiB. Most of it is pages of the program.
+    pub idle_resident: f64,
     /// Why a part could not be measured.
     pub failed: Option<String>,
     /// The figures.
@@ -48,6 +50,7 @@ impl Report {
             cpus_per_machine: cpus_per_machine(lab)?,
             kernel: versions(lab)?,
             rounds: effort.rounds,
+            idle_resident: figures::mib(measured.resident),
             failed: measured.failed.clone(),
             figures: figures::figures(&distributions, measured)?,
             distributions,
@@ -67,7 +70,8 @@ impl Report {
             let (name, value, bar, unit) = (&figure.name, figure.value, figure.bar, figure.unit);
             let _ = writeln!(
                 text,
-                "{word:<6} {name:<58} {value:>7.2} {unit:<4} (bar {bar:.2})"
+                "{word:<6} {name:<62} {value:>7.2} {unit:<4} (bar {bar:.2}) {}",
+                figure.interval_text()
             );
         }
         if let Some(reason) = &self.failed {
@@ -76,10 +80,10 @@ impl Report {
         text
     }
 
-    /// Tables in Markdown, and the plots with these file names.
-    pub(super) fn markdown<'a>(&self, plots: impl Iterator<Item = &'a str>) -> String {
+    /// The machines and the figures, in Markdown.
+    pub(super) fn summary(&self) -> String {
         let mut text = format!(
-            "{}; {}; {}; {}; CPUs of each machine: {}; {} rounds in turn. Ratios of medians within this run.\n",
+            "{}; {}; {}; {};\nCPUs of each machine: {}; at least {} rounds in turn. Ratios of medians within this run.\n",
             self.date,
             self.kernel,
             self.machine,
@@ -88,6 +92,12 @@ impl Report {
             self.rounds
         );
         self.write_figures(&mut text);
+        text
+    }
+
+    /// Tables in Markdown, and the plots with these file names.
+    pub(super) fn markdown<'a>(&self, plots: impl Iterator<Item = &'a str>) -> String {
+        let mut text = self.summary();
         for file in plots {
             let title = file.trim_end_matches(".svg").replace('-', " ");
             let _ = writeln!(text, "\n![{title}]({file})");
@@ -98,15 +108,26 @@ impl Report {
     }
 
     fn write_figures(&self, text: &mut String) {
-        text.push_str("\n| figure | value | bar | |\n| --- | ---: | ---: | --- |\n");
+        text.push_str(
+            "\n| figure | value | 95 % interval | bar | |\n| --- | ---: | --- | ---: | --- |\n",
+        );
         for f in &self.figures {
             let word = f.word();
             let _ = writeln!(
                 text,
-                "| {} | {:.2} {} | {:.2} | {word} |",
-                f.name, f.value, f.unit, f.bar
+                "| {} | {:.2} {} | {} | {:.2} | {word} |",
+                f.name,
+                f.value,
+                f.unit,
+                f.interval_text(),
+                f.bar
             );
         }
+        let _ = writeln!(
+            text,
+            "\nWith the pages of its program, an idle node has {:.1} MiB resident.",
+            self.idle_resident
+        );
         if let Some(reason) = &self.failed {
             let _ = writeln!(text, "\nNot everything was measured: {reason}");
         }

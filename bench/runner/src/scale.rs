@@ -96,7 +96,7 @@ impl Bench<'_> {
                 })?;
             scale.cases.push((case.to_owned(), samples));
         }
-        scale.node = super::measure::resident(node.vm())?;
+        scale.node = super::measure::memory(node.vm(), "VmRSS")?;
         progress::part("counting the wake-ups of idle drivers", || {
             scale.node_wakes = count_wake_ups(node.vm())?;
             scale.storage_wakes = count_wake_ups(storage.vm())?;

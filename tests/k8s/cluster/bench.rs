@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use zvolt::model::volume::copies::parse_moment;
 use zvolt_bench::job::RAW;
-use zvolt_bench_runner::copies::{Bar, Part, record};
+use zvolt_bench_runner::copies::Part;
 use zvolt_bench_runner::pods::PARTS;
+use zvolt_bench_runner::recorded::{Bar, record};
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::quote;
 use zvolt_proto::trace::Operation;

@@ -5,6 +5,8 @@
     reason = "the lab runs the host's tools and waits for machines; the driver's rules are not its own"
 )]
 
+mod bench;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::IsTerminal;
@@ -15,8 +17,6 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
-use zvolt_bench_runner::pods::{self, Part};
-use zvolt_bench_runner::{self as bench, Effort, copies};
 use zvolt_lab::control::{self, Request, State};
 use zvolt_lab::folders::run_dir;
 use zvolt_lab::kubernetes::cluster::{self, Cluster};
@@ -46,7 +46,7 @@ use zvolt_support::{cache, cleanup, progress};
                   ZVOLT_LAB_SYSTEM  the machines' system: debian-13 (the default), debian-12 or debian-13-backports\n  \
                   ZVOLT_LAB_ATTACH  per-volume: the driver's tests create such volumes, unless a test needs another kind\n  \
                   ZVOLT_K8S_ATTACH  attacher: the tests with real kubelets use that mode instead of direct attach\n  \
-                  ZVOLT_K8S_PROGRAM the driver for tier k8s, `bench pods` and `bench copies`, instead of one that is built\n\n\
+                  ZVOLT_K8S_PROGRAM the driver for tier k8s, `bench pods`, `copies` and `scale`, instead of one that is built\n\n\
                   Exit status: 0 done; 1 failed, or a test failed or did not run; 2 wrong usage;\n\
                   128+N ended by signal N after cleaning up. `ssh` ends with its command's own status."
 )]
@@ -119,24 +119,11 @@ enum Verb {
     /// Measure how long it takes to publish a volume: by the driver, by bare system calls and by child processes
     #[command(
         args_conflicts_with_subcommands = true,
-        after_help = "Prints one line for each figure: ok or short, name, value, bar. Writes report.json, report.md and plots.\n\n\
-                      Examples:\n  cargo lab bench --quick\n  cargo lab bench --folder bench/results\n\n\
+        after_help = "Prints one line for each figure: ok or short, name, value, bar, 95 % interval. Writes report.json, report.md and plots.\n\n\
+                      Examples:\n  cargo lab bench --quick\n  cargo lab bench --publish\n\n\
                       Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
     )]
-    Bench {
-        #[command(subcommand)]
-        subject: Option<BenchSubject>,
-        #[command(flatten)]
-        size: BenchSize,
-        /// Measure instead how fast a write-through volume writes, compared with a write-back one; takes five minutes
-        #[arg(long, conflicts_with_all = ["quick", "many", "rounds"])]
-        write_cache: bool,
-        /// Folder for the report
-        #[arg(long, value_name = "DIR", default_value = "target/bench")]
-        folder: PathBuf,
-        #[command(flatten)]
-        output: Output,
-    },
+    Bench(bench::Options),
     /// Build the driver's container images, and list what is in them
     #[command(
         after_help = "The same program and packages give the same digests. `cargo lab clean` removes the packages from the \
@@ -210,92 +197,6 @@ struct Size {
 }
 
 #[derive(Args)]
-struct BenchSize {
-    /// Measure less, which takes a few minutes
-    #[arg(long)]
-    quick: bool,
-    /// Also measure with so many volumes staged and exported; 0 leaves that out; 1,000 unless --quick
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=1000))]
-    many: Option<u16>,
-    /// Rounds of stage and publish, and the most rounds of everything else; 100 unless --quick
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
-    rounds: Option<u32>,
-}
-
-#[derive(Subcommand)]
-enum BenchSubject {
-    /// Measure how long pods wait for their volumes on real kubelets, with direct attach and with Kubernetes' attacher
-    #[command(
-        after_help = "Prints one line for each figure: ok, short or FAILED, name, value, bar. Writes pods.json, pods.md, pods.svg and \
-                      pods-start.svg.\n\n\
-                      Examples:\n  cargo lab bench pods\n  cargo lab bench pods --quick --only start,move\n\n\
-                      Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
-    )]
-    Pods(PodsBench),
-    /// Measure the I/O of volumes with fio and pgbench, compared with a zvol that is exported by hand
-    #[command(
-        after_help = "Prints tables, and one line for each figure: ok or short, name, value, bar. Writes io.json, io.md and io.svg.\n\n\
-        Examples:\n  cargo lab bench io\n  cargo lab bench io --only tuning\n\n\
-        Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
-    )]
-    Io(IoBench),
-    /// Measure what replicas and moves cost, compared with zfs send and zfs receive by hand
-    #[command(
-        after_help = "Prints one line for each figure: ok or short, name, value, bar. Writes copies.json.\n\n\
-                      Examples:\n  cargo lab bench copies\n  cargo lab bench copies --only speed,pause\n\n\
-                      Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
-    )]
-    Copies {
-        /// Measure only these parts
-        #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-        only: Vec<copies::Part>,
-        /// Folder for the report
-        #[arg(long, value_name = "DIR", default_value = "target/bench")]
-        folder: PathBuf,
-        #[command(flatten)]
-        output: Output,
-    },
-}
-
-#[derive(Args)]
-struct IoBench {
-    /// Measure only these parts
-    #[arg(
-        long,
-        value_name = "PARTS",
-        value_delimiter = ',',
-        default_value = "jobs,pgbench,neighbour"
-    )]
-    only: Vec<bench::io::Part>,
-    /// How often each job runs on the volumes that a bar compares; on the others, a quarter as often
-    #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=100))]
-    rounds: u16,
-    /// Folder for the report
-    #[arg(long, value_name = "DIR", default_value = "target/bench")]
-    folder: PathBuf,
-    #[command(flatten)]
-    output: Output,
-}
-
-#[derive(Args)]
-struct PodsBench {
-    /// Start only four pods for a figure: enough to see that the measurement works
-    #[arg(long)]
-    quick: bool,
-    /// Pods for a figure; half as many move, and a sixth fail over; 30 unless --quick
-    #[arg(long, value_name = "N", conflicts_with = "quick", value_parser = clap::value_parser!(u16).range(1..=120))]
-    pods: Option<u16>,
-    /// Measure only these parts
-    #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-    only: Vec<Part>,
-    /// Folder for the report
-    #[arg(long, value_name = "DIR", default_value = "target/bench")]
-    folder: PathBuf,
-    #[command(flatten)]
-    output: Output,
-}
-
-#[derive(Args)]
 struct Output {
     /// How to print data on standard output
     #[arg(short, long, default_value = "text")]
@@ -355,47 +256,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
             let tests = tiers::list(scope)?;
             print(&tests, output.output, || names_by_tier(&tests))?;
         }
-        Verb::Bench {
-            subject: Some(BenchSubject::Pods(options)),
-            ..
-        } => return Ok(exit_code(run_pods_bench(&options)?)),
-        Verb::Bench {
-            subject:
-                Some(BenchSubject::Copies {
-                    only,
-                    folder,
-                    output,
-                }),
-            ..
-        } => {
-            let report = copies::run(&only)?;
-            report.write(&folder)?;
-            print(&report, output.output, || report.lines())?;
-            return Ok(exit_code(report.is_ok()));
-        }
-        Verb::Bench {
-            subject: Some(BenchSubject::Io(options)),
-            ..
-        } => {
-            let report = bench::io::run(&options.only, options.rounds.into())?;
-            report.write(&options.folder)?;
-            print(&report, options.output.output, || report.markdown())?;
-            return Ok(exit_code(report.is_ok()));
-        }
-        Verb::Bench {
-            write_cache: true,
-            output,
-            ..
-        } => {
-            let costs = bench::write_cache::measure()?;
-            print(&costs, output.output, || bench::write_cache::table(&costs))?;
-        }
-        Verb::Bench {
-            size,
-            folder,
-            output,
-            ..
-        } => return Ok(exit_code(run_bench(&size, &folder, output.output)?)),
+        Verb::Bench(options) => return Ok(exit_code(bench::run(options)?)),
         Verb::Image {
             folder,
             push,
@@ -506,37 +367,6 @@ fn down() -> Result<()> {
     }
     progress::note("the lab is gone");
     Ok(())
-}
-
-/// Runs the benchmark. Gives whether all bars are met.
-fn run_bench(size: &BenchSize, folder: &Path, format: Format) -> Result<bool> {
-    let mut effort = if size.quick {
-        Effort::QUICK
-    } else {
-        Effort::FULL
-    };
-    effort.many = size.many.map_or(effort.many, usize::from);
-    if let Some(rounds) = size.rounds {
-        (effort.rounds, effort.others) = (rounds, effort.others.min(rounds));
-    }
-    let report = bench::run(effort)?;
-    bench::write(&report, folder)?;
-    print(&report, format, || report.lines())?;
-    progress::note(format!("the whole report: {}", folder.display()));
-    Ok(report.is_ok())
-}
-
-/// Runs the benchmark of pods. Gives whether all bars are met.
-fn run_pods_bench(options: &PodsBench) -> Result<bool> {
-    let usual = match options.quick {
-        true => pods::FEW_PODS,
-        false => pods::ALL_PODS,
-    };
-    let report = pods::run(&options.only, options.pods.unwrap_or(usual))?;
-    pods::write(&report, &options.folder)?;
-    print(&report, options.output.output, || report.lines())?;
-    progress::note(format!("the whole report: {}", options.folder.display()));
-    Ok(report.is_ok())
 }
 
 fn show(state: &State, format: Format) -> Result<()> {

@@ -63,7 +63,7 @@ fn the_memory_of_the_controller_with_ten_thousand_pods() {
         for number in with_volumes.by_ref().take(CONSUMERS.len()) {
             end_pod(&objects, number);
         }
-        peak_mib(cluster.replicas[0].driver().id())
+        cluster.replicas[0].driver().peak_mib()
     };
     let running = peak(&mut cluster);
     cluster.replicas[0].restart_driver(&[]);
@@ -99,15 +99,6 @@ fn end_pod(objects: &Objects, number: usize) {
     objects.wait_for(&target, "released", |volume| {
         mapping(volume, node).is_none().then_some(())
     });
-}
-
-/// The most memory that a process has had resident.
-fn peak_mib(pid: u32) -> f64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
-    assert_eq!(field("Name:").unwrap().trim(), "zvolt");
-    let kib = field("VmHWM:").unwrap().trim().trim_end_matches(" kB");
-    kib.parse::<f64>().unwrap() / 1024.0
 }
 
 /// The objects of a real volume that node0 is admitted to.

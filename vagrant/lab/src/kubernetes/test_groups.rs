@@ -43,7 +43,7 @@ pub const GIVEN_DRIVER: &str = "ZVOLT_K8S_PROGRAM";
 
 /// Marks the tests that take as long as the machines can bear it.
 const DENSITY: &str = "density::";
-/// Marks the tests that measure for `cargo lab bench pods` and `cargo lab bench copies`.
+/// Marks the tests that measure for `cargo lab bench pods`, `copies` and `scale`.
 pub const BENCH: &str = "bench::";
 
 /// For the control plane's servers.
@@ -68,6 +68,8 @@ pub enum Kubernetes {
 struct Needs {
     /// The cluster of `cargo lab up --kubernetes`, instead of all the rest.
     whole_cluster: bool,
+    /// The driver, although there are no machines.
+    driver: bool,
     machines: bool,
     /// Two storage hosts that share a disk.
     two_hosts: bool,
@@ -89,6 +91,7 @@ impl Needs {
         let controllers = pods || has("claims::");
         Self {
             whole_cluster: has("lifecycle::") || has("tutorial::"),
+            driver: has("scale::"),
             machines: controllers || has("cluster::"),
             two_hosts: [
                 "pools",
@@ -217,7 +220,7 @@ fn prepare(
     if needs.kubectl {
         command.env(KUBECTL_IN, ADMINISTRATION.ensure()?);
     }
-    if !needs.machines {
+    if !needs.machines && !needs.driver {
         return Ok(None);
     }
     let mut driver = given_driver_or(|| match needs.release {
@@ -237,7 +240,7 @@ fn prepare(
     if needs.kubelets {
         prepare_kubelets(command, &driver, data, needs.suite)?;
     }
-    Ok(Some(driver))
+    Ok(needs.machines.then_some(driver))
 }
 
 fn copy_driver(lab: &Lab, driver: &Path) -> Result<()> {
