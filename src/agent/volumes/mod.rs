@@ -96,6 +96,7 @@ impl Reconciled for Volume {
         reconciler.new_volumes.forget(name);
         if let Some(access) = &reconciler.access {
             access.forget_volume(name);
+            access.note_attached(name, None);
         }
     }
 

@@ -22,6 +22,34 @@ fn has_container() -> bool {
     on_host("zfs list -Hro name brim").contains("brim/csi")
 }
 
+fn wait_for_stored_keys() {
+    WAIT.until("both nodes have their keys", || {
+        let record = "unshare -m sh -c 'mount -t zfs brim/csi/access /mnt && grep node0 /mnt/record.json | grep -q node1'";
+        lab().vm("storage0").ok(record)
+    });
+}
+
+fn logins_of_node0() -> String {
+    on_host("cat /sys/kernel/config/nvmet/subsystems/*:node0:*/allowed_hosts/*/dhchap_key | md5sum")
+}
+
+/// A node's new session makes the agent update the records of all pools.
+fn update_records(fleet: &Fleet) {
+    fleet.node0.stop().unwrap();
+    fleet.node0.start().unwrap();
+    WAIT.until("the node has a session", || {
+        fleet
+            .node0
+            .log()
+            .unwrap()
+            .rsplit("starting")
+            .next()
+            .unwrap()
+            .contains("connected to the agent")
+    });
+    fleet.storage.wait_for_keys().unwrap();
+}
+
 fn wanted(name: &str) -> Wanted {
     Wanted::named(name).size(32 << 20).parameter("pool", "brim")
 }
@@ -97,10 +125,7 @@ fn a_backup_takes_the_place_of_what_a_new_installation_has_created() {
         let _new = Pool::create(1);
         on_host(REMOVE_EXPORTS);
         start_as_new_host(&fleet, "brim");
-        WAIT.until("both nodes have their keys", || {
-            let record = "unshare -m sh -c 'mount -t zfs brim/csi/access /mnt && grep node0 /mnt/record.json | grep -q node1'";
-            lab().vm("storage0").ok(record)
-        });
+        wait_for_stored_keys();
         on_host(&format!(
             "{receive} brim/csi < /var/tmp/sent && zfs destroy -r brim/csi@sent && \
              zvolt adopt brim --node-id storage0 --store {STORE} --replica --yes"
@@ -126,4 +151,69 @@ fn a_backup_takes_the_place_of_what_a_new_installation_has_created() {
     }
     on_host("rm /var/tmp/sent");
     fleet.assert_clean();
+}
+
+#[test]
+fn rule_17_a_mounted_node_keeps_its_key_while_the_container_has_another_name() {
+    let mut fleet = Fleet::fresh();
+    let _pool = Pool::create(1);
+    fleet.create(&wanted("pvc-kept")).attach_and_mount("node0");
+    let before = logins_of_node0();
+    // The new agent finds the export in place.
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    fleet.storage.wait_for_keys().unwrap();
+    let kept = fleet.create(&wanted("pvc-kept"));
+
+    on_host("zfs rename brim/csi brim/old");
+    update_records(&fleet);
+    let other = fleet.create(&wanted("pvc-other"));
+    wait_for_stored_keys();
+    other.delete();
+    assert_eq!(logins_of_node0(), before);
+    let sum = kept.write("node0");
+
+    on_host("zfs rename brim/csi brim/new && zfs rename brim/old brim/csi");
+    kept.unmount_and_detach("node0");
+    kept.attach_and_mount("node1");
+    assert_eq!(kept.read("node1"), sum);
+    kept.unmount_and_detach("node1");
+    kept.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn unused_keys_do_not_replace_those_that_come_with_a_renamed_tree() {
+    for has_had_a_volume in [false, true] {
+        let fleet = Fleet::fresh();
+        let _pool = Pool::create(1);
+        let volume = fleet.create(&wanted("pvc-back"));
+        volume.attach("node0").unwrap();
+        let before = logins_of_node0();
+        volume.detach("node0").unwrap();
+        fleet.storage.stop().unwrap();
+        on_host(REMOVE_EXPORTS);
+        on_host(&format!(
+            "zfs rename brim/csi brim/old && rm -r {STORE}/volumes"
+        ));
+        start_as_new_host(&fleet, "brim");
+        wait_for_stored_keys();
+
+        if has_had_a_volume {
+            fleet.create(&wanted("pvc-between")).delete();
+            on_host("zfs rename brim/csi brim/unused");
+            update_records(&fleet);
+        } else {
+            on_host("pkill -STOP -x zvolt && zfs rename brim/csi brim/unused");
+        }
+        on_host(&format!(
+            "zfs rename brim/old brim/csi; pkill -CONT -x zvolt && zvolt adopt brim --node-id storage0 --store {STORE} --yes"
+        ));
+        update_records(&fleet);
+        WAIT.until("the node is admitted", || volume.attach("node0"));
+        assert_eq!(logins_of_node0(), before, "{has_had_a_volume}");
+        volume.detach("node0").unwrap();
+        volume.delete();
+        fleet.assert_clean();
+    }
 }

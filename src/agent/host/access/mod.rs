@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 use zvolt_kernel::zfs::SUSPENDED;
 
 use self::kernel::AccessKernel;
+use self::lost::Loss;
 use self::node_secrets::NodeSecrets;
 use self::ports::Ports;
 use self::record::{AccessRecord, Facts};
@@ -111,10 +112,12 @@ struct PoolAccess {
     is_usable: bool,
     /// Whether the target is known to accept all logins of the record, so that nodes may be told.
     is_applied: bool,
-    /// Whether the dataset with the record was destroyed or rolled back, so that the record in force has to be written again.
-    is_lost: bool,
+    /// Set if the dataset with the record was destroyed, renamed or rolled back.
+    loss: Option<Loss>,
     /// Whether a volume has needed the pool's keys, so that the pool is no mere backup.
     is_in_use: bool,
+    /// The volumes to which nodes are admitted.
+    attached: BTreeSet<String>,
     /// Whether the last update has left the pool alone, because it has no volume to serve.
     needs_no_keys: bool,
     /// Whether a removed node keeps its logins because it still has an admission.
@@ -275,14 +278,12 @@ impl Access {
             ));
         }
         // Writing the keys into a backup would break the stream that is being received, or the next one.
-        let may_be_backup = self.with_pool(guid, |pool| {
-            (cached.is_none() || pool.is_lost) && !pool.is_in_use
-        });
+        let may_be_backup = cached.is_none() && !self.with_pool(guid, |pool| pool.is_in_use);
         let needs_no_keys =
             !self.kernel.has_container(name)? || (may_be_backup && self.kernel.is_backup(name)?);
         self.with_pool(guid, |pool| pool.needs_no_keys = needs_no_keys);
         if needs_no_keys {
-            self.with_pool(guid, |pool| (pool.record, pool.is_applied) = (None, false));
+            self.with_pool(guid, PoolAccess::lose_container);
             return Ok(());
         }
         self.rewrite_if_lost(name, guid)?;
@@ -324,6 +325,7 @@ impl Access {
     fn begin_update(&self, name: &str, guid: u64) -> (Facts, Option<Arc<AccessRecord>>) {
         let state = &mut *self.state.locked();
         let pool = state.pools.entry(guid).or_default();
+        pool.forget_unused_record();
         if pool.imports != state.imports {
             pool.is_applied = false;
             // The nodes may have got other logins from another host, so they have to confirm ours again.
@@ -507,7 +509,10 @@ impl Access {
 impl PoolAccess {
     /// `imports` is the present value of `State::imports`.
     fn is_loaded(&self, imports: u64) -> bool {
-        self.imports == imports && self.is_applied && !self.relies_on_admissions
+        self.imports == imports
+            && self.is_applied
+            && self.loss.is_none()
+            && !self.relies_on_admissions
     }
 
     fn open_revocations(&self) -> Option<u64> {
