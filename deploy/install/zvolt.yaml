@@ -627,6 +627,8 @@ spec:
         required:
         - spec
         type: object
+    selectableFields:
+    - jsonPath: .spec.ownerNode
     served: true
     storage: true
     subresources:
@@ -2958,6 +2960,9 @@ spec:
           rule: self.spec.volumeMode == oldSelf.spec.volumeMode || self.spec.volumeMode
             == 'Filesystem' || (has(oldSelf.status) && has(oldSelf.status.probe) &&
             has(oldSelf.status.probe.mountStamp))
+    selectableFields:
+    - jsonPath: .spec.ownerNode
+    - jsonPath: .status.poolGUID
     served: true
     storage: true
     subresources:

@@ -172,6 +172,13 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn get(&self, name: &str) -> impl Future<Output = Result<Option<T>, Error>> + Send;
     /// Lists all objects. One that cannot be parsed is reported and does not hide the others.
     fn list(&self) -> impl Future<Output = Result<ObjectList<T>, Error>> + Send;
+    /// Like [`Self::list`], but may leave out the objects whose `status.poolGUID` is another one.
+    fn list_of_pool(
+        &self,
+        _guid: u64,
+    ) -> impl Future<Output = Result<ObjectList<T>, Error>> + Send {
+        self.list()
+    }
     /// The readable objects, sorted by name, and from memory if the store has a cache. They are no older than any state that this process
     /// has read or written, but may lack the newest writes of others. So they must never decide a fence or a destruction.
     fn cached(&self) -> impl Future<Output = Result<Vec<Arc<T>>, Error>> + Send {
@@ -200,6 +207,11 @@ pub trait Objects<T: Object>: Send + Sync + 'static {
     fn delete(&self, object: &T) -> impl Future<Output = Result<(), Error>> + Send;
     /// Watches all objects (`None`) or one, from now on. A state that cannot be parsed is reported and skipped.
     fn watch(&self, name: Option<&str>) -> Watch<T>;
+    /// Like a watch of all objects, but may leave out the changes of those whose `spec.ownerNode` is another host. An object that goes to
+    /// another host may be reported as removed.
+    fn watch_of_host(&self, _host: &str) -> Watch<T> {
+        self.watch(None)
+    }
     /// Reads an object, and watches it. The watch reports its removal, however soon that comes.
     fn get_and_watch(
         &self,

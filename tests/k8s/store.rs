@@ -181,6 +181,53 @@ async fn watches_end_with_the_store() {
     assert!(end.expect("in time").is_none());
 }
 
+/// The next change, as the volume's name and its host.
+async fn next_of(watch: &mut Watch<Volume>) -> String {
+    let change = tokio::time::timeout(Duration::from_secs(30), watch.next());
+    match change.await.unwrap().unwrap() {
+        Change::Stored(v) => format!("{} {}", v.metadata.name, v.spec.owner_node),
+        Change::Removed(name) => format!("{name} gone"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_hears_of_the_volumes_that_come_and_go_and_of_no_other_change() {
+    namespace("hosts").await;
+    let store = open("hosts").await;
+    let volumes = store.volumes();
+    let on = |host: &str, mut volume: Volume| {
+        volume.spec.owner_node = host.into();
+        volume
+    };
+    let moving = volumes.create(on("there", volume("moving"))).await.unwrap();
+    let mut watch = volumes.watch_of_host("here");
+    assert_eq!(next_of(&mut watch).await, "moving there");
+    volumes.create(on("there", volume("other"))).await.unwrap();
+    let moving = volumes.update_spec(on("here", moving)).await.unwrap();
+    assert_eq!(next_of(&mut watch).await, "moving here");
+    let mut moving = volumes.update_spec(on("there", moving)).await.unwrap();
+    assert_eq!(next_of(&mut watch).await, "moving gone");
+
+    moving.status.pool_guid = Some("7".into());
+    let moving = volumes.update_status(moving).await.unwrap();
+    assert_eq!(volumes.list_of_pool(7).await.unwrap().objects, [moving]);
+}
+
+/// The definition of StorageNodes has no selectable fields, like all definitions of earlier releases.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_cannot_select_sends_everything() {
+    namespace("unselected").await;
+    let store = open("unselected").await;
+    let hosts = store.storage_nodes();
+    let mut watch = hosts.watch_of_host("here");
+    for name in ["listed", "watched"] {
+        hosts.create(full::storage_node(name)).await.unwrap();
+        let change = tokio::time::timeout(Duration::from_secs(30), watch.next()).await;
+        assert!(matches!(change, Ok(Some(Change::Stored(host))) if host.metadata.name == name));
+    }
+    assert_eq!(hosts.list_of_pool(7).await.unwrap().objects.len(), 2);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_of_one_volume_requests_no_other() {
     namespace("one").await;

@@ -271,6 +271,8 @@ spec:
         required:
         - spec
         type: object
+    selectableFields:
+    - jsonPath: .spec.ownerNode
     served: true
     storage: true
     subresources:

@@ -1541,6 +1541,9 @@ spec:
             self.spec.volumeMode == oldSelf.spec.volumeMode || self.spec.volumeMode ==
             'Filesystem' || (has(oldSelf.status) && has(oldSelf.status.probe) &&
             has(oldSelf.status.probe.mountStamp))
+    selectableFields:
+    - jsonPath: .spec.ownerNode
+    - jsonPath: .status.poolGUID
     served: true
     storage: true
     subresources:

@@ -1,4 +1,7 @@
 //! Watches the store, and runs the jobs of the [`Schedule`] on threads of their own.
+//!
+//! No field selector finds the volumes that have a copy on a host. So a host watches those that it serves until it takes part in a copy, and
+//! all volumes from then on.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use crate::model::storage_node::StorageNode;
 use crate::model::volume::Volume;
 use crate::ops::Locked;
 use crate::ops::clock;
-use crate::store::{self, Change, Objects, Store};
+use crate::store::{self, Change, Objects, Store, Watch};
 
 /// How often we check the space that unsent snapshots take, and retry to destroy the copies of deleted volumes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
@@ -50,7 +53,7 @@ async fn repeat<S: Store, H: CopyHost>(
 async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(), store::Error> {
     let store = copies.store();
     let (mut volumes, mut hosts) = (
-        store.volumes().watch(None),
+        store.volumes().watch_of_host(copies.node()),
         store.storage_nodes().watch(None),
     );
     let (mut schedule, mut jobs) = (Schedule::new(copies.node(), clock::now()), JoinSet::new());
@@ -67,8 +70,11 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
                 .bookings
                 .note_interrupted(&volume.metadata.name, volume.spec.volume_type, place);
         }
-        note(copies, &mut schedule, Change::Stored(Arc::new(volume)));
+        if concerns(&volume, copies.node()) {
+            copies.takes_part.notify_one();
+        }
     }
+    let mut watches_all = false;
     loop {
         let now = clock::now();
         for order in schedule.start(now) {
@@ -83,9 +89,17 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
         loop {
             tokio::select! {
                 change = volumes.next() => match change {
-                    Some(change) => if !note(copies, &mut schedule, change) { continue },
+                    Some(change) if watches_all => if !note(copies, &mut schedule, change) { continue },
+                    Some(change) => {
+                        look_for_first_copy(copies, &change);
+                        continue;
+                    }
                     None => return Ok(()),
                 },
+                () = copies.takes_part.notified(), if !watches_all => {
+                    volumes = watch_all(copies, &mut schedule).await?;
+                    watches_all = true;
+                }
                 Some(change) = hosts.next() => {
                     note_own_pools(copies, &mut own_pools, &change);
                     if copies.peers.note(&change) { schedule.retry_now(clock::now()) }
@@ -96,6 +110,40 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
             break;
         }
     }
+}
+
+/// Ignores the volumes of other hosts, so that nothing comes to rely on a store that sends them.
+fn look_for_first_copy<S: Store, H: CopyHost>(copies: &Copies<S, H>, change: &Change<Volume>) {
+    if let Change::Stored(volume) = change
+        && volume.spec.owner_node == copies.node()
+        && concerns(volume, copies.node())
+    {
+        copies.takes_part.notify_one();
+    }
+}
+
+/// Notes the volumes of all hosts, and returns their watch.
+async fn watch_all<S: Store, H: CopyHost>(
+    copies: &Copies<S, H>,
+    schedule: &mut Schedule,
+) -> Result<Watch<Volume>, store::Error> {
+    let volumes = copies.store().volumes();
+    let watch = volumes.watch(None);
+    // The cache comes first, because its watch does not report the removal of a volume that it never had.
+    let all = match volumes.cached().await {
+        Ok(all) => all,
+        Err(_) => Vec::from_iter(
+            list_when_reachable(volumes)
+                .await?
+                .objects
+                .into_iter()
+                .map(Arc::new),
+        ),
+    };
+    for volume in all {
+        note(copies, schedule, Change::Stored(volume));
+    }
+    Ok(watch)
 }
 
 /// A pool that is imported late may have notes about the copies of deleted volumes, and this host may have missed deletions.

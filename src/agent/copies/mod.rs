@@ -97,6 +97,8 @@ struct Copies<S, H> {
     forgotten: Mutex<BTreeMap<String, Forgotten>>,
     /// Notified when those have changed.
     has_news: Notify,
+    /// Notified when this host takes part in a copy. From then on it watches the volumes of all hosts.
+    takes_part: Notify,
     bookings: Bookings,
     attempts: Attempts,
     holds: Holds,
@@ -133,6 +135,7 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             recent_checks: RecentChecks::default(),
             forgotten: Mutex::default(),
             has_news: Notify::new(),
+            takes_part: Notify::new(),
             bookings: Bookings::default(),
             attempts: Attempts::default(),
             holds: Holds::default(),

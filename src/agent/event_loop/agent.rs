@@ -270,9 +270,18 @@ impl<S: Store, H: Host> Agent<S, H> {
         let names = self.config.pool_addresses.keys().cloned();
         let movable = MovablePools::new(names, self.config.take_over);
         let watched = movable.is_empty().then_some(storage_node.as_str());
+        let node = &self.config.node_name;
         let mut agent = AgentLoop {
-            volumes: Queue::new(&reconciler, self.store.volumes().watch(None), parallel),
-            snapshots: Queue::new(&reconciler, self.store.snapshots().watch(None), parallel),
+            volumes: Queue::new(
+                &reconciler,
+                self.store.volumes().watch_of_host(node),
+                parallel,
+            ),
+            snapshots: Queue::new(
+                &reconciler,
+                self.store.snapshots().watch_of_host(node),
+                parallel,
+            ),
             imports: Queue::new(&reconciler, self.store.imports().watch(None), parallel),
             storage_node_watch: self.store.storage_nodes().watch(watched),
             pool_watch: self.store.pools().watch(None),

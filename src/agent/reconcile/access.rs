@@ -85,7 +85,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         }
         let (store, runtime) = (self.store.clone(), self.runtime.clone());
         let list = move || {
-            let listed = runtime.block_on(store.volumes().list());
+            let listed = runtime.block_on(store.volumes().list_of_pool(guid));
             let listed = listed.map_err(Failure::kernel)?;
             Ok((
                 admitted_nodes(&listed.objects, guid),

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::Resource;
 use super::api::{Events, metadata_of, name_of};
 use super::objects::{Endpoint, Item, Parsed};
+use super::scope::Scope;
 use super::watch::{Follower, WatchTask, is_before};
 use crate::model::workload::Update;
 use crate::ops::Locked as _;
@@ -25,8 +26,7 @@ const LIST: Duration = Duration::from_secs(10);
 
 pub(super) struct Cache<T> {
     endpoint: Arc<Endpoint<T>>,
-    /// Set if it has only the object of this name, for a single watch.
-    name: Option<String>,
+    scope: Scope,
     state: Mutex<State<T>>,
     /// The version up to which all changes are applied; `None` until there is a valid list.
     version: Sender<Option<String>>,
@@ -43,10 +43,10 @@ struct State<T> {
 }
 
 impl<T: Resource> Cache<T> {
-    pub(super) fn new(endpoint: Arc<Endpoint<T>>, name: Option<&str>) -> Arc<Self> {
+    pub(super) fn new(endpoint: Arc<Endpoint<T>>, scope: Scope) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
-            name: name.map(str::to_owned),
+            scope,
             state: Mutex::new(State::new()),
             version: Sender::new(None),
             discarded: Notify::new(),
@@ -91,6 +91,7 @@ impl<T: Resource> Cache<T> {
         let item = Item {
             uid: metadata.uid.clone(),
             version: metadata.resource_version.clone(),
+            host: None,
             parsed: Ok(Arc::new(object.clone())),
         };
         self.state
@@ -221,11 +222,16 @@ impl<T: Resource> Follower for Arc<Cache<T>> {
     const KIND: &'static str = T::KIND;
 
     async fn list(&mut self, before: &str) -> Result<String, Error> {
-        let (listed, version) = self.endpoint.list_items(self.name.as_deref()).await?;
+        // An agent may have read an object as its own that has left before this list. It has to hear of that (rule 4).
+        let scope = match &self.scope {
+            Scope::Host(_) => &Scope::All,
+            other => other,
+        };
+        let (listed, version) = self.endpoint.list_items(scope).await?;
         if is_before(&version, before) {
             tracing::warn!(
                 kind = T::KIND,
-                name = self.name,
+                scope = ?self.scope,
                 version,
                 before,
                 "the API server is at an older version than before, as after a restore of etcd: all objects are reported again"
@@ -234,12 +240,17 @@ impl<T: Resource> Follower for Arc<Cache<T>> {
         }
         let mut state = self.state.locked();
         state.replace(listed);
+        if let Scope::Host(host) = &self.scope {
+            state
+                .items
+                .retain(|_, item| item.host.as_ref() == Some(host));
+        }
         self.version.send_replace(Some(version.clone()));
         Ok(version)
     }
 
     async fn watch(&self, version: &str) -> Result<Events<Value>, Error> {
-        self.endpoint.watch(self.name.as_deref(), version).await
+        self.endpoint.watch(&self.scope, version).await
     }
 
     fn version_of(object: &Value) -> &str {
@@ -266,7 +277,10 @@ mod tests {
     use crate::store::kube::objects::KubeObjects;
 
     fn cache_of(lists: Vec<Value>) -> Arc<Cache<Volume>> {
-        Cache::new(Arc::new(Endpoint::new(server(lists, vec![]).0, "ns")), None)
+        Cache::new(
+            Arc::new(Endpoint::new(server(lists, vec![]).0, "ns")),
+            Scope::All,
+        )
     }
 
     fn news(watch: &mut Watch<Volume>) -> Vec<String> {

@@ -21,6 +21,7 @@ mod mirror;
 mod objects;
 mod portals;
 mod raw;
+mod scope;
 pub(crate) mod token;
 mod watch;
 mod workloads;

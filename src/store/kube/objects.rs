@@ -18,6 +18,7 @@ use super::api::{
 };
 use super::cache::Cache;
 use super::events::EventQueue;
+use super::scope::Scope;
 use super::watch::is_before;
 use super::{Resource, VERSION};
 use crate::model::DRIVER_NAME;
@@ -30,6 +31,8 @@ use crate::store::{Error, ObjectList, Objects, Watch, check_name};
 pub(super) struct KubeObjects<T> {
     pub(super) endpoint: Arc<Endpoint<T>>,
     cache: OnceLock<Arc<Cache<T>>>,
+    /// By host. A process has one agent at most.
+    host_caches: Mutex<BTreeMap<String, Arc<Cache<T>>>>,
     runtime: Handle,
     /// Dropping it ends all watches.
     open: Sender<()>,
@@ -41,6 +44,7 @@ impl<T: Resource> KubeObjects<T> {
             endpoint: Arc::new(Endpoint::new(client.clone(), namespace)),
             runtime: Handle::current(),
             cache: OnceLock::new(),
+            host_caches: Mutex::default(),
             open: Sender::new(()),
         }
     }
@@ -48,7 +52,7 @@ impl<T: Resource> KubeObjects<T> {
     /// Its watch begins with the first call.
     pub(super) fn cache(&self) -> &Cache<T> {
         self.cache.get_or_init(|| {
-            let cache = Cache::new(self.endpoint.clone(), None);
+            let cache = Cache::new(self.endpoint.clone(), Scope::All);
             self.fill(cache.clone(), pending());
             cache
         })
@@ -56,13 +60,27 @@ impl<T: Resource> KubeObjects<T> {
 
     /// This does not use the shared cache. Callers wait for a fence here, and must not see a state from before their call (rule 4).
     fn watch_one(&self, name: &str, known: Option<&T>) -> Watch<T> {
-        let cache = Cache::new(self.endpoint.clone(), Some(name));
+        let cache = Cache::new(self.endpoint.clone(), Scope::Named(name.into()));
         let (watch, dropped) = cache.subscribe();
         if let Some(known) = known {
             cache.assume(known);
         }
         self.fill(cache, dropped);
         watch
+    }
+
+    async fn list_in(&self, scope: &Scope) -> Result<ObjectList<T>, Error> {
+        let (mut objects, mut unreadable) = (Vec::new(), Vec::new());
+        for (name, item) in self.endpoint.list_items(scope).await?.0 {
+            match item.parsed {
+                Ok(object) => objects.push(Arc::unwrap_or_clone(object)),
+                Err(_) => unreadable.push(name),
+            }
+        }
+        Ok(ObjectList {
+            objects,
+            unreadable,
+        })
     }
 
     fn fill(&self, cache: Arc<Cache<T>>, until: impl Future<Output = ()> + Send + 'static) {
@@ -96,10 +114,10 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
             .write(Method::POST, &target, &object, (JSON, &body))
             .await?;
         // Then etcd was restored, which the watch would notice only after minutes.
-        if is_before(&created.metadata().resource_version, &seen)
-            && let Some(cache) = self.cache.get()
-        {
-            cache.discard();
+        if is_before(&created.metadata().resource_version, &seen) {
+            for cache in self.host_caches.locked().values().chain(self.cache.get()) {
+                cache.discard();
+            }
         }
         Ok(created)
     }
@@ -115,17 +133,12 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
     }
 
     async fn list(&self) -> Result<ObjectList<T>, Error> {
-        let (mut objects, mut unreadable) = (Vec::new(), Vec::new());
-        for (name, item) in self.endpoint.list_items(None).await?.0 {
-            match item.parsed {
-                Ok(object) => objects.push(Arc::unwrap_or_clone(object)),
-                Err(_) => unreadable.push(name),
-            }
-        }
-        Ok(ObjectList {
-            objects,
-            unreadable,
-        })
+        self.list_in(&Scope::All).await
+    }
+
+    async fn list_of_pool(&self, guid: u64) -> Result<ObjectList<T>, Error> {
+        self.list_in(&self.endpoint.supported(&Scope::Pool(guid)).await?)
+            .await
     }
 
     async fn cached(&self) -> Result<Vec<Arc<T>>, Error> {
@@ -219,6 +232,18 @@ impl<T: Resource> Objects<T> for KubeObjects<T> {
         }
     }
 
+    fn watch_of_host(&self, host: &str) -> Watch<T> {
+        let mut caches = self.host_caches.locked();
+        if let Some(cache) = caches.get(host) {
+            return cache.subscribe().0;
+        }
+        let cache = Cache::new(self.endpoint.clone(), Scope::of_host(host));
+        let (watch, _) = cache.subscribe();
+        caches.insert(host.to_owned(), cache.clone());
+        self.fill(cache, pending());
+        watch
+    }
+
     /// A watch begins with a list, and a whole deletion can take less time than that. So the watch is told what was there.
     async fn get_and_watch(&self, name: &str) -> Result<(Option<T>, Watch<T>), Error> {
         let found = self.get(name).await?;
@@ -246,6 +271,8 @@ pub(super) type Parsed<T> = Result<Arc<T>, Arc<Value>>;
 pub(super) struct Item<T> {
     pub(super) uid: String,
     pub(super) version: String,
+    /// Its `spec.ownerNode`, if that is known.
+    pub(super) host: Option<String>,
     pub(super) parsed: Parsed<T>,
 }
 
@@ -293,6 +320,7 @@ impl<T: Resource> Endpoint<T> {
         Item {
             uid: metadata_of(item, "uid").to_owned(),
             version: metadata_of(item, "resourceVersion").to_owned(),
+            host: item["spec"]["ownerNode"].as_str().map(str::to_owned),
             parsed: object.ok_or_else(|| Arc::new(item.clone())),
         }
     }
@@ -340,10 +368,23 @@ impl<T: Resource> Endpoint<T> {
         None
     }
 
-    /// Lists all objects or one, with the version of the list.
+    /// This scope if the server can select it, and otherwise all objects.
+    async fn supported(&self, scope: &Scope) -> Result<Scope, Error> {
+        if matches!(scope, Scope::All | Scope::Named(_)) {
+            return Ok(scope.clone());
+        }
+        // With a name, the server looks at one object at most.
+        let target = format!("{}?{},metadata.name%3Dnone", self.path, scope.selector());
+        match self.send(Method::GET, &target, None, None).await {
+            Err(Error::Refused { code: 400, .. }) => Ok(Scope::All),
+            answer => answer.map(|_: IgnoredAny| scope.clone()),
+        }
+    }
+
+    /// Lists objects, with the version of the list.
     pub(super) async fn list_items(
         &self,
-        name: Option<&str>,
+        scope: &Scope,
     ) -> Result<(BTreeMap<String, Item<T>>, String), Error> {
         let mut all = BTreeMap::new();
         let mut next = String::new();
@@ -351,7 +392,7 @@ impl<T: Resource> Endpoint<T> {
             let target = format!(
                 "{}?{}&limit={PAGE}&continue={next}",
                 self.path,
-                selector(name)
+                scope.selector()
             );
             let page: Page<Value> = self.send(Method::GET, &target, None, None).await?;
             for item in page.items {
@@ -364,13 +405,9 @@ impl<T: Resource> Endpoint<T> {
         }
     }
 
-    /// Watches all objects or one for changes after `version`.
-    pub(super) async fn watch(
-        &self,
-        name: Option<&str>,
-        version: &str,
-    ) -> Result<Events<Value>, Error> {
-        let target = format!("{}?{}&", self.path, selector(name));
+    /// Watches objects for changes after `version`.
+    pub(super) async fn watch(&self, scope: &Scope, version: &str) -> Result<Events<Value>, Error> {
+        let target = format!("{}?{}&", self.path, self.supported(scope).await?.selector());
         api::watch(&self.client, &target, version, api::Detail::Whole).await
     }
 
@@ -406,12 +443,6 @@ impl<T: Resource> Endpoint<T> {
                 problem: e.to_string(),
             })
     }
-}
-
-fn selector(name: Option<&str>) -> String {
-    name.map_or_else(String::new, |name| {
-        format!("fieldSelector=metadata.name%3D{name}")
-    })
 }
 
 #[cfg(test)]

@@ -173,6 +173,7 @@ pub(super) mod tests {
     use kube::Client;
     use serde_json::{Value, json};
 
+    use super::super::scope::Scope;
     use super::*;
     use crate::model::volume::Volume;
     use crate::store::conformance::volume;
@@ -233,7 +234,7 @@ pub(super) mod tests {
 
     /// Runs a watch until its receiver has got `count` changes.
     async fn changes_from(client: Client, idle_timeout: Duration, count: usize) -> Vec<String> {
-        let cache = Cache::<Volume>::new(Arc::new(Endpoint::new(client, "ns")), None);
+        let cache = Cache::<Volume>::new(Arc::new(Endpoint::new(client, "ns")), Scope::All);
         let (mut watch, _) = cache.subscribe();
         let mut task = WatchTask::new(cache);
         task.idle_timeout = idle_timeout;

@@ -132,6 +132,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                 self.node()
             )));
         }
+        self.takes_part.notify_one();
         if *action != Action::Observe && !self.is_started.load(Ordering::Acquire) {
             return Err(busy("its agent is still starting"));
         }

@@ -10,6 +10,7 @@ mod schema;
 use serde_json::{Value, json};
 
 pub(crate) use self::schema::{fields, schema_in};
+use super::scope::{HOST_FIELD, POOL_FIELD};
 use super::{Resource, VERSION};
 use crate::model::DRIVER_NAME;
 use crate::model::pool::Pool;
@@ -117,7 +118,8 @@ fn volume() -> Value {
         ["Move", "string", ".status.move.phase"],
     ];
     // zfs-localpv also has the short name `zv`, and kubectl may pick either.
-    definition::<Volume>(&["zvoltvol", "zv"], &columns, schema)
+    let definition = definition::<Volume>(&["zvoltvol", "zv"], &columns, schema);
+    with_selectable(definition, &[HOST_FIELD, POOL_FIELD])
 }
 
 fn snapshot() -> Value {
@@ -149,7 +151,10 @@ fn snapshot() -> Value {
         STATE,
         AGE,
     ];
-    definition::<Snapshot>(&["zs"], &columns, schema)
+    with_selectable(
+        definition::<Snapshot>(&["zs"], &columns, schema),
+        &[HOST_FIELD],
+    )
 }
 
 fn volume_import() -> Value {
@@ -241,6 +246,14 @@ fn has_risen(path: &str) -> String {
 fn same_optional(field: &str) -> String {
     let (new, old) = (format!("self.{field}"), format!("oldSelf.{field}"));
     format!("has({new}) == has({old}) && (!has({new}) || {new} == {old})")
+}
+
+fn with_selectable(mut definition: Value, fields: &[&str]) -> Value {
+    let fields = fields
+        .iter()
+        .map(|field| json!({"jsonPath": format!(".{field}")}));
+    definition["spec"]["versions"][0]["selectableFields"] = fields.collect();
+    definition
 }
 
 fn definition<T: Resource>(short_names: &[&str], columns: &[Column], schema: Value) -> Value {
