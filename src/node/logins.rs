@@ -17,6 +17,8 @@ use crate::ops::{Locked as _, clock, threads};
 const KEY_WAIT: Duration = Duration::from_secs(30);
 /// How long an NFS mount waits until its server knows this node's addresses. It is tried anyway, since the server may know them from before.
 const ADDRESS_WAIT: Duration = Duration::from_secs(5);
+/// Up to this number of storage hosts, a node also runs discovery at those that have nothing for it.
+const FEW_HOSTS: usize = 4;
 
 /// What this node knows of the storage hosts that hand out keys. A host that is not listed is open.
 #[derive(Debug, Default)]
@@ -49,6 +51,8 @@ struct HostState {
     has_answered: bool,
     /// The portals of each subsystem that this node may use.
     offers: HashMap<String, Vec<SocketAddr>>,
+    /// Whether it had no offers at its last login or offer. A new connection brings the offers first.
+    offers_nothing: bool,
     /// Counts the host's logins and offers.
     version: u64,
 }
@@ -181,6 +185,7 @@ impl Logins {
         self.change(|state| {
             if let Some(host) = state.hosts.get_mut(&login.host) {
                 (host.has_answered, host.version) = (true, host.version + 1);
+                host.offers_nothing = host.offers.is_empty();
                 state.pools.insert(pool, login);
             }
         });
@@ -196,6 +201,7 @@ impl Logins {
                 host.offers.insert(subsystem, portals);
                 host.version += 1;
             }
+            host.offers_nothing = host.offers.is_empty();
         });
     }
 
@@ -313,6 +319,16 @@ impl Logins {
         let state = self.state.locked();
         let versions = state.hosts_at(address).map(|(_, host)| host.version);
         (state.unlisted.is_some(), versions.collect())
+    }
+
+    /// Whether discovery at this address can wait until the agent there offers a subsystem. With few hosts it never waits, since that
+    /// delays the first connect a little.
+    pub(super) fn can_skip_discovery(&self, address: IpAddr) -> bool {
+        let state = self.state.locked();
+        let mut here = state.hosts_at(address).peekable();
+        state.hosts.len() > FEW_HOSTS
+            && here.peek().is_some()
+            && here.all(|(_, host)| host.offers_nothing)
     }
 
     /// The subsystems that are offered at a portal.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use zvolt_lab::durability::count_records;
-use zvolt_lab::fleet::{Member, disconnect_pooled, warm};
+use zvolt_lab::fleet::{Member, TICKETS, disconnect_pooled, warm};
 use zvolt_lab::orchestrator::Wanted;
 
+use crate::copies::WAIT;
 use crate::fleet::{Fleet, TestVolume, lab};
 use crate::has_linux;
 
@@ -95,6 +96,41 @@ fn rule_04_a_node_that_kept_its_mount_is_fenced_and_keeps_its_other_volumes() {
         1,
         "the connection is kept for the next volume"
     );
+}
+
+#[test]
+fn a_node_with_many_hosts_runs_discovery_only_where_it_has_a_subsystem() {
+    let fleet = Fleet::fresh();
+    // The agent has to forget the subsystems of earlier tests.
+    let fleet = fleet.with_storage(Member::storage(lab()));
+    let vm = fleet.vm("node0");
+    let volume = pooled(&fleet, "pvc-later");
+    let address = fleet.vm("storage0").ipv4();
+    fleet.node0.stop().unwrap();
+    let node0 = Member::node(lab(), "node0").discovering(&[format!("{address}:4420")]);
+    node0.start().unwrap();
+    let sockets = || {
+        vm.ok("ss -Htn state established dport = :4420")
+            .unwrap()
+            .lines()
+            .count()
+    };
+    WAIT.until("discovery runs", || sockets() == 1);
+
+    vm.ok(&format!(
+        "cd {TICKETS}; for n in 1 2 3 4; do sed \"s/storage0/other$n/; s/{address}/127.0.0.1/\" storage0 > other$n; done"
+    ))
+    .unwrap();
+    WAIT.until("discovery has ended", || sockets() == 0);
+    volume.attach("node0").unwrap();
+    WAIT.until("the node connects by itself", || vm.ok("ls /dev/nvme*n1"));
+
+    vm.ok(&format!("rm {TICKETS}/other?")).unwrap();
+    volume.detach("node0").unwrap();
+    volume.delete();
+    node0.stop().unwrap();
+    fleet.node0.start().unwrap();
+    fleet.assert_clean();
 }
 
 /// A node that knows the portal is connected before kubelet calls: as soon as it has a subsystem, and when its driver starts. A

@@ -34,8 +34,12 @@ impl Node {
     pub async fn follow_discovery(self: Arc<Self>, portal: SocketAddr) {
         let mut backoff = BACKOFF;
         loop {
+            self.wait_until(|| self.needs_discovery(portal)).await;
             let begin = Instant::now();
-            let Err(error) = self.follow_until_error(portal).await;
+            let error = tokio::select! {
+                Err(error) = self.follow_until_error(portal) => error,
+                () = self.wait_until(|| !self.needs_discovery(portal)) => continue,
+            };
             tracing::debug!(%error, %portal, "the list of subsystems cannot be followed; this is tried again");
             let node = Arc::clone(&self);
             if let Ok(Err(error)) =
@@ -48,6 +52,16 @@ impl Node {
             }
             sleep_until(Instant::now() + backoff.next_pause()).await;
         }
+    }
+
+    fn needs_discovery(&self, portal: SocketAddr) -> bool {
+        !self.logins.can_skip_discovery(portal.ip()) || self.path_portals.locked().contains(&portal)
+    }
+
+    /// Looks again whenever an agent has sent something.
+    async fn wait_until(&self, is_reached: impl Fn() -> bool) {
+        let mut changes = self.logins.subscribe();
+        while !is_reached() && changes.changed().await.is_ok() {}
     }
 
     async fn follow_until_error(
