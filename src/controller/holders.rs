@@ -83,7 +83,15 @@ pub fn check_publish(volume: &Volume, consumer: &Consumer) -> Result<(), Error> 
     if let Some(refusal) = conflict(volume, consumer) {
         return Err(refusal);
     }
-    // Refuse while another node is being fenced. Its access mode is no longer recorded, so assume that it can still write.
+    // Every node that is being fenced could share the volume with those that are still mapped, and so with one more of their kind. A block
+    // volume is different, because its fence also disconnects the other nodes.
+    if !volume.is_zvol()
+        && consumer.capability.mode.is_shared()
+        && mapped.iter().any(|m| consumer.has_access_of(m))
+    {
+        return Ok(());
+    }
+    // Otherwise refuse while another node is being fenced. Its access mode is no longer recorded, so assume that it can still write.
     let mapped: HashSet<_> = mapped.iter().map(|m| &m.initiator_id).collect();
     let still_fenced = volume
         .status

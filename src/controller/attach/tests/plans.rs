@@ -3,9 +3,11 @@
 use super::super::plan::{self, Change, FenceReason};
 use super::*;
 use crate::channel::notice::Notice;
+use crate::controller::holders::{Consumer, check_publish};
 use crate::model::access::AccessMode;
+use crate::model::capability::Capability;
 use crate::model::volume::conversion::Probe;
-use crate::model::volume::{FsType, NamespaceAdmission, VolumeMode};
+use crate::model::volume::{FsType, NamespaceAdmission, VolumeMode, VolumeType};
 
 /// Applies all changes that are due, with an agent that responds at once.
 fn settle(volume: &mut Volume, facts: &Facts, new_id: &str) {
@@ -182,4 +184,48 @@ fn rule_04_two_nodes_share_a_write_only_if_they_may_share_the_volume() {
     assert!(go_together("ReadOnlyMany", "b"));
     assert!(!go_together("ReadOnlyMany", "a"));
     assert!(!go_together("ReadWriteOnce", "b"));
+}
+
+#[test]
+fn rule_04_a_newcomer_waits_for_a_fence_unless_it_joins_its_like_on_a_share() {
+    let may_join = |volume_type, mode, staying: &[&str]| {
+        let consumer = |node: &str| {
+            Consumer::new(
+                node,
+                Capability {
+                    mode,
+                    ..Capability::default()
+                },
+                false,
+            )
+        };
+        let mut volume = ready_volume();
+        volume.spec.volume_type = volume_type;
+        volume.status.mapped_initiators = staying
+            .iter()
+            .map(|node| consumer(node).mapping())
+            .collect();
+        run_agent(&mut volume);
+        check_publish(&volume, &consumer("new")).unwrap();
+        volume
+            .status
+            .published_initiators
+            .push(consumer("leaving").host);
+        check_publish(&volume, &consumer("new")).is_ok()
+    };
+    assert!(may_join(
+        VolumeType::Filesystem,
+        AccessMode::MultiNodeMultiWriter,
+        &["a"]
+    ));
+    assert!(!may_join(
+        VolumeType::Filesystem,
+        AccessMode::MultiNodeMultiWriter,
+        &[]
+    ));
+    assert!(!may_join(
+        VolumeType::Block,
+        AccessMode::MultiNodeReaderOnly,
+        &["a"]
+    ));
 }
