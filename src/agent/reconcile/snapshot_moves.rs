@@ -44,6 +44,8 @@ impl SnapshotMoves {
 impl<S: Store, H: Host> Pass<'_, S, H> {
     /// Finds a snapshot at its last known path, or wherever a promotion or a rename has moved it. `is_wanted` distinguishes it from other
     /// snapshots with the same name.
+    ///
+    /// One that is marked for destruction comes last. After a failback, a clone may keep such a twin with the same GUID in the old copy.
     pub(crate) fn find_snapshot(
         &mut self,
         pool: &str,
@@ -51,26 +53,35 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         is_wanted: impl Fn(&zfs::Snapshot) -> bool,
     ) -> Result<Option<zfs::Snapshot>, Failure> {
         let reconciler = self.reconciler;
-        let at = |path: &str| Ok::<_, Failure>(reconciler.host.snapshot(path)?.filter(&is_wanted));
-        if let Some(found) = self.operation.timeline.step("zfs.observe", || at(path))? {
+        let mut deferred = None;
+        let mut accept = |found: Option<zfs::Snapshot>| match found.filter(&is_wanted)? {
+            found if found.is_deferred => {
+                deferred.get_or_insert(found);
+                None
+            }
+            found => Some(found),
+        };
+        let at = |path: &str| reconciler.host.snapshot(path);
+        if let Some(found) = accept(self.operation.timeline.step("zfs.observe", || at(path))?) {
             return Ok(Some(found));
         }
         // Lock the pool so that the snapshot cannot move during the search.
         self.lock_pool(pool)?;
         let (dataset, component) = names::split_snapshot(path);
-        self.operation.timeline.step("zfs.observe", || {
+        let found = self.operation.timeline.step("zfs.observe", || {
             let mut datasets = vec![dataset.to_owned()];
             datasets.extend(reconciler.snapshot_moves.destinations(dataset));
             for dataset in datasets {
-                if let Some(found) = at(&format!("{dataset}@{component}"))? {
+                if let Some(found) = accept(at(&format!("{dataset}@{component}"))?) {
                     return Ok(Some(found));
                 }
             }
             let everywhere = reconciler
                 .host
                 .snapshots_named(names::base_of(dataset), component)?;
-            Ok(everywhere.into_iter().find(&is_wanted))
-        })
+            Ok::<_, Failure>(everywhere.into_iter().find_map(|one| accept(Some(one))))
+        })?;
+        Ok(found.or(deferred))
     }
 }
 

@@ -149,3 +149,23 @@ fn a_repeated_command_does_not_fail_a_volume_back_to_its_new_replica() {
         ],
     );
 }
+
+#[test]
+fn a_snapshot_is_not_taken_for_its_twin_that_a_clone_keeps_after_a_failback() {
+    assert_passes(
+        REPLICATED,
+        &[
+            Action::Operation(1, Operation::Restore(0)),
+            ask(Operation::Resync),
+            ask(FailOver),
+            ask(Move(2)),
+            ask(Operation::Delete),
+            ask(Operation::DeleteSnapshot),
+        ],
+        &[
+            "is FailoverArrived",
+            "in tank on storage0 is MoveArrived",
+            "DestroySnapshot(\"tank/csi/deleted/pvc-0",
+        ],
+    );
+}
