@@ -3,23 +3,26 @@
 use serde::Serialize;
 
 use super::{Part, Series};
+use crate::interval::Interval;
 
 /// How a figure follows from the series of this name, with direct attach.
 #[derive(Debug, Clone, Copy)]
 enum Formula {
     /// A percentile, divided by that of another variant.
     Ratio(&'static str, u8, &'static str),
+    /// The median, divided by that of the series of another part. It is left out unless that part is measured too.
+    Against(&'static str, Part),
     /// The share of the values that are not zero.
     NotZero(&'static str),
     /// The highest value, in MiB.
     Highest(&'static str),
 }
 
-use Formula::{Highest, NotZero, Ratio};
+use Formula::{Against, Highest, NotZero, Ratio};
 
 /// Each figure: its part, name, formula and bar.
 #[rustfmt::skip]
-const FIGURES: [(Part, &str, Formula, f64); 12] = [
+const FIGURES: [(Part, &str, Formula, f64); 13] = [
     (Part::Start, "arrival to mounted, against the attacher, p50", Ratio("start", 50, "attacher"), 0.25),
     (Part::Start, "arrival to mounted, against the attacher, p90", Ratio("start", 90, "attacher"), 0.25),
     (Part::Start, "arrival until the mount begins, against an emptyDir, p50", Ratio("begin", 50, "emptyDir"), 1.5),
@@ -28,9 +31,10 @@ const FIGURES: [(Part, &str, Formula, f64); 12] = [
     (Part::Move, "a move, against the attacher, p90", Ratio("move", 90, "attacher"), 0.25),
     (Part::Claim, "a new claim to mounted, against the attacher, p50", Ratio("claim", 50, "attacher"), 0.4),
     (Part::Claim, "a new claim to mounted, against the attacher, p90", Ratio("claim", 90, "attacher"), 0.4),
+    (Part::Claim, "a new claim to mounted, against an existing one, p50", Against("claim", Part::Start), 2.0),
     (Part::Failover, "failover by policy, against the taint with the attacher, p50", Ratio("failover", 50, "attacher"), 0.3),
     (Part::First, "the first pod after an installation, against the second", Ratio("first", 50, "second"), 1.5),
-    (Part::Burst, "the last admission of 110 pods, against the attacher", Ratio("burst", 50, "attacher"), 0.2),
+    (Part::Burst, "the last admission of 110 pods, against the attacher", Ratio("burst", 50, "attacher"), 0.15),
     (Part::Memory, "the controller's memory with 10,000 pods", Highest("memory"), 64.0),
 ];
 
@@ -41,6 +45,8 @@ pub struct Figure {
     pub name: &'static str,
     /// Its value, unless it was not measured.
     pub value: Option<f64>,
+    /// Where the value lies, if it is a ratio.
+    pub interval: Option<Interval>,
     /// The highest value that meets the bar.
     pub bar: f64,
     /// The unit of both.
@@ -62,6 +68,13 @@ impl Figure {
         }
     }
 
+    /// The interval, or nothing.
+    pub(super) fn range(&self) -> String {
+        self.interval
+            .map(|interval| interval.to_string())
+            .unwrap_or_default()
+    }
+
     /// The value with its unit.
     pub(super) fn shown(&self) -> String {
         match self.value {
@@ -72,25 +85,32 @@ impl Figure {
 }
 
 impl Formula {
-    fn value(self, all: &[Series]) -> Option<f64> {
+    fn evaluate(self, all: &[Series]) -> Option<(f64, Option<Interval>)> {
         let find = |figure, variant| all.iter().find(|series| series.is(figure, variant));
-        let (Ratio(figure, ..) | NotZero(figure) | Highest(figure)) = self;
+        let (Ratio(figure, ..) | Against(figure, _) | NotZero(figure) | Highest(figure)) = self;
         let direct = find(figure, "direct")?;
+        let against = |other: &Series, percent| {
+            let share = f64::from(percent) / 100.0;
+            let interval = Interval::of_ratio(&[&direct.values], &[&other.values], share);
+            (
+                direct.percentile(percent) / other.percentile(percent),
+                Some(interval),
+            )
+        };
         Some(match self {
-            Ratio(_, percent, other) => {
-                direct.percentile(percent) / find(figure, other)?.percentile(percent)
-            }
+            Ratio(_, percent, other) => against(find(figure, other)?, percent),
+            Against(_, part) => against(find(part.name(), "direct")?, 50),
             NotZero(_) => {
                 let some = direct.values.iter().filter(|value| **value != 0.0);
-                some.count() as f64 / direct.values.len() as f64
+                (some.count() as f64 / direct.values.len() as f64, None)
             }
-            Highest(_) => direct.percentile(100),
+            Highest(_) => (direct.percentile(100), None),
         })
     }
 
     fn unit(self) -> &'static str {
         match self {
-            Ratio(..) => "×",
+            Ratio(..) | Against(..) => "×",
             NotZero(_) => "",
             Highest(_) => "MiB",
         }
@@ -99,12 +119,18 @@ impl Formula {
 
 /// The figures of these parts.
 pub(super) fn of(parts: &[Part], series: &[Series]) -> Vec<Figure> {
-    let wanted = FIGURES.iter().filter(|(part, ..)| parts.contains(part));
-    let figure = |&(_, name, formula, bar): &(Part, &'static str, Formula, f64)| Figure {
-        name,
-        value: formula.value(series),
-        bar,
-        unit: formula.unit(),
+    let wanted = FIGURES.iter().filter(|(part, _, formula, _)| {
+        parts.contains(part) && !matches!(formula, Against(_, other) if !parts.contains(other))
+    });
+    let figure = |&(_, name, formula, bar): &(Part, &'static str, Formula, f64)| {
+        let (value, interval) = formula.evaluate(series).unzip();
+        Figure {
+            name,
+            value,
+            interval: interval.flatten(),
+            bar,
+            unit: formula.unit(),
+        }
     };
     wanted.map(figure).collect()
 }
@@ -125,6 +151,21 @@ mod tests {
             series("move", "attacher", &[4.0, 8.0, 8.0, 12.0]),
         ];
         assert_eq!(words(Part::Move, &all), ["ok", "short"]);
+    }
+
+    #[test]
+    fn a_new_claim_is_compared_with_an_existing_one_if_both_are_measured() {
+        let all = [
+            series("claim", "direct", &[3.0; 8]),
+            series("start", "direct", &[2.0; 8]),
+        ];
+        let figure = of(&[Part::Start, Part::Claim], &all).pop().unwrap();
+        assert_eq!(figure.range(), "1.50 to 1.50");
+        assert!(
+            of(&[Part::Claim], &all)
+                .iter()
+                .all(|alone| alone.name != figure.name)
+        );
     }
 
     #[test]

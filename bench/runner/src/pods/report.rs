@@ -88,7 +88,11 @@ impl Report {
         let mut text = String::new();
         for figure in &self.figures {
             let (word, name, value, bar) = (figure.word(), figure.name, figure.shown(), figure.bar);
-            let _ = writeln!(text, "{word:<6} {name:<61} {value:<12} (bar {bar:.2})");
+            let _ = writeln!(
+                text,
+                "{word:<6} {name:<61} {value:<12} (bar {bar:.2}) {}",
+                figure.range()
+            );
         }
         for reason in &self.failed {
             let _ = writeln!(text, "FAILED {reason}");
@@ -102,10 +106,16 @@ impl Report {
         if let Some(program) = &self.program {
             let _ = write!(text, " The driver was `{program}`.");
         }
-        text.push_str("\n\n| figure | value | bar | |\n| --- | ---: | ---: | --- |\n");
+        text.push_str(
+            "\n\n| figure | value | 95 % interval | bar | |\n| --- | ---: | --- | ---: | --- |\n",
+        );
         for figure in &self.figures {
             let (word, name, value, bar) = (figure.word(), figure.name, figure.shown(), figure.bar);
-            let _ = writeln!(text, "| {name} | {value} | {bar:.2} | {word} |");
+            let _ = writeln!(
+                text,
+                "| {name} | {value} | {} | {bar:.2} | {word} |",
+                figure.range()
+            );
         }
         for reason in &self.failed {
             let _ = writeln!(text, "\nNot everything was measured: {reason}");
