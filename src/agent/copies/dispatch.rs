@@ -3,6 +3,7 @@
 //! No field selector finds the volumes that have a copy on a host. So a host watches those that it serves until it takes part in a copy, and
 //! all volumes from then on.
 
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,6 +64,7 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
         note_own_pools(copies, &mut own_pools, &change);
         copies.peers.note(&change);
     }
+    let mut served = Served::default();
     for volume in list_when_reachable(store.volumes()).await?.objects {
         // An earlier agent may have left partial data, whose sender never comes back.
         for place in plan::destinations(&volume).filter(|place| place.node == copies.node()) {
@@ -73,6 +75,7 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
         if concerns(&volume, copies.node()) {
             copies.takes_part.notify_one();
         }
+        served.note(&Change::Stored(Arc::new(volume)), copies.node());
     }
     let mut watches_all = false;
     loop {
@@ -91,7 +94,7 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
                 change = volumes.next() => match change {
                     Some(change) if watches_all => if !note(copies, &mut schedule, change) { continue },
                     Some(change) => {
-                        look_for_first_copy(copies, &change);
+                        if served.note(&change, copies.node()) { copies.takes_part.notify_one() }
                         continue;
                     }
                     None => return Ok(()),
@@ -112,13 +115,25 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
     }
 }
 
-/// Ignores the volumes of other hosts, so that nothing comes to rely on a store that sends them.
-fn look_for_first_copy<S: Store, H: CopyHost>(copies: &Copies<S, H>, change: &Change<Volume>) {
-    if let Change::Stored(volume) = change
-        && volume.spec.owner_node == copies.node()
-        && concerns(volume, copies.node())
-    {
-        copies.takes_part.notify_one();
+/// The volumes of a host that has had no part in a copy, without those that are being deleted.
+#[derive(Default)]
+struct Served(HashSet<String>);
+
+impl Served {
+    /// Returns whether the host has to watch all volumes now. One that leaves may have failed over to a replica that a restored store had
+    /// forgotten, and then its nodes must be fenced here (rule 16).
+    fn note(&mut self, change: &Change<Volume>, node: &str) -> bool {
+        match change {
+            Change::Stored(volume) if volume.spec.owner_node == node => {
+                match volume.is_deleting() {
+                    true => self.0.remove(&volume.metadata.name),
+                    false => self.0.insert(volume.metadata.name.clone()),
+                };
+                concerns(volume, node)
+            }
+            Change::Stored(volume) => self.0.remove(&volume.metadata.name),
+            Change::Removed(handle) => self.0.remove(handle),
+        }
     }
 }
 
@@ -215,4 +230,33 @@ fn awaits_admission(volume: &Volume, node: &str) -> bool {
     let mut mapped = volume.status.mapped_initiators.iter();
     volume.spec.owner_node == node
         && mapped.any(|mapped| !volume.is_published(&mapped.initiator_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::conformance::volume;
+
+    #[test]
+    fn rule_16_a_host_watches_all_volumes_once_one_has_left_without_a_deletion() {
+        let stored = |host: &str, deleted_at: Option<&str>| {
+            let mut volume = volume("v");
+            volume.spec.owner_node = host.into();
+            volume.metadata.deletion_timestamp = deleted_at.map(Into::into);
+            Change::Stored(Arc::new(volume))
+        };
+        let removed = || Change::Removed("v".into());
+        let widens = |changes: &[Change<Volume>]| {
+            let mut served = Served::default();
+            changes.iter().any(|change| served.note(change, "here"))
+        };
+        assert!(widens(&[stored("here", None), removed()]));
+        assert!(widens(&[stored("here", None), stored("there", None)]));
+        assert!(!widens(&[
+            stored("here", None),
+            stored("here", Some("now")),
+            removed()
+        ]));
+        assert!(!widens(&[stored("there", None), removed()]));
+    }
 }

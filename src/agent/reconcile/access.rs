@@ -49,8 +49,8 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         self.load_access(pool, guid);
     }
 
-    /// Notes which pool's keys the nodes of a volume use. After `zpool reguid`, the names of its subsystems do not tell.
-    pub(crate) fn note_admissions(&self, volume: &Volume) {
+    /// Notes in which pool a volume's subsystems are. After `zpool reguid`, their names do not tell.
+    pub(crate) fn note_subsystems(&self, volume: &Volume) {
         if volume.pending_arrival().is_some() {
             return; // The admissions are still those of the old pool.
         }
@@ -60,11 +60,24 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             .as_deref()
             .and_then(|guid| guid.parse().ok());
         if let Some((access, guid)) = self.access.as_ref().zip(guid) {
-            let is_attached = !volume.status.published_initiators.is_empty();
-            access.note_attached(&volume.metadata.name, is_attached.then_some(guid));
             for admission in volume.namespaces() {
                 access.note_pool_of(&admission.target_nqn, admission.guest, guid);
             }
+        }
+    }
+
+    /// Notes whether nodes use the keys of its pool for a volume of this host.
+    pub(crate) fn note_attached(&self, volume: &Volume) {
+        if let Some(access) = &self.access {
+            let status = &volume.status;
+            let guid = status
+                .pool_guid
+                .as_ref()
+                .filter(|_| !status.published_initiators.is_empty());
+            access.note_attached(
+                &volume.metadata.name,
+                guid.and_then(|guid| guid.parse().ok()),
+            );
         }
     }
 

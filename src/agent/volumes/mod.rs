@@ -120,6 +120,7 @@ impl Reconciled for Volume {
             reconciler.new_volumes.forget(&self.metadata.name);
         }
         reconciler.note_volume_io(self);
+        reconciler.note_attached(self);
         // `agent::copies` has the volume meanwhile.
         if self.is_changing_pools() {
             return Ok(None);

@@ -30,13 +30,13 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         timeline: &mut Timeline,
     ) -> Result<ObservedVolume, Failure> {
         let mut seen = ObservedVolume::default();
-        self.note_admissions(volume);
         match volume.spec.volume_type {
             VolumeType::Filesystem => {
                 let read_state = || Ok::<_, Failure>(self.host.shares(volume));
                 seen.shares = timeline.step("nfs.observe", read_state)?;
             }
             VolumeType::Block => {
+                self.note_subsystems(volume);
                 let mut ports = vec![self.site.port_group(volume)];
                 if self.site.has_former_portal(volume) {
                     ports.push(PortGroup::shared(PortKind::of(volume)));

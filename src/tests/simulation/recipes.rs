@@ -156,7 +156,10 @@ fn a_snapshot_is_not_taken_for_its_twin_that_a_clone_keeps_after_a_failback() {
         REPLICATED,
         &[
             Action::Operation(1, Operation::Restore(0)),
-            ask(Operation::Resync),
+            // Meanwhile a round sends the snapshot.
+            ask(Operation::Fill(1)),
+            ask(Operation::Fill(1)),
+            ask(Operation::Fill(1)),
             ask(FailOver),
             ask(Move(2)),
             ask(Operation::Delete),

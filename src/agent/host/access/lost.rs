@@ -20,7 +20,9 @@ pub(super) enum Loss {
 
 impl PoolAccess {
     fn note_loss(&mut self) {
-        self.loss.get_or_insert(match self.is_in_use {
+        // An export from before our start has not needed the keys, but its node does.
+        let is_used = self.is_in_use || !self.attached.is_empty();
+        self.loss.get_or_insert(match is_used {
             true => Loss::Used,
             false => Loss::Unused,
         });
@@ -56,7 +58,6 @@ impl Access {
         if let Some(guid) = guid {
             let pool = pools.entry(guid).or_default();
             pool.attached.insert(handle.to_owned());
-            pool.is_in_use = true;
         }
     }
 

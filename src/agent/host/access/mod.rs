@@ -278,7 +278,9 @@ impl Access {
             ));
         }
         // Writing the keys into a backup would break the stream that is being received, or the next one.
-        let may_be_backup = cached.is_none() && !self.with_pool(guid, |pool| pool.is_in_use);
+        let may_be_backup = self.with_pool(guid, |pool| {
+            (cached.is_none() || pool.loss.is_some()) && !pool.is_in_use
+        });
         let needs_no_keys =
             !self.kernel.has_container(name)? || (may_be_backup && self.kernel.is_backup(name)?);
         self.with_pool(guid, |pool| pool.needs_no_keys = needs_no_keys);
