@@ -191,7 +191,7 @@ async fn next_of(watch: &mut Watch<Volume>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_hears_of_the_volumes_that_come_and_go_and_of_no_other_change() {
+async fn rule_04_a_host_hears_of_the_volumes_that_come_and_go_and_of_no_other_change() {
     namespace("hosts").await;
     let store = open("hosts").await;
     let volumes = store.volumes();
