@@ -1,11 +1,12 @@
 //! The time after which a node gives up on a request, reconnects, and sends the request again.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use super::sysfs::controller_dir;
 use crate::attr;
 use crate::error::SysError;
 
@@ -16,24 +17,26 @@ const DEFAULT: &str = "30000";
 /// Sets the timeout once for each path of a namespace. It outlasts reconnects and scans.
 #[derive(Debug, Default)]
 pub struct PathTimeouts {
-    /// The inodes of the disks that need nothing more. Unlike a name, an inode of sysfs does not go to the next disk.
-    done: HashSet<u64>,
+    /// For each controller, the inodes of the disks that need nothing more. Unlike a name, an inode of sysfs does not go to the next disk.
+    done: HashMap<String, HashSet<u64>>,
 }
 
 impl PathTimeouts {
-    /// Gives `timeout` to the new paths whose host NQN `is_ours` accepts, unless an administrator has chosen another one. A path that
-    /// fails does not keep the others from it.
+    /// Gives `timeout` to the new paths of a controller whose host NQN `is_ours` accepts, unless an administrator has chosen another one.
+    /// A path that fails does not keep the others from it.
     ///
     /// Some kernels freeze the queue for this, so it can wait for the requests in flight.
     pub fn set_on_new_paths(
         &mut self,
         sys: &Path,
+        controller: &str,
         timeout: Duration,
         is_ours: impl Fn(&str) -> bool,
     ) -> Result<(), SysError> {
-        let dir = sys.join("block");
+        let dir = controller_dir(sys, controller)?;
         let disks = fs::read_dir(&dir).map_err(|e| SysError::io("readdir", &dir, &e))?;
-        let known = std::mem::take(&mut self.done);
+        let done = self.done.entry(controller.to_owned()).or_default();
+        let known = std::mem::take(done);
         let mut outcome = Ok(());
         for disk in disks.flatten() {
             if !disk.file_name().as_encoded_bytes().starts_with(b"nvme") {
@@ -45,7 +48,7 @@ impl PathTimeouts {
                 outcome = Err(error);
                 continue;
             }
-            self.done.insert(disk.ino());
+            done.insert(disk.ino());
         }
         outcome
     }
@@ -62,7 +65,7 @@ fn write(attribute: &Path, timeout: Duration) -> Result<(), SysError> {
 }
 
 fn set(disk: &Path, timeout: Duration, is_ours: impl Fn(&str) -> bool) -> Result<(), SysError> {
-    // The device of a multipath head is its subsystem, which has no host NQN. Nor has a controller on the PCI bus.
+    // A controller on the PCI bus has no host NQN.
     let host = attr::read_if_present(&disk.join("device/hostnqn"))?;
     let attribute = disk.join(ATTRIBUTE);
     if host.is_some_and(|host| is_ours(&host)) && attr::read(&attribute)? == DEFAULT {
@@ -78,7 +81,13 @@ mod tests {
     #[test]
     fn only_our_paths_with_the_default_get_the_timeout_also_if_their_queue_is_late() {
         let sys = tempfile::tempdir().unwrap();
-        let at = |disk: &str, file: &str| sys.path().join("block").join(disk).join(file);
+        let at = |disk: &str, file: &str| {
+            sys.path()
+                .join("class/nvme")
+                .join(&disk[..5])
+                .join(disk)
+                .join(file)
+        };
         let put = |disk: &str, file: &str, text: &str| {
             fs::create_dir_all(at(disk, file).parent().unwrap()).unwrap();
             fs::write(at(disk, file), text).unwrap();
@@ -96,7 +105,14 @@ mod tests {
         put("nvme0c0n3", "device/hostnqn", "ours");
         let mut timeouts = PathTimeouts::default();
         let mut set = || {
-            timeouts.set_on_new_paths(sys.path(), Duration::from_secs(300), |host| host == "ours")
+            ["nvme1", "nvme0"].iter().try_for_each(|controller| {
+                timeouts.set_on_new_paths(
+                    sys.path(),
+                    controller,
+                    Duration::from_secs(300),
+                    |host| host == "ours",
+                )
+            })
         };
 
         set().expect_err("one path has no queue yet");

@@ -6,6 +6,7 @@ use uuid::Uuid;
 use zvolt_kernel::nvme;
 
 use super::Owner;
+use crate::model::names::Tag;
 use crate::model::subsystem::Subsystem;
 
 /// The known namespaces and controllers, by each key that we look them up by.
@@ -14,6 +15,7 @@ pub(super) struct Index {
     pub(super) block_by_uuid: HashMap<Uuid, String>,
     keys_by_block: HashMap<String, IndexKeys>,
     pub(super) blocks_by_owner: HashMap<Owner, BTreeSet<String>>,
+    blocks_by_nqn: HashMap<String, BTreeSet<String>>,
     pub(super) controllers_by_nqn: HashMap<String, BTreeSet<String>>,
     nqn_by_controller: HashMap<String, String>,
     /// Per-volume subsystems with a controller, by the volume's handle.
@@ -25,6 +27,7 @@ pub(super) struct Index {
 struct IndexKeys {
     uuid: Option<Uuid>,
     owner: Option<Owner>,
+    nqn: String,
 }
 
 impl Index {
@@ -36,9 +39,11 @@ impl Index {
             let blocks = self.blocks_by_owner.entry(owner.clone()).or_default();
             blocks.insert(namespace.block.clone());
         }
-        let uuid = namespace.uuid;
+        let (uuid, nqn) = (namespace.uuid, nqn.to_owned());
+        let neighbours = self.blocks_by_nqn.entry(nqn.clone()).or_default();
+        neighbours.insert(namespace.block.clone());
         self.keys_by_block
-            .insert(namespace.block.clone(), IndexKeys { uuid, owner });
+            .insert(namespace.block.clone(), IndexKeys { uuid, owner, nqn });
         if let Some(uuid) = uuid {
             self.block_by_uuid.insert(uuid, namespace.block.clone());
         }
@@ -47,7 +52,13 @@ impl Index {
 
     /// Removes a block device and returns the UUID that it had.
     pub(super) fn remove_block(&mut self, block: &str) -> Option<Uuid> {
-        let IndexKeys { uuid, owner } = self.keys_by_block.remove(block)?;
+        let IndexKeys { uuid, owner, nqn } = self.keys_by_block.remove(block)?;
+        if let Some(blocks) = self.blocks_by_nqn.get_mut(&nqn) {
+            blocks.remove(block);
+            if blocks.is_empty() {
+                self.blocks_by_nqn.remove(&nqn);
+            }
+        }
         if let Some(owner) = owner
             && let Some(blocks) = self.blocks_by_owner.get_mut(&owner)
         {
@@ -62,6 +73,18 @@ impl Index {
             self.block_by_uuid.remove(&uuid);
         }
         Some(uuid)
+    }
+
+    /// The NQN of the subsystem of a block device or a controller.
+    pub(super) fn subsystem_of(&self, name: &str) -> Option<String> {
+        let of_block = self.keys_by_block.get(name).map(|keys| &keys.nqn);
+        of_block.or(self.nqn_by_controller.get(name)).cloned()
+    }
+
+    pub(super) fn volumes_in(&self, nqn: &str) -> Vec<Tag> {
+        let blocks = self.blocks_by_nqn.get(nqn).into_iter().flatten();
+        let owners = blocks.filter_map(|block| self.keys_by_block.get(block)?.owner.as_ref());
+        owners.map(Owner::tag).collect()
     }
 
     /// Adds a controller. If it was indexed under a different subsystem NQN, returns the old NQN. A controller has no NQN during its first

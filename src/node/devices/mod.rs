@@ -9,7 +9,7 @@ pub(crate) mod layer;
 mod owner;
 pub(super) mod request_size;
 mod request_timeout;
-pub(super) mod scans;
+mod scans;
 pub(super) mod udev;
 mod waiters;
 
@@ -17,13 +17,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::Notify;
 use uuid::Uuid;
 use zvolt_kernel::uevent::{Received, Uevent, UeventSocket};
 use zvolt_kernel::{SysError, nvme};
 
 use crate::model::authentication::Guest;
-use crate::model::names;
+use crate::model::names::{self, Tag};
 use crate::model::subsystem::Subsystem;
 use crate::node::Roots;
 use crate::ops::Locked as _;
@@ -35,6 +34,7 @@ pub(super) use waiters::Waiter;
 use index::Index;
 use layer::Layers;
 use request_size::RequestLimits;
+use scans::Unchecked;
 use waiters::Waiters;
 
 /// The index, and everyone who waits for one of its devices. A thread keeps it current.
@@ -50,10 +50,10 @@ pub(super) struct Devices {
     request_limits: Arc<RequestLimits>,
     timeouts: Mutex<nvme::PathTimeouts>,
     pub(super) layers: Arc<Layers>,
-    /// Notified when a disk may have got the kernel's own read-ahead.
-    pub(super) disks_changed: Notify,
-    /// Notified when a controller may have got a new path.
-    pub(super) paths_added: Notify,
+    /// The volumes whose disk may have changed, or got the kernel's own read-ahead.
+    pub(super) disks_changed: Unchecked<Tag>,
+    /// The subsystems that may have got a new path.
+    paths_added: Unchecked<String>,
 }
 
 impl Devices {
@@ -74,8 +74,8 @@ impl Devices {
             request_limits: RequestLimits::new(sys, host_nqn),
             timeouts: Mutex::default(),
             layers: Layers::new(roots),
-            disks_changed: Notify::new(),
-            paths_added: Notify::new(),
+            disks_changed: Unchecked::default(),
+            paths_added: Unchecked::default(),
         });
         devices.scan()?;
         let disks = devices
@@ -87,6 +87,7 @@ impl Devices {
             .cloned()
             .collect();
         devices.layers.take_over(disks)?;
+        devices.disks_changed.add(devices.layers.volumes());
         let follower = Arc::clone(&devices);
         std::thread::Builder::new()
             .name("uevents".into())
@@ -155,7 +156,11 @@ impl Devices {
 
     /// Indexes a controller that this process has just connected, without waiting for its uevents.
     pub(super) fn add_controller(&self, name: &str) -> Result<(), SysError> {
-        self.read_controller(name).map(drop)
+        // Before Linux 5.18, a controller sends no uevent once it has its NQN.
+        for nqn in self.read_controller(name)? {
+            self.note_scan(&nqn);
+        }
+        Ok(())
     }
 
     /// Reads the controllers with these names, and returns those that are ours and belong to this subsystem.
@@ -287,21 +292,38 @@ impl Devices {
         self.controller_waiters.notify_all();
         self.disk_waiters.notify_all();
         self.zvols.recheck_all();
-        self.paths_added.notify_one();
-        self.disks_changed.notify_one();
+        for nqn in self.connected_subsystems() {
+            self.note_scan(&nqn);
+        }
+        self.disks_changed.add(self.layers.volumes());
         Ok(())
     }
 
+    /// Notes that the kernel may be scanning a subsystem, which concerns all its namespaces.
+    pub(super) fn note_scan(&self, nqn: &str) {
+        let volumes = self.index.locked().volumes_in(nqn);
+        self.disks_changed.add(volumes);
+        self.paths_added.add([nqn.to_owned()]);
+    }
+
     fn handle_event(&self, event: &Uevent) -> Result<(), SysError> {
+        let note_scan = || {
+            let nqn = self.index.locked().subsystem_of(&event.devname);
+            if let Some(nqn) = nqn {
+                self.note_scan(&nqn);
+            }
+        };
+        self.zvols.handle_uevent(event);
+        // The index knows a removed device only before the update, and a new one only after it.
+        note_scan();
+        self.update_index(event)?;
+        note_scan();
+        Ok(())
+    }
+
+    fn update_index(&self, event: &Uevent) -> Result<(), SysError> {
         let name = event.devname.as_str();
         let is_removed = event.action == "remove";
-        self.zvols.handle_uevent(event);
-        if name.starts_with("nvme") {
-            self.disks_changed.notify_one();
-            if !is_removed {
-                self.paths_added.notify_one();
-            }
-        }
         match (event.subsystem.as_str(), event.devtype.as_str()) {
             ("block", "disk") if name.starts_with("nvme") => {
                 let uuids = if is_removed {
@@ -371,8 +393,8 @@ mod tests {
     fn a_scan_that_fails_after_an_overrun_is_repeated_at_the_next_event() {
         let root = tempfile::tempdir().unwrap();
         let devices = Devices {
-            disks_changed: Notify::new(),
-            paths_added: Notify::new(),
+            disks_changed: Unchecked::default(),
+            paths_added: Unchecked::default(),
             timeouts: Mutex::default(),
             sys: root.path().to_owned(),
             host_nqn: String::new(),

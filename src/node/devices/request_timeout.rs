@@ -3,13 +3,13 @@
 //! After Linux's 30 s, a node drops its connection and sends all requests again. A pool that needs longer for its queue would do most of
 //! its work in vain. A dead host or network is found by the keep-alive, and not by this timeout.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 
 use super::Devices;
-use super::scans::check_after_scans;
 use crate::model::names::is_host_nqn_of;
 use crate::ops::Locked as _;
 
@@ -20,18 +20,22 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 impl Devices {
     /// Runs for ever.
     pub(in crate::node) async fn keep_timeouts(self: Arc<Self>) {
-        let extend = || {
+        let extend = |subsystems: BTreeSet<String>| {
             let this = self.clone();
-            spawn_blocking(move || this.extend_timeouts())
+            spawn_blocking(move || subsystems.iter().for_each(|nqn| this.extend_timeouts(nqn)))
         };
-        check_after_scans(&self.paths_added, extend).await;
+        self.paths_added.keep_checking(extend).await;
     }
 
-    fn extend_timeouts(&self) {
+    fn extend_timeouts(&self, nqn: &str) {
         let is_ours = |host: &str| is_host_nqn_of(host, &self.host_nqn);
+        let controllers = self.index.locked().controllers_by_nqn.get(nqn).cloned();
         let mut timeouts = self.timeouts.locked();
-        if let Err(error) = timeouts.set_on_new_paths(&self.sys, TIMEOUT, is_ours) {
-            tracing::debug!(%error, "a path keeps its timeout for now");
+        for controller in controllers.unwrap_or_default() {
+            if let Err(error) = timeouts.set_on_new_paths(&self.sys, &controller, TIMEOUT, is_ours)
+            {
+                tracing::debug!(%error, "a path keeps its timeout for now");
+            }
         }
     }
 }

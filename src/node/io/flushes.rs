@@ -82,7 +82,7 @@ impl DiskSettings {
 
     fn keep(&self, tag: Tag, block: &str) -> Result<(), SysError> {
         self.in_turn(tag, || flushes::keep(&self.roots.sys, block))?;
-        self.devices.disks_changed.notify_one();
+        self.devices.disks_changed.add([tag]);
         Ok(())
     }
 

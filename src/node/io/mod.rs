@@ -197,7 +197,7 @@ impl DiskSettings {
                 self.has_work.notify_one();
             }
         });
-        self.devices.disks_changed.notify_one();
+        self.devices.disks_changed.add([tag]);
     }
 
     /// Has the limits of a volume removed. A zvol outlives its unstage, and its rule would slow the agent down.

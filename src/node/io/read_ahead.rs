@@ -3,6 +3,7 @@
 //! A zvol of OpenZFS 2.3 says that its optimal I/O size is 32 MiB, so Linux reads 64 MiB ahead, and as much around each page fault in a
 //! mapped file. The kernel restores that value whenever it scans a controller, as it does for each namespace that comes or goes.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use tokio::task::spawn_blocking;
 use zvolt_kernel::block;
 
 use super::DiskSettings;
-use crate::node::devices::scans::check_after_scans;
+use crate::model::names::Tag;
 use crate::ops::Locked;
 
 /// Two requests of the largest size. In `cargo lab bench io`, sequential reads are as fast with this as with 64 MiB.
@@ -19,15 +20,16 @@ const READ_AHEAD_KIB: u64 = 2048;
 impl DiskSettings {
     /// Runs for ever.
     pub(super) async fn keep_read_ahead(self: Arc<Self>) {
-        check_after_scans(&self.devices.disks_changed, || self.lower_read_ahead()).await;
+        let lower = |volumes| self.lower_read_ahead(volumes);
+        self.devices.disks_changed.keep_checking(lower).await;
     }
 
-    async fn lower_read_ahead(&self) {
+    async fn lower_read_ahead(&self, volumes: BTreeSet<Tag>) {
         let disks: Vec<block::Disk> = {
             let table = self.table.locked();
-            let published = table
-                .volumes
-                .values()
+            let published = volumes
+                .iter()
+                .filter_map(|tag| table.volumes.get(tag))
                 .filter(|entry| entry.facts.is_published);
             published.filter_map(|entry| entry.facts.disk).collect()
         };
@@ -38,7 +40,7 @@ impl DiskSettings {
         let sys = self.roots.sys.clone();
         let lower_all = move || {
             // A scan is also what changes the disk below a layer.
-            layers.follow_disks();
+            layers.follow_disks(&volumes);
             disks.into_iter().for_each(|disk| lower(&sys, disk));
         };
         // This fails only after a panic, which has been logged.

@@ -72,8 +72,11 @@ impl DiskSettings {
             }
             sleep_until(Instant::now() + RETRY_PAUSE).await;
         }
-        self.table.locked().unstaged_early = None;
-        self.devices.disks_changed.notify_one();
+        let mut table = self.table.locked();
+        table.unstaged_early = None;
+        self.devices
+            .disks_changed
+            .add(table.volumes.keys().copied());
         self.has_work.notify_one();
     }
 

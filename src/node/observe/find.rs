@@ -110,6 +110,7 @@ impl Observer<'_> {
     pub(crate) fn rescan(&self, controllers: &[nvme::Controller]) -> Result<bool, Error> {
         for controller in controllers.iter().filter(|c| c.state == "live") {
             nvme::rescan(self.sys, &controller.name)?;
+            self.devices.note_scan(&controller.subsystem_nqn);
         }
         Ok(any_live(controllers))
     }

@@ -59,3 +59,33 @@ fn a_commit_takes_one_round_trip_and_a_scan_does_not_undo_the_read_ahead() {
     }
     fleet.assert_clean();
 }
+
+#[test]
+fn slow_a_publish_makes_the_node_look_at_no_disk_of_another_subsystem() {
+    let fleet = skipping_fleet();
+    let node = fleet.vm("node0");
+    let volumes =
+        ["pvc-old", "pvc-new"].map(|name| fleet.create(&Wanted::named(name).per_volume()));
+    let [old, new] = &volumes;
+    let was_checked = |volume: &TestVolume<'_>| {
+        format!(
+            "grep -F /$(mountpoint -d {})/bdi/ /run/opened",
+            volume.target()
+        )
+    };
+    old.attach_and_mount("node0");
+    // Its own checks then pause for five minutes.
+    node.ok("sleep 50; systemd-run --collect --unit=opened strace -f -e openat -o /run/opened -p $(pgrep -x zvolt)").unwrap();
+    new.attach_and_mount("node0");
+    SOON.until_ok(node, &was_checked(new));
+    node.ok(&format!(
+        "sleep 3; systemctl stop opened; ! {}",
+        was_checked(old)
+    ))
+    .unwrap();
+    for volume in volumes {
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    }
+    fleet.assert_clean();
+}

@@ -93,7 +93,6 @@ impl Node {
         // The target usually gives out the ID of `old` first, which Linux refuses as a duplicate.
         connection::connect_with_any_queues(self, nqn, identity, deadline)
             .inspect_err(|_| self.logins.ask_for_controller_ids(&login.host, nqn))?;
-        self.devices.paths_added.notify_one();
         tracing::warn!(%portal, subsystem = nqn, "connected to the host's new address");
         Ok(())
     }

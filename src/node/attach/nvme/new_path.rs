@@ -88,7 +88,7 @@ impl Node {
                     limit_paths(roots, &controller.name, [disk.nsid], &events, deadline)?;
                 }
                 // A further path of a disk has no uevent.
-                self.devices.paths_added.notify_one();
+                self.devices.note_scan(nqn);
                 return Ok(());
             }
             has_rescanned = has_rescanned || self.observer().rescan(&controllers)?;

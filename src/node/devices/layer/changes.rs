@@ -12,6 +12,7 @@ use zvolt_kernel::nvme::flushes;
 
 use super::table::{Zeroing, table};
 use super::{Layer, above, is_published, zeroes_fully};
+use crate::model::names::{self, Tag};
 use crate::node::{Error, Roots};
 use crate::ops::Locked as _;
 use crate::ops::bounded::{Background, bounded};
@@ -26,8 +27,8 @@ pub(crate) struct Layers {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The disks of each volume's layers. Nothing else leads from a volume to a layer whose disk is gone.
-    disks: HashMap<String, BTreeSet<DevId>>,
+    /// The layers of each volume. Nothing else leads from a volume to a layer whose disk is gone.
+    by_volume: HashMap<Tag, HashSet<Layer>>,
     /// The disks that a pod may have without a layer: those that were there before this process, and those that it has published so.
     maybe_bare: HashSet<String>,
     /// The layers that a thread is changing.
@@ -59,7 +60,16 @@ impl Layers {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.state.locked().disks.is_empty()
+        self.state.locked().by_volume.is_empty()
+    }
+
+    pub(crate) fn volumes(&self) -> Vec<Tag> {
+        self.state.locked().by_volume.keys().copied().collect()
+    }
+
+    fn known(&self, volume: &Tag) -> HashSet<Layer> {
+        let state = self.state.locked();
+        state.by_volume.get(volume).cloned().unwrap_or_default()
     }
 
     /// Whether a pod may have this disk itself. Only then must a publish search the mount table.
@@ -79,8 +89,8 @@ impl Layers {
         disks: &BTreeSet<String>,
     ) -> Result<Vec<Layer>, SysError> {
         let sys = &self.roots.sys;
-        let known = self.state.locked().disks.get(volume).cloned();
-        let mut found = known.unwrap_or_default();
+        let known = self.known(&names::tag(volume));
+        let mut found = BTreeSet::from_iter(known.iter().map(|layer| layer.disk));
         // A command may have made a layer, or a crash may have left one without a table, which sysfs does not show.
         if !disks.is_empty()
             && dm::is_loaded(sys)
@@ -122,10 +132,9 @@ impl Layers {
 
     /// Updates the layers whose disk has changed, and removes those whose disk is gone, in the background. Both happen to a disk without
     /// a call on this node.
-    pub(crate) fn follow_disks(self: &Arc<Self>) {
-        let all = self.state.locked().disks.clone();
-        for (volume, disks) in all {
-            for layer in disks.into_iter().map(|disk| Layer::new(&volume, disk)) {
+    pub(crate) fn follow_disks(self: &Arc<Self>, volumes: &BTreeSet<Tag>) {
+        for volume in volumes {
+            for layer in self.known(volume) {
                 let work = match layer.disk_name(&self.roots.sys) {
                     None => Turn::remove,
                     Some(disk) if self.is_outdated(&disk) == Ok(true) => Turn::follow_disk,
@@ -134,7 +143,7 @@ impl Layers {
                 let Some(turn) = self.wait_for_turn(&layer, Instant::now()) else {
                     continue;
                 };
-                // If no thread can be started, the next change of a disk tries again.
+                // If no thread can be started, the next check tries again.
                 drop(Background::start("layer", move || {
                     if let Err(error) = work(&turn) {
                         tracing::warn!(%error, volume = layer.volume, "its raw device could not follow a change of its disk");
@@ -188,20 +197,20 @@ impl Layers {
     }
 
     fn remember(&self, layer: &Layer) {
-        let mut state = self.state.locked();
+        let (mut state, tag) = (self.state.locked(), names::tag(&layer.volume));
         state
-            .disks
-            .entry(layer.volume.clone())
+            .by_volume
+            .entry(tag)
             .or_default()
-            .insert(layer.disk);
+            .insert(layer.clone());
     }
 
     fn forget(&self, layer: &Layer) {
-        let mut state = self.state.locked();
-        if let Some(disks) = state.disks.get_mut(&layer.volume) {
-            disks.remove(&layer.disk);
-            if disks.is_empty() {
-                state.disks.remove(&layer.volume);
+        let (mut state, tag) = (self.state.locked(), names::tag(&layer.volume));
+        if let Some(layers) = state.by_volume.get_mut(&tag) {
+            layers.remove(layer);
+            if layers.is_empty() {
+                state.by_volume.remove(&tag);
             }
         }
     }
