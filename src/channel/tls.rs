@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::rand::SystemRandom;
 use ring::signature::{ED25519, ED25519_PUBLIC_KEY_LEN, Ed25519KeyPair, UnparsedPublicKey};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::ring::sign::any_eddsa_type;
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -24,7 +25,11 @@ const HTTP2: &[u8] = b"h2";
 
 #[expect(deprecated, reason = "the other one needs a C compiler and CMake")]
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(CryptoProvider {
+        // rustls prefers P-384, which is several times slower. After a boot, a node's first volume waits for these handshakes.
+        kx_groups: vec![X25519, SECP384R1, SECP256R1],
+        ..rustls::crypto::ring::default_provider()
+    })
 }
 
 /// The Ed25519 key of a server. It is never printed (rule 11).

@@ -44,6 +44,7 @@ use crate::model::snapshot::Snapshot;
 use crate::model::storage_node::{PoolStatus, StorageNode};
 use crate::model::volume::Volume;
 use crate::model::volume_import::{ImportState, VolumeImport};
+use crate::ops::Locked as _;
 use crate::store::{Store, Watch};
 
 /// How long a shutdown waits for running reconciles.
@@ -189,11 +190,27 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.reconciler.progress.request_rise();
                 self.report_within(report_schedule::SOON);
             }
-            HostEvent::Access | HostEvent::Progress => self.report_within(report_schedule::SOON),
+            // A report reads all pools, and would delay the connect of a node that has just got its keys.
+            HostEvent::AccessGaps if self.are_gaps_reported() => {}
+            HostEvent::Access | HostEvent::AccessGaps | HostEvent::Progress => {
+                self.report_within(report_schedule::SOON)
+            }
             HostEvent::Datasets => self.report_within(report_schedule::PERIOD),
             HostEvent::Shares => self.volumes.reconcile_where(|volume| !volume.is_zvol()),
         }
         Ok(())
+    }
+
+    fn are_gaps_reported(&self) -> bool {
+        let reconciler = &self.reconciler;
+        let gaps = reconciler
+            .access
+            .as_ref()
+            .map(|access| access.gaps(&self.pools.borrow()));
+        let last = reconciler.last_report.locked();
+        let reported = last.as_ref().and_then(|host| host.status.access.as_ref());
+        // A running report may be about to write other gaps.
+        self.report_schedule.due().is_some() && reported.map(|access| &access.gaps) == gaps.as_ref()
     }
 
     fn sample_connections(&mut self) {

@@ -33,8 +33,10 @@ pub enum HostEvent {
     Progress,
     /// The NFS server, or a mount that it serves, needs to be repaired by a reconcile.
     Shares,
-    /// The keys of nodes were updated, which may have changed the gaps that this host reports.
+    /// The keys of a pool were loaded or changed, or have failed.
     Access,
+    /// The keys are as before, but the gaps that this host reports may have changed.
+    AccessGaps,
 }
 
 /// Sends the storage host's events to the agent, once the agent has subscribed.

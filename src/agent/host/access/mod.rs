@@ -249,18 +249,35 @@ impl Access {
         let (this, name) = (self.clone(), name.to_owned());
         let done = bounded("node-keys", deadline, move || {
             let _lock = lock;
+            let before = this.standing(guid);
             let outcome = this.update_now((&name, guid), newcomer, admitted);
             this.with_pool(guid, |pool| {
                 pool.failure = outcome.clone().err();
                 (pool.relies_on_admissions, pool.update_deadline) = (false, None);
             });
             if this.settings.mode.is_some() {
-                this.host_events.send(HostEvent::Access);
+                this.host_events.send(match this.standing(guid) == before {
+                    true => HostEvent::AccessGaps,
+                    false => HostEvent::Access,
+                });
                 this.changed.notify_one();
             }
             outcome
         });
         done?.ok_or_else(is_stuck)?
+    }
+
+    /// What an update can change of a pool. Most updates change nothing, because a known node has only connected again.
+    fn standing(&self, guid: u64) -> impl PartialEq {
+        let is_loaded = self.is_loaded(guid);
+        self.with_pool(guid, |pool| {
+            (
+                is_loaded,
+                pool.record.clone(),
+                pool.needs_no_keys,
+                pool.failure.is_some(),
+            )
+        })
     }
 
     fn update_now(
