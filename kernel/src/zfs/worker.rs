@@ -241,7 +241,10 @@ impl<H: 'static> Worker<H> {
                 }
                 state = self.lock();
                 state.running.retain(|running| running.id != id);
-                self.changed.notify_all();
+                // This call may have blocked them. Otherwise, waking all idle threads would only delay the caller.
+                if !state.waiting.is_empty() {
+                    self.changed.notify_all();
+                }
                 continue;
             }
             state.idle += 1;
