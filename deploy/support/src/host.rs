@@ -2,9 +2,11 @@
 
 use std::env;
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Mutex;
+use std::process::{self, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{LazyLock, Mutex};
 
 use anyhow::{Context, Result, ensure};
 
@@ -99,8 +101,14 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// A port on loopback that is free at this moment.
+/// A port on loopback that is free at this moment, and that this process has not returned lately. It is below the range from which Linux
+/// picks ports, so that no connection takes it before its server has started.
 pub fn free_port() -> Result<u16> {
-    let listener = TcpListener::bind("127.0.0.1:0").context("find a free port")?;
-    Ok(listener.local_addr()?.port())
+    const PORTS: Range<u32> = 12_000..30_000;
+    // Processes start at different places.
+    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| AtomicU32::new(process::id() * 997));
+    let next = |_| PORTS.start + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
+    let mut ports = PORTS.map(next).flat_map(u16::try_from);
+    let found = ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    found.context("find a free port")
 }

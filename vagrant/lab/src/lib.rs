@@ -50,6 +50,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 pub use zvolt_support::command::quote;
+pub use zvolt_support::host::free_port;
 
 use crate::control::{Request, State};
 pub use crate::machine::machines;
