@@ -1,4 +1,5 @@
-//! Stands in for the agents of all storage hosts: it confirms each volume, admission and fence at once.
+//! Stands in for the agent of a storage host. It has that agent's client, cache and watch of Volumes, and confirms each volume, admission
+//! and fence at once.
 
 use std::sync::Arc;
 
@@ -21,34 +22,32 @@ fn pool_guid(host: &str) -> u64 {
     1000 + host.trim_start_matches("host-").parse::<u64>().unwrap()
 }
 
-/// Reports a pool `tank` on each host. The tasks run as long as the runtime.
-pub(super) async fn start(store: Arc<KubeStore>, hosts: usize) {
-    for name in (0..hosts).map(host_name) {
-        let mut host = store
-            .storage_nodes()
-            .create(StorageNode::new(&name))
-            .await
-            .unwrap();
-        host.status.observed_at = time::now();
-        host.status.pools.push(PoolStatus {
-            name: "tank".into(),
-            guid: pool_guid(&name).to_string(),
-            health: "ONLINE".into(),
-            available: 1 << 44,
-            ..PoolStatus::default()
-        });
-        host.status.access = Some(AccessStatus {
-            mode: AccessLevel::Closed,
-            key: ServerKey::generate().unwrap().public().to_string(),
-            addresses: vec!["192.0.2.1:4419".into()],
-            gaps: Vec::new(),
-        });
-        store.storage_nodes().update_status(host).await.unwrap();
-        let store = store.clone();
-        tokio::spawn(async move { store.hold_lease(&name, None).await });
-    }
+/// Reports a pool `tank`. The tasks run as long as the runtime.
+pub(super) async fn start(store: Arc<KubeStore>, name: String) {
+    let mut host = store
+        .storage_nodes()
+        .create(StorageNode::new(&name))
+        .await
+        .unwrap();
+    host.status.observed_at = time::now();
+    host.status.pools.push(PoolStatus {
+        name: "tank".into(),
+        guid: pool_guid(&name).to_string(),
+        health: "ONLINE".into(),
+        available: 1 << 44,
+        ..PoolStatus::default()
+    });
+    host.status.access = Some(AccessStatus {
+        mode: AccessLevel::Closed,
+        key: ServerKey::generate().unwrap().public().to_string(),
+        addresses: vec!["192.0.2.1:4419".into()],
+        gaps: Vec::new(),
+    });
+    store.storage_nodes().update_status(host).await.unwrap();
+    let mut changes = store.volumes().watch_of_host(&name);
+    let leases = store.clone();
+    tokio::spawn(async move { leases.hold_lease(&name, None).await });
     tokio::spawn(async move {
-        let mut changes = store.volumes().watch(None);
         while let Some(change) = changes.next().await {
             let Change::Stored(volume) = change else {
                 continue;

@@ -13,15 +13,19 @@ use super::cluster::Cluster;
 const NODES: usize = 500;
 const HOSTS: usize = 20;
 const VOLUMES: usize = 5000;
-const CLAIMS: usize = 60;
+const CLAIMS: usize = 200;
 const SHARES: usize = 3;
+/// After thousands of writes, etcd and the API server stay busy for a while.
+const REST: Duration = Duration::from_secs(20);
 
 #[test]
 fn five_hundred_nodes_with_five_thousand_volumes() {
     let mut cluster = Cluster::start(HOSTS, 1024);
     cluster.add_nodes(NODES);
-    let [few, many] = [VOLUMES / 10, VOLUMES].map(|volumes| {
-        cluster.add_volumes(volumes);
+    let [few, many] = [(VOLUMES / 10, 0), (VOLUMES, CLAIMS)].map(|(volumes, claimed)| {
+        // The claims add volumes too, so that half of them come before this size is reached.
+        cluster.add_volumes(volumes - claimed - CLAIMS / 2);
+        sleep(REST);
         let mut costs = Costs::default();
         for node in 0..CLAIMS {
             costs.add(&cluster, Duration::from_millis(100), || {

@@ -2,6 +2,7 @@
 //! themselves, so no sidecar and no controller of Kubernetes runs.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,7 +34,9 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) struct Cluster {
     /// Each with its way to the API server.
     replicas: [(Replica, Relay); 2],
-    store: Arc<KubeStore>,
+    /// The way of all agents to the API server.
+    agents: Relay,
+    store: KubeStore,
     objects: Objects,
     hosts: usize,
     nodes: Vec<watch::Receiver<Link>>,
@@ -54,13 +57,20 @@ impl Cluster {
         kubernetes::install(&objects, Attach::Direct, &[]);
         let account = json!({"metadata": {"name": "default"}});
         drop(objects.try_send("POST", &format!("{USERS}/serviceaccounts"), Some(&account)));
+        let (folder, agents) = (tempfile::tempdir().unwrap(), Relay::start());
+        agents.lead_to(plane().port());
+        let (direct, relayed) = (plane().kubeconfig("tests"), folder.path().join("agents"));
+        let mut config: Value = serde_json::from_slice(&fs::read(&direct).unwrap()).unwrap();
+        config["clusters"][0]["cluster"]["server"] =
+            format!("https://127.0.0.1:{}", agents.port()).into();
+        fs::write(&relayed, config.to_string()).unwrap();
         let store = objects.run(async |_| {
-            let store = KubeStore::open(NAMESPACE, Some(&plane().kubeconfig("tests"))).await;
-            let store = Arc::new(store.unwrap());
-            agents::start(store.clone(), hosts).await;
-            store
+            for host in (0..hosts).map(host_name) {
+                let store = KubeStore::open(NAMESPACE, Some(&relayed)).await.unwrap();
+                agents::start(Arc::new(store), host).await;
+            }
+            KubeStore::open(NAMESPACE, Some(&direct)).await.unwrap()
         });
-        let folder = tempfile::tempdir().unwrap();
         let deployment = objects.get(&in_release("/apis/apps/v1", "deployments/zvolt-controller"));
         let replicas = ["controller-0", "controller-1"].map(|name| {
             let mut pod = deployment["spec"]["template"].clone();
@@ -77,6 +87,7 @@ impl Cluster {
         });
         Self {
             replicas,
+            agents,
             store,
             objects,
             hosts,
@@ -204,11 +215,12 @@ impl Cluster {
         before.difference(&self.admissions()).count()
     }
 
-    /// The bytes that the API server has sent to the running replicas.
+    /// The bytes that the API server has sent to the running replicas and to the agents.
     pub(super) fn received_bytes(&self) -> usize {
-        self.replicas
-            .iter()
-            .map(|(_, relay)| relay.received_bytes())
+        let relays = self.replicas.iter().map(|(_, relay)| relay);
+        relays
+            .chain([&self.agents])
+            .map(Relay::received_bytes)
             .sum()
     }
 
