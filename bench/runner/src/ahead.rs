@@ -19,8 +19,8 @@ use super::measure::{Bench, NODE};
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl Bench<'_> {
-    /// Stage and publish of a pooled volume on a node that discovers its subsystems.
-    pub(super) fn ahead(&self, node: &Member<'_>) -> Result<Vec<Sample>> {
+    /// Stage and publish of a pooled volume on a node that discovers its subsystems: after so many admissions, and then after boots.
+    pub(super) fn ahead(&self, node: &Member<'_>, admissions: u32) -> Result<Vec<Sample>> {
         let portal = format!("{}:4420", self.lab.vm(STORAGE).ipv4());
         let discovering = Member::node(self.lab, NODE).discovering(&[portal]);
         let start = || {
@@ -31,7 +31,7 @@ impl Bench<'_> {
         node.stop()?;
         let socket = start()?;
         let mut samples = Vec::new();
-        for _ in 0..self.effort.others {
+        for _ in 0..admissions {
             samples.push(self.admitted_before(PAUSE, &discovering, &socket, &id)?);
         }
         let context = self.controller.controller_publish(&id, NODE, "ext4")?;

@@ -41,16 +41,29 @@ impl Figure {
             Bar::AtMost(bar) => self.value <= bar,
         }
     }
-}
 
-impl fmt::Display for Figure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.is_ok() { "ok" } else { "short" };
+    /// Its line in a table in Markdown.
+    pub(crate) fn row(&self) -> String {
+        let (verdict, bar) = self.verdict_and_bar();
+        format!(
+            "| {} | {} | {:.2} | {bar} | {verdict} |\n",
+            self.name, self.detail, self.value
+        )
+    }
+
+    fn verdict_and_bar(&self) -> (&'static str, String) {
         let bar = match self.bar {
             Bar::None => "no bar".to_owned(),
             Bar::AtLeast(bar) => format!("at least {bar}"),
             Bar::AtMost(bar) => format!("at most {bar}"),
         };
+        (if self.is_ok() { "ok" } else { "short" }, bar)
+    }
+}
+
+impl fmt::Display for Figure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (verdict, bar) = self.verdict_and_bar();
         write!(
             f,
             "{verdict:<7}{:<38}{:>7.2}  {bar:<14}{}",

@@ -200,7 +200,7 @@ const fn p50(
 }
 
 /// The figures of every run.
-const RATIOS: [Ratio; 15] = {
+const RATIOS: [Ratio; 17] = {
     use Side::{Baseline, Driver, Floor};
     const COLD: &[Key] = &[("ext4", "attach", Driver)];
     const WARM: &[Key] = &[("ext4", "warm attach", Driver)];
@@ -211,7 +211,6 @@ const RATIOS: [Ratio; 15] = {
     const ALL: &[Key] = &[("create", "create", Driver), ADMIT[0], COLD[0]];
     const ADMIT_FLOOR: &[Key] = &[("admit", "admit", Floor)];
     const ALL_FLOORS: &[Key] = &[("create", "create", Floor), ADMIT_FLOOR[0], COLD_FLOOR[0]];
-    const CHILDREN: &[Key] = &[("ext4", "attach", Baseline)];
     const DETACH_FLOOR: &[Key] = &[("ext4", "detach", Floor)];
     const LOCAL_FLOOR: &[Key] = &[("local", "attach", Floor)];
     [
@@ -228,8 +227,8 @@ const RATIOS: [Ratio; 15] = {
         p50(
             "the same against child processes",
             COLD,
-            CHILDREN,
-            (0.15, 0.3),
+            &[("ext4", "attach", Baseline)],
+            (0.15, 0.5),
         ),
         p50(
             "warm stage + publish (pooled), against the cold floor",
@@ -247,7 +246,20 @@ const RATIOS: [Ratio; 15] = {
             "the same of the first volume after a boot",
             &[("ahead", "attach after a boot", Driver)],
             COLD_FLOOR,
+            (0.35, 1.2),
+        ),
+        // On a closed host, the kernel's authentication takes most of the time of these two, and would hide a slower driver.
+        p50(
+            "the same on an open host",
+            &[("open", "attach after a boot", Driver)],
+            &[("open", "attach", Floor)],
             (0.35, 0.75),
+        ),
+        p50(
+            "cold stage + publish on an open host, against child processes",
+            &[("open", "attach", Driver)],
+            &[("open", "attach", Baseline)],
+            (0.15, 0.3),
         ),
         p50(
             "unpublish + unstage against their floor",

@@ -22,7 +22,7 @@ pub mod io;
 mod measure;
 mod plot;
 pub mod pods;
-mod publish;
+pub mod publish;
 pub mod recorded;
 mod report;
 mod scale;
@@ -43,7 +43,6 @@ use zvolt_support::command::run as run_command;
 use zvolt_support::progress;
 
 pub use figures::Figure;
-pub use publish::publish;
 pub use report::Report;
 
 /// How much is measured.

@@ -29,7 +29,7 @@ const ROUNDS_OF_A_JOB: u32 = 20;
 /// Everything that was measured.
 #[derive(Debug, Default)]
 pub(super) struct Measured {
-    /// The samples by case: `ext4`, `xfs`, `raw`, `local`, `admit`, `at once`, `shared`, `authenticated`, `create`, `ahead`, and the cases of [`Scale`].
+    /// The samples by case. `bench/README.md` lists the cases.
     pub(super) cases: Vec<(String, Vec<Sample>)>,
     /// What was measured with many volumes, if that is complete.
     pub(super) scale: Option<Scale>,
@@ -138,12 +138,17 @@ impl Bench<'_> {
             this.job(STORAGE, this.effort.others, work)
         })?;
         let title = "stage and publish after an admission, and a boot";
-        self.repeat(measured, "ahead", title, |this| this.ahead(node))?;
+        self.repeat(measured, "ahead", title, |this| {
+            this.ahead(node, this.effort.others)
+        })?;
         // Only an open host has volumes without authentication to compare with.
         self.restart(&storage.clone().with_access(Some("open")))?;
         let title = "stage and read with authentication";
         self.repeat(measured, "authenticated", title, |this| {
             this.authenticated()
+        })?;
+        self.repeat(measured, "open", "stage and publish, open", |this| {
+            this.open(node)
         })?;
         let title = "stage and publish, closed and open";
         self.repeat(measured, "closed", title, |this| this.closed(storage))
@@ -199,6 +204,21 @@ impl Bench<'_> {
         for id in [id, pooled] {
             self.controller.controller_unpublish(id, NODE)?;
         }
+        Ok(samples)
+    }
+
+    /// Stage and publish with a connect that does not authenticate.
+    fn open(&self, node: &Member<'_>) -> Result<Vec<Sample>> {
+        let id = self.volume("ext4", "per-volume")?;
+        let work = Work::Remote {
+            volume: self.admitted(&id, "ext4", NODE)?,
+            warm: None,
+            children: true,
+        };
+        let mut samples = self.job(NODE, self.effort.others, work)?;
+        self.controller.controller_unpublish(&id, NODE)?;
+        self.controller.delete(&id)?;
+        samples.extend(self.ahead(node, 0)?);
         Ok(samples)
     }
 

@@ -34,7 +34,7 @@ pub struct Report {
     date: String,
     machines: String,
     figures: Vec<Figure>,
-    is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 impl Report {
@@ -53,6 +53,14 @@ impl Report {
             .chain(failure)
             .map(|line| line + "\n")
             .collect()
+    }
+
+    pub(crate) fn table(&self) -> String {
+        let rows = String::from_iter(self.figures.iter().map(Figure::row));
+        format!(
+            "{}; {}.\n\n| figure | measured | value | bar | |\n| --- | --- | ---: | --- | --- |\n{rows}",
+            self.date, self.machines
+        )
     }
 
     /// Writes the report as JSON into a folder.

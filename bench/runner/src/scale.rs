@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use zvolt_bench::job::Work;
 use zvolt_bench::sample::{Sample, Side};
 use zvolt_lab::Vm;
@@ -252,21 +252,15 @@ fn stage(vm: &Vm, socket: &Csi, volumes: &[Volume]) -> Result<()> {
 /// How often the driver's threads wake up in a minute, by their voluntary context switches (proc_pid_status(5)).
 /// The count begins when the node has checked the read-ahead of its volumes, which it does again only minutes later.
 fn count_wake_ups(vm: &Vm) -> Result<u64> {
-    let count = "cat /proc/$p/task/*/status | awk '/^voluntary/ { n += $2 } END { print n }'";
+    let count = "grep -H ^voluntary /proc/$p/task/*/status";
+    // Threads may end in between.
+    let rise =
+        "/^$/ { later = 1 } later { n += $2 - before[$1] } { before[$1] = $2 } END { print n }";
     let out = vm.ok(&format!(
-        "sleep 25; p=$(pgrep -x zvolt); {count}; sleep {IDLE_SECONDS}; {count}"
+        "sleep 45; p=$(pgrep -x zvolt); {{ {count}; echo; sleep {IDLE_SECONDS}; {count}; }} | awk '{rise}'"
     ))?;
-    let counts: Vec<u64> = out
-        .lines()
-        .map(str::parse)
-        .collect::<Result<_, _>>()
-        .context("voluntary_ctxt_switches")?;
-    let [before, after] = counts[..] else {
-        return Err(anyhow!(
-            "two counts of context switches were expected: {out:?}"
-        ));
-    };
-    Ok((after - before) * 60 / IDLE_SECONDS)
+    let wake_ups: u64 = out.trim().parse().context("voluntary_ctxt_switches")?;
+    Ok(wake_ups * 60 / IDLE_SECONDS)
 }
 
 /// Does the same for each number below `count`, [`AT_ONCE`] at a time. The results are in order.
@@ -296,7 +290,7 @@ mod tests {
         let done = at_once(100, Ok).unwrap();
         assert_eq!(done, (0..100).collect::<Vec<_>>());
         let failed = at_once(100, |n| match n {
-            50 => Err(anyhow!("no")),
+            50 => Err(anyhow::anyhow!("no")),
             _ => Ok(n),
         });
         assert_eq!(failed.unwrap_err().to_string(), "volume 50");

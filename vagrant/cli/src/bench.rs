@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use zvolt_bench_runner::pods::{self, Part};
 use zvolt_bench_runner::{self as bench, Effort, copies, recorded};
@@ -81,7 +81,13 @@ enum BenchSubject {
         after_help = "Prints one line for each figure: ok or short, name, value, bar. Writes scale.json.\n\n\
                       Exit status: 0 all bars are met; 1 one is not met, or something could not be measured."
     )]
-    Scale(Destination),
+    Scale {
+        /// Also replace the figures in bench/README.md
+        #[arg(long)]
+        publish: bool,
+        #[command(flatten)]
+        to: Destination,
+    },
 }
 
 #[derive(Args)]
@@ -132,6 +138,9 @@ struct PodsBench {
     /// Measure only these parts
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
     only: Vec<Part>,
+    /// Also replace the figures in README.md and bench/README.md, and the report in bench/results/pods
+    #[arg(long)]
+    publish: bool,
     /// Folder for the report
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     folder: PathBuf,
@@ -144,8 +153,13 @@ pub(crate) fn run(options: Options) -> Result<bool> {
     match options.subject {
         Some(BenchSubject::Pods(options)) => run_pods_bench(&options),
         Some(BenchSubject::Copies { only, to }) => to.show(&copies::run(&only)?, "copies.json"),
-        Some(BenchSubject::Scale(to)) => {
-            to.show(&recorded::run("scale::bench::", &[])?, "scale.json")
+        Some(BenchSubject::Scale { publish, to }) => {
+            let report = recorded::run("scale::bench::", &[])?;
+            let is_ok = to.show(&report, "scale.json")?;
+            if publish {
+                bench::publish::scale(&report, &workspace())?;
+            }
+            Ok(is_ok)
         }
         Some(BenchSubject::Io(options)) => {
             let report = bench::io::run(&options.only, options.rounds.into())?;
@@ -181,7 +195,7 @@ fn run_bench(options: &Options) -> Result<bool> {
     bench::write(&report, folder)?;
     print(&report, options.output.output, || report.lines())?;
     if options.publish {
-        bench::publish(&report, &workspace())?;
+        bench::publish::latency(&report, &workspace())?;
     }
     progress::note(format!("the whole report: {}", folder.display()));
     Ok(report.is_ok())
@@ -189,6 +203,10 @@ fn run_bench(options: &Options) -> Result<bool> {
 
 /// Runs the benchmark of pods. Gives whether all bars are met.
 fn run_pods_bench(options: &PodsBench) -> Result<bool> {
+    ensure!(
+        !options.publish || options.only.is_empty() || options.only.contains(&Part::Start),
+        "--publish needs the part `start` for the main README: add it to --only"
+    );
     let usual = match options.quick {
         true => pods::FEW_PODS,
         false => pods::ALL_PODS,
@@ -196,6 +214,9 @@ fn run_pods_bench(options: &PodsBench) -> Result<bool> {
     let report = pods::run(&options.only, options.pods.unwrap_or(usual))?;
     pods::write(&report, &options.folder)?;
     print(&report, options.output.output, || report.lines())?;
+    if options.publish {
+        bench::publish::pods(&report, &workspace())?;
+    }
     progress::note(format!("the whole report: {}", options.folder.display()));
     Ok(report.is_ok())
 }

@@ -108,12 +108,18 @@ pub fn run(parts: &[Part], pods: u16) -> Result<Report> {
 
 /// Writes `pods.json`, `pods.md`, `pods.svg` and `pods-start.svg` into a folder.
 pub fn write(report: &Report, folder: &Path) -> Result<()> {
+    write_page(report, folder)?;
+    let path = folder.join("pods.json");
+    fs::write(&path, serde_json::to_string_pretty(report)?)
+        .with_context(|| format!("write {}", path.display()))
+}
+
+pub(crate) fn write_page(report: &Report, folder: &Path) -> Result<()> {
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let write = |name: &str, text: &str| {
         let path = folder.join(name);
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     };
-    write("pods.json", &serde_json::to_string_pretty(report)?)?;
     if let Some(svg) = plot::start(&report.series)? {
         write("pods-start.svg", &svg)?;
     }

@@ -3,7 +3,7 @@
 use std::env;
 use std::fmt::Write as _;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde::Serialize;
 use zvolt_lab::kubernetes::test_groups::GIVEN_DRIVER;
 
@@ -100,8 +100,27 @@ impl Report {
         text
     }
 
-    /// Tables in Markdown, and the plot in this file.
-    pub(super) fn markdown(&self, plot: Option<&str>) -> String {
+    /// The sentences for the main README.
+    pub(crate) fn headline(&self) -> Result<String> {
+        let median = |variant| {
+            let found = self
+                .series
+                .iter()
+                .find(|series| series.is("start", variant));
+            found
+                .map(|series| series.percentile(50))
+                .context("the part `start` was not measured")
+        };
+        Ok(format!(
+            "With direct attach, a pod waits {:.1} s for its volume, and with Kubernetes' usual attach step {:.1} s. The picture above shows that\n\
+             [measurement](bench/README.md#pods).\n",
+            median("direct")?,
+            median("attacher")?
+        ))
+    }
+
+    /// The machines and the figures, in Markdown.
+    pub(crate) fn summary(&self) -> String {
         let mut text = format!("{}; {}; {}.", self.date, self.host, self.machines);
         if let Some(program) = &self.program {
             let _ = write!(text, " The driver was `{program}`.");
@@ -120,6 +139,12 @@ impl Report {
         for reason in &self.failed {
             let _ = writeln!(text, "\nNot everything was measured: {reason}");
         }
+        text
+    }
+
+    /// Tables in Markdown, and the plot in this file.
+    pub(super) fn markdown(&self, plot: Option<&str>) -> String {
+        let mut text = self.summary();
         if let Some(file) = plot {
             let _ = writeln!(text, "\n![how long pods wait]({file})");
         }
