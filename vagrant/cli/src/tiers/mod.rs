@@ -413,9 +413,11 @@ fn figures(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     };
     let mut figures = measure()?;
     if !figures.iter().all(Figure::is_guarded) {
+        for figure in figures.iter().filter(|figure| !figure.is_guarded()) {
+            println!("again   {figure}");
+        }
         for (first, second) in figures.iter_mut().zip(measure()?) {
             if !first.is_guarded() {
-                println!("again   {first}");
                 *first = second;
             }
         }
