@@ -228,7 +228,7 @@ const RATIOS: [Ratio; 17] = {
             "the same against child processes",
             COLD,
             &[("ext4", "attach", Baseline)],
-            (0.15, 0.5),
+            (0.15, 0.3),
         ),
         p50(
             "warm stage + publish (pooled), against the cold floor",
@@ -246,7 +246,7 @@ const RATIOS: [Ratio; 17] = {
             "the same of the first volume after a boot",
             &[("ahead", "attach after a boot", Driver)],
             COLD_FLOOR,
-            (0.35, 1.2),
+            (0.35, 0.75),
         ),
         // On a closed host, the kernel's authentication takes most of the time of these two, and would hide a slower driver.
         p50(
