@@ -46,7 +46,7 @@ crds:
   install: true
 
 # How many seconds a new pod of the controller, an agent or a node must stay ready before an upgrade replaces the next one
-# (docs/upgrade.md).
+# (docs/maintenance.md).
 minReadySeconds: 10
 
 # How a node gets access to the volumes of its pods (docs/direct-attach.md).
@@ -55,7 +55,7 @@ attach:
   # attach their volumes. Use `switching` while you change from one to the other. With `auto`, `helm install` chooses `direct`, an
   # upgrade keeps the cluster's current mode, and tools that only render the chart (Argo CD, `helm template`) get `attacher`.
   mode: auto
-  # After a node has been dead for this many seconds, zvolt fences it and deletes its pods that have volumes (docs/failover.md).
+  # After a node has been dead for this many seconds, zvolt fences it and deletes its pods that have volumes (docs/healing.md).
   # Must be at least 30, and needs direct attach. 0 turns this off: the pods then wait for the node or for an administrator.
   # `auto` is 300 if `unattended` is on, and otherwise 0. With `auto`, zvolt deletes only pods that Kubernetes has evicted.
   failoverAfterSeconds: auto
@@ -119,7 +119,7 @@ controller:
   # If empty, the replicas prefer nodes outside the control plane. If a pod affinity leaves them only one node, set `replicas` to 1.
   affinity: {}
 
-# Where the keys of encrypted volumes come from (docs/encryption.md). Only the agents use these settings.
+# Where the keys of encrypted volumes come from (docs/access.md). Only the agents use these settings.
 encryption:
   openbao:
     # The server's address, as https://HOST:PORT. If empty, OpenBao is not used.
@@ -138,7 +138,7 @@ encryption:
   # A Secret in the release's namespace, with one key file in each entry. If empty, no key files are used.
   keySecret: ""
 
-# For classes with the parameter `authentication` (docs/encryption.md).
+# For classes with the parameter `authentication` (docs/access.md).
 authentication:
   # The Secret with which nodes authenticate, in the release's namespace. The agents mount it, and kubelet passes it to the nodes
   # that use such volumes. It is not needed if access.mode is `closed` or `tls`, and new classes then do not name it. Keep it for
@@ -160,7 +160,7 @@ agent:
       # The addresses on which one host serves NVMe/TCP, as ADDR:PORT or [ADDR]:PORT. If empty, the node's own address and
       # portalPort are used.
       portals: []
-      # Whether nodes connect to all portals, and use those that answer (docs/attach.md). If not, they connect to the first.
+      # Whether nodes connect to all portals, and use those that answer (docs/direct-attach.md). If not, they connect to the first.
       multipath: false
       # Addresses that move with a pool from host to host, as POOL=ADDR/PREFIX (docs/moving-pools.md). The hosts need /etc/hostid.
       poolAddresses: []
@@ -175,7 +175,7 @@ agent:
       # The ZFS version on these hosts: 2.1, 2.2, 2.3 or 2.4. If set, the agents load the ZFS libraries from the hosts. If empty,
       # they use the libraries in the image, which are for 2.3 and 2.4.
       zfs: ""
-  # The names of storage hosts that run the agent from the package instead of in a pod (docs/external-hosts.md). They need not be
+  # The names of storage hosts that run the agent from the package instead of in a pod (docs/packages.md). They need not be
   # nodes of the cluster. Each gets a service account and a Secret with its token, both named zvolt-host-NAME.
   externalHosts: []
   # The folder on the hosts that has the ZFS libraries. It is used by sets that have a value for `zfs`.
@@ -184,7 +184,7 @@ agent:
   # The family of the nodes' own addresses: IPv4 or IPv6.
   addressFamily: IPv4
   # The port for kubelet's readiness probe, on the loopback address of the host. 0 turns the probe off, so that an upgrade does not
-  # wait until an agent has restored its exports (docs/upgrade.md).
+  # wait until an agent has restored its exports (docs/maintenance.md).
   healthPort: 9814
   # To how many percent of a pool the sizes of its volumes may add up, such as 150 (docs/space.md). 0 sets no limit.
   overcommitLimit: 0
@@ -203,18 +203,18 @@ agent:
 # and writes to /sys. The chart drops no capabilities, because that has no effect on a privileged container.
 node:
   # The exact value of kubelet's --root-dir, even if that is a symbolic link. If empty, the distribution's default is used
-  # (docs/systems.md).
+  # (docs/production.md).
   kubeletDir: ""
   # The port for kubelet's probe, on the loopback address of the host.
   healthPort: 9809
-  # Whether nodes connect to storage hosts before a pod needs them (docs/attach.md).
+  # Whether nodes connect to storage hosts before a pod needs them (docs/direct-attach.md).
   connectAhead: true
-  # Whether nodes skip the flushes of write-through volumes. Commits get faster, at a risk (docs/outages.md).
+  # Whether nodes skip the flushes of write-through volumes. Commits get faster, at a risk (docs/guarantees.md).
   skipFlushes: false
   # Whether nodes send every flush, whatever `skipFlushes` says.
   keepFlushes: false
   # How often nodes trim the volumes that an earlier release has created, such as `1d`. If empty, they do not. New volumes follow their
-  # class (docs/trim.md).
+  # class (docs/space.md).
   trimInterval: ""
   # Additional options for `zvolt node`.
   extraArgs: []
@@ -238,7 +238,7 @@ openshift:
 snapshots:
   enabled: auto
 
-# Tells backup tools which blocks of a snapshot have changed (docs/backups.md). This needs the custom resource definition of
+# Tells backup tools which blocks of a snapshot have changed (docs/replicas.md). This needs the custom resource definition of
 # SnapshotMetadataService, which all drivers of a cluster share. Install it first.
 changedBlocks:
   enabled: false

@@ -1,4 +1,4 @@
-# The clients that use volumes of the storage host: `zvolt node` as a CSI plugin for Nomad. docs/nomad.md explains the installation.
+# The clients that use volumes of the storage host: `zvolt node` as a CSI plugin for Nomad. docs/packages.md explains the installation.
 
 variable "storage_host" {
   type        = string

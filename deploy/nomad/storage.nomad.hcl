@@ -1,4 +1,4 @@
-# The storage host: `zvolt standalone` as a CSI plugin for Nomad. docs/nomad.md explains the installation.
+# The storage host: `zvolt standalone` as a CSI plugin for Nomad. docs/packages.md explains the installation.
 
 variable "storage_host" {
   type        = string

@@ -40,7 +40,7 @@ pub mod reason {
         /// ZFS has rejected a property change. The volume keeps working with its old properties.
         MODIFICATION_FAILED = "ModificationFailed", on "Volume",
             remedy "read the message; external-resizer also reports it on the claim";
-        /// The volume's [write cache mode](outages.md#write-caches) has changed, because of a new value of `sync` or an upgrade.
+        /// The volume's [write cache mode](guarantees.md#write-caches) has changed, because of a new value of `sync` or an upgrade.
         WRITE_CACHE_CHANGED = "WriteCacheChanged", on "Volume",
             remedy "nothing";
         /// The controller has refused a node, or makes it wait, because another node is using the volume.
@@ -55,7 +55,7 @@ pub mod reason {
         /// A node has lost access to the volume, because the controller has revoked it or the volume is being deleted.
         NODE_FENCED = "NodeFenced", on "Volume",
             remedy "nothing; if the node still runs the pod, find out why the volume was detached";
-        /// The [failover policy](failover.md) has deleted the pod, because its node is dead.
+        /// The [failover policy](healing.md#dead-nodes) has deleted the pod, because its node is dead.
         FAILED_OVER = "FailedOver", on "pod",
             remedy "repair the node";
         /// The pod's node is dead, but the failover policy cannot fence all of the pod's volumes.
@@ -88,7 +88,7 @@ pub mod reason {
             remedy "[adopt it again](recovery.md#objects-were-deleted)";
         /// A key or its old versions were not deleted, because something may still need them.
         KEY_KEPT = "KeyKept", on "StorageNode",
-            remedy "read the message, and see [when a key is deleted](encryption.md#when-a-key-is-deleted)";
+            remedy "read the message, and see [when a key is deleted](access.md#when-a-key-is-deleted)";
         /// The volume's [replica](replicas.md) cannot be updated. The volume keeps working, and the agent tries again.
         REPLICA_FAILING = "ReplicaFailing", on "Volume, claim",
             remedy "read the message";
@@ -97,10 +97,10 @@ pub mod reason {
             remedy "read the message";
         /// A volume without encryption is copied below an encrypted dataset, whose key it needs once it is served there.
         COPY_GAINS_KEY = "CopyGainsKey", on "Volume, claim",
-            remedy "[keep that key outside of its host too](replicas.md#an-encrypted-destination), or choose another destination";
+            remedy "[keep that key outside of its host too](replicas.md#encrypted-volumes), or choose another destination";
         /// A copy may have data that the volume lacks, so it goes to the trash.
         COPY_DIVERGED = "CopyDiverged", on "Volume, claim",
-            remedy "restore it from [the trash](trash.md) if you need that data, or purge it";
+            remedy "restore it from [the trash](space.md#the-trash) if you need that data, or purge it";
         /// The volume has moved to another pool, with all its data.
         MOVED = "VolumeMoved", on "Volume, claim",
             remedy "nothing";
@@ -110,7 +110,7 @@ pub mod reason {
         /// The controller has not carried out an [interrupted failover](replicas.md#if-the-command-is-interrupted), because it is outdated.
         FAILOVER_DROPPED = "FailoverDropped", on "Volume",
             remedy "run `zvolt volume failover` again, if you still want it";
-        /// A volume, a replica or a snapshot cannot leave a [drained host](moving-volumes.md), or not yet.
+        /// A volume, a replica or a snapshot cannot leave a [drained host](replicas.md#moves), or not yet.
         DRAIN_INCOMPLETE = "DrainIncomplete", on "StorageNode",
             remedy "read the message; `zvolt host drain` lists everything that stays";
         /// A storage host with data was cordoned, so it may be about to be [rebooted or removed](maintenance.md#automatic-reboots-and-removals).

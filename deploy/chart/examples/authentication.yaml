@@ -1,4 +1,4 @@
-# Nodes prove who they are, and connections can have TLS (docs/encryption.md): helm template zvolt . --values
+# Nodes prove who they are, and connections can have TLS (docs/access.md): helm template zvolt . --values
 # examples/authentication.yaml
 authentication:
   # A closed installation does not need this Secret (docs/access.md).

@@ -26,7 +26,7 @@ storageClasses:
   - name: zvolt-immediate
     volumeBindingMode: Immediate
     parameters: {pool: tank, csi.storage.k8s.io/fstype: ext4}
-  # Gives each volume its own connection. Otherwise a node has one for all volumes of a pool: docs/attach.md.
+  # Gives each volume its own connection. Otherwise a node has one for all volumes of a pool: docs/direct-attach.md.
   - name: zvolt-per-volume
     parameters: {pool: tank, csi.storage.k8s.io/fstype: ext4, attach: per-volume}
   # Keeps the data of deleted claims: reclaimPolicy keeps the PersistentVolume, and the parameter of that name the zvol.
@@ -46,7 +46,7 @@ attributesClasses:
     parameters: {logbias: throughput, compression: zstd}
   - name: zvolt-reserved
     parameters: {refreservation: auto}
-  # For block volumes: docs/limits.md.
+  # For block volumes: docs/performance.md.
   - name: zvolt-limited
     parameters: {readIOPS: "5000", writeIOPS: "2000", readBandwidth: 200Mi, writeBandwidth: 100Mi}
   - name: zvolt-unlimited

@@ -208,7 +208,7 @@ groups:
           summary: "{{ $labels.dataset }} ({{ $labels.claim }}) is deleted, but still takes {{ $value | humanize1024 }}B"
           runbook: >-
             kubectl zvolt trash list names the snapshot, hold or clone that keeps it; if it names none, read the agent's log.
-            kubectl zvolt trash purge --held --foreign-snapshots destroys such snapshots. docs/trash.md has a setting for that.
+            kubectl zvolt trash purge --held --foreign-snapshots destroys such snapshots. docs/space.md has a setting for that.
       - alert: ZvoltCopyInTrash
         expr: max by (dataset, claim) (zvolt_trash_used_bytes{state="waiting"})
         for: 1d

@@ -29,6 +29,6 @@
 {{- $isServed = or $isServed (and .served (eq .name "v1beta1")) }}
 {{- end }}
 {{- if and .cluster.isReal (not $isServed) }}
-{{- fail (printf "changedBlocks.enabled needs the custom resource definition %s with version v1beta1. All drivers of a cluster share it, so it is not in this chart. Install it from external-snapshot-metadata first: docs/backups.md has the command." $name) }}
+{{- fail (printf "changedBlocks.enabled needs the custom resource definition %s with version v1beta1. All drivers of a cluster share it, so it is not in this chart. Install it from external-snapshot-metadata first: docs/replicas.md has the command." $name) }}
 {{- end }}
 {{- end }}

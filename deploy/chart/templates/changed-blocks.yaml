@@ -12,7 +12,7 @@
 {{- if ne (empty $tls.secret) (empty $tls.caCert) }}
 {{- fail "Set both changedBlocks.tls.secret and changedBlocks.tls.caCert, or neither." }}
 {{- end }}
-# The address at which backup tools ask for changed blocks (docs/backups.md).
+# The address at which backup tools ask for changed blocks (docs/replicas.md).
 apiVersion: v1
 kind: Service
 metadata:

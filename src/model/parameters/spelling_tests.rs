@@ -229,7 +229,7 @@ fn changes_are_read_in_the_same_way() {
 
 #[test]
 fn the_manual_names_every_foreign_key_that_is_taken() {
-    let page = include_str!("../../../docs/parameters.md");
+    let page = include_str!("../../../docs/import.md");
     for key in foreign::accepted_keys() {
         assert!(page.contains(&format!("`{key}")), "{key}");
     }

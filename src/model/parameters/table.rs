@@ -77,7 +77,7 @@ pub const TABLE: [Known; 40] = [
         note: "If you list several pools, zvolt chooses the ONLINE or DEGRADED pool with the most unclaimed space. \
                 For this choice, thin volumes count with their full size. A clone or restore is created in the \
                 pool or dataset of its source, which must be in the list. The name of a pool has up to 63 characters. \
-                That of a [dataset](datasets.md) has up to 80, without blanks, and is not in `POOL/csi`.",
+                That of a [dataset](volumes.md#below-a-dataset-of-your-own) has up to 80, without blanks, and is not in `POOL/csi`.",
     },
     Known {
         key: TYPE,
@@ -98,14 +98,15 @@ pub const TABLE: [Known; 40] = [
         values: "pooled (the default) or per-volume",
         meaning: "whether the volumes of a pool share a connection, or each has its own",
         given: Given::AtCreation,
-        note: "For a volume that is created with a replica, the default is per-volume. See [how volumes are attached](attach.md).",
+        note: "For a volume that is created with a replica, the default is per-volume. \
+               See [how volumes are attached](direct-attach.md#pooled-and-per-volume).",
     },
     Known {
         key: AUTHENTICATION,
         values: "chap, mutual-chap or tls",
         meaning: "how nodes authenticate; tls also encrypts the connection",
         given: Given::AtCreation,
-        note: "See [encryption on the network](encryption.md#on-the-network).",
+        note: "See [encryption on the network](access.md#on-the-network).",
     },
     Known {
         key: FS_TYPE,
@@ -173,7 +174,7 @@ pub const TABLE: [Known; 40] = [
         values: "standard, always or disabled",
         meaning: "ZFS sync; default: always (block volumes), standard (filesystem volumes)",
         given: Given::AnyTime,
-        note: "`standard` gives a block volume a [write cache](outages.md#write-caches), so its pods get I/O errors if the \
+        note: "`standard` gives a block volume a [write cache](guarantees.md#write-caches), so its pods get I/O errors if the \
                storage host loses power. With `disabled`, a power cut also loses writes that fsync has confirmed. That value is \
                offered only because ZFS has it.",
     },
@@ -203,70 +204,70 @@ pub const TABLE: [Known; 40] = [
         values: "a number from 10 to 1000000000, such as 500 or 20k, or none",
         meaning: "limits a block volume's read requests per second, on each node",
         given: Given::AnyTime,
-        note: "See [limits](limits.md).",
+        note: "See [limits](performance.md#limit-the-io-of-a-volume).",
     },
     Known {
         key: WRITE_IOPS,
         values: "a number from 10 to 1000000000, such as 500 or 20k, or none",
         meaning: "limits a block volume's write requests per second, on each node",
         given: Given::AnyTime,
-        note: "See [limits](limits.md).",
+        note: "See [limits](performance.md#limit-the-io-of-a-volume).",
     },
     Known {
         key: READ_BANDWIDTH,
         values: "bytes per second from 64Ki to 1Ti, such as 100MB/s or 1.5Gi, or none",
         meaning: "limits a block volume's bytes read per second, on each node",
         given: Given::AnyTime,
-        note: "See [limits](limits.md).",
+        note: "See [limits](performance.md#limit-the-io-of-a-volume).",
     },
     Known {
         key: WRITE_BANDWIDTH,
         values: "bytes per second from 64Ki to 1Ti, such as 100MB/s or 1.5Gi, or none",
         meaning: "limits a block volume's bytes written per second, on each node",
         given: Given::AnyTime,
-        note: "See [limits](limits.md).",
+        note: "See [limits](performance.md#limit-the-io-of-a-volume).",
     },
     Known {
         key: TRIM_INTERVAL,
         values: "a time from 30s to 90d, such as 12h or 7d, or off; 1d is the default",
         meaning: "how often the space of deleted files goes back to the pool",
         given: Given::AnyTime,
-        note: "See [trim](trim.md). Raw volumes and volumes of type filesystem ignore it.",
+        note: "See [trim](space.md#trim). Raw volumes and volumes of type filesystem ignore it.",
     },
     Known {
         key: ENCRYPTION,
         values: "transit, transit/KEY, kv, kv/PATH or file/NAME",
         meaning: "encrypts the volume, with keys from OpenBao or a key file",
         given: Given::AtCreation,
-        note: "See [encryption](encryption.md).",
+        note: "See [encryption](access.md#at-rest).",
     },
     Known {
         key: KEY_ROTATION,
         values: "1 to 63 letters, digits, '.', '-' and '_', such as a date",
         meaning: "gives an encrypted volume a new key whenever the value changes",
         given: Given::Later,
-        note: "See [encryption](encryption.md).",
+        note: "See [encryption](access.md#at-rest).",
     },
     Known {
         key: KEY_RETENTION,
         values: "hours or days, up to 9999, such as 36h or 30d; 0d is the default",
         meaning: "how long a replaced key is kept, so that older replicas can be opened",
         given: Given::AnyTime,
-        note: "See [encryption](encryption.md#change-keys).",
+        note: "See [encryption](access.md#keys-for-backups).",
     },
     Known {
         key: KEEP_DELETED,
         values: "a time up to 9999 days, such as 12h or 7d, or off (the default)",
         meaning: "how long a deleted volume can be restored from the trash",
         given: Given::AtCreation,
-        note: "See [the trash](trash.md).",
+        note: "See [the trash](space.md#the-trash).",
     },
     Known {
         key: KEEP_DELETED_KEY,
         values: "a time up to 9999 days, such as 12h or 30d, or off (the default)",
         meaning: "how long the key of a deleted volume is kept, for its backups",
         given: Given::AtCreation,
-        note: "See [encryption](encryption.md#keys-for-backups).",
+        note: "See [encryption](access.md#keys-for-backups).",
     },
     Known {
         key: REPLICA_POOL,

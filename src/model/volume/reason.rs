@@ -24,7 +24,7 @@ reasons! {
         remedy "delete the claim; if the pool is back, [adopt it](recovery.md#a-forgotten-pool-returns)";
     /// The dataset that the parameter `pool` names does not exist, so the volume cannot be created.
     BASE_MISSING = "BaseDatasetMissing", on "Volume",
-        remedy "correct the parameter, or [create the dataset](datasets.md)";
+        remedy "correct the parameter, or [create the dataset](volumes.md#below-a-dataset-of-your-own)";
     /// The pool or a quota is full, so the volume cannot be created, or its ext4 cannot be checked.
     NO_SPACE = "NoSpace", on "Volume, claim",
         remedy "free some space, or request a smaller volume";
@@ -54,11 +54,11 @@ reasons! {
         remedy "read the message; the volumes recover once the key is available";
     /// OpenBao denies access to the key.
     KEY_REFUSED = "KeyRefused", on "Volume, claim",
-        remedy "correct the policy or login named in the message; see [encryption](encryption.md)";
+        remedy "correct the policy or login named in the message; see [encryption](access.md#at-rest)";
     /// The storage host does not have the secret with which nodes authenticate.
     NODE_SECRET = "NodeSecretMissing", on "Volume, claim",
-        remedy "restore the secret; see [encryption](encryption.md#on-the-network)";
-    /// The storage host stopped without flushing a [write-back volume](outages.md#write-caches), or the volume has
+        remedy "restore the secret; see [encryption](access.md#on-the-network)";
+    /// The storage host stopped without flushing a [write-back volume](guarantees.md#write-caches), or the volume has
     /// [gone back to an older state](recovery.md#the-pool-has-gone-back-to-an-older-state). Its pods get I/O errors.
     WRITE_CACHE_LOST = "WriteCacheLost", on "Volume, claim",
         remedy "delete the pods that [healing](healing.md) does not replace";
@@ -79,7 +79,7 @@ reasons! {
         remedy "nothing: it is [sent anew](replicas.md#resync)";
     /// Another program's snapshot of a copy is in the way of an increment.
     COPY_SNAPSHOTTED = "CopySnapshotted", on "Volume",
-        remedy "[let zvolt destroy such snapshots](replicas.md#snapshots-of-other-programs), or exclude the copies in that program";
+        remedy "[let zvolt destroy such snapshots](space.md#other-tools-snapshots), or exclude the copies in that program";
     /// The zvol or dataset is in use. The agent tries again.
     BUSY = "Busy", on "Volume, claim",
         remedy "if no `Recovered` Event follows, read the message";

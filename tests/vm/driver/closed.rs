@@ -396,7 +396,7 @@ fn closed_classes_with_authentication_need_no_secret_on_the_node() {
     set_tlshd("stop");
 }
 
-/// A network stall can make the authentication of a reconnect fail, as `docs/access.md` describes. That depends on a race in the target, so
+/// A network stall can make the authentication of a reconnect fail. That depends on a race in the target, so
 /// this test gives the target a wrong key for a moment, which causes the same error on the node.
 #[test]
 fn closed_a_failed_authentication_gives_io_errors_and_keeps_what_was_flushed() {

@@ -1,5 +1,4 @@
-//! `zvolt volumes`, `explain`, `holders` and `orphans` on machines with real faults. `docs/why-is-my-pod-stuck.md` lists the
-//! reasons that are tested here.
+//! `zvolt volumes`, `explain`, `holders` and `orphans` on machines with real faults.
 
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::wait::Wait;

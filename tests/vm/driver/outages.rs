@@ -1,4 +1,4 @@
-//! Outages under I/O. No acknowledged write may be lost. `docs/outages.md` has a row for each outage, with what a user sees.
+//! Outages under I/O. No acknowledged write may be lost. `docs/guarantees.md` says what a user sees.
 
 use std::time::{Duration, Instant};
 

@@ -22,7 +22,7 @@ fn on_storage(fleet: &Fleet, command: &str) -> String {
     out.trim().to_owned()
 }
 
-/// Loads the key of a dataset by hand, as docs/encryption.md says, with only its user property or its `keylocation`. The key is in
+/// Loads the key of a dataset by hand, as docs/access.md says, with only its user property or its `keylocation`. The key is in
 /// the KV store.
 fn load_by_hand(fleet: &Fleet, server: &str, dataset: &str, property: &str) -> bool {
     let script = format!(
