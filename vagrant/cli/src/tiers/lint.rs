@@ -1,4 +1,4 @@
-//! Tier `lint`: format, lints, the order of imports, rustdoc, a build without `libudev-dev`, the rules in `deny.toml`, and the alerts.
+//! Tier `lint`: format, lints, the order of imports, links, rustdoc, a build without `libudev-dev`, the rules in `deny.toml`, and the alerts.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,7 +8,7 @@ use zvolt_lab::test_programs;
 use zvolt_support::folders::{cache_dir, workspace};
 use zvolt_support::{cargo, command, host, progress};
 
-use super::{Counts, floors, is_wanted};
+use super::{Counts, floors, is_wanted, links};
 
 type Check = fn() -> Result<()>;
 
@@ -21,11 +21,12 @@ const TESTS_OF_THE_LAB: [&str; 5] = [
     "--test=lab",
 ];
 
-const CHECKS: [(&str, Check); 9] = [
+const CHECKS: [(&str, Check); 10] = [
     ("cargo fmt --check", || {
         run_check(cargo::command().args(["fmt", "--all", "--check"]))
     }),
     ("imports run one way", floors::check),
+    ("links of the manual", links::check),
     ("cargo clippy -D warnings", || clippy(&["--all-targets"])),
     (
         "cargo clippy -D warnings (fault-points, conformance)",

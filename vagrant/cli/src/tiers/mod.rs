@@ -8,6 +8,7 @@ mod floors;
 mod gate;
 mod k8s;
 mod libtest;
+mod links;
 mod lint;
 mod packages;
 mod registry;
