@@ -103,7 +103,22 @@ fn rule_04_a_node_that_was_fenced_loses_a_filesystem_volume_with_its_open_files(
     );
     refused.detach("node0").unwrap();
     refused.delete();
+    let file = format!("{}/open", volume.target());
+    let fenced = fleet.vm("node0");
+    // The writer has the file open before the fence, and writes again when it is told to.
+    fenced
+        .ok(&format!(
+            "cd /run; rm -f opened fenced outcome; mkfifo opened fenced outcome; \
+             systemd-run --quiet --same-dir sh -c 'exec 9> {file}; echo before | dd conv=fsync >&9; echo > opened; cat fenced; \
+             if echo after | dd conv=fsync >&9; then set written; else set refused; fi; exec 9>&-; echo $$1 > outcome'; \
+             timeout 60 cat opened"
+        ))
+        .unwrap();
     volume.detach("node0").unwrap();
+    let outcome = fenced.ok("echo > /run/fenced; timeout 60 cat /run/outcome");
+    assert_eq!(outcome.unwrap().trim(), "refused");
+    let content = fleet.vm("node1").ok(&format!("cat {file}")).unwrap();
+    assert_eq!(content.trim(), "before");
     volume.assert_takes_no_write("node0");
     let sum = volume.write("node1");
     assert_eq!(volume.read("node1"), sum, "the other node loses nothing");
