@@ -61,6 +61,14 @@ pub fn probe_target(nvmet_root: &Path) -> Result<Support, SysError> {
     }
 }
 
+/// Loads the module that the first authenticated connect would otherwise wait for. The target looks for an algorithm with the name of the
+/// Diffie-Hellman group `null` (`nvmet_auth_negotiate`), and modprobe takes that for the module `crypto_null`.
+pub fn load_target_module(sys: &Path) {
+    if !module::is_present(sys, "crypto_null") {
+        module::request("crypto_null");
+    }
+}
+
 /// Whether the target serves I/O queues that have not authenticated, so that keys do not protect a port without TLS. `nvmet` must be loaded.
 ///
 /// Linux does so since 6.16 (commit c91a20129185). Commit 44512543ff04 does not end it: a queue can still join another host's controller.

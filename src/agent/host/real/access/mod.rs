@@ -36,6 +36,9 @@ pub(super) fn start(
         None => AccessLevel::Open,
         Some(_) => {
             let support = authentication::probe_target(&config.roots.nvmet)?;
+            if support.has_chap {
+                authentication::load_target_module(&config.roots.sys);
+            }
             AccessLevel::highest((support.has_chap, support.has_tls))
         }
     };

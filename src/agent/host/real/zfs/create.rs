@@ -154,8 +154,8 @@ impl KernelHost {
 
     /// Does not wait for the next report, because the first volume may take all the space.
     fn prepare_for_full_pool(&self, base: &str) {
-        let prepared = reserve::prepare(self, pool_of(base));
-        if let Err(error) = prepared.and_then(|()| reserve::prepare(self, base)) {
+        let mut bases = BTreeSet::from([pool_of(base), base]).into_iter();
+        if let Err(error) = bases.try_for_each(|base| reserve::prepare(self, base)) {
             tracing::debug!(%error, base, "the working reserve is made later");
         }
     }
