@@ -1,7 +1,8 @@
 //! Parses the mount table (`proc_pid_mountinfo(5)`), and looks up mounts by ID or device.
 
 use std::ffi::OsStr;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
@@ -69,16 +70,23 @@ impl Line<'_> {
     }
 }
 
-fn read_table(process: &Path) -> Result<(PathBuf, String), SysError> {
+/// Collects what `take` makes of each line. The table is never in memory as a whole, because the allocator would keep that much for each
+/// thread that has read it.
+fn read_table<T>(process: &Path, take: impl Fn(Line<'_>) -> Option<T>) -> Result<Vec<T>, SysError> {
     let path = process.join("mountinfo");
-    let text = fs::read(&path).map_err(|e| SysError::io("read", &path, &e))?;
-    Ok((path, escape_invalid(&text)))
+    let failed = |error| SysError::io("read", &path, &error);
+    let mut taken = Vec::new();
+    // `lines` would strip a carriage return from the end of an option.
+    for line in BufReader::new(File::open(&path).map_err(failed)?).split(b'\n') {
+        taken.extend(parse(&escape_invalid(&line.map_err(failed)?)).and_then(&take));
+    }
+    Ok(taken)
 }
 
-/// Converts the table to a string. Paths may contain any bytes, so invalid UTF-8 is escaped in octal, as the kernel does for white space.
-fn escape_invalid(table: &[u8]) -> String {
-    let mut text = String::with_capacity(table.len());
-    for chunk in table.utf8_chunks() {
+/// Converts a line to a string. Paths may contain any bytes, so invalid UTF-8 is escaped in octal, as the kernel does for white space.
+fn escape_invalid(line: &[u8]) -> String {
+    let mut text = String::with_capacity(line.len());
+    for chunk in line.utf8_chunks() {
         text.push_str(chunk.valid());
         for byte in chunk.invalid() {
             text.push_str(&format!("\\{byte:03o}"));
@@ -134,45 +142,39 @@ pub struct Mount {
     pub master: Option<u32>,
 }
 
-/// Parses the lines of a mount table. We avoid [`str::lines`], which would strip a carriage return from the end of an option.
-fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
-    text.split('\n').filter_map(parse)
-}
-
 /// All mounts in the mount namespace of a process. `process` is `/proc/self` or `/proc/<pid>`. No
 /// filesystem is accessed.
 pub fn mounts(process: &Path) -> Result<Vec<Mount>, SysError> {
-    let (_, text) = read_table(process)?;
-    let mounts = lines(&text).map(|line| Mount {
-        id: line.id,
-        device: line.device,
-        root: unescape_path(line.root),
-        path: unescape_path(line.mount_point),
-        fs_type: line.fs_type.to_owned(),
-        source: unescape_path(line.source).to_string_lossy().into_owned(),
-        options: line.options(),
-        shared: line.shared,
-        master: line.master,
-    });
-    Ok(mounts.collect())
+    read_table(process, |line| {
+        Some(Mount {
+            id: line.id,
+            device: line.device,
+            root: unescape_path(line.root),
+            path: unescape_path(line.mount_point),
+            fs_type: line.fs_type.to_owned(),
+            source: unescape_path(line.source).to_string_lossy().into_owned(),
+            options: line.options(),
+            shared: line.shared,
+            master: line.master,
+        })
+    })
 }
 
 /// The mounts of a filesystem or device node in the mount namespace of this process. Reads the whole table, so a normal publish must not
 /// call it.
 pub fn mounts_of(proc: &Path, shown: Shown<'_>) -> Result<Vec<MountedAt>, SysError> {
-    let (_, text) = read_table(&proc.join("self"))?;
     let shows = |line: &Line<'_>| match shown {
         Shown::Filesystem(device) => line.device == device,
         Shown::Node { filesystem, name } => {
             line.device == filesystem && line.root.strip_prefix('/') == Some(name)
         }
     };
-    let lines = lines(&text).filter(shows);
-    let mounts = lines.map(|line| MountedAt {
-        id: line.id,
-        path: unescape_path(line.mount_point),
-    });
-    Ok(mounts.collect())
+    read_table(&proc.join("self"), |line| {
+        shows(&line).then(|| MountedAt {
+            id: line.id,
+            path: unescape_path(line.mount_point),
+        })
+    })
 }
 
 /// The options of a mount.
@@ -208,10 +210,11 @@ pub fn options_at(proc: &Path, parent: BorrowedFd<'_>, name: &OsStr) -> Result<O
 }
 
 fn find_line<T>(proc: &Path, id: u64, take: impl Fn(Line<'_>) -> T) -> Result<T, SysError> {
-    let (path, text) = read_table(&proc.join("self"))?;
-    let found = lines(&text).find(|line| line.id == id);
-    found.map(take).ok_or_else(|| {
-        SysError::new("read", path.display(), Errno::ENOENT)
+    let found = read_table(&proc.join("self"), |line| {
+        (line.id == id).then(|| take(line))
+    })?;
+    found.into_iter().next().ok_or_else(|| {
+        SysError::new("read", proc.join("self/mountinfo").display(), Errno::ENOENT)
             .with_detail(format!("no mount has the ID {id}"))
     })
 }
