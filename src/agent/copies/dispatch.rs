@@ -6,9 +6,9 @@
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep_until;
 
@@ -28,20 +28,28 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
 pub(super) async fn run<S: Store, H: CopyHost>(copies: Arc<Copies<S, H>>) {
     tokio::select! {
         Err(error) = follow(&copies) => tracing::error!(%error, "no volume is copied any more: restart the agent"),
-        () = repeat(&copies, |c| !c.unsent.locked().is_empty(), owner::free_space) => {}
-        () = repeat(&copies, |c| !c.leaving.overdue().is_empty(), Copies::fence_overdue) => {}
-        () = repeat(&copies, |c| !c.holds.is_empty(), Copies::release_idle_holds) => {}
-        () = repeat(&copies, |c| c.bookings.has_interrupted(), Copies::drop_partial_data) => {}
-        () = repeat(&copies, |c| c.has_notes.swap(false, Ordering::Relaxed), owner::discard_noted) => {}
+        () = repeat(&copies, &copies.takes_part, |c| !c.unsent.locked().is_empty(), owner::free_space) => {}
+        () = repeat(&copies, &copies.takes_part, |c| !c.leaving.overdue().is_empty(), Copies::fence_overdue) => {}
+        () = repeat(&copies, &copies.takes_part, |c| !c.holds.is_empty(), Copies::release_idle_holds) => {}
+        () = repeat(&copies, &copies.takes_part, |c| c.bookings.has_interrupted(), Copies::drop_partial_data) => {}
+        () = repeat(&copies, &copies.has_notes, |c| c.has_notes.send_replace(false), owner::discard_noted) => {}
     }
 }
 
+async fn until_set(flag: &watch::Sender<bool>) {
+    // This cannot fail while the sender is borrowed.
+    drop(flag.subscribe().wait_for(|is_set| *is_set).await);
+}
+
+/// It has no timer while `is_enabled` is false, so a host without copies does not wake up.
 async fn repeat<S: Store, H: CopyHost>(
     copies: &Arc<Copies<S, H>>,
+    is_enabled: &watch::Sender<bool>,
     is_needed: fn(&Copies<S, H>) -> bool,
     work: fn(&Copies<S, H>),
 ) {
     loop {
+        until_set(is_enabled).await;
         sleep_until((clock::now() + UPKEEP_INTERVAL).into()).await;
         if is_needed(copies) {
             let copies = copies.clone();
@@ -73,7 +81,7 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
                 .note_interrupted(&volume.metadata.name, volume.spec.volume_type, place);
         }
         if concerns(&volume, copies.node()) {
-            copies.takes_part.notify_one();
+            copies.takes_part.send_replace(true);
         }
         served.note(&Change::Stored(Arc::new(volume)), copies.node());
     }
@@ -94,12 +102,12 @@ async fn follow<S: Store, H: CopyHost>(copies: &Arc<Copies<S, H>>) -> Result<(),
                 change = volumes.next() => match change {
                     Some(change) if watches_all => if !note(copies, &mut schedule, change) { continue },
                     Some(change) => {
-                        if served.note(&change, copies.node()) { copies.takes_part.notify_one() }
+                        if served.note(&change, copies.node()) { copies.takes_part.send_replace(true); }
                         continue;
                     }
                     None => return Ok(()),
                 },
-                () = copies.takes_part.notified(), if !watches_all => {
+                () = until_set(&copies.takes_part), if !watches_all => {
                     volumes = watch_all(copies, &mut schedule).await?;
                     watches_all = true;
                 }
@@ -173,7 +181,9 @@ fn note_own_pools<S: Store, H: CopyHost>(
         let usable = host.status.pools.iter().filter(|pool| pool.is_usable());
         let mut news = Vec::from_iter(usable.map(|pool| pool.guid.clone()));
         news.extend(host.metadata.annotations.deletions.clone());
-        copies.has_notes.fetch_or(news != *known, Ordering::Relaxed);
+        if news != *known {
+            copies.has_notes.send_replace(true);
+        }
         *known = news;
     }
 }

@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use self::former_host::Leaving;
@@ -97,8 +97,8 @@ struct Copies<S, H> {
     forgotten: Mutex<BTreeMap<String, Forgotten>>,
     /// Notified when those have changed.
     has_news: Notify,
-    /// Notified when this host takes part in a copy. From then on it watches the volumes of all hosts.
-    takes_part: Notify,
+    /// Whether this host has taken part in a copy. From then on it watches the volumes of all hosts.
+    takes_part: watch::Sender<bool>,
     bookings: Bookings,
     attempts: Attempts,
     holds: Holds,
@@ -110,7 +110,7 @@ struct Copies<S, H> {
     /// When the last sync of each pool began, and that moment by the wall clock.
     syncs: Mutex<HashMap<String, (Instant, i64)>>,
     /// Whether a pool may have notes about the copies of deleted volumes.
-    has_notes: AtomicBool,
+    has_notes: watch::Sender<bool>,
 }
 
 /// Starts the jobs, which end when the result is dropped.
@@ -135,7 +135,7 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             recent_checks: RecentChecks::default(),
             forgotten: Mutex::default(),
             has_news: Notify::new(),
-            takes_part: Notify::new(),
+            takes_part: watch::Sender::new(false),
             bookings: Bookings::default(),
             attempts: Attempts::default(),
             holds: Holds::default(),
@@ -143,7 +143,7 @@ pub(super) fn prepare<S: Store, H: CopyHost>(
             unsent: Mutex::default(),
             replayed: Mutex::default(),
             syncs: Mutex::default(),
-            has_notes: AtomicBool::new(true),
+            has_notes: watch::Sender::new(true),
         });
         let other_hosts = Arc::downgrade(&copies);
         copies.reconciler.other_hosts.get_or_init(|| other_hosts);

@@ -132,7 +132,7 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
                 self.node()
             )));
         }
-        self.takes_part.notify_one();
+        self.takes_part.send_replace(true);
         if *action != Action::Observe && !self.is_started.load(Ordering::Acquire) {
             return Err(busy("its agent is still starting"));
         }

@@ -1,8 +1,6 @@
 //! Destroys the copies of deleted volumes. A deletion does not wait for another host: it leaves a note in the volume's pool, which is the
 //! evidence that this very copy is to be destroyed (rule 15).
 
-use std::sync::atomic::Ordering;
-
 use super::Job;
 use crate::agent::copies::Copies;
 use crate::agent::copies::protocol::{Action, Subject};
@@ -72,7 +70,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
         if let Err(error) = noted.or_else(|_| self.tell(subject, Action::Discard)) {
             tracing::warn!(%error, volume = subject.handle, "its copy in {} stays: destroy it by hand", subject.place);
         }
-        self.copies.has_notes.store(true, Ordering::Relaxed);
+        self.copies.has_notes.send_replace(true);
     }
 
     fn discard_noted_in(&self, pool: &str) -> Result<(), Failure> {
@@ -131,6 +129,6 @@ pub(in crate::agent::copies) fn discard_noted<S: Store, H: CopyHost>(copies: &Co
         .map(|pools| Vec::from_iter(pools.iter().map(|pool| job.discard_noted_in(pool))));
     if let Err(error) = outcomes.and_then(Result::<(), _>::from_iter) {
         tracing::debug!(%error, "some copies of deleted volumes are left for later");
-        copies.has_notes.store(true, Ordering::Relaxed);
+        copies.has_notes.send_replace(true);
     }
 }
