@@ -193,7 +193,7 @@ Examples:
     zvolt doctor --portal 10.0.0.1:4420
     zvolt doctor --output json
 
-Needs root, and changes nothing. docs/troubleshooting.md lists all checks.
+Needs root, and changes nothing. docs/troubleshooting.md says what it checks.
 
 Exit status: 0 nothing is wrong, 1 warnings only, 2 faults, or wrong usage.")]
     Doctor(doctor::Options),

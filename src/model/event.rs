@@ -133,7 +133,7 @@ pub mod reason {
             remedy "find the failed devices with `zpool status`, and run `zpool replace`";
         /// A pool has lost so many devices that I/O to its volumes is suspended.
         POOL_SUSPENDED = "PoolSuspended", on "StorageNode",
-            remedy "bring its devices back, then run `zpool clear`";
+            remedy "bring its devices back, then run `zpool clear`, unless another host has the pool";
         /// A pool cannot be used.
         POOL_FAULTED = "PoolFaulted", on "StorageNode",
             remedy "check `zpool status`";

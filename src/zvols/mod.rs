@@ -79,7 +79,8 @@ fn refuse_suspended(proc: &Path, is_needed: impl Fn(&str) -> bool) -> Result<(),
     match suspended.iter().find(|pool| is_needed(pool.as_str())) {
         None => Ok(()),
         Some(pool) => Err(SysError::new("open", "zvols", Errno::EAGAIN).with_detail(format!(
-            "pool {pool} is suspended, and all pools could hang if its zvols were opened: zpool clear {pool}"
+            "pool {pool} is suspended, and all pools could hang if its zvols were opened: zpool clear {pool}, \
+             unless another host has the pool"
         ))),
     }
 }

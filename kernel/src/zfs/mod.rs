@@ -115,7 +115,8 @@ pub enum Error {
     },
     /// The pool has suspended all I/O. A call would block until the pool resumes.
     #[error(
-        "pool {pool} is suspended: bring its disks back, then zpool clear {pool} (zpool status {pool} tells which)"
+        "pool {pool} is suspended: bring its disks back (zpool status {pool} tells which), then zpool clear {pool}, \
+         unless another host has the pool"
     )]
     Suspended {
         /// Pool.

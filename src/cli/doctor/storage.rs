@@ -149,7 +149,7 @@ fn pool_findings(pool: &Pool) -> Vec<Finding> {
             "pool.state",
             format!("pool {name} is {health}"),
             "reads and writes of its volumes fail or wait",
-            format!("{status}\nzpool clear {name}  # when its disks are back"),
+            format!("{status}\nzpool clear {name}  # when its disks are back, unless another host has the pool"),
         )),
     }
     if pool.has_errors {

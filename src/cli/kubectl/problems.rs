@@ -251,7 +251,7 @@ fn nodes(cluster: &Cluster) -> Vec<Problem> {
     counts.retain(|name, _| cluster.nodes.get(*name).is_some_and(|node| !node.is_ready));
     let problem = |(name, count): (&str, usize)| {
         let message = format!(
-            "the node is not ready, and has access to {count} of zvolt's volumes. If it is shut down, docs/direct-attach.md says how \
+            "the node is not ready, and has access to {count} of zvolt's volumes. If it is shut down, docs/healing.md says how \
              to give them to other nodes"
         );
         fault("node", name, "NodeNotReady", message).next(format!("kubectl describe node {name}"))

@@ -85,7 +85,7 @@ impl DiskSettings {
         // Opening a zvol of a suspended pool can make all pools hang.
         if let Some(pool) = zfs::suspended_pools(&self.roots.proc)?.into_iter().next() {
             return Err(Error::unavailable(format!(
-                "pool {pool} is suspended: zpool clear {pool}"
+                "pool {pool} is suspended: zpool clear {pool}, unless another host has the pool"
             )));
         }
         for volume in survey::survey(&self.roots, kubelet_dir, &[])?.volumes {

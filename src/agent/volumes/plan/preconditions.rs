@@ -277,7 +277,8 @@ pub(crate) fn usable<'a>(
         return Err(Failure::transient(
             reason::KERNEL,
             format!(
-                "pool {name} on {} is {}: see zpool status {name}, repair its devices and run zpool clear {name}",
+                "pool {name} on {} is {}: see zpool status {name}, repair its devices and run zpool clear {name}, \
+                 unless another host has the pool",
                 site.node, pool.health
             ),
         ));
