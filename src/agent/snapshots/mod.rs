@@ -7,6 +7,7 @@ mod tests;
 
 use self::plan::{Member, ObservedSnapshot};
 use crate::agent::host::Host;
+use crate::agent::host::copy_record::{CopyRecord, is_served};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::snapshots::{SnapshotAct, is_taken_for};
 use crate::agent::reconcile::error::ReconcileError;
@@ -119,6 +120,15 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
         for (member, source) in seen.members.iter_mut().zip(&spec.members) {
             *member = self.observe_member(snapshot, source)?;
         }
+        if snapshot.is_deleting() && snapshot.status.was_ready {
+            // A damaged dataset of another volume must not stop the deletion.
+            match self.find_twins(snapshot, &seen.members) {
+                Ok(twins) => seen.strays = twins,
+                Err(error) => {
+                    tracing::warn!(%error, snapshot = snapshot.metadata.name, "if the pool has this snapshot twice, one stays")
+                }
+            }
+        }
         if seen.members.iter().any(|m| m.found.is_none()) {
             if snapshot.is_deleting() && !snapshot.status.was_ready {
                 seen.strays = self.find_strays(snapshot)?;
@@ -178,6 +188,36 @@ impl<S: Store, H: Host> Pass<'_, S, H> {
             found.extend(timeline.step("zfs.observe", search)?);
         }
         found.retain(|s| is_taken_for(s, &snapshot.metadata.uid));
+        Ok(found)
+    }
+
+    /// Finds all ZFS snapshots with the member's GUID. A pool can receive one twice: with a copy of its volume, and with the volume that
+    /// was restored from the trash in its place. The search grows with the pool, so it is left out where that cannot have happened.
+    fn find_twins(
+        &mut self,
+        snapshot: &Snapshot,
+        members: &[Member],
+    ) -> Result<Vec<zvolt_kernel::zfs::Snapshot>, Failure> {
+        // The members of a group are not copied.
+        let [
+            Member {
+                found: Some(member),
+                ..
+            },
+        ] = members
+        else {
+            return Ok(Vec::new());
+        };
+        let (name, component) = names::split_snapshot(&member.name);
+        let is_source = snapshot.spec.members.iter().any(|m| m.dataset_path == name);
+        let host = &self.reconciler.host;
+        let dataset = host.dataset(name)?;
+        if dataset.is_none_or(|it| CopyRecord::of(&it).is_none() || (is_source && is_served(&it))) {
+            return Ok(Vec::new());
+        }
+        let search = || host.snapshots_named(names::base_of(name), component);
+        let mut found = self.operation.timeline.step("zfs.observe", search)?;
+        found.retain(|twin| twin.guid == member.guid);
         Ok(found)
     }
 

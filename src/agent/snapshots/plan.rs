@@ -27,7 +27,7 @@ pub struct ObservedSnapshot {
     pub pool: Option<PoolState>,
     /// The members, in the order of the spec.
     pub members: Vec<Member>,
-    /// The object's ZFS snapshots in any dataset. We search for these only if the object is being deleted and was never Ready.
+    /// The object's ZFS snapshots in any dataset. We search for these only to delete an object that was never Ready, or may have a twin.
     pub strays: Vec<zfs::Snapshot>,
     /// The time of the observation, RFC 3339.
     pub now: String,

@@ -3,6 +3,8 @@
 use super::rig::wait_until;
 use super::sim::zfs::snapshot;
 use super::*;
+use crate::agent::host::copy_record::{COPY, CopyRecord, Role};
+use crate::agent::host::properties::property_name;
 use crate::model::snapshot::{Snapshot, SnapshotState};
 use crate::model::storage_node::StorageNode;
 
@@ -255,4 +257,36 @@ async fn a_deleted_storage_node_is_created_again() {
         }
     });
     assert_eq!(again.await.status.pools, first.status.pools);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_destroys_the_twin_of_a_snapshot_and_spares_another_of_its_name() {
+    let mut rig = Rig::new().await;
+    let source = rig.create_ready(volume("v")).await;
+    rig.take("s", &[&source]).await;
+    {
+        let zvols = &mut rig.host.world.lock().unwrap().zvols;
+        let first = zvols.get_mut("tank/csi/block/v").unwrap();
+        let twin = first.clone();
+        let mut other = first.clone();
+        other.snapshots[0].guid += 1000;
+        let record = CopyRecord {
+            role: Role::Replica,
+            ..CopyRecord::default()
+        };
+        first
+            .properties
+            .insert(property_name(COPY), record.to_text());
+        zvols.insert("tank/csi/block/twin".into(), twin);
+        zvols.insert("tank/csi/block/other".into(), other);
+    }
+    ask_to_delete(rig.store.snapshots(), "s").await;
+    rig.wait_until_snapshot("s", |s| s.is_none()).await;
+    let left = ["v", "twin", "other"].map(|name| {
+        rig.host.world.lock().unwrap().zvols[&format!("tank/csi/block/{name}")]
+            .snapshots
+            .len()
+    });
+    assert_eq!(left, [0, 0, 1]);
+    rig.stop().await;
 }
