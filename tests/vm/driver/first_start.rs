@@ -1,4 +1,4 @@
-//! `--prepare-pool`: what the agent of a new installation creates before any volume, and what it leaves alone.
+//! What the agent of a new installation prepares before any volume (`--prepare-pool`), and what it leaves alone.
 
 use zvolt_lab::fleet::{Member, REMOVE_EXPORTS, STORE};
 use zvolt_lab::orchestrator::Wanted;
@@ -216,4 +216,19 @@ fn unused_keys_do_not_replace_those_that_come_with_a_renamed_tree() {
         volume.delete();
         fleet.assert_clean();
     }
+}
+
+#[test]
+fn the_first_connect_to_a_closed_host_waits_for_no_module() {
+    let fleet = Fleet::fresh();
+    on_host("modprobe -r crypto_null");
+    let fleet = fleet.with_storage(Member::storage(lab()).with_access(Some("closed")));
+    let volume = fleet.create(&Wanted::named("pvc-first"));
+    let modules = || on_host("cut -d ' ' -f 1 /proc/modules");
+    let before = modules();
+    volume.attach_and_mount("node0");
+    assert_eq!(modules(), before);
+    volume.unmount_and_detach("node0");
+    volume.delete();
+    fleet.assert_clean();
 }
