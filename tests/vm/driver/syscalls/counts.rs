@@ -62,9 +62,11 @@ const REMOVE_EXPORTS: &str = "cd /sys/kernel/config/nvmet && rm -f ports/*/subsy
 #[test]
 fn no_operation_needs_a_quarter_more_system_calls_than_today() {
     let mut exceeded: Vec<_> = TODAY.iter().map(|(name, ..)| *name).collect();
-    // The agent looks at its pools from time to time, and that can fall into any operation. A regression shows in every attempt.
-    for _ in 0..3 {
-        for (trace, (name, calls_today, writes_today)) in trace_all().iter().zip(TODAY) {
+    // The agent looks at its pools 30 s after the creation. Other pauses make that fall into another operation, while a regression shows
+    // in every attempt.
+    for pause_seconds in [2, 5, 8] {
+        for (trace, (name, calls_today, writes_today)) in trace_all(pause_seconds).iter().zip(TODAY)
+        {
             let (calls, writes) = count(trace);
             // `eprintln!` would show nothing if the test passes.
             writeln!(io::stderr(), "({name:?}, {calls}, {writes}),").unwrap();
@@ -81,7 +83,7 @@ fn no_operation_needs_a_quarter_more_system_calls_than_today() {
 }
 
 /// Traces the operations of [`TODAY`], in its order.
-fn trace_all() -> Vec<String> {
+fn trace_all(pause_seconds: u32) -> Vec<String> {
     let mut fleet = Fleet::fresh();
     // The first use of a library or a connection has costs of its own.
     let first = fleet.create(&pooled("pvc-first"));
@@ -90,7 +92,7 @@ fn trace_all() -> Vec<String> {
     first_share.attach_and_mount("node0");
     first_share.unmount_and_detach("node0");
     first_share.delete();
-    let mut traces = trace_life(&fleet);
+    let mut traces = trace_life(&fleet, pause_seconds);
     first.unmount_and_detach("node0");
     first.delete();
     traces.push(trace_start(&mut fleet));
@@ -105,12 +107,12 @@ fn pooled(name: &str) -> Wanted {
         .parameter("attach", "pooled")
 }
 
-fn trace_life(fleet: &Fleet) -> Vec<String> {
+fn trace_life(fleet: &Fleet, pause_seconds: u32) -> Vec<String> {
     let mut traces = Vec::new();
     let mut trace = |machine: &str, work: &mut dyn FnMut()| {
         let vm = fleet.vm(machine);
         // The agent reports its pools 200 ms after the previous operation, and tells nodes about their volumes after a second.
-        vm.ok("sleep 2").unwrap();
+        vm.ok(&format!("sleep {pause_seconds}")).unwrap();
         traces.push(trace_driver(vm, || {
             work();
             wait_until_idle(vm);
