@@ -260,7 +260,7 @@ async fn a_deleted_storage_node_is_created_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deletion_destroys_the_twin_of_a_snapshot_and_spares_another_of_its_name() {
+async fn rule_15_a_deletion_destroys_the_twin_of_a_snapshot_and_spares_another_of_its_name() {
     let mut rig = Rig::new().await;
     let source = rig.create_ready(volume("v")).await;
     rig.take("s", &[&source]).await;
