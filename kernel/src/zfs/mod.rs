@@ -39,6 +39,7 @@ mod pool;
 mod progress;
 mod props;
 mod records;
+mod rewinds;
 mod settings;
 mod snapshot;
 mod stream;
@@ -69,6 +70,7 @@ pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use progress::{ZvolThreads, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};
+pub use rewinds::was_rewound_since_set;
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
 pub use stream::ResumePoint;
 

@@ -42,6 +42,8 @@ pub trait Continuity {
     fn read_progress(&self, pool: &str) -> Result<Option<u64>, Failure>;
     /// Writes that counter, and waits without a limit until it is on disk. Fails instead if the pool is seen to hang.
     fn write_progress(&self, pool: &str, count: u64) -> Result<(), Failure>;
+    /// Whether this host is known to have rewound the pool since that counter was last written.
+    fn has_rewound(&self, pool: &str) -> bool;
     /// What the pool's devices have done.
     fn activity(&self, pool: &str) -> Result<Activity, Failure>;
     /// Makes the pool assign only namespace IDs above `used`, and above those that this agent has assigned. Returns the lowest such ID.

@@ -2,7 +2,7 @@
 //!
 //! A counter in the pool rises now and then. Only when a value is on disk is it copied to the StorageNode. So neither a power cut, nor a
 //! stay on another host, nor a restore of the store can leave the pool with a lower value than the store. ZFS' own transaction groups would
-//! not do: a rewind to a checkpoint goes on counting them.
+//! not do: a rewind to a checkpoint goes on counting them. The counter misses a rewind by seconds, so the host is asked too.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -160,7 +160,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         found: Option<u64>,
         stored: &PoolProgress,
     ) -> Result<Option<String>, Failure> {
-        if found.is_some_and(|count| count < stored.count) {
+        if found.is_some_and(|count| count < stored.count || self.host.has_rewound(pool)) {
             return Ok(Some(format!("pool {pool} has gone back to an older state")));
         }
         // A log device that fails under a running host loses nothing. A jump of the count means that the pool was served since.

@@ -69,6 +69,22 @@ fn rule_14_no_mount_reaches_a_pool_that_has_lost_writes() {
 }
 
 #[test]
+fn rule_14_a_rewind_that_the_counter_misses_is_found_once() {
+    with_each_kill(|acts| {
+        let mut agent = published("", AttachMode::Pooled);
+        let old = admission(&agent);
+        come_back_with(&agent, Some(5), LogDevices::Working);
+        agent.host.continuity.lock().unwrap().has_rewound = true;
+        let was_killed = start_with_a_kill(&mut agent, acts);
+        let new = admission(&agent);
+        assert!(new.nsid > old.nsid);
+        start_again(&mut agent);
+        assert_eq!(exported(&agent.host), [new.nsid]);
+        was_killed
+    });
+}
+
+#[test]
 fn a_power_cut_a_move_and_a_restored_store_are_no_rewind() {
     for (count, logs) in [
         (Some(5), LogDevices::Working),

@@ -47,6 +47,14 @@ impl Continuity for KernelHost {
         Ok(())
     }
 
+    fn has_rewound(&self, pool: &str) -> bool {
+        zfs::was_rewound_since_set(
+            Path::new("/proc"),
+            &names::container(pool),
+            &property_name(PROGRESS),
+        )
+    }
+
     fn activity(&self, pool: &str) -> Result<Activity, Failure> {
         let zfs = self.zfs.with_deadline(Instant::now() + ACTIVITY_LIMIT);
         let found = zfs.pool(pool).map_err(Failure::kernel)?;

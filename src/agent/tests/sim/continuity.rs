@@ -10,6 +10,7 @@ use crate::agent::host::failure::Failure;
 pub(crate) struct SimContinuity {
     /// The pool's counter. It can be written only if a test has set it, so that the reports of other tests do not change by themselves.
     pub(crate) progress: Option<u64>,
+    pub(crate) has_rewound: bool,
     pub(crate) activity: Activity,
     /// The nodes whose drivers are not connected.
     pub(crate) unheard: Vec<&'static str>,
@@ -26,8 +27,14 @@ impl Continuity for SimHost {
         self.read_progress(pool)?
             .ok_or_else(|| Failure::kernel("no counter is simulated"))?;
         self.record("write progress".into())?;
-        self.continuity.lock().unwrap().progress = Some(count);
+        let mut continuity = self.continuity.lock().unwrap();
+        continuity.progress = Some(count);
+        continuity.has_rewound = false;
         Ok(())
+    }
+
+    fn has_rewound(&self, _pool: &str) -> bool {
+        self.continuity.lock().unwrap().has_rewound
     }
 
     fn activity(&self, _pool: &str) -> Result<Activity, Failure> {

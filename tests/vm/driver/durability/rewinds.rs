@@ -66,7 +66,7 @@ fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
 struct FilePools(&'static Vm);
 
 impl FilePools {
-    const NAMES: [&str; 4] = ["intact", "rewound", "logless", "declared"];
+    const NAMES: [&str; 5] = ["intact", "rewound", "recovered", "logless", "declared"];
 
     fn create(storage: &'static Vm) -> Self {
         let pools = Self(storage);
@@ -111,23 +111,43 @@ fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
         before.trim()
     );
     SOON.until_ok(storage, &is_stored);
-    storage.ok("sync").unwrap();
+    storage.ok("zpool sync recovered intact && sync").unwrap();
 
     Outage::PowerCut.happen(storage);
+    let import = "zpool import -f -o cachefile=none -d /var/tmp/rewinds";
+    // Goes back by one transaction group, which the counter does not show.
+    let rewind = |pool| {
+        let newest = format!(
+            "zdb -lu /var/tmp/rewinds/{pool} | awk '$1 == \"txg\" {{ print $3 }}' | sort -n | tail -1"
+        );
+        format!("-T $(( $({newest}) - 1 )) {pool}")
+    };
+    let only_look = format!(
+        "{import} -o readonly=on {} && zpool export intact",
+        rewind("intact")
+    );
+    let recovered = rewind("recovered");
+    storage.ok(&only_look).unwrap();
     fleet.start_storage();
     storage
         .ok("zvolt pool caches-lost intact && zvolt pool caches-lost declared --yes")
         .unwrap();
-    let import = "zpool import -f -o cachefile=none -d /var/tmp/rewinds";
     storage
         .ok(&format!(
-            "rm /var/tmp/rewinds/logless.log && {import} intact && {import} --rewind-to-checkpoint rewound && \
-             {import} -m logless && {import} declared"
+            "rm /var/tmp/rewinds/logless.log && {import} -F intact && {import} --rewind-to-checkpoint rewound && \
+             {import} {recovered} && {import} -m logless && {import} declared"
         ))
         .unwrap();
     wait_for_loss(storage, "rewound", "older state");
+    wait_for_loss(storage, "recovered", "older state");
     wait_for_loss(storage, "logless", "without its log device");
     wait_for_loss(storage, "declared", "declared lost");
+    // A loss is found only once.
+    let namespace = format!("grep -i nsid {STORE}/volumes/recovered.json");
+    let replaced = storage.ok(&namespace).unwrap();
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    assert_eq!(storage.ok(&namespace).unwrap(), replaced);
     for (id, mut writer) in FilePools::NAMES.into_iter().zip(writers) {
         assert_eq!(writer.advance(PATIENCE).unwrap(), id == "intact", "{id}");
         assert_eq!(

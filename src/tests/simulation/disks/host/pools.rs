@@ -91,6 +91,11 @@ impl Continuity for SimHost {
         Ok(())
     }
 
+    /// A simulated pool goes back by its disks, of which its host sees nothing.
+    fn has_rewound(&self, _pool: &str) -> bool {
+        false
+    }
+
     fn activity(&self, pool: &str) -> Result<Activity, Failure> {
         let written = self
             .zfs

@@ -1,0 +1,123 @@
+//! Finds imports that have discarded a pool's newest transaction groups (`zpool import -F` or `-T`, and `zpool clear -F`).
+//!
+//! The pool keeps no trace of that. But ZFS' debug log does, until a reboot or 4 MiB of newer messages. The messages are those of
+//! `spa_import`, `spa_load_retry`, `spa_load_impl` and `spa_history_log_sync`.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::Path;
+
+/// Whether this kernel has rewound the pool of a dataset since a property of that dataset was last set. False if the log cannot be read.
+pub fn was_rewound_since_set(proc: &Path, dataset: &str, property: &str) -> bool {
+    let read = || {
+        let log = File::open(proc.join("spl/kstat/zfs/dbgmsg"))?;
+        search(BufReader::new(log), dataset, property)
+    };
+    // A read fails if ZFS drops the messages that are being read.
+    read().or_else(|_| read()).unwrap_or(false)
+}
+
+/// What is known of the pool's last import.
+#[derive(Default)]
+struct Import {
+    /// Without this, ZFS tries older states only to say what `-F` would do.
+    may_rewind: bool,
+    takes_older_state: bool,
+    is_loaded: bool,
+    /// A read-only import discards nothing.
+    has_written: bool,
+}
+
+fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<bool> {
+    let pool = dataset.split('/').next().unwrap_or(dataset);
+    let of_pool = format!("spa_load({pool},");
+    let mut import = Import::default();
+    let mut was_rewound = false;
+    for line in log.split(b'\n') {
+        let line = line?;
+        let line = String::from_utf8_lossy(&line);
+        // The time and the place in the source come first.
+        let (_, message) = line.split_once("(): ").unwrap_or_default();
+        let words: Vec<&str> = message.splitn(7, ' ').collect();
+        match words[..] {
+            [call, "importing" | "opening", name, ref rest @ ..]
+                if name.trim_end_matches(',') == pool =>
+            {
+                let is_recovery = call == "spa_import:" && !rest.is_empty();
+                import = Import {
+                    may_rewind: is_recovery || call == "spa_open_common:",
+                    takes_older_state: is_recovery && rest[0] != "max_txg=-1",
+                    ..Import::default()
+                };
+            }
+            [load, _, _, "spa_load_retry:", ..] if load == of_pool => {
+                import.takes_older_state = import.may_rewind
+            }
+            [load, _, _, "LOADED"] if load == of_pool => import.is_loaded = true,
+            // This entry of a pool's history does not name the pool.
+            ["txg", _, "open", "pool", ..] => import.has_written = true,
+            ["txg", _, "set", name, _, _, change]
+                if name == dataset && change.split('=').next() == Some(property) =>
+            {
+                was_rewound = false
+            }
+            _ => {}
+        }
+        if import.takes_older_state && import.is_loaded && import.has_written {
+            was_rewound = true;
+            import = Import::default();
+        }
+    }
+    Ok(was_rewound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOOK: &str = "spa_tryimport: importing tank";
+    const PLAIN: &str = "spa_import: importing tank";
+    const RECOVER: &str = "spa_import: importing tank, max_txg=-1 (RECOVERY MODE)";
+    const TO_GROUP: &str = "spa_import: importing tank, max_txg=90 (RECOVERY MODE)";
+    const RETRY: &str = "spa_load(tank, config untrusted): spa_load_retry: rewind, max txg: 91";
+    const LOADED: &str = "spa_load(tank, config trusted): LOADED";
+    const OPEN: &str = "txg 93 open pool version 5000; software version zfs-2.3.9";
+    const SET: &str = "txg 95 set tank/csi (id 54) my:count=7";
+
+    fn finds(dataset: &str, messages: &[&str]) -> bool {
+        let lines = messages
+            .iter()
+            .map(|message| format!("1798800000   ffff8e0 spa.c:1:f(): {message}\n"));
+        search(lines.collect::<String>().as_bytes(), dataset, "my:count").unwrap()
+    }
+
+    #[test]
+    fn a_rewind_counts_until_the_property_is_set() {
+        assert!(finds("tank/csi", &[SET, RECOVER, RETRY, LOADED, OPEN]));
+        assert!(finds(
+            "tank/csi",
+            &["spa_open_common: opening tank", RETRY, LOADED, OPEN]
+        ));
+        assert!(finds("tank/csi", &[TO_GROUP, OPEN, LOADED, PLAIN, LOADED]));
+        assert!(finds("tank/other", &[TO_GROUP, LOADED, OPEN, SET]));
+        assert!(!finds("tank/csi", &[TO_GROUP, LOADED, OPEN, SET]));
+        assert!(!finds("tank2/csi", &[TO_GROUP, LOADED, OPEN]));
+    }
+
+    #[test]
+    fn an_import_that_needs_no_rewind_fails_or_only_reads_is_none() {
+        for messages in [
+            [RECOVER, LOADED, OPEN].as_slice(),
+            &[PLAIN, RETRY, LOADED, OPEN],
+            &[TO_GROUP, RETRY, OPEN, LOOK, LOADED],
+            &[TO_GROUP, LOADED, PLAIN, LOADED, OPEN],
+            &[
+                &format!("command: zfs set a:b=f(): {TO_GROUP}"),
+                LOADED,
+                OPEN,
+            ],
+        ] {
+            assert!(!finds("tank/csi", messages), "{messages:?}");
+        }
+    }
+}
