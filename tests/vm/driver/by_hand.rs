@@ -9,7 +9,7 @@ use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::wait::{Wait, accept};
 use zvolt_lab::{Vm, quote};
 
-use crate::fleet::{Fleet, assert_refused, retry_until_explained};
+use crate::fleet::{Fleet, SOON, assert_refused, retry_until_explained};
 use crate::{has_linux, shares};
 
 const DRIVER: &str = "/usr/local/bin/zvolt";
@@ -79,6 +79,41 @@ fn rule_04_no_node_is_admitted_while_a_raw_zvol_is_attached_by_hand() {
     volume.attach_and_mount(NODE);
     volume.unmount_and_detach(NODE);
     volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_04_no_node_is_admitted_after_an_attach_that_came_between_check_and_export() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm(STORAGE);
+    storage.ok("mkdir -p /run/holds").unwrap();
+    fleet.storage.stop().unwrap();
+    fleet
+        .storage
+        .start_with(&[("ZVOLT_HOLD_IN", "/run/holds")])
+        .unwrap();
+    fleet.controller = fleet.storage.csi().unwrap();
+    let hasty = fleet.controller.within(Duration::from_secs(3));
+    for fs_type in ["ext4", RAW] {
+        let volume = fleet.create(&Wanted::named("pvc-raced").fs(fs_type));
+        let publish = || hasty.controller_publish(&volume.id, NODE, fs_type);
+        let hold = "/run/holds/pvc-raced@zvol.released";
+        storage.ok(&format!("touch {hold}")).unwrap();
+        publish().unwrap_err();
+        SOON.until_ok(storage, &format!("test -e {hold}.held"));
+        run_zvolt(&fleet, STORAGE, 0, "attach pvc-raced");
+        storage.ok(&format!("rm {hold}.held")).unwrap();
+        let refused = retry_until_explained(publish);
+        assert_refused(
+            refused,
+            Code::DeadlineExceeded,
+            &["still used on this host"],
+        );
+        run_zvolt(&fleet, STORAGE, 0, "detach pvc-raced");
+        volume.attach_and_mount(NODE);
+        volume.unmount_and_detach(NODE);
+        volume.delete();
+    }
     fleet.assert_clean();
 }
 

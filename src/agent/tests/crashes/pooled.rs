@@ -59,6 +59,7 @@ fn only_a_nodes_first_volume_of_a_pool_makes_a_subsystem() {
             "zvol.released",
             "nvmet.controller-ids",
             "namespace",
+            "zvol.released",
             "store"
         ]
     );
@@ -82,6 +83,7 @@ fn only_a_nodes_first_volume_of_a_pool_makes_a_subsystem() {
             "nvmet.allow-host",
             "link 1",
             "link 2",
+            "zvol.released",
             "store"
         ]
     );

@@ -239,6 +239,11 @@ fn plan_for_dataset(
     steps.extend(steps_of(admission));
     steps.extend(steps_of(export.link(HostPhase::Pending)));
     let admissions = export.admissions();
+    // `zvolt attach` sees the export from here on, but may have come since the first check. The node waits for the status.
+    if !admissions.is_empty() {
+        steps.extend(check_not_mounted_here(volume));
+        steps.extend(check_not_attached_by_hand(volume));
+    }
     let remote = admissions.iter().map(|a| a.host().to_owned());
     let published: BTreeSet<String> = remote.chain(local).collect();
     let exported = Exported {

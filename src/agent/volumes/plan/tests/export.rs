@@ -235,6 +235,7 @@ fn rule_05_the_first_reader_is_admitted_after_write_protection_and_the_second_at
             "nvmet.allow-host",
             "nvmet.link",
             "nvmet.link",
+            "zvol.released",
             "store.status"
         ]
     );

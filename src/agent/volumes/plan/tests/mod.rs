@@ -42,13 +42,14 @@ const POOL: u64 = 77;
 const GUID: u64 = 4711;
 const NOW: &str = "2026-11-01T12:00:00Z";
 /// The steps that admit the first node.
-const ADMISSION: [&str; 7] = [
+const ADMISSION: [&str; 8] = [
     "zvol.released",
     "nvmet.subsystem",
     "nvmet.namespace",
     "nvmet.allow-host",
     "nvmet.link",
     "nvmet.link",
+    "zvol.released",
     "store.status",
 ];
 
