@@ -3,6 +3,7 @@
 use super::convert::{self, is_placeholder};
 use super::file::TEMPLATE;
 use super::report::{Findings, ObjectReport};
+use super::risks;
 use super::tree::{Node, Value};
 use super::usage::Usage;
 use super::written::{Written, report_repeated_keys};
@@ -105,6 +106,7 @@ pub(super) fn check(class: &Node, kind: Kind, is_implied: bool) -> ObjectReport 
         let subject = format!("parameter {}", printable(&entry.key));
         require_quotes(&entry.node, entry.line, &subject, findings);
     }
+    risks::check_parameters(&written, findings);
     if kind == Kind::Attributes {
         written.check_changes(findings);
         return report;
@@ -312,7 +314,11 @@ fn check_as_driver(
             &options,
         )
     };
-    for refusal in usage.refusals() {
+    let refusals = usage.refusals();
+    if refusals.is_empty() {
+        risks::check_mount_options(&options, class.line_of("mountOptions"), findings);
+    }
+    for refusal in refusals {
         let line = match refusal.option {
             Some(index) => lines[index],
             None if refusal.message.contains("fs_type") => written.line_of("fsType"),

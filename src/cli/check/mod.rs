@@ -9,6 +9,7 @@ mod fuzz;
 mod hcl;
 mod nomad;
 mod report;
+mod risks;
 #[cfg(test)]
 mod tests;
 mod text;

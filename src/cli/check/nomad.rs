@@ -1,6 +1,7 @@
 //! Judges a file for `nomad volume create` or `nomad volume register` as Nomad and the driver do.
 
 use super::report::{Findings, ObjectReport};
+use super::risks;
 use super::tree::{Entry, Node, Value};
 use super::usage::Usage;
 use super::written::{Written, report_repeated_keys};
@@ -63,6 +64,8 @@ pub(super) fn check(volume: &Node) -> ObjectReport {
     let written = Written::new(&entries, volume.line_of("parameters"), findings);
     report_misread_numbers(&written, findings);
     let mount = Mount::read(volume, findings);
+    risks::check_parameters(&written, findings);
+    risks::check_mount_options(&mount.flags, mount.line, findings);
     let asked = mount.fs_type.trim().to_ascii_lowercase();
     let default_type = match asked.as_str() {
         "nfs" | "nfs4" | "zfs" => VolumeType::Filesystem,

@@ -355,3 +355,19 @@ fn the_json_report_has_the_place_of_each_finding() {
     assert_eq!(object["findings"][0]["line"], 8);
     assert_eq!(object["findings"][0]["severity"], "error");
 }
+
+#[test]
+fn settings_that_can_lose_data_get_a_warning_and_pass() {
+    for (rest, warnings) in [
+        ("  Sync: Disabled", 1),
+        ("  mkfsOptions: -O ^has_journal", 1),
+        ("mountOptions: [noload, 'noatime,barrier=0']", 2),
+        ("mountOptions: [ro, noload, nobarrier, barrier]", 0),
+        ("  type: filesystem\nmountOptions: [soft]", 1),
+        ("  type: filesystem\nmountOptions: [soft, hard]", 0),
+    ] {
+        let report = check(&class(rest));
+        let found = [Severity::Error, Severity::Warning].map(|severity| report.count(severity));
+        assert_eq!(found, [0, warnings], "{rest}\n{}", report.lines());
+    }
+}

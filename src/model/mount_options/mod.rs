@@ -100,7 +100,7 @@ impl Filesystem {
     }
 }
 
-/// A mount option that cannot work.
+/// A mount option that cannot work, or should not be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     /// The option, as it was written. Of an unknown option this is only the name, because its value could be a password.
@@ -167,6 +167,29 @@ fn unknown(table: &Table, option: &str) -> Fault {
         format!("is an option of {others}, but this volume is mounted as {own}: remove it")
     };
     Fault::new(name, problem)
+}
+
+/// The options that work, but can lose data.
+pub fn risks(options: &[String]) -> Vec<Fault> {
+    let last_is = |rivals, risky| {
+        rules::last(options, rivals).filter(|option| rules::is_one_of(option, risky))
+    };
+    let found = [
+        (
+            last_is("hard soft softerr", "soft softerr"),
+            "loses the writes that time out during an outage: remove it",
+        ),
+        (
+            last_is("barrier nobarrier", "barrier=0 nobarrier"),
+            "lets a power cut damage a write-back volume: remove it",
+        ),
+        (
+            rules::last(options, "noload norecovery").filter(|_| !has(options, "ro")),
+            "leaves the journal out, so a crash can damage the filesystem: remove it",
+        ),
+    ];
+    let fault = |(option, problem): (Option<&str>, &str)| Some(Fault::new(option?, problem));
+    found.into_iter().filter_map(fault).collect()
 }
 
 /// The options that a node passes on when it mounts the filesystem of a zvol.

@@ -112,6 +112,11 @@ impl KernelHost {
         let Roots { sys, dev, .. } = &config.roots;
         // Do this first, because it waits while the shutdown script is cutting off the nodes.
         let shutdown_lock = shutdown::install();
+        if config.take_over && !config.reserve_disks {
+            tracing::warn!(
+                "a host that freezes and resumes after a takeover can destroy the pool: add --reserve-disks on all its hosts"
+            );
+        }
         let boot_id = attr::read("/proc/sys/kernel/random/boot_id".as_ref());
         let host_events = Arc::new(HostEventSender::default());
         let zvols = zvols::start(sys, dev, host_events.clone())?;
