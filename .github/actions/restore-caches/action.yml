@@ -27,8 +27,8 @@ runs:
       with:
         path: ${{ runner.temp }}/lab.tar
         key: >-
-          lab-${{ hashFiles('vagrant/provision/**', 'vagrant/lab/src/image.rs', 'vagrant/lab/src/image/**',
-          'vagrant/lab/src/emulator.rs', 'vagrant/lab/src/golang.rs', 'vagrant/lab/src/programs.rs',
+          lab-${{ hashFiles('vagrant/provision/**', 'vagrant/image/src/**',
+          'vagrant/lab/src/golang.rs', 'vagrant/lab/src/programs.rs',
           'deploy/support/src/debian.rs', 'deploy/image/**', 'deploy/tools/go.sum', 'tests/sanity/**', 'tests/**/go.sum') }}
         restore-keys: lab-
 

@@ -10,6 +10,10 @@ use serde_json::Value;
 
 use crate::folders::workspace;
 
+/// The features that only tests need. All debug builds of the lab have them, so that no crate is compiled twice.
+pub const FEATURES: &str =
+    "--features=zvolt/fault-points,zvolt/conformance,zvolt-sim-runtime/paused-clock";
+
 /// Cargo, in the workspace.
 pub fn command() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -22,6 +26,13 @@ pub fn command() -> Command {
         }
     }
     command
+}
+
+/// Builds a program of the workspace without optimisation, and gives its file. Those `beside` it are built at the same time.
+pub fn debug_program(name: &str, beside: &[&str]) -> Result<PathBuf> {
+    let mut arguments = vec!["build", "--workspace", FEATURES, "--bin", name];
+    arguments.extend(beside.iter().flat_map(|name| ["--bin", name]));
+    executable(command(), &arguments, name)
 }
 
 /// Runs a build, and gives the file of the program named `target`.

@@ -7,12 +7,13 @@ use std::thread;
 
 use anyhow::{Context, Result};
 use nix::sys::signal::{SigSet, Signal};
-use tokio::runtime;
-use tokio::signal::unix::{SignalKind, signal};
+use signal_hook::iterator::Signals;
 
 use crate::threads::lock;
 
 type Action = Box<dyn FnOnce() + Send>;
+
+const SIGNALS: [Signal; 3] = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP];
 
 static ACTIONS: Mutex<Vec<(u64, Action)>> = Mutex::new(Vec::new());
 /// Locked while an action runs, so that a signal does not end the program in the middle of it.
@@ -55,35 +56,17 @@ impl Drop for Guard {
 /// From now on SIGINT, SIGTERM and SIGHUP run all registered actions, and then end the program with status 128 plus the
 /// signal's number.
 pub fn watch_signals() -> Result<()> {
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
     // Programs that this one starts would inherit blocked signals, and could not be stopped. They do not inherit handlers.
-    let (mut interrupt, mut terminate, mut hangup) = {
-        let _context = runtime.enter();
-        let listen = |kind| signal(kind).context("install a signal handler");
-        (
-            listen(SignalKind::interrupt())?,
-            listen(SignalKind::terminate())?,
-            listen(SignalKind::hangup())?,
-        )
-    };
+    let mut handlers =
+        Signals::new(SIGNALS.map(|signal| signal as i32)).context("install a signal handler")?;
     thread::spawn(move || {
-        let received = runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => Signal::SIGINT,
-                _ = terminate.recv() => Signal::SIGTERM,
-                _ = hangup.recv() => Signal::SIGHUP,
-            }
-        });
+        let Some(Ok(received)) = handlers.forever().next().map(Signal::try_from) else {
+            return;
+        };
         INTERRUPTED.store(true, Ordering::SeqCst);
         eprintln!("\n{received}: cleaning up");
         // A second Ctrl-C must not stop the programs that clean up.
-        let mut signals = SigSet::empty();
-        for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
-            signals.add(signal);
-        }
-        let _ = signals.thread_block();
+        let _ = SigSet::from_iter(SIGNALS).thread_block();
         let _running = lock(&RUNNING);
         loop {
             let newest = lock(&ACTIONS).pop();

@@ -21,19 +21,21 @@ pub fn mmdebstrap(
     target: impl AsRef<OsStr>,
     log: &Path,
 ) -> Result<()> {
-    mmdebstrap_of(SUITE, options, packages, target, log)
+    mmdebstrap_of(SUITE, &[], options, packages, target, log)
 }
 
-/// The same with the packages of another release of Debian.
+/// The same with the packages of another release of Debian. The scripts of the packages get `variables`, each as `NAME=VALUE`.
 pub fn mmdebstrap_of(
     suite: &str,
+    variables: &[String],
     options: &[&str],
     packages: &str,
     target: impl AsRef<OsStr>,
     log: &Path,
 ) -> Result<()> {
     check_root()?;
-    let mut command = isolated_root_command("mmdebstrap");
+    let mut command = isolated_root_command("env");
+    command.args(variables).arg("mmdebstrap");
     command.arg("--mode=root").args(options);
     command.arg(format!("--include={packages}"));
     command.arg(suite).arg(target).args(mirror());

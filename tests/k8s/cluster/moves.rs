@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use zvolt::model::volume::copies::MovePhase;
 use zvolt_bench::job::RAW;
-use zvolt_lab::orchestrator::SHARED;
+use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::fixture::driver_objects;
 use super::two_pools::{kill_after_intent, start};
@@ -12,18 +12,27 @@ use crate::copies::{FIRST, SECOND, WAIT, small};
 use crate::fixture::objects::Objects;
 
 #[test]
-fn volume_move_there_and_back_costs_a_writer_nothing() {
+fn volume_move_of_a_mounted_ext4_costs_its_writer_nothing() {
+    move_there_and_back([small("pvc-pooled", "ext4").parameter("attach", "pooled")]);
+}
+
+#[test]
+fn volume_move_of_a_write_back_or_encrypted_device_costs_its_writer_nothing() {
+    move_there_and_back([
+        small("pvc-own", RAW)
+            .per_volume()
+            .parameter("sync", "standard"),
+        small("pvc-secret", RAW).parameter("encryption", "transit"),
+    ]);
+}
+
+/// Moves each volume while it is written to, beside another one that stays.
+fn move_there_and_back(volumes: impl IntoIterator<Item = Wanted>) {
     let hosts = start();
     let stays = hosts.create(&small("pvc-stays", RAW).parameter("attach", "pooled"));
     stays.attach_and_mount();
     let mut beside = stays.start_writer();
-    for wanted in [
-        small("pvc-own", RAW)
-            .per_volume()
-            .parameter("sync", "standard"),
-        small("pvc-pooled", "ext4").parameter("attach", "pooled"),
-        small("pvc-secret", RAW).parameter("encryption", "transit"),
-    ] {
+    for wanted in volumes {
         let volume = hosts.create(&wanted.parameter("readIOPS", "50000"));
         volume.attach_and_mount();
         let mut writer = volume.start_writer();

@@ -36,7 +36,7 @@ use zvolt_support::{cache, cleanup, progress};
     version,
     about = "Virtual machines with real kernels and ZFS, for the demo and the tests",
     long_about = "Virtual machines with real kernels and ZFS, for the demo and the tests.\n\n\
-                  The first start takes some 20 minutes on two cores, because it builds the machines' disk image: Debian 13 \
+                  The first start takes some 15 minutes on two cores, because it builds the machines' disk image: Debian 13 \
                   with ZFS. It is kept in ~/.cache/zvolt-lab, so that later starts take a few minutes. Programs that are \
                   missing on this host are installed by apt, as root or by `sudo -n`.",
     after_help = "Environment:\n  \
@@ -128,7 +128,7 @@ enum Verb {
     #[command(
         after_help = "The same program and packages give the same digests. `cargo lab clean` removes the packages from the \
                       cache, so that the next build fetches the newest.\n\n\
-                      Examples:\n  cargo lab image --push registry.example.com/team\n  cargo lab image\n  ctr --namespace k8s.io images import target/image/zvolt-0.1.0.oci.tar"
+                      Examples:\n  cargo lab image --push registry.example.com/team\n  cargo lab image\n  ctr --namespace k8s.io images import target/image/zvolt-0.2.0.oci.tar"
     )]
     Image {
         /// Folder for the images

@@ -1,5 +1,5 @@
-//! The Helm chart in `deploy/chart/`, and the plain manifests that Helm makes from it. Helm itself is built from
-//! `deploy/tools/go.mod`.
+//! The Helm chart in `deploy/chart/`, and the plain manifests that Helm makes from it. Helm itself comes from
+//! conda-forge, or is built from `deploy/tools/go.mod`.
 
 use std::env;
 use std::fs;
@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use zvolt_support::command::run;
 use zvolt_support::folders::workspace;
 
+use crate::conda;
 use crate::kubernetes::OLDEST_RELEASE;
 use crate::programs::{Folder, Programs};
 
@@ -70,6 +71,18 @@ const PROGRAMS: Programs = Programs {
     ..Programs::NONE
 };
 
+const PACKAGED: Programs = Programs {
+    prefix: "packaged-helm-",
+    message: "fetching Helm and the definitions of snapshots (once)",
+    programs: &[],
+    package: Some(conda::Package {
+        name: "kubernetes-helm",
+        version: "4.2.0",
+        programs: &[PROGRAM],
+    }),
+    ..PROGRAMS
+};
+
 impl Manifests {
     /// What the file should contain.
     pub fn render(&self, helm: &Helm) -> Result<String> {
@@ -111,9 +124,12 @@ pub struct Helm {
 }
 
 impl Helm {
-    /// Helm from the cache, built if it is not there.
+    /// Helm from the cache, fetched or built if it is not there.
     pub fn ensure() -> Result<Self> {
-        let folder = PROGRAMS.ensure()?;
+        let folder = match conda::is_available() {
+            true => PACKAGED.ensure()?,
+            false => PROGRAMS.ensure()?,
+        };
         Ok(Self { folder })
     }
 

@@ -1,14 +1,12 @@
 //! `cargo lab demo`: a volume is created, used on two machines one after the other, and deleted. Shows how long each step
 //! took.
 
+mod report;
+
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::path::PathBuf;
-use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use serde::Serialize;
 use tonic::Status;
 use zvolt_proto::trace::Operation;
 use zvolt_support::progress;
@@ -18,37 +16,11 @@ use crate::fleet::{Member, STORAGE, assert_clean, scrub, staging_path, target_pa
 use crate::install::{DRIVER, install_everywhere};
 use crate::orchestrator::{Csi, Wanted};
 use crate::{Lab, forecast, image, machines, test_programs, vagrant};
+pub use report::{Report, Row};
 
 const NODES: [&str; 2] = ["node0", "node1"];
 const VOLUME: &str = "pvc-demo";
 const FS_TYPE: &str = "ext4";
-
-/// What the demo saw.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Report {
-    /// Every step of every call, in order.
-    pub steps: Vec<Row>,
-    /// Every call, with the time that its caller waited.
-    pub calls: Vec<Row>,
-    /// SHA-256 of what was written on node0 and read on node1.
-    pub checksum: String,
-    /// The error of a write on node0 after it was fenced.
-    pub fenced: String,
-}
-
-/// A row of a table.
-#[derive(Debug, Clone, Serialize)]
-pub struct Row {
-    /// The call.
-    pub call: String,
-    /// The step, or the call itself.
-    pub name: String,
-    /// The machine.
-    pub host: String,
-    /// Milliseconds.
-    pub ms: f64,
-}
 
 /// Plays the demo on the running lab, on Vagrant's machines, or on a new lab that ends with it.
 pub fn run() -> Result<Report> {
@@ -60,26 +32,15 @@ pub fn run() -> Result<Report> {
              It creates a volume, writes to it on node0, moves it to node1 by force, reads it there, and deletes it.",
         )?;
     }
-    let driver = build(lab_runs)?;
+    let driver = match lab_runs {
+        true => test_programs::driver()?,
+        false => image::ensure_beside(test_programs::driver)?,
+    };
     vagrant::with_lab(&wanted, |lab| {
         progress::part("copying the driver to the machines", || {
             install_everywhere(lab, &driver, DRIVER)
         })?;
         play(lab)
-    })
-}
-
-/// Builds the driver and, unless a lab runs already, the machines' image. The image's build mostly waits for a mirror and
-/// for one core.
-fn build(lab_runs: bool) -> Result<PathBuf> {
-    thread::scope(|scope| {
-        let image = (!lab_runs).then(|| scope.spawn(image::ensure));
-        let driver = test_programs::driver();
-        if let Some(image) = image {
-            let image = image.join();
-            image.map_err(|_| anyhow!("the build of the image panicked"))??;
-        }
-        driver
     })
 }
 
@@ -295,44 +256,5 @@ impl Demo<'_> {
             }
         }
         Ok(rows)
-    }
-}
-
-impl Report {
-    /// Tables for a terminal, at most 80 columns wide.
-    pub fn text(&self) -> String {
-        let mut out = String::new();
-        let _ = writeln!(
-            out,
-            "{:<26} {:<24} {:<9} {:>9}",
-            "OPERATION", "STEP", "HOST", "ms"
-        );
-        let mut last = None;
-        for row in &self.steps {
-            let here = Some((&row.call, &row.host));
-            let call = if last == here { "" } else { row.call.as_str() };
-            last = here;
-            let _ = writeln!(
-                out,
-                "{call:<26} {:<24} {:<9} {:>9.2}",
-                row.name, row.host, row.ms
-            );
-        }
-        let _ = writeln!(
-            out,
-            "\n{:<51} {:<9} {:>9}",
-            "WHOLE CALL, AS ITS CALLER WAITED FOR IT", "HOST", "ms"
-        );
-        for row in &self.calls {
-            let _ = writeln!(out, "{:<51} {:<9} {:>9.2}", row.name, row.host, row.ms);
-        }
-        let _ = writeln!(
-            out,
-            "\nnode1 read what node0 had written: SHA-256 {}\n\
-             node0 could not write any more after it was fenced: {}\n\
-             Nothing is left of the volume in ZFS, configfs, sysfs and the mount tables.",
-            self.checksum, self.fenced
-        );
-        out
     }
 }

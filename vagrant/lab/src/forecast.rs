@@ -8,13 +8,10 @@ use crate::{accelerator, image};
 pub fn print(what: &str) -> Result<()> {
     let time = match image::is_built()? {
         true => "a few minutes.",
-        false => {
-            "some 20 minutes on two cores. Most of that is for the machines' disk image, Debian with ZFS.\n      \
-             It is built once, so that later runs take a few minutes."
-        }
+        false => image::FIRST_RUN,
     };
     eprintln!("{what}\n");
-    eprintln!("Time: {time}");
+    eprintln!("Time: {}", time.replace('\n', "\n      "));
     eprintln!("KVM:  {}\n", accelerator::describe_kvm()?);
     Ok(())
 }

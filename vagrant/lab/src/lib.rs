@@ -12,19 +12,18 @@
 mod accelerator;
 pub mod certificate;
 pub mod chart;
+pub mod conda;
 pub mod container;
 pub mod control;
 pub mod control_plane;
 pub mod demo;
 pub mod durability;
 pub mod earlier;
-mod emulator;
 pub mod fleet;
 pub mod folders;
 pub mod forecast;
 mod golang;
 mod hub;
-pub mod image;
 pub mod install;
 pub mod keeper;
 pub mod kubernetes;
@@ -49,6 +48,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+pub use zvolt_lab_image as image;
 pub use zvolt_support::command::quote;
 pub use zvolt_support::host::free_port;
 

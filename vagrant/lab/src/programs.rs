@@ -10,6 +10,7 @@ use zvolt_support::command::{run, run_logged};
 use zvolt_support::folders::{remove_folder, workspace};
 use zvolt_support::progress;
 
+use crate::conda;
 use crate::golang::Toolchain;
 
 /// Raise this when the same inputs give other programs.
@@ -29,6 +30,8 @@ pub struct Programs {
     pub message: &'static str,
     /// Their names and packages.
     pub programs: &'static [(&'static str, &'static str)],
+    /// Programs that are fetched instead of built.
+    pub package: Option<conda::Package>,
     /// The release that the programs shall name as theirs.
     pub release: Option<Release>,
     /// Folders of other modules that are copied beside the programs.
@@ -69,6 +72,7 @@ impl Programs {
         prefix: "",
         message: "",
         programs: &[],
+        package: None,
         release: None,
         folders: &[],
         code: Code::Foreign,
@@ -84,7 +88,10 @@ impl Programs {
     }
 
     fn key(&self) -> Result<String> {
-        let key = key_of_module(&workspace().join(self.module))?;
+        let mut key = key_of_module(&workspace().join(self.module))?;
+        if let Some(package) = &self.package {
+            key = key_of(&[&key, package.version]);
+        }
         Ok(match self.release {
             Some(release) => key_of(&[&key, release.variable]),
             None => key,
@@ -92,6 +99,9 @@ impl Programs {
     }
 
     fn build(&self, go: &Toolchain, module: &Path, dir: &Path) -> Result<()> {
+        if let Some(package) = &self.package {
+            package.fetch(dir)?;
+        }
         let scratch = dir.join("scratch");
         if self.code == Code::Own {
             let mut vet = go.command(module, &scratch);

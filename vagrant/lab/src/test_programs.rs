@@ -4,10 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
+pub use zvolt_support::cargo::FEATURES;
 use zvolt_support::{cargo, progress};
-
-/// The driver's features that only tests use. All debug builds have them, so that they share as much as they can.
-pub const FEATURES: &str = "--features=zvolt/fault-points,zvolt/conformance";
 
 /// The arguments with which a test program runs one test at a time.
 pub const ONE_BY_ONE: [&str; 2] = ["--test-threads=1", "--color=never"];
@@ -25,23 +23,7 @@ pub fn build(name: &str) -> Result<PathBuf> {
 /// Builds the driver for the machines, with the points at which tests can kill it, and gives its file. It is not optimised, so
 /// that it shares its dependencies with the lab's own build.
 pub fn driver() -> Result<PathBuf> {
-    build_driver(&[])
-}
-
-/// The same from the build of the tests, whose dependencies have more features. So a test run compiles the driver only once.
-pub fn driver_of_tests() -> Result<PathBuf> {
-    build_driver(&["--test", "host"])
-}
-
-fn build_driver(beside: &[&str]) -> Result<PathBuf> {
-    progress::part("building the driver", || {
-        let arguments = [
-            &["build", "--workspace", FEATURES, "--bin", "zvolt"],
-            beside,
-        ]
-        .concat();
-        cargo::executable(cargo::command(), &arguments, "zvolt")
-    })
+    progress::part("building the driver", || cargo::debug_program("zvolt", &[]))
 }
 
 /// The names of a program's tests.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use zvolt_lab::test_programs;
+use zvolt_lab::{conda, test_programs};
 use zvolt_support::folders::{cache_dir, workspace};
 use zvolt_support::{cargo, command, host, progress};
 
@@ -27,7 +27,10 @@ const CHECKS: [(&str, Check); 10] = [
     }),
     ("imports run one way", floors::check),
     ("links of the manual", links::check),
-    ("cargo clippy -D warnings", || clippy(&["--all-targets"])),
+    // The driver as it is released. With a test beside it, the dependencies have the same features as in the next checks.
+    ("cargo clippy -D warnings", || {
+        clippy(&["--bin=zvolt", "--test=host"])
+    }),
     (
         "cargo clippy -D warnings (fault-points, conformance)",
         || clippy(&["--all-targets", test_programs::FEATURES]),
@@ -39,6 +42,7 @@ const CHECKS: [(&str, Check); 10] = [
         let mut command = cargo::command();
         command.env("RUSTDOCFLAGS", "-D warnings");
         command.args(["doc", "--workspace", "--lib", "--locked", "--quiet"]);
+        command.arg(test_programs::FEATURES);
         run_check(command.args(["--no-deps", "--document-private-items"]))
     }),
     (
@@ -101,10 +105,18 @@ fn run_check(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// The user's cargo-deny, or one that is built once and kept in the lab's cache.
-fn cargo_deny() -> Result<PathBuf> {
+/// The user's cargo-deny, or one that is fetched or built once and kept in the lab's cache.
+pub(super) fn cargo_deny() -> Result<PathBuf> {
     if let Some(own) = host::find("cargo-deny") {
         return Ok(own);
+    }
+    if conda::is_available() {
+        let package = conda::Package {
+            name: "cargo-deny",
+            version: "0.19.0",
+            programs: &["cargo-deny"],
+        };
+        return Ok(package.ensure()?.join("cargo-deny"));
     }
     let tools = cache_dir()?.join("tools");
     let program = tools.join("bin/cargo-deny");

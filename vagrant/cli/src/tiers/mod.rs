@@ -28,8 +28,8 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use zvolt_bench_runner::{self as bench, Effort, Figure};
-use zvolt_lab::kubernetes::test_groups::{self, Kubernetes};
-use zvolt_lab::{image, test_programs};
+use zvolt_lab::kubernetes::test_groups;
+use zvolt_lab::{conda, image, test_programs};
 use zvolt_support::command::root_command;
 use zvolt_support::host::{Tool, tool};
 use zvolt_support::{cargo, cleanup, host, progress};
@@ -58,6 +58,9 @@ pub enum Tier {
     Sanity,
     /// Store, chart, controllers and agents with a real API server, which runs on this machine
     K8s,
+    /// The gate's tests of tier k8s, on a Kubernetes that is fetched instead of built
+    #[value(name = "k8s-1.34")]
+    GateK8s,
     /// A short set of tier k8s on the oldest Kubernetes that zvolt supports
     #[value(name = "k8s-1.30")]
     OldestK8s,
@@ -82,6 +85,7 @@ impl fmt::Display for Tier {
             Self::Vm => "vm",
             Self::Sanity => "sanity",
             Self::K8s => "k8s",
+            Self::GateK8s => "k8s-1.34",
             Self::OldestK8s => "k8s-1.30",
             Self::Image => "image",
             Self::Packages => "packages",
@@ -195,7 +199,7 @@ impl<'a> Scope<'a> {
 
     fn has(self, tier: Tier, name: &str) -> bool {
         match self {
-            _ if tier == Tier::OldestK8s && !k8s::runs_on_oldest(name) => false,
+            _ if k8s::leaves_out(tier, name) => false,
             Self::Gate => {
                 let mut beginnings = gate::tests_of(tier).into_iter().flatten();
                 beginnings.any(|beginning| name.starts_with(beginning))
@@ -236,11 +240,12 @@ pub fn run(scope: Scope<'_>) -> Result<bool> {
     let passed = (scope == Scope::All).then(Passed::open).transpose()?;
     let mut all = Counts::default();
     thread::scope(|threads| {
-        if !matches!(scope, Scope::Tier(..)) {
-            // The build mostly waits for a mirror and for one core. If it fails, the first tier that needs the image does.
-            threads.spawn(|| image::ensure().map(drop));
-        }
+        let mut builds = (!matches!(scope, Scope::Tier(..))).then(|| threads.spawn(build_ahead));
         for tier in scope.tiers() {
+            // The tests on the machines have deadlines. If a build has failed, the tier that needs it tries again and says why.
+            if let Some(builds) = builds.take_if(|_| tier == Tier::Vm) {
+                let _ = builds.join();
+            }
             println!("--- {tier}");
             if passed
                 .as_ref()
@@ -276,6 +281,17 @@ pub fn run(scope: Scope<'_>) -> Result<bool> {
     Ok(all.bad() == 0)
 }
 
+/// Builds what the later tiers of the gate need. It runs beside the first ones, in which the compiler often uses only one core.
+fn build_ahead() -> Result<()> {
+    // The cache builds one thing at a time, and tier `lint` must not wait for the image.
+    if conda::is_available() {
+        lint::cargo_deny()?;
+    }
+    image::ensure()?;
+    sanity::program()?;
+    k8s::kubernetes_of(gate::k8s_tier()).ensure()
+}
+
 fn run_tier(tier: Tier, scope: Scope<'_>, passed: Option<&Passed>) -> Counts {
     let filter = scope.filter(tier);
     let has_passed =
@@ -297,9 +313,9 @@ fn run_tier(tier: Tier, scope: Scope<'_>, passed: Option<&Passed>) -> Counts {
         Tier::Host => on_host(filter, &mut counts),
         Tier::Vm => check_gate(tier, scope).and_then(|()| vm::run(&selection, &mut counts)),
         Tier::Sanity => sanity::run(filter, &mut counts),
-        Tier::K8s => check_gate(tier, scope)
-            .and_then(|()| k8s::run(Kubernetes::Pinned, &selection, &mut counts)),
-        Tier::OldestK8s => k8s::run(Kubernetes::Oldest, &selection, &mut counts),
+        Tier::K8s | Tier::GateK8s | Tier::OldestK8s => {
+            check_gate(tier, scope).and_then(|()| k8s::run(tier, &selection, &mut counts))
+        }
         Tier::Image => container::run(filter, &mut counts),
         Tier::Packages => packages::run(filter, &mut counts),
         Tier::Systems => systems::run(filter, &mut counts),
@@ -371,7 +387,9 @@ fn names_of(tier: Tier) -> Result<Vec<String>> {
             names
         }
         Tier::Sanity => sanity::names()?,
-        Tier::K8s | Tier::OldestK8s => test_programs::names(&test_programs::build("k8s")?)?,
+        Tier::K8s | Tier::GateK8s | Tier::OldestK8s => {
+            test_programs::names(&test_programs::build("k8s")?)?
+        }
         Tier::Image => container::names(),
         Tier::Packages => packages::names(),
         Tier::Systems => systems::names(),
@@ -458,11 +476,18 @@ mod tests {
         assert!(!Scope::Gate.tiers().contains(&Tier::OldestK8s));
         assert!(Scope::All.has(Tier::OldestK8s, "store::conforms"));
         assert!(!Scope::All.has(Tier::OldestK8s, "pods::life::x"));
-        let (minor, _) = zvolt_lab::kubernetes::OLDEST_RELEASE
-            .rsplit_once('.')
-            .unwrap();
-        let tier = Tier::from_str(&format!("k8s-{minor}"), false).unwrap();
-        assert_eq!(tier.to_string(), format!("k8s-{minor}"));
+    }
+
+    #[test]
+    fn a_tier_is_named_after_its_release_of_kubernetes() {
+        for tier in [Tier::GateK8s, Tier::OldestK8s] {
+            let test_groups::Kubernetes::Packaged(release) = k8s::kubernetes_of(tier) else {
+                panic!("{tier} builds Kubernetes");
+            };
+            let name = format!("k8s-{}", release.rsplit_once('.').unwrap().0);
+            assert_eq!(Tier::from_str(&name, false), Ok(tier));
+            assert_eq!(tier.to_string(), name);
+        }
     }
 
     #[test]

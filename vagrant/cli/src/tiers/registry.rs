@@ -56,7 +56,7 @@ fn build_images(folder: &Path) -> Result<Vec<container::Built>> {
     let input = Input {
         architecture: Architecture::of_host()?,
         debs: folder.join("debs"),
-        program: test_programs::driver_of_tests()?,
+        program: test_programs::driver()?,
     };
     fs::create_dir_all(&input.debs)?;
     container::fetch(&input.debs, input.architecture)?;

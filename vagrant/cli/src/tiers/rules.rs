@@ -23,13 +23,8 @@ fn find_rules(path: &Path, found: &mut BTreeSet<u32>) {
 #[test]
 fn every_rule_has_a_test_in_the_gate() {
     let mut found = BTreeSet::new();
-    for (module, file) in [
-        ("nvmet::", "tests/vm/kernel/nvmet.rs"),
-        ("rules::", "tests/vm/driver/rules.rs"),
-    ] {
-        assert!(gate::VM.contains(&module), "{module}");
-        find_rules(&workspace().join(file), &mut found);
-    }
+    assert!(gate::VM.contains(&"nvmet::"));
+    find_rules(&workspace().join("tests/vm/kernel/nvmet.rs"), &mut found);
     found.extend(RULES.filter(|rule| {
         gate::VM
             .iter()

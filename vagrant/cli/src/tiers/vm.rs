@@ -74,7 +74,7 @@ pub(super) fn run_selected(
     };
     let [lab, kernel, tests] = PROGRAMS.map(|name| built(test_programs::build(name)));
     let driver = match &tests {
-        Some(_) => built(test_programs::driver_of_tests()),
+        Some(_) => built(test_programs::driver()),
         None => None,
     };
     let tests = tests.filter(|_| driver.is_some());

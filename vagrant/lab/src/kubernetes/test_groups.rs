@@ -25,7 +25,7 @@ use crate::control_plane::{
 use crate::folders::private_run_dir;
 use crate::install::{DRIVER, install_everywhere};
 use crate::kubernetes::cluster::Cluster;
-use crate::kubernetes::oldest;
+use crate::kubernetes::packaged;
 use crate::kubernetes::programs::{
     ADMINISTRATION, AGNHOST, CONTROLLERS, KUBELETS, MANIFESTS, METADATA, RUNTIMES, SERVERS,
     SIDECARS, SUITES,
@@ -59,8 +59,25 @@ pub fn measures(test: &str) -> bool {
 pub enum Kubernetes {
     /// The one that `tests/k8s/go.mod` pins.
     Pinned,
-    /// The oldest one that zvolt supports. The lab has no kubelet of that release.
-    Oldest,
+    /// One from conda-forge. The lab has no kubelet for it.
+    Packaged(&'static str),
+}
+
+impl Kubernetes {
+    fn folder_of(self, pinned: &Programs) -> Result<PathBuf> {
+        match self {
+            Self::Pinned => pinned.ensure(),
+            Self::Packaged(release) => packaged::ensure(release),
+        }
+    }
+
+    /// Fetches or builds the programs that the tests of claims need.
+    pub fn ensure(self) -> Result<()> {
+        self.folder_of(&SERVERS)?;
+        self.folder_of(&CONTROLLERS)?;
+        Helm::ensure()?;
+        SIDECARS.ensure().map(drop)
+    }
 }
 
 /// What a test needs besides the API server.
@@ -200,18 +217,14 @@ fn prepare(
     data: &Path,
 ) -> Result<Option<PathBuf>> {
     host::require(TOOLS)?;
-    let folder_of = |pinned: &Programs| match kubernetes {
-        Kubernetes::Pinned => pinned.ensure(),
-        Kubernetes::Oldest => oldest::ensure(),
-    };
     command
-        .env(PROGRAMS_IN, folder_of(&SERVERS)?)
+        .env(PROGRAMS_IN, kubernetes.folder_of(&SERVERS)?)
         .env(HELM_IN, Helm::ensure()?.folder())
         .env(DATA, data)
         .current_dir(workspace());
     if needs.controllers {
         command
-            .env(CONTROLLERS_IN, folder_of(&CONTROLLERS)?)
+            .env(CONTROLLERS_IN, kubernetes.folder_of(&CONTROLLERS)?)
             .env(SIDECARS_IN, SIDECARS.ensure()?);
     }
     if needs.changed_blocks {
@@ -225,7 +238,7 @@ fn prepare(
     }
     let mut driver = given_driver_or(|| match needs.release {
         true => program::release("zvolt"),
-        false => test_programs::driver_of_tests(),
+        false => test_programs::driver(),
     })?;
     if needs.kubelets {
         // A debug build would make the images several times as large, and emulated machines import them slowly.

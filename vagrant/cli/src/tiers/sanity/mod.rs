@@ -37,7 +37,8 @@ pub(super) fn names() -> Result<Vec<String>> {
     names_of(&program()?)
 }
 
-fn program() -> Result<PathBuf> {
+/// Gives the file of csi-sanity, and builds it if it is not in the cache.
+pub(super) fn program() -> Result<PathBuf> {
     Ok(PROGRAMS.ensure()?.join(NAME))
 }
 
@@ -57,7 +58,7 @@ pub(super) fn run(filter: Option<&str>, counts: &mut Counts) -> Result<()> {
     if names.is_empty() {
         return Ok(());
     }
-    let driver = test_programs::driver_of_tests()?;
+    let driver = test_programs::driver()?;
     let jobs = VARIANTS.into_iter().filter_map(|(name, runs)| {
         let prefix = format!("{name} ");
         let checks = names.iter().filter(|n| n.starts_with(&prefix)).count();

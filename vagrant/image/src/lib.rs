@@ -1,9 +1,15 @@
 //! The machines' disk image: a [`System`] with its kernel and ZFS.
 //!
 //! It is built in two stages, and each is kept in the cache under a key of its inputs. The *tree* has the packages, with ZFS
-//! built by DKMS, and takes 10 to 20 minutes. The *image* adds the provisioning scripts, a key for SSH and the emulator, and
+//! built by DKMS, and takes 5 to 15 minutes. The *image* adds the provisioning scripts, a key for SSH and the emulator, and
 //! takes a minute or two.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it runs the host's tools; the driver's rules are not its own"
+)]
+
+mod emulator;
 mod kernel;
 mod system;
 
@@ -11,11 +17,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use zvolt_support::cache::{self, key_of};
 use zvolt_support::command::{
-    check_root, is_root, isolated_root_command, root_command, run, run_logged,
+    check_root, is_root, isolated_root_command, quote, root_command, run, run_logged,
 };
 use zvolt_support::debian::{NO_RECOMMENDS, listed_packages, mmdebstrap_of};
 use zvolt_support::folders::workspace;
@@ -23,16 +30,22 @@ use zvolt_support::host::{Tool, tool};
 use zvolt_support::threads::in_parallel;
 use zvolt_support::{host, progress};
 
-use crate::emulator::{self, Emulator};
+pub use emulator::Emulator;
 pub use system::System;
 
 /// Raise this when the same inputs give another image.
 const FORMAT: &str = "1";
 /// The script that only Vagrant runs.
 const VAGRANT_ONLY: &str = "packages.sh";
+/// Where the tree has `dkms.mk` while it is built.
+const MAKEFILE: &str = "/dkms.mk";
+
+/// How long a command takes that has to build the image, as the end of a sentence.
+pub const FIRST_RUN: &str = "some 15 minutes on two cores, because the machines' disk image with ZFS has to be built.\n\
+                             That is done once, so later runs take a few minutes.";
 
 /// For building the machine image.
-pub(crate) const TOOLS: &[Tool] = &[
+pub const TOOLS: &[Tool] = &[
     tool("mmdebstrap", "mmdebstrap"),
     tool("mke2fs", "e2fsprogs"),
     tool("tar", "tar"),
@@ -48,17 +61,17 @@ pub struct Image {
 
 impl Image {
     /// The image in this folder.
-    pub(crate) fn at(dir: PathBuf) -> Self {
+    pub fn at(dir: PathBuf) -> Self {
         Self { dir }
     }
 
     /// Its folder.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Keeps the cache from removing the image as an old one, until the file is closed.
-    pub(crate) fn lock(&self) -> Result<File> {
+    pub fn lock(&self) -> Result<File> {
         let path = self.kernel();
         let kernel = File::open(&path).with_context(|| format!("open {}", path.display()))?;
         kernel.lock_shared().context("lock the image")?;
@@ -66,32 +79,32 @@ impl Image {
     }
 
     /// The root disk. Machines write to copies of it.
-    pub(crate) fn disk(&self) -> PathBuf {
+    pub fn disk(&self) -> PathBuf {
         self.dir.join("root.img")
     }
 
     /// The kernel.
-    pub(crate) fn kernel(&self) -> PathBuf {
+    pub fn kernel(&self) -> PathBuf {
         self.dir.join("kernel")
     }
 
     /// The initial RAM disk.
-    pub(crate) fn initrd(&self) -> PathBuf {
+    pub fn initrd(&self) -> PathBuf {
         self.dir.join("initrd")
     }
 
     /// The emulator that runs it.
-    pub(crate) fn emulator(&self) -> Emulator {
+    pub fn emulator(&self) -> Emulator {
         Emulator::at(self.dir.join("emulator"))
     }
 
     /// The private SSH key for root on every machine.
-    pub(crate) fn key(&self) -> PathBuf {
+    pub fn key(&self) -> PathBuf {
         self.dir.join("key")
     }
 
     /// The host key of all machines, under the name `zvolt-lab`.
-    pub(crate) fn known_hosts(&self) -> PathBuf {
+    pub fn known_hosts(&self) -> PathBuf {
         self.dir.join("known_hosts")
     }
 }
@@ -110,7 +123,8 @@ impl Recipe {
         let scripts = workspace().join("vagrant/provision");
         let packages = system.packages(listed_packages(&scripts.join("packages.txt"))?);
         let packages = packages.join(",");
-        let mut inputs = vec![FORMAT, system.suite(), &packages];
+        let makefile = fs::read_to_string(scripts.join("dkms.mk")).context("read dkms.mk")?;
+        let mut inputs = vec![FORMAT, system.suite(), &packages, &makefile];
         let sources = system.sources();
         inputs.extend(sources.iter().map(String::as_str));
         let tree_key = key_of(&inputs);
@@ -126,7 +140,7 @@ impl Recipe {
 }
 
 /// Whether the image of the requested system for the present scripts is in the cache.
-pub(crate) fn is_built() -> Result<bool> {
+pub fn is_built() -> Result<bool> {
     Ok(folder()?.exists())
 }
 
@@ -136,25 +150,42 @@ pub fn folder() -> Result<PathBuf> {
     cache::path(&recipe.system.cache_prefix("image"), &recipe.image_key)
 }
 
-/// Gives the image of the requested system for the present scripts, and builds it if it is not in the cache.
-pub fn ensure() -> Result<Image> {
+/// Fails if an image cannot be built here.
+pub fn check_host() -> Result<()> {
     ensure!(
         cfg!(target_arch = "x86_64"),
         "the lab needs an x86_64 host: its machines are x86_64, and too slow on any other"
     );
+    check_root()
+}
+
+/// Builds the image beside other work. That build often waits for a mirror, or uses only one core.
+pub fn ensure_beside<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+    thread::scope(|scope| {
+        let image = scope.spawn(ensure);
+        let outcome = work();
+        if outcome.is_err() && !image.is_finished() {
+            progress::note("the image is still being built, for the next try: Ctrl-C stops that");
+        }
+        let image = image.join();
+        image.map_err(|_| anyhow!("the build of the image panicked"))??;
+        outcome
+    })
+}
+
+/// Gives the image of the requested system for the present scripts, and builds it if it is not in the cache.
+pub fn ensure() -> Result<Image> {
     let system = System::requested()?;
     let recipe = Recipe::read(system)?;
     let dir = cache::folder(
         &system.cache_prefix("image"),
         &recipe.image_key,
         |cache, dir| {
-            check_root()?;
+            check_host()?;
             host::require(TOOLS)?;
             let tree = cache.folder(&system.cache_prefix("tree"), &recipe.tree_key, |dir| {
                 progress::part(
-                    &format!(
-                        "building {system} with ZFS for the machines (once; 10 to 20 minutes)"
-                    ),
+                    &format!("building {system} with ZFS for the machines (once; 5 to 15 minutes)"),
                     || build_tree(dir, &recipe),
                 )
             })?;
@@ -183,7 +214,15 @@ fn image_key(tree_key: &str, scripts: &Path) -> Result<String> {
 }
 
 fn build_tree(dir: &Path, recipe: &Recipe) -> Result<()> {
+    let makefile = recipe.scripts.join("dkms.mk");
+    let upload = format!(
+        "--setup-hook=upload {} {MAKEFILE}",
+        quote(&makefile.to_string_lossy())
+    );
+    let remove = format!("--customize-hook=rm \"$1\"{MAKEFILE}");
     let mut options = vec![
+        &upload,
+        &remove,
         "--variant=minbase",
         "--components=main,contrib",
         NO_RECOMMENDS,
@@ -194,7 +233,15 @@ fn build_tree(dir: &Path, recipe: &Recipe) -> Result<()> {
     let sources = recipe.system.sources();
     options.extend(sources.iter().map(String::as_str));
     let (suite, tree) = (recipe.system.suite(), dir.join("tree.tar"));
-    mmdebstrap_of(suite, &options, &recipe.packages, tree, &dir.join("log"))
+    let variables = [format!("MAKEFILES={MAKEFILE}")];
+    mmdebstrap_of(
+        suite,
+        &variables,
+        &options,
+        &recipe.packages,
+        tree,
+        &dir.join("log"),
+    )
 }
 
 fn assemble(dir: &Path, tree: &Path, scripts: &Path) -> Result<()> {

@@ -29,7 +29,7 @@ pub(crate) fn packages() -> String {
 
 /// A folder with the programs' packages and all that they depend on, unpacked.
 #[derive(Debug, Clone)]
-pub(crate) struct Emulator {
+pub struct Emulator {
     dir: PathBuf,
 }
 
@@ -54,7 +54,7 @@ impl Emulator {
     }
 
     /// QEMU for one machine that has no devices yet. It ends with the thread that starts it.
-    pub(crate) fn qemu(&self) -> Command {
+    pub fn qemu(&self) -> Command {
         let mut command = self.program(QEMU);
         for firmware in ["qemu", "seabios"] {
             let folder = self.dir.join("usr/share").join(firmware);
@@ -65,7 +65,7 @@ impl Emulator {
     }
 
     /// `qemu-img`, without its arguments.
-    pub(crate) fn qemu_img(&self) -> Command {
+    pub fn qemu_img(&self) -> Command {
         self.program(QEMU_IMG)
     }
 
