@@ -16,6 +16,16 @@ use crate::{Architecture, container};
 /// For building the driver as one file.
 const STATIC_TOOLS: &[Tool] = &[tool("musl-gcc", "musl-tools")];
 
+/// Flags of rustc that keep the resident memory small without LTO.
+const LESS_MEMORY: [&str; 3] = [
+    // With full RELRO, rustc makes each call between crates through a table, which costs 2 MiB with its relocations. So we ask only the
+    // linker for it.
+    "-Crelro-level=partial",
+    "-Clink-arg=-Wl,-z,now",
+    // These names of generic functions include their types, by which `layout.ld` sorts them.
+    "-Csymbol-mangling-version=v0",
+];
+
 /// Builds one of the workspace's programs as it is released, with its line tables, and gives its file.
 pub fn release(name: &str) -> Result<PathBuf> {
     progress::part(&format!("building {name} as it is released"), || {
@@ -86,7 +96,11 @@ fn set_flags(mut cargo: Command, source: &Path) -> Result<Command> {
         (source.canonicalize()?, "/zvolt"),
         (home()?.join("registry/src"), "/crates"),
     ];
-    let flags = sources.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
+    let layout = sources[0].0.join("deploy/release/layout.ld");
+    let remapped = sources.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
+    let mut flags = remapped.to_vec();
+    flags.extend(LESS_MEMORY.map(str::to_owned));
+    flags.push(format!("-Clink-arg=-T{}", layout.display()));
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // The profile strips the program. Here it keeps its line tables: packages have them in a file of their own.
     cargo.env("CARGO_PROFILE_RELEASE_STRIP", "none");
