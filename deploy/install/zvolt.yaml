@@ -20,9 +20,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   podSelector:
     matchLabels:
@@ -51,9 +51,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   maxUnavailable: 1
   # A replica still serves the nodes while one of its sidecars restarts. So it may leave only if another one is ready.
@@ -74,9 +74,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: false
 
 ---
@@ -89,9 +89,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: true
 
 ---
@@ -104,9 +104,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: true
 
 ---
@@ -119,9 +119,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: false
 
 ---
@@ -135,9 +135,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 type: Opaque
 
@@ -152,9 +152,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 
 ---
@@ -168,9 +168,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 
 ---
 # Source: zvolt/templates/classes.yaml
@@ -181,9 +181,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 provisioner: zfs.csi.randomvariable.co.uk
 parameters: {"pool":"tank"}
 reclaimPolicy: Delete
@@ -202,8 +202,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: pools.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -349,8 +349,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: snapshots.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -646,8 +646,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: storagenodes.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -1157,8 +1157,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: volumeimports.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -1399,8 +1399,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: volumes.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -2978,9 +2978,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
@@ -2995,9 +2995,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
 
@@ -3010,9 +3010,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [pods, nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [list, watch]}
@@ -3034,9 +3034,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
@@ -3051,9 +3051,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
 
@@ -3066,9 +3066,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
@@ -3087,9 +3087,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, patch]}
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [get, list, watch]}
@@ -3105,9 +3105,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
@@ -3124,9 +3124,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
@@ -3145,9 +3145,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-tickets}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3161,9 +3161,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-agent-nodes}
 subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: zvolt-system}
@@ -3177,9 +3177,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-direct-attach}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3193,9 +3193,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-guard}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3209,9 +3209,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-agent-events}
 subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: zvolt-system}
@@ -3226,9 +3226,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-provisioner}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3242,9 +3242,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-attacher}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3258,9 +3258,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-resizer}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3274,9 +3274,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-snapshotter}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3292,9 +3292,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [zvolt-channel], verbs: [list, watch]}
 
@@ -3308,9 +3308,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [services], resourceNames: [zvolt-channel], verbs: [get]}
   - {apiGroups: [""], resources: [secrets, configmaps], resourceNames: [zvolt-channel], verbs: [get, patch]}
@@ -3325,9 +3325,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [podtemplates], resourceNames: [zvolt-guard], verbs: [list, watch]}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete]}
@@ -3342,9 +3342,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [volumes]
@@ -3394,9 +3394,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [volumes, snapshots]
@@ -3439,9 +3439,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-agent-tickets}
 subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: zvolt-system}
@@ -3456,9 +3456,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-channel}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3473,9 +3473,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-guard}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3490,9 +3490,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-controller}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3507,9 +3507,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-agent}
 subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: zvolt-system}
@@ -3526,9 +3526,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   # A pod is not ready while one of its sidecars restarts, which must keep no node from the controller. A node that reaches a
@@ -3551,9 +3551,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
     app.kubernetes.io/component: agent
 spec:
   selector:
@@ -3588,7 +3588,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: zvolt
-          image: localhost/zvolt:0.1.0
+          image: localhost/zvolt:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - agent
@@ -3643,9 +3643,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
     app.kubernetes.io/component: node
 spec:
   selector:
@@ -3680,7 +3680,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: zvolt
-          image: localhost/zvolt-node:0.1.0
+          image: localhost/zvolt-node:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - node
@@ -3748,9 +3748,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
     app.kubernetes.io/component: controller
   # The next upgrade reads this, also while the CSIDriver is deleted.
   annotations: {"zfs.csi.randomvariable.co.uk/access-mode":"closed","zfs.csi.randomvariable.co.uk/attach-mode":"direct","zfs.csi.randomvariable.co.uk/unattended":"true"}
@@ -3810,7 +3810,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: zvolt
-          image: localhost/zvolt:0.1.0
+          image: localhost/zvolt:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - controller
@@ -3934,9 +3934,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   # Argo CD applies this object first. If a sync would change attachRequired, it then fails before it has changed anything else.
   annotations: {argocd.argoproj.io/sync-wave: "-1"}
 spec:
@@ -3969,9 +3969,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 template:
   metadata:
     labels:
@@ -3992,7 +3992,7 @@ template:
     tolerations: [{operator: Exists, effect: NoExecute}]
     containers:
       - name: guard
-        image: localhost/zvolt:0.1.0
+        image: localhost/zvolt:0.2.0
         imagePullPolicy: IfNotPresent
         args: [guard]
         resources:
@@ -4016,9 +4016,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4093,9 +4093,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4144,9 +4144,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4186,9 +4186,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4236,9 +4236,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   failurePolicy: Fail
@@ -4283,9 +4283,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4311,9 +4311,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4348,9 +4348,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Ignore
   matchConstraints:
@@ -4381,9 +4381,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent
   validationActions: [Deny]
@@ -4397,9 +4397,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent-pools
   validationActions: [Deny]
@@ -4413,9 +4413,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent-leases
   validationActions: [Deny]
@@ -4429,9 +4429,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent-events
   validationActions: [Deny]
@@ -4445,9 +4445,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   policyName: zvolt-data
@@ -4462,9 +4462,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-failover
   validationActions: [Deny]
@@ -4478,9 +4478,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-guard
   validationActions: [Deny]
@@ -4494,9 +4494,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-modes
   validationActions: [Warn, Audit]
@@ -4510,9 +4510,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {"snapshot.storage.kubernetes.io/is-default-class":"true"}
 driver: zfs.csi.randomvariable.co.uk
 deletionPolicy: Delete

@@ -20,9 +20,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   podSelector:
     matchLabels:
@@ -48,9 +48,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: true
 
 ---
@@ -63,9 +63,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: true
 
 ---
@@ -78,9 +78,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 automountServiceAccountToken: false
 
 ---
@@ -94,9 +94,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 
 ---
 # Source: zvolt/templates/crds.yaml
@@ -110,8 +110,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: pools.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -257,8 +257,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: snapshots.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -554,8 +554,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: storagenodes.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -1065,8 +1065,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: volumeimports.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -1307,8 +1307,8 @@ metadata:
     app.kubernetes.io/instance: zvolt
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: zvolt
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: zvolt-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: zvolt-0.2.0
   name: volumes.zfs.csi.randomvariable.co.uk
 spec:
   group: zfs.csi.randomvariable.co.uk
@@ -2886,9 +2886,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
 
@@ -2901,9 +2901,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
@@ -2922,9 +2922,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, patch]}
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [get, list, watch]}
@@ -2940,9 +2940,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
@@ -2959,9 +2959,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
@@ -2980,9 +2980,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-agent-events}
 subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: zvolt-system}
@@ -2997,9 +2997,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-provisioner}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3013,9 +3013,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-attacher}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3029,9 +3029,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-resizer}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3045,9 +3045,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: zvolt-snapshotter}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3062,9 +3062,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [volumes]
@@ -3114,9 +3114,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 rules:
   - apiGroups: [zfs.csi.randomvariable.co.uk]
     resources: [volumes, snapshots]
@@ -3159,9 +3159,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-controller}
 subjects:
   - {kind: ServiceAccount, name: zvolt-controller, namespace: zvolt-system}
@@ -3176,9 +3176,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: zvolt-agent}
 subjects:
   - {kind: ServiceAccount, name: zvolt-agent, namespace: zvolt-system}
@@ -3193,9 +3193,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
     app.kubernetes.io/component: agent
 spec:
   selector:
@@ -3230,7 +3230,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: zvolt
-          image: localhost/zvolt:0.1.0
+          image: localhost/zvolt:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - agent
@@ -3280,9 +3280,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
     app.kubernetes.io/component: node
 spec:
   selector:
@@ -3317,7 +3317,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       containers:
         - name: zvolt
-          image: localhost/zvolt-node:0.1.0
+          image: localhost/zvolt-node:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - node
@@ -3370,9 +3370,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
     app.kubernetes.io/component: controller
 spec:
   replicas: 2
@@ -3430,7 +3430,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: zvolt
-          image: localhost/zvolt:0.1.0
+          image: localhost/zvolt:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - controller
@@ -3563,9 +3563,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   # Argo CD applies this object first. If a sync would change attachRequired, it then fails before it has changed anything else.
   annotations: {argocd.argoproj.io/sync-wave: "-1"}
 spec:
@@ -3597,9 +3597,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -3674,9 +3674,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -3725,9 +3725,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -3767,9 +3767,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -3817,9 +3817,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   failurePolicy: Fail
@@ -3863,9 +3863,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent
   validationActions: [Deny]
@@ -3879,9 +3879,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent-pools
   validationActions: [Deny]
@@ -3895,9 +3895,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent-leases
   validationActions: [Deny]
@@ -3911,9 +3911,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
 spec:
   policyName: zvolt-agent-events
   validationActions: [Deny]
@@ -3927,9 +3927,9 @@ metadata:
   labels:
     app.kubernetes.io/name: zvolt
     app.kubernetes.io/instance: zvolt
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: zvolt-0.1.0
+    helm.sh/chart: zvolt-0.2.0
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false"}
 spec:
   policyName: zvolt-data
