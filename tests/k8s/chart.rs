@@ -88,7 +88,10 @@ pub(crate) fn released_chart(registry: &str) -> (tempfile::TempDir, String) {
 
 /// A folder whose `deploy/chart` is that of the last release without attach modes.
 pub(crate) fn earlier_chart() -> tempfile::TempDir {
-    chart_of("911c8b5")
+    let folder = chart_of("911c8b5");
+    // Helm 4.2 refuses this schema, because it takes "2.1" and 2.1 in an enum for duplicates.
+    std::fs::remove_file(folder.path().join("deploy/chart/values.schema.json")).unwrap();
+    folder
 }
 
 /// A folder whose `deploy/chart` is that of a commit.
