@@ -1,5 +1,5 @@
-/* Puts functions that run together next to each other. Linux maps 64 KiB around each page that a program touches, so in the compiler's
- * order, a node would have half of the program resident.
+/* For the profile `quick`: puts functions that run together next to each other. Linux maps 64 KiB around each page that a program
+ * touches, so in the compiler's order, a node would have half of the program resident.
  *
  * The patterns match mangled names, in which each word follows its length. A function goes to the first line that matches it, and else
  * stays in .text. A pattern that is out of date costs only memory.

@@ -46,6 +46,10 @@ const PACKAGE_TOOLS: &[Tool] = &[
 
 /// Builds all files of a release into a folder, and gives them.
 pub fn build(folder: &Path) -> Result<Vec<PathBuf>> {
+    program::Profile::Release.during(|| build_files(folder))
+}
+
+fn build_files(folder: &Path) -> Result<Vec<PathBuf>> {
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let licences = folder.join("licences.txt");
     licences::write(&licences)?;

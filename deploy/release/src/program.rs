@@ -1,8 +1,9 @@
-//! Builds programs as they are released: the same source gives the same program in every folder.
+//! Builds optimised programs: the same source gives the same program in every folder.
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
+use std::{env, mem};
 
 use anyhow::{Context, Result};
 use zvolt_support::cargo::{command, executable};
@@ -10,6 +11,7 @@ use zvolt_support::command::run;
 use zvolt_support::folders::workspace;
 use zvolt_support::host::{self, Tool, tool};
 use zvolt_support::progress;
+use zvolt_support::threads::lock;
 
 use crate::{Architecture, container};
 
@@ -26,11 +28,41 @@ const LESS_MEMORY: [&str; 3] = [
     "-Csymbol-mangling-version=v0",
 ];
 
-/// Builds one of the workspace's programs as it is released, with its line tables, and gives its file.
+static PROFILE: Mutex<Profile> = Mutex::new(Profile::Quick);
+
+/// How much a program is optimised.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Profile {
+    /// Without LTO: half the time to build, but a little slower and larger
+    Quick,
+    /// As it is released
+    Release,
+}
+
+impl Profile {
+    /// Does work for which all programs get this profile. Otherwise they get [`Self::Quick`].
+    pub fn during<T>(self, work: impl FnOnce() -> T) -> T {
+        let before = mem::replace(&mut *lock(&PROFILE), self);
+        let outcome = work();
+        *lock(&PROFILE) = before;
+        outcome
+    }
+}
+
+/// Cargo's option for the present profile.
+fn profile_option() -> &'static str {
+    match *lock(&PROFILE) {
+        Profile::Quick => "--profile=quick",
+        Profile::Release => "--release",
+    }
+}
+
+/// Builds one of the workspace's programs in the present [`Profile`], with its line tables, and gives its file.
 pub fn release(name: &str) -> Result<PathBuf> {
-    progress::part(&format!("building {name} as it is released"), || {
-        build_release(command(), &workspace(), name)
-    })
+    progress::part(
+        &format!("building {name} with {}", profile_option()),
+        || build_release(command(), &workspace(), name),
+    )
 }
 
 /// The same for another architecture.
@@ -51,7 +83,7 @@ pub fn release_for(name: &str, architecture: Architecture) -> Result<PathBuf> {
     let folder = format!("-Lnative={}", folder.display());
     // What that library itself needs is not there.
     let link = ["--", &folder, "-Clink-arg=-Wl,--allow-shlib-undefined"];
-    let build = ["rustc", "--release", "-p", name, "--bin", name];
+    let build = ["rustc", profile_option(), "-p", name, "--bin", name];
     let arguments = [&build, ["--target", &target].as_slice(), &link].concat();
     let part = format!("building {name} for {}", architecture.name());
     progress::part(&part, || {
@@ -66,13 +98,13 @@ pub(crate) fn static_driver() -> Result<PathBuf> {
     let target = format!("{processor}-unknown-linux-musl");
     add_target(&target)?;
     progress::part("building zvolt as one file", || {
-        let build = ["build", "--release", "-p", "zvolt", "--bin", "zvolt"];
+        let build = ["build", profile_option(), "-p", "zvolt", "--bin", "zvolt"];
         let arguments = [build.as_slice(), &["--target", &target]].concat();
         executable(set_flags(command(), &workspace())?, &arguments, "zvolt")
     })
 }
 
-/// Builds the driver as it is released from a copy of the source, and gives its file, which is below that folder, too.
+/// Builds the driver from a copy of the source, and gives its file, which is below that folder, too.
 pub fn release_from(source: &Path) -> Result<PathBuf> {
     progress::part(&format!("building zvolt in {}", source.display()), || {
         let mut cargo = command();
@@ -84,7 +116,14 @@ pub fn release_from(source: &Path) -> Result<PathBuf> {
 
 fn build_release(cargo: Command, source: &Path, name: &str) -> Result<PathBuf> {
     // Both packages are selected in every release build, for the same reason as the workspace in debug builds.
-    let packages = ["build", "--release", "-p", "zvolt", "-p", "zvolt-bench"];
+    let packages = [
+        "build",
+        profile_option(),
+        "-p",
+        "zvolt",
+        "-p",
+        "zvolt-bench",
+    ];
     let arguments = [packages.as_slice(), &["--bin", name]].concat();
     executable(set_flags(cargo, source)?, &arguments, name)
 }
@@ -99,8 +138,10 @@ fn set_flags(mut cargo: Command, source: &Path) -> Result<Command> {
     let layout = sources[0].0.join("deploy/release/layout.ld");
     let remapped = sources.map(|(from, to)| format!("--remap-path-prefix={}={to}", from.display()));
     let mut flags = remapped.to_vec();
-    flags.extend(LESS_MEMORY.map(str::to_owned));
-    flags.push(format!("-Clink-arg=-T{}", layout.display()));
+    if *lock(&PROFILE) == Profile::Quick {
+        flags.extend(LESS_MEMORY.map(str::to_owned));
+        flags.push(format!("-Clink-arg=-T{}", layout.display()));
+    }
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // The profile strips the program. Here it keeps its line tables: packages have them in a file of their own.
     cargo.env("CARGO_PROFILE_RELEASE_STRIP", "none");

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use zvolt_bench_runner::pods::{self, Part};
 use zvolt_bench_runner::{self as bench, Effort, copies, recorded};
+use zvolt_release::program::Profile;
 use zvolt_support::folders::workspace;
 use zvolt_support::progress;
 
@@ -17,6 +18,9 @@ pub(crate) struct Options {
     subject: Option<BenchSubject>,
     #[command(flatten)]
     size: BenchSize,
+    /// How much to optimise the driver; release with --publish, else quick
+    #[arg(long, global = true)]
+    profile: Option<Profile>,
     /// Measure instead how fast a write-through volume writes, compared with a write-back one; takes five minutes
     #[arg(long, conflicts_with_all = ["quick", "many", "rounds", "repeats", "publish"])]
     write_cache: bool,
@@ -28,6 +32,22 @@ pub(crate) struct Options {
     folder: PathBuf,
     #[command(flatten)]
     output: Output,
+}
+
+impl Options {
+    /// Published figures are those of the driver as it is released.
+    pub(crate) fn profile(&self) -> Profile {
+        let publishes = match &self.subject {
+            Some(
+                BenchSubject::Pods(PodsBench { publish, .. }) | BenchSubject::Scale { publish, .. },
+            ) => *publish,
+            _ => self.publish,
+        };
+        self.profile.unwrap_or(match publishes {
+            true => Profile::Release,
+            false => Profile::Quick,
+        })
+    }
 }
 
 #[derive(Args)]

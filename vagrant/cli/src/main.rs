@@ -27,6 +27,7 @@ use zvolt_lab::{
 };
 use zvolt_lab_cli::tiers::{self, Scope, Tier};
 use zvolt_release::container;
+use zvolt_release::program::Profile;
 use zvolt_support::{cache, cleanup, progress};
 
 #[derive(Parser)]
@@ -137,6 +138,9 @@ enum Verb {
         /// Push the images to this HOST/PATH, and print the command that installs them. Write http://HOST for a registry without TLS
         #[arg(long, value_name = "REGISTRY")]
         push: Option<container::Registry>,
+        /// How much to optimise the driver
+        #[arg(long, default_value = "quick")]
+        profile: Profile,
         #[command(flatten)]
         output: Output,
     },
@@ -256,12 +260,15 @@ fn run(verb: Verb) -> Result<ExitCode> {
             let tests = tiers::list(scope)?;
             print(&tests, output.output, || names_by_tier(&tests))?;
         }
-        Verb::Bench(options) => return Ok(exit_code(bench::run(options)?)),
+        Verb::Bench(options) => {
+            return Ok(exit_code(options.profile().during(|| bench::run(options))?));
+        }
         Verb::Image {
             folder,
             push,
+            profile,
             output,
-        } => image(&folder, push.as_ref(), output.output)?,
+        } => profile.during(|| image(&folder, push.as_ref(), output.output))?,
         Verb::Release { folder, output } => {
             let files = zvolt_release::build(&folder)?;
             print(&files, output.output, || lines_of_paths(&files))?;
@@ -457,5 +464,20 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         <Cli as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
+    fn published_figures_are_measured_on_the_driver_as_it_is_released() {
+        for (line, expected) in [
+            ("lab bench --quick", Profile::Quick),
+            ("lab bench --publish", Profile::Release),
+            ("lab bench pods --publish", Profile::Release),
+            ("lab bench io --profile release", Profile::Release),
+        ] {
+            let Verb::Bench(options) = Cli::parse_from(line.split(' ')).verb else {
+                panic!("{line}");
+            };
+            assert_eq!(options.profile(), expected, "{line}");
+        }
     }
 }

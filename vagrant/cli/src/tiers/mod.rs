@@ -30,6 +30,7 @@ use clap::ValueEnum;
 use zvolt_bench_runner::{self as bench, Effort, Figure};
 use zvolt_lab::kubernetes::test_groups;
 use zvolt_lab::{conda, image, test_programs};
+use zvolt_release::program::Profile;
 use zvolt_support::command::root_command;
 use zvolt_support::host::{Tool, tool};
 use zvolt_support::{cargo, cleanup, host, progress};
@@ -317,7 +318,7 @@ fn run_tier(tier: Tier, scope: Scope<'_>, passed: Option<&Passed>) -> Counts {
             check_gate(tier, scope).and_then(|()| k8s::run(tier, &selection, &mut counts))
         }
         Tier::Image => container::run(filter, &mut counts),
-        Tier::Packages => packages::run(filter, &mut counts),
+        Tier::Packages => Profile::Release.during(|| packages::run(filter, &mut counts)),
         Tier::Systems => systems::run(filter, &mut counts),
         Tier::Vagrant => vagrant::run(filter, &mut counts),
         Tier::Bench => figures(filter, &mut counts),

@@ -96,7 +96,7 @@ impl Report {
              Nothing is left of the volume in ZFS, configfs, sysfs and the mount tables.\n\n\
              These times are from a debug build with cold caches. To go on:\n  \
              cargo lab up --kubernetes   starts a cluster with zvolt, to try things on\n  \
-             cargo lab bench --quick     measures a release build\n  \
+             cargo lab bench --quick     measures an optimised build\n  \
              cargo lab test              runs the tests",
             self.checksum
         );

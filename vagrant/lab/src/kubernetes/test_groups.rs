@@ -97,7 +97,7 @@ struct Needs {
     /// The program with Kubernetes' own tests of storage drivers, and the image for their pods.
     suite: bool,
     kubectl: bool,
-    /// Large machines, and the driver as it is released, because the tests measure it.
+    /// Large machines, and an optimised driver, because the tests measure it.
     release: bool,
 }
 
