@@ -1,4 +1,4 @@
-//! Finds imports that have discarded a pool's newest transaction groups (`zpool import -F` or `-T`, and `zpool clear -F`).
+//! Finds imports that have discarded a pool's newest transaction groups (`zpool import -F` or `-T`).
 //!
 //! The pool keeps no trace of that. But ZFS' debug log does, until a reboot or 4 MiB of newer messages. The messages are those of
 //! `spa_import`, `spa_load_retry`, `spa_load_impl` and `spa_history_log_sync`.
@@ -40,12 +40,10 @@ fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<bool> 
         let (_, message) = line.split_once("(): ").unwrap_or_default();
         let words: Vec<&str> = message.splitn(7, ' ').collect();
         match words[..] {
-            [call, "importing" | "opening", name, ref rest @ ..]
-                if name.trim_end_matches(',') == pool =>
-            {
+            [call, "importing", name, ref rest @ ..] if name.trim_end_matches(',') == pool => {
                 let is_recovery = call == "spa_import:" && !rest.is_empty();
                 import = Import {
-                    may_rewind: is_recovery || call == "spa_open_common:",
+                    may_rewind: is_recovery,
                     takes_older_state: is_recovery && rest[0] != "max_txg=-1",
                     ..Import::default()
                 };
@@ -94,10 +92,6 @@ mod tests {
     #[test]
     fn a_rewind_counts_until_the_property_is_set() {
         assert!(finds("tank/csi", &[SET, RECOVER, RETRY, LOADED, OPEN]));
-        assert!(finds(
-            "tank/csi",
-            &["spa_open_common: opening tank", RETRY, LOADED, OPEN]
-        ));
         assert!(finds("tank/csi", &[TO_GROUP, OPEN, LOADED, PLAIN, LOADED]));
         assert!(finds("tank/other", &[TO_GROUP, LOADED, OPEN, SET]));
         assert!(!finds("tank/csi", &[TO_GROUP, LOADED, OPEN, SET]));

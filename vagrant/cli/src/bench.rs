@@ -18,9 +18,9 @@ pub(crate) struct Options {
     subject: Option<BenchSubject>,
     #[command(flatten)]
     size: BenchSize,
-    /// How much to optimise the driver; release with --publish, else quick
-    #[arg(long, global = true)]
-    profile: Option<Profile>,
+    /// How much to optimise the driver; --publish always takes release
+    #[arg(long, global = true, default_value = "quick")]
+    profile: Profile,
     /// Measure instead how fast a write-through volume writes, compared with a write-back one; takes five minutes
     #[arg(long, conflicts_with_all = ["quick", "many", "rounds", "repeats", "publish"])]
     write_cache: bool,
@@ -43,10 +43,10 @@ impl Options {
             ) => *publish,
             _ => self.publish,
         };
-        self.profile.unwrap_or(match publishes {
+        match publishes {
             true => Profile::Release,
-            false => Profile::Quick,
-        })
+            false => self.profile,
+        }
     }
 }
 

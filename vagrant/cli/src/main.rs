@@ -470,7 +470,7 @@ mod tests {
     fn published_figures_are_measured_on_the_driver_as_it_is_released() {
         for (line, expected) in [
             ("lab bench --quick", Profile::Quick),
-            ("lab bench --publish", Profile::Release),
+            ("lab bench --publish --profile quick", Profile::Release),
             ("lab bench pods --publish", Profile::Release),
             ("lab bench io --profile release", Profile::Release),
         ] {
