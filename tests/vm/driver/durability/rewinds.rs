@@ -111,7 +111,9 @@ fn slow_rule_14_mounts_end_only_in_the_pools_that_come_back_older() {
         before.trim()
     );
     SOON.until_ok(storage, &is_stored);
-    storage.ok("zpool sync recovered intact && sync").unwrap();
+    // The checkpoint has raised the counters of all pools. That must not be in the transaction group which a rewind discards.
+    let more_groups = "for n in 1 2 3 4; do zfs set test:n=$n recovered; done; sync";
+    storage.ok(more_groups).unwrap();
 
     Outage::PowerCut.happen(storage);
     let import = "zpool import -f -o cachefile=none -d /var/tmp/rewinds";
