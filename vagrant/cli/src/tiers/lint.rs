@@ -27,10 +27,7 @@ const CHECKS: [(&str, Check); 10] = [
     }),
     ("imports run one way", floors::check),
     ("links of the manual", links::check),
-    // The driver as it is released. With a test beside it, the dependencies have the same features as in the next checks.
-    ("cargo clippy -D warnings", || {
-        clippy(&["--bin=zvolt", "--test=host"])
-    }),
+    ("cargo clippy -D warnings", || clippy(&["--all-targets"])),
     (
         "cargo clippy -D warnings (fault-points, conformance)",
         || clippy(&["--all-targets", test_programs::FEATURES]),
