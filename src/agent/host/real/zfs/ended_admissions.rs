@@ -3,10 +3,10 @@
 //! A write waits for a transaction group, which must not delay a pod that moves. So one background thread for each pool does the writes,
 //! and observations include the entries that are not written yet.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::fmt;
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use zvolt_kernel::zfs::{self, Properties, Zfs};
 
@@ -56,6 +56,8 @@ struct State {
     recent: VecDeque<Entry>,
     /// The state of each running writer thread, by pool name.
     writers: HashMap<String, Writer>,
+    /// The entries for which no thread could be started, until they are added again.
+    dropped: HashSet<Entry>,
 }
 
 #[derive(Debug, Default)]
@@ -77,19 +79,27 @@ impl EndedAdmissions {
 
     /// Adds an entry to the record of a dataset, without waiting for its pool.
     pub(crate) fn add(self: &Arc<Self>, dataset: &str, word: String) {
+        let (this, pool) = (self.clone(), pool_of(dataset).to_owned());
+        self.queue(dataset, word, || {
+            threads::spawn("ended-admissions", move || this.write_all(&pool))
+        });
+    }
+
+    fn queue(&self, dataset: &str, word: String, start_writer: impl FnOnce() -> io::Result<()>) {
         let (mut state, entry) = (self.state.locked(), (dataset.to_owned(), word));
         // Skip duplicates, because several steps of a fence report the same admission.
         if state.recent.contains(&entry) {
             return;
         }
         let pool = pool_of(dataset);
-        if !state.writers.contains_key(pool) {
-            let (this, pool) = (self.clone(), pool.to_owned());
-            if let Err(error) = threads::spawn("ended-admissions", move || this.write_all(&pool)) {
-                tracing::warn!(%error, dataset, "the end of an admission is not recorded");
-                return;
-            }
+        if !state.writers.contains_key(pool)
+            && let Err(error) = start_writer()
+        {
+            tracing::warn!(%error, dataset, "the end of an admission is not recorded");
+            state.dropped.insert(entry);
+            return;
         }
+        state.dropped.remove(&entry);
         let writer = state.writers.entry(pool.into()).or_default();
         writer.unwritten.push(entry.clone());
         if state.recent.len() == RECENT {
@@ -133,6 +143,7 @@ impl EndedAdmissions {
         let outcome = |state: &State| {
             let has_entry = |writer: &&Writer| writer.unwritten.iter().any(|(of, _)| of == dataset);
             match state.writers.get(pool).filter(has_entry) {
+                None if state.dropped.iter().any(|(of, _)| of == dataset) => FenceRecord::Refused,
                 None => FenceRecord::Written,
                 Some(writer) if writer.is_pausing => FenceRecord::Refused,
                 Some(_) => FenceRecord::Pending,
@@ -296,5 +307,17 @@ mod tests {
         assert_eq!(wait_for("tank/a"), FenceRecord::Refused);
         pool.is_full.store(false, SeqCst);
         assert_eq!(wait_for("tank/a"), FenceRecord::Written);
+    }
+
+    #[test]
+    fn rule_04_an_entry_that_got_no_thread_does_not_count_as_written() {
+        let ended = EndedAdmissions::new(Arc::new(Pool::default()));
+        let wait = || ended.wait_for("tank/a", Instant::now() + Duration::from_secs(60));
+        ended.queue("tank/a", "one".into(), || {
+            Err(io::ErrorKind::WouldBlock.into())
+        });
+        assert_eq!(wait(), FenceRecord::Refused);
+        ended.add("tank/a", "one".into());
+        assert_eq!(wait(), FenceRecord::Written);
     }
 }
