@@ -155,9 +155,11 @@ pub fn kmsg(data: &[u8]) {
     let log = String::from_utf8_lossy(data);
     let quoted = crate::kmsg::select(log.lines().map(str::to_owned), &["nvme0n1"]);
     assert!(quoted.concat().chars().count() <= 800);
-    assert!(
-        log.lines()
-            .filter_map(crate::kmsg::failed_replay)
-            .all(|(dataset, _)| !dataset.contains(", "))
-    );
+    for record in log.lines() {
+        // A failed replay ends mounts, so a message that a process has written must not count. Those have priorities from 8 up.
+        if crate::kmsg::failed_replay(record).is_some() {
+            let priority = record.split(',').next().unwrap_or_default();
+            assert!(matches!(priority.parse(), Ok(0..8u8)));
+        }
+    }
 }
