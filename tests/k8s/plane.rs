@@ -178,6 +178,11 @@ impl Api {
         self.try_send(verb, target, Some(body)).await.unwrap()
     }
 
+    /// Whether the server can select custom resources by their fields.
+    pub(crate) async fn selects_fields(&self) -> bool {
+        !self.version().await.starts_with("v1.30.")
+    }
+
     /// The server's release, such as `v1.30.3`.
     pub(crate) async fn version(&self) -> String {
         let version = self.get("/version").await;

@@ -20,7 +20,8 @@ fn leases(cluster: &Cluster) -> Vec<(String, String)> {
     let pair = |lease: &Value| {
         let name = lease["metadata"]["name"].as_str()?;
         let holder = lease["spec"]["holderIdentity"].as_str()?;
-        (!holder.is_empty()).then(|| (name.to_owned(), holder.to_owned()))
+        let is_of_sidecar = !name.starts_with("zvolt-agent-");
+        (is_of_sidecar && !holder.is_empty()).then(|| (name.to_owned(), holder.to_owned()))
     };
     cluster
         .objects

@@ -51,10 +51,17 @@ async fn the_api_server_accepts_every_object_unchanged() {
     let render = |values: &Vec<String>| objects(&[&values[..], &version].concat());
     let mut sets: Vec<_> = value_sets().iter().map(render).collect();
     sets.extend(chart::MANIFESTS.map(|manifests| parse(&manifests.read().unwrap())));
-    for object in sets.iter().flatten() {
+    let selects_fields = api.selects_fields().await;
+    for object in sets.iter_mut().flatten() {
         let applied = api.apply(object, "&dryRun=All").await;
         let applied = applied.unwrap_or_else(|refusal| panic!("{refusal}\n{object:#}"));
         let name = format!("{} {}", object["kind"], object["metadata"]["name"]);
+        // The manual names this one difference.
+        if !selects_fields
+            && let Some(fields) = object.pointer_mut("/spec/versions/0/selectableFields")
+        {
+            *fields = Value::Null;
+        }
         assert_kept(object, &applied, &name);
     }
 }
