@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
-use zvolt_lab::durability::{Case, Writer};
+use zvolt_lab::durability::{Case, FailingReplay, Writer};
 use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
@@ -68,22 +68,7 @@ fn rule_14_mounts_end_if_zfs_cannot_replay_their_log() {
     let storage = fleet.vm("storage0");
     let cases = [Case::new(RAW, "", "pooled"), Case::new(SHARED, "", "")];
     let mut all = start_writers(&fleet, &cases);
-    let set_quotas = |value: &str| {
-        format!(
-            "for parent in tank/csi/block tank/csi/fs; do zfs set quota={value} $parent || exit; done"
-        )
-    };
-    // A frozen pool writes only its logs. So it comes back with quotas that leave no room for them.
-    let full = set_quotas("$(zfs get -Hpo value used $parent)");
-    let thin =
-        "zfs list -Ho name -r tank/csi/block tank/csi/fs | xargs zfs set refreservation=none";
-    SOON.until_ok(storage, &format!("{thin} && zpool sync tank && {full}"));
-    storage
-        .ok(&format!(
-            "sync && zpool freeze tank && {}",
-            set_quotas("none")
-        ))
-        .unwrap();
+    let replay = FailingReplay::prepare(storage, "tank/csi/block tank/csi/fs").unwrap();
     for used in &mut all {
         assert!(used.writer.advance(PATIENCE).unwrap());
     }
@@ -95,11 +80,7 @@ fn rule_14_mounts_end_if_zfs_cannot_replay_their_log() {
         .ok("systemctl start zvolt-lab-pool && udevadm settle")
         .unwrap();
     fleet.start_storage();
-    SOON.until_ok(
-        storage,
-        "[ $(dmesg | grep -c 'ZFS replay transaction error') = 2 ]",
-    );
-    storage.ok(&set_quotas("none")).unwrap();
+    replay.wait_for_failures(2).unwrap();
     fleet.vm("node0").restore_network().unwrap();
     for used in &mut all {
         assert!(

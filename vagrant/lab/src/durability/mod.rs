@@ -5,6 +5,7 @@
 //! there, or the program must have been told of an error.
 
 mod check;
+mod replay;
 mod writer;
 
 use anyhow::{Context, Result};
@@ -14,6 +15,7 @@ use zvolt_support::cache::key_of;
 use crate::orchestrator::{SHARED, Wanted};
 use crate::{Vm, quote};
 pub use check::{Written, count_records};
+pub use replay::FailingReplay;
 pub use writer::{POD_FOLDER, Writer, write_unsynced};
 
 /// It is in [`POD_FOLDER`], where pods find it too.
