@@ -192,7 +192,8 @@ fn fault_a_thick_volume_is_checked_in_a_pool_that_has_no_room_for_its_data_twice
     record_error(&volume);
     volume.unmount_and_detach("node0");
     assert_recovers(&volume, &written);
-    let root = on_host(&volume, &format!("debugfs -R ls /dev/zvol/{ZVOL}"));
+    // Read past the page cache, which is outdated until the target has closed the zvol.
+    let root = on_host(&volume, &format!("debugfs -D -R ls /dev/zvol/{ZVOL}"));
     assert!(
         root.contains("fill") && !root.contains("lost+found"),
         "{root}"
