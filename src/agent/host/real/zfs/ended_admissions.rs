@@ -56,7 +56,7 @@ struct State {
     recent: VecDeque<Entry>,
     /// The state of each running writer thread, by pool name.
     writers: HashMap<String, Writer>,
-    /// The entries for which no thread could be started, until they are added again.
+    /// The entries for which no thread could be started. The next thread of their pool writes them.
     dropped: HashSet<Entry>,
 }
 
@@ -100,7 +100,9 @@ impl EndedAdmissions {
             return;
         }
         state.dropped.remove(&entry);
+        let dropped = Vec::from_iter(state.dropped.extract_if(|(of, _)| pool_of(of) == pool));
         let writer = state.writers.entry(pool.into()).or_default();
+        writer.unwritten.extend(dropped);
         writer.unwritten.push(entry.clone());
         if state.recent.len() == RECENT {
             state.recent.pop_front();
@@ -166,7 +168,9 @@ impl EndedAdmissions {
 
     /// Drops the unwritten entries of a pool that this host must not write to any more.
     pub(crate) fn abandon(&self, pool: &str) {
-        if let Some(writer) = self.state.locked().writers.get_mut(pool) {
+        let mut state = self.state.locked();
+        state.dropped.retain(|(of, _)| pool_of(of) != pool);
+        if let Some(writer) = state.writers.get_mut(pool) {
             writer.unwritten.clear();
         }
     }
@@ -311,13 +315,15 @@ mod tests {
 
     #[test]
     fn rule_04_an_entry_that_got_no_thread_does_not_count_as_written() {
-        let ended = EndedAdmissions::new(Arc::new(Pool::default()));
+        let pool = Arc::new(Pool::default());
+        let ended = EndedAdmissions::new(pool.clone());
         let wait = || ended.wait_for("tank/a", Instant::now() + Duration::from_secs(60));
         ended.queue("tank/a", "one".into(), || {
             Err(io::ErrorKind::WouldBlock.into())
         });
         assert_eq!(wait(), FenceRecord::Refused);
-        ended.add("tank/a", "one".into());
+        ended.add("tank/a", "two".into());
         assert_eq!(wait(), FenceRecord::Written);
+        assert_eq!(pool.written.lock().unwrap()[0]["tank/a"], "two one");
     }
 }
