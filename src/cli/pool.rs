@@ -154,7 +154,8 @@ async fn declare_caches_lost(store: &impl Store, lost: &CachesLost) -> Result<()
     let listed = store.volumes().list().await?;
     let mut rows = Vec::new();
     for volume in listed.objects {
-        if volume.status.pool_guid.as_ref() != Some(&pool.spec.pool_guid) {
+        let incoming = volume.as_incoming_to(&pool.status.node, &pool.status.name);
+        if volume.status.pool_guid.as_ref() != Some(&pool.spec.pool_guid) && incoming.is_none() {
             continue;
         }
         for host in &volume.status.published_initiators {

@@ -25,9 +25,9 @@ pub(crate) fn create_second_pool(vm: &Vm) {
     vm.ok(&format!("{PREPARE}; {create}")).unwrap();
 }
 
-pub(crate) fn import_second_pool(vm: &Vm) {
+pub(crate) fn import_second_pool(vm: &Vm, options: &str) {
     vm.ok(&format!(
-        "{PREPARE}; zpool import -f -o cachefile=none -d ${{disk%/*}} depot; udevadm settle"
+        "{PREPARE}; zpool import {options} -f -o cachefile=none -d ${{disk%/*}} depot; udevadm settle"
     ))
     .unwrap();
 }

@@ -163,9 +163,14 @@ impl Hosts {
 
     /// Boots a host that is off, and starts its agent.
     pub(crate) fn power_on(&self, host: usize) {
+        self.power_on_importing(host, "");
+    }
+
+    /// The same, with options for the import of the second host's pool.
+    pub(crate) fn power_on_importing(&self, host: usize, options: &str) {
         machines::boot(self.vm(host)).unwrap();
         if host == SECOND {
-            machines::import_second_pool(self.vm(host));
+            machines::import_second_pool(self.vm(host), options);
         }
         self.forward_ports(host);
         self.restart(host);

@@ -14,6 +14,7 @@ pub(crate) mod copies;
 pub(crate) mod copy_record;
 pub(crate) mod dataset;
 pub(crate) mod departures;
+pub(crate) mod ended;
 pub(crate) mod failure;
 pub(crate) mod foreign_snapshots;
 pub(crate) mod key_record;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::{DEADLINE, Reconciler};
 use crate::agent::host::Host;
-use crate::agent::host::continuity::LogDevices;
+use crate::agent::host::continuity::{FenceRecord, LogDevices};
 use crate::agent::host::failure::Failure;
 use crate::agent::host::locks::PoolLocks;
 use crate::model::storage_node::{PoolProgress, PoolStatus};
@@ -177,9 +177,14 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     fn declare_pool_stale(&self, pool: &str, guid: u64, cause: &str) -> Result<(), Failure> {
         let listed = self.runtime.block_on(self.store.volumes().list());
         let mut volumes = listed.map_err(Failure::kernel)?.objects;
+        let incoming = Vec::from_iter(
+            volumes
+                .iter()
+                .filter_map(|v| v.as_incoming_to(&self.site.node, pool)),
+        );
         volumes.retain(|volume| volume.status.pool_guid == Some(guid.to_string()));
         // The counter of namespace IDs has gone back too, and an old mount would write to whatever gets its ID.
-        let namespaces = volumes.iter().flat_map(Volume::namespaces);
+        let namespaces = volumes.iter().chain(&incoming).flat_map(Volume::namespaces);
         let used = namespaces
             .filter(|a| a.guest.is_none())
             .map(|a| a.nsid)
@@ -195,6 +200,16 @@ impl<S: Store, H: Host> Reconciler<S, H> {
                     .block_on(stale_mounts::declare(self.store.volumes(), volume, cause));
             if let Some(volume) = declared.map_err(Failure::kernel)? {
                 self.stale_mounts.add(&volume, cause);
+            }
+        }
+        // Nodes may already have written to a volume that is moving here, but only its old host may write its status.
+        for volume in incoming {
+            self.record_stale_mounts(&volume, cause);
+            let deadline = clock::now() + DEADLINE;
+            if self.host.await_ended(&volume.dataset(), deadline) == FenceRecord::Pending {
+                return Err(Failure::kernel(format!(
+                    "pool {pool} does not finish its writes: see zpool status {pool}"
+                )));
             }
         }
         Ok(())

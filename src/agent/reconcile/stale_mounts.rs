@@ -3,9 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
+use super::Reconciler;
+use crate::agent::host::{Host, ended};
+use crate::model::names;
 use crate::model::volume::{Admission, Volume};
 use crate::model::write_cache::STALE_CONDITION;
 use crate::ops::Locked as _;
+use crate::store::Store;
 
 /// The stale admissions of each volume, and the cause. An admission never comes back, so an old entry does no harm.
 #[derive(Debug, Default)]
@@ -34,5 +38,26 @@ impl StaleMounts {
             .iter()
             .any(|a| stale.contains(a))
             .then(|| cause.clone())
+    }
+}
+
+impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Notes stale mounts, and has the dataset record their end. That outlasts a reboot, even if the store has not heard of them.
+    pub(crate) fn record_stale_mounts(&self, volume: &Volume, cause: &str) {
+        self.stale_mounts.add(volume, cause);
+        // A rewind can have given a volume that is moving here its first name again. A name that does not exist is skipped.
+        let first_name = || {
+            format!(
+                "{}/{}",
+                names::replica_parent(&volume.place().base),
+                volume.metadata.name
+            )
+        };
+        let first_name = volume.is_incoming().then(first_name);
+        for dataset in first_name.into_iter().chain([volume.dataset()]) {
+            for admission in volume.admissions() {
+                self.host.record_ended(&dataset, ended::entry(&admission));
+            }
+        }
     }
 }

@@ -5,6 +5,7 @@ use zvolt_kernel::zfs::PoolState;
 
 use super::plan::kind;
 use crate::agent::host::dataset::Dataset;
+use crate::agent::host::ended::entry;
 use crate::agent::host::failure::{Class, Failure};
 use crate::agent::host::site::Site;
 use crate::model::object::{Condition, Verdict, set_condition};
@@ -138,8 +139,11 @@ pub fn admitted(
     let mut conditions = volume.status.conditions.clone();
     // The condition `WritesLost` ends with the last admission.
     conditions.retain(|c| c.kind != LOST_CONDITION || !admissions.is_empty());
-    // The condition `MountsStale` is only about admissions that the volume had.
-    let is_old = |admission| volume.admissions().contains(admission);
+    // The condition `MountsStale` is only about admissions that the volume had. A move changes their portals, but not their mounts.
+    let is_old = |new: &Admission| {
+        let is_same = |old: &Admission| old.host() == new.host() && entry(old) == entry(new);
+        volume.admissions().iter().any(is_same)
+    };
     conditions.retain(|c| c.kind != STALE_CONDITION || admissions.iter().any(is_old));
     // A node that gets the raw device may overwrite what the probe has found.
     let is_probe_valid = published.is_empty() || volume.filesystem_on_zvol().is_some();

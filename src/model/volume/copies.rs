@@ -312,6 +312,12 @@ impl Volume {
         Some(incoming)
     }
 
+    /// [`Self::as_incoming`], if the move leads to this pool of this host.
+    pub fn as_incoming_to(&self, node: &str, pool: &str) -> Option<Self> {
+        self.as_incoming()
+            .filter(|v| v.spec.owner_node == node && v.spec.pool == pool)
+    }
+
     /// Whether this is a result of [`Self::as_incoming`].
     pub fn is_incoming(&self) -> bool {
         self.spec.arrival.is_none()

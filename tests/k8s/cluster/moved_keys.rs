@@ -105,6 +105,6 @@ fn rule_15_a_key_stays_for_an_exported_pool_after_a_failover() {
     WAIT.until("the key is kept for later, or deleted", || {
         hosts.ok(FIRST, &has_judged).trim() != "0" || hosts.key_server.keys() != keys
     });
-    import_second_pool(hosts.vm(SECOND));
+    import_second_pool(hosts.vm(SECOND), "");
     assert_eq!(hosts.key_server.keys(), keys);
 }

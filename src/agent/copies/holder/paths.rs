@@ -9,12 +9,13 @@ use super::{Held, Visit};
 use crate::agent::copies::{Copies, deadline};
 use crate::agent::export::Export;
 use crate::agent::export::nfs::NfsExport;
-use crate::agent::export::nvme::plan::NvmeExport;
+use crate::agent::export::nvme::plan::{NvmeExport, is_for_readers};
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
 use crate::agent::reconcile::steps::VolumeAct;
+use crate::agent::volumes::plan::ended;
 use crate::model::names;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Admission, NamespaceAdmission, Volume, VolumeStatus, reason};
@@ -208,6 +209,33 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
             }
         }
         Ok(())
+    }
+
+    /// Resumes the paths of a volume that has moved here, unless this copy has lost writes since the switch (rule 14). The first reconcile
+    /// then ends the mounts.
+    pub(in crate::agent::copies) fn resume_incoming(
+        &self,
+        volume: Option<&Volume>,
+        copy: &Held,
+        admissions: &[NamespaceAdmission],
+    ) -> Result<(), Failure> {
+        if let Some(incoming) = volume.and_then(Volume::as_incoming) {
+            let stale = &self.reconciler.stale_mounts;
+            if stale.cause(&incoming).is_some() {
+                return Ok(());
+            }
+            // An earlier agent may have found the loss. The namespace of readers can be in the record without one.
+            if !admissions.iter().all(is_for_readers)
+                && ended::revived(&incoming, &copy.dataset) == incoming.admissions()
+            {
+                stale.add(
+                    &incoming,
+                    &format!("{} has lost writes during its move", copy.name),
+                );
+                return Ok(());
+            }
+        }
+        self.set_paths(&copy.name, admissions, PathState::Open)
     }
 
     /// Has a node confirm that it has a path to this host.

@@ -3,7 +3,7 @@
 use zvolt_kernel::zfs::{Properties, SnapshotAndClones};
 
 use super::foreign_snapshots::{is_pinned, remedy};
-use super::{Held, PathState, Visit, foreign};
+use super::{Held, Visit, foreign};
 use crate::agent::copies::protocol::Purpose;
 use crate::agent::copies::{Copies, busy, plan};
 use crate::agent::host::copies::{Children, CopyHost, ZfsCalls as _};
@@ -76,8 +76,9 @@ impl<S: Store, H: CopyHost> Visit<'_, S, H> {
                 )));
             }
         }
+        let stored = self.volume;
         self.step("move.resume", |copies| {
-            copies.set_paths(&copy.name, admissions, PathState::Open)
+            copies.resume_incoming(stored, &copy, admissions)
         })?;
         if self.volume.is_none() {
             self.copies

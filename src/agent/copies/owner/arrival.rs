@@ -2,7 +2,7 @@
 
 use super::Job;
 use super::source::Source;
-use crate::agent::copies::holder::{Held, KeyUse, PathState};
+use crate::agent::copies::holder::{Held, KeyUse};
 use crate::agent::copies::protocol::{Action, Purpose, Subject};
 use crate::agent::copies::{deadline, plan};
 use crate::agent::host::copies::{CopyHost, ZfsCalls as _};
@@ -101,7 +101,7 @@ impl<S: Store, H: CopyHost> Job<'_, S, H> {
             copies.expose(&mut copy, &volume.dataset())
         })?;
         self.step("copy.promote", || copies.promote(&copy, &record))?;
-        copies.set_paths(&copy.name, &admissions, PathState::Open)?;
+        copies.resume_incoming(Some(volume), &copy, &admissions)?;
 
         let mut snapshots = self.list_snapshots(&copy.name)?;
         snapshots.retain(|snapshot| plan::describe(snapshot).purpose == Purpose::Object);

@@ -6,40 +6,21 @@
 
 use std::collections::BTreeSet;
 
-use sha2::{Digest, Sha256};
-
 use super::Plan;
 use super::observed::ObservedVolume;
 use crate::agent::export::nvme::namespaces::{NamespaceKey, namespace_key};
 use crate::agent::export::nvme::plan::{NvmeExport, is_for_readers};
 use crate::agent::host::dataset::Dataset;
+pub use crate::agent::host::ended::entry;
+use crate::agent::host::ended::{digest, share_entry};
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::nvme::NvmeAct;
-use crate::agent::host::properties::{ENDED, ENDED_DIGITS};
+use crate::agent::host::properties::ENDED;
 use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
 use crate::model::share::Share;
-use crate::model::volume::{Admission, ShareAdmission, Volume};
-
-/// The entry that stands for a namespace or a share in the record.
-fn digest(target: &str, nsid: u32) -> String {
-    let digest = Sha256::digest(format!("{target} {nsid}"));
-    let bytes = digest.iter().take(ENDED_DIGITS / 2);
-    bytes.map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// The entry that stands for an admission in the record.
-pub fn entry(admission: &Admission) -> String {
-    match admission {
-        Admission::Namespace(admission) => digest(&admission.target_nqn, admission.nsid),
-        Admission::Share(admission) => share_entry(&admission.share),
-    }
-}
-
-fn share_entry(share: &Share) -> String {
-    digest(&share.path(), ShareAdmission::STORED_NSID)
-}
+use crate::model::volume::{Admission, Volume};
 
 /// The entries for the admissions that a change of the volume's status has ended.
 pub fn by_status(before: &Volume, after: &Volume) -> Vec<String> {

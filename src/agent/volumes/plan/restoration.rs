@@ -48,7 +48,9 @@ pub fn plan_restoration(
             return Ok(None);
         };
         if volume.is_incoming() {
-            return plan_standby(volume, storage, &export, site).map(Some);
+            let mut standby = plan_standby(volume, storage, &export, site)?;
+            withhold(&mut standby.build, &stale::namespaces(volume, seen));
+            return Ok(Some(standby));
         }
         let (_, Some(dataset)) = preconditions::check_storage(volume, storage, site)? else {
             return Ok(Some(Restoration::default()));

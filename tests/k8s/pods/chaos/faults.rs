@@ -55,7 +55,7 @@ impl Fault {
                 cluster.power_on(name);
                 durability::install(lab().vm(name)).unwrap();
                 if name == Pool::Depot.host().name() {
-                    import_second_pool(lab().vm(name));
+                    import_second_pool(lab().vm(name), "");
                 }
             }
         }

@@ -1,15 +1,16 @@
 //! Rule 16 at every step of a copy, a move and a failover. Each step has a volume of its own, whose work the agent holds right after that
 //! step. One fault then strikes them all, and whatever has survived it goes on.
 
+mod lost_writes;
+
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use serde_json::json;
-use zvolt::model::write_cache::LOST_CONDITION;
 use zvolt_bench::job::RAW;
 use zvolt_lab::chart::NAMESPACE;
-use zvolt_lab::durability::{FailingReplay, Writer};
+use zvolt_lab::durability::Writer;
 use zvolt_lab::orchestrator::Wanted;
 use zvolt_lab::snapshots::ContentSource;
 use zvolt_lab::wait::accept;
@@ -466,44 +467,4 @@ fn volume_move_that_has_just_switched_survives_a_reboot_and_an_expansion() {
     restored.delete();
     held.delete_snapshot(&snapshot);
     hosts.assert_clean();
-}
-
-#[test]
-fn slow_rule_14_a_move_ends_the_mounts_if_its_destination_cannot_replay_their_log() {
-    let hosts = &start();
-    allow_holds(hosts);
-    let volume = hosts.create(&small("pvc-replay", RAW));
-    let (node, destination) = (hosts.node.vm(), hosts.vm(SECOND));
-    volume.attach_and_mount();
-    let writer = Writer::start(node, &volume.id, &volume.target()).unwrap();
-    hosts.ok(FIRST, &format!(": > {HOLDS}/{}@move.open", volume.id));
-    volume.request_move(SECOND, "--no-wait");
-    wait_until_held(hosts, FIRST, &volume.id, "move.open");
-    let replay = FailingReplay::prepare(destination, "depot/csi/block").unwrap();
-    let writer = volume.assert_writes(writer);
-
-    hosts.scene("the destination loses those writes while the store still names the source");
-    destination.kill().unwrap();
-    hosts.power_on(SECOND);
-    replay.wait_for_failures(1).unwrap();
-    let written = writer.written().unwrap();
-    hosts.restart(SECOND);
-    // The move resumes any namespace that it finds.
-    let namespaces = "find /sys/kernel/config/nvmet/subsystems -name device_path";
-    assert_eq!(hosts.ok(SECOND, namespaces), "");
-
-    hosts.ok(FIRST, &format!("rm -r {HOLDS}"));
-    volume.wait_for_arrival(SECOND);
-    writer.wait_for_failure().unwrap();
-    assert_eq!(writer.written().unwrap(), written);
-    volume.wait("the loss is reported", |v| {
-        v.condition(LOST_CONDITION)
-            .is_some_and(|lost| lost.message.contains("could not replay"))
-    });
-    volume.remount();
-    volume.assert_reads(&volume.write(1));
-    volume.unmount_and_detach();
-    volume.delete();
-    hosts.assert_clean();
-    hosts.ok(SECOND, "dmesg --clear");
 }
