@@ -16,11 +16,11 @@ fn switch(hosts: &Hosts) -> (Copied<'_>, Writer<'static>) {
     allow_holds(hosts);
     let volume = hosts.create(&small("pvc-switched", RAW));
     volume.attach_and_mount();
-    let writer = Writer::start(hosts.node.vm(), &volume.id, &volume.target()).unwrap();
     hosts.ok(FIRST, &format!(": > {HOLDS}/{}@move.open", volume.id));
     volume.request_move(SECOND, "--no-wait");
     wait_until_held(hosts, FIRST, &volume.id, "move.open");
     hosts.scene("the destination serves the volume");
+    let writer = Writer::start(hosts.node.vm(), &volume.id, &volume.target()).unwrap();
     (volume, writer)
 }
 
