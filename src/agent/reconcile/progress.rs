@@ -206,9 +206,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         for volume in incoming {
             self.record_stale_mounts(&volume, cause);
             let deadline = clock::now() + DEADLINE;
-            if self.host.await_ended(&volume.dataset(), deadline) == FenceRecord::Pending {
+            if self.host.await_ended(&volume.dataset(), deadline) != FenceRecord::Written {
                 return Err(Failure::kernel(format!(
-                    "pool {pool} does not finish its writes: see zpool status {pool}"
+                    "pool {pool} is full or does not finish its writes: see zpool status {pool}"
                 )));
             }
         }

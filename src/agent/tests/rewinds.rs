@@ -11,6 +11,7 @@ use crate::agent::reconcile::progress::JUMP;
 use crate::agent::volumes::plan::ended;
 use crate::model::storage_node::PoolProgress;
 use crate::model::volume::AttachMode;
+use crate::model::volume::copies::{MovePhase, MoveStatus};
 use crate::model::write_cache::{LOST_CONDITION, STALE_CONDITION};
 
 /// Cuts the power of a host that has reported the count 5. Its pool comes back with this count and these log devices.
@@ -83,6 +84,33 @@ fn rule_14_a_rewind_that_the_counter_misses_is_found_once() {
         assert_eq!(exported(&agent.host), [new.nsid]);
         was_killed
     });
+}
+
+#[test]
+fn rule_14_the_evidence_of_a_rewind_stays_until_a_volume_that_moves_here_has_its_record() {
+    let mut agent = published("", AttachMode::Pooled);
+    agent.store.volumes.change("v", |volume| {
+        volume.status.moving = Some(MoveStatus {
+            to: volume.place(),
+            phase: MovePhase::Switching,
+            admissions: volume.namespaces(),
+            ..MoveStatus::default()
+        });
+        volume.spec.owner_node = "source".into();
+        volume.status.pool_guid = Some("88".into());
+    });
+    come_back_with(&agent, Some(4), LogDevices::Working);
+    agent.restart();
+    for (record, count) in [
+        (FenceRecord::Pending, 4),
+        (FenceRecord::Refused, 4),
+        (FenceRecord::Written, 5 + JUMP),
+    ] {
+        agent.host.continuity.lock().unwrap().fence_record = Some(record);
+        let checked = agent.reconciler.check_progress("tank", 77);
+        assert_eq!(checked.is_ok(), record == FenceRecord::Written);
+        assert_eq!(agent.host.continuity.lock().unwrap().progress, Some(count));
+    }
 }
 
 #[test]
