@@ -55,7 +55,7 @@ fn slow_rule_14_a_failed_replay_ends_the_mount_also_after_another_reboot() {
     hosts.power_on(SECOND);
     replay.wait_for_failures(1).unwrap();
     // The move would resume any namespace that it finds.
-    let namespaces = "find /sys/kernel/config/nvmet/subsystems -name device_path";
+    let namespaces = "find /sys/kernel/config/nvmet/subsystems -path '*/namespaces/*'";
     assert_eq!(hosts.ok(SECOND, namespaces), "");
     hosts.vm(SECOND).kill().unwrap();
     hosts.power_on(SECOND);
