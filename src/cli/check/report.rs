@@ -115,7 +115,11 @@ impl FileReport {
             let subject = format!("{} {}", object.kind, printable(&object.name));
             if let Some(driver) = &object.other_driver {
                 let message = format!("{subject} is for the driver {}", printable(driver));
-                add(Some(object.line), "not checked", &message);
+                let outcome = match object.converted {
+                    Some(_) => "converted",
+                    None => "not checked",
+                };
+                add(Some(object.line), outcome, &message);
             } else if object.findings.count(Severity::Error) == 0 {
                 add(Some(object.line), "ok", &subject);
             }

@@ -347,6 +347,12 @@ fn classes_of_other_drivers_are_converted_without_losing_protection() {
 }
 
 #[test]
+fn the_report_says_that_a_class_was_converted() {
+    let lines = check(&sample("zfs-localpv.yaml")).lines();
+    assert_has(&lines, &[": converted: StorageClass "], &["not checked"]);
+}
+
+#[test]
 fn the_json_report_has_the_place_of_each_finding() {
     let report = Report::new(vec![check(&class("  sync: never"))]);
     let json = serde_json::to_value(&report).unwrap();
