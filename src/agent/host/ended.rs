@@ -21,6 +21,11 @@ pub fn entry(admission: &Admission) -> String {
     }
 }
 
+/// A second entry, for an admission whose volume has lost writes. The first does not keep readers away, because they can do no harm.
+pub fn stale_entry(admission: &Admission) -> String {
+    digest(&format!("stale {}", entry(admission)), 0)
+}
+
 /// The entry that stands for a share in the record.
 pub fn share_entry(share: &Share) -> String {
     digest(&share.path(), ShareAdmission::STORED_NSID)

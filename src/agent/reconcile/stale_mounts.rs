@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use super::Reconciler;
+use crate::agent::host::dataset::Dataset;
+use crate::agent::host::properties::ENDED;
 use crate::agent::host::{Host, ended};
 use crate::model::names;
 use crate::model::volume::{Admission, Volume};
@@ -20,6 +22,17 @@ impl StaleMounts {
     pub(crate) fn add(&self, volume: &Volume, cause: &str) {
         let entry = (volume.admissions(), cause.to_owned());
         self.0.locked().insert(volume.metadata.name.clone(), entry);
+    }
+
+    /// Notes the stale mounts that an earlier agent has recorded in the volume's dataset.
+    pub(crate) fn recall(&self, volume: &Volume, dataset: &Dataset) {
+        let Some(record) = dataset.property(ENDED) else {
+            return;
+        };
+        let is_stale = |admission| record.contains(&ended::stale_entry(admission));
+        if volume.admissions().iter().any(is_stale) && self.cause(volume).is_none() {
+            self.add(volume, &format!("{} has lost writes", volume.dataset()));
+        }
     }
 
     pub(crate) fn forget(&self, name: &str) {
@@ -42,7 +55,7 @@ impl StaleMounts {
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
-    /// Notes stale mounts, and has the dataset record their end. That outlasts a reboot, even if the store has not heard of them.
+    /// Notes stale mounts, and has the dataset record them. That outlasts this agent, even if the store has not heard of them.
     pub(crate) fn record_stale_mounts(&self, volume: &Volume, cause: &str) {
         self.stale_mounts.add(volume, cause);
         // A rewind can have given a volume that is moving here its first name again. A name that does not exist is skipped.
@@ -56,7 +69,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let first_name = volume.is_incoming().then(first_name);
         for dataset in first_name.into_iter().chain([volume.dataset()]) {
             for admission in volume.admissions() {
-                self.host.record_ended(&dataset, ended::entry(&admission));
+                for entry in [ended::entry(&admission), ended::stale_entry(&admission)] {
+                    self.host.record_ended(&dataset, entry);
+                }
             }
         }
     }

@@ -241,3 +241,55 @@ fn rule_14_a_rollback_is_reported_even_if_the_pool_is_slow() {
         assert!(current(&agent).condition(LOST_CONDITION).is_some());
     }
 }
+
+fn published_for(read_only: bool) -> SimAgent {
+    let agent = published("", AttachMode::Pooled);
+    agent
+        .store
+        .volumes
+        .change("v", |v| v.status.mapped_initiators[0].read_only = read_only);
+    agent.reconcile::<Volume>("v");
+    agent
+}
+
+#[test]
+fn rule_14_the_next_agent_ends_the_mounts_of_a_volume_that_was_rolled_back() {
+    for read_only in [false, true] {
+        with_each_kill(|acts| {
+            let mut agent = published_for(read_only);
+            let old = admission(&agent);
+            agent.reconciler.note_rolled_back(&current(&agent));
+            // A kill before the first act is a rollback while no agent runs.
+            agent.kill_after(acts + 1);
+            agent.reconcile::<Volume>("v");
+            let was_killed = agent.is_dead();
+            agent.stop_killing();
+            start_again(&mut agent);
+            let new = admission(&agent);
+            assert_ne!(new.nsid, old.nsid);
+            assert_eq!(exported(&agent.host), [new.nsid]);
+            // The next agent takes an inaccessible namespace for a fence, and finishes that without asking the pool.
+            let is_reported = current(&agent).condition(LOST_CONDITION).is_some();
+            assert_eq!(is_reported, acts > 0, "{acts}");
+            was_killed
+        });
+    }
+}
+
+#[test]
+fn a_reader_does_not_get_the_namespace_of_stale_mounts_again() {
+    let agent = published_for(true);
+    let old = admission(&agent);
+    let readers = current(&agent).status.mapped_initiators;
+    agent.reconciler.note_rolled_back(&current(&agent));
+    agent.reconcile::<Volume>("v");
+    give_to(&agent, &[]);
+    agent.host.world.lock().unwrap().namespace_ids = old.nsid - 1025;
+    agent
+        .store
+        .volumes
+        .change("v", |v| v.status.mapped_initiators = readers);
+    agent.reconcile::<Volume>("v");
+    assert_ne!(admission(&agent).nsid, old.nsid);
+    assert!(current(&agent).condition(LOST_CONDITION).is_none());
+}

@@ -101,9 +101,10 @@ impl<S: Store, H: Host> Reconciler<S, H> {
             }
             // Opening a device of a suspended pool might hang.
             if let Some(pool) = storage.pool.as_ref().filter(|p| p.health != SUSPENDED) {
-                if storage.dataset.is_some() && !volume.is_deleting() {
+                if let Some(found) = storage.dataset.as_ref().filter(|_| !volume.is_deleting()) {
                     self.load_access_for(volume, &pool.name, pool.guid);
                     self.check_progress(&pool.name, pool.guid)?;
+                    self.stale_mounts.recall(volume, found);
                     self.observe_stale_mounts(volume, &mut seen);
                 }
                 if volume.is_deleting()
@@ -152,7 +153,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     ) -> Result<ObservedVolume, Failure> {
         for _ in 0..=ENDED_MAX_ENTRIES {
             seen = self.observe_storage(volume, seen, &StartupPools::default(), timeline)?;
-            if !ended::is_reused(&seen) && !self.has_outdated_id(volume, &seen) {
+            if !ended::is_reused(volume, &seen) && !self.has_outdated_id(volume, &seen) {
                 return Ok(seen);
             }
             self.namespaces.drop_pending(volume);

@@ -45,11 +45,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         if is_stale {
             let cause = format!("ZFS could not replay the log of {}", volume.dataset());
             tracing::warn!("{cause}: the mounts of this volume are ended");
-            // No reconcile tells the store during a switch, which lasts as long as the other host is down.
-            match volume.switch() {
-                Some(_) => self.record_stale_mounts(volume, &cause),
-                None => self.stale_mounts.add(volume, &cause),
-            }
+            self.record_stale_mounts(volume, &cause);
         }
         Ok(is_stale)
     }

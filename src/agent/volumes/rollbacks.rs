@@ -11,7 +11,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
     /// Notes that the volume's dataset was rolled back. `zfs rollback` does that even while the dataset is in use.
     pub(crate) fn note_rolled_back(&self, volume: &Volume) {
         let cause = format!("{} was rolled back while it was in use", volume.dataset());
-        self.stale_mounts.add(volume, &cause);
+        self.record_stale_mounts(volume, &cause);
         if volume
             .local_consumer()
             .is_some_and(|local| volume.is_published(&local))

@@ -9,13 +9,12 @@ use super::{Held, Visit};
 use crate::agent::copies::{Copies, deadline};
 use crate::agent::export::Export;
 use crate::agent::export::nfs::NfsExport;
-use crate::agent::export::nvme::plan::{NvmeExport, is_for_readers};
+use crate::agent::export::nvme::plan::NvmeExport;
 use crate::agent::host::copies::CopyHost;
 use crate::agent::host::failure::Failure;
 use crate::agent::host::nfs::NfsAct;
 use crate::agent::host::nvme::{NvmeAct, ZvolNamespace};
 use crate::agent::reconcile::steps::VolumeAct;
-use crate::agent::volumes::plan::ended;
 use crate::model::names;
 use crate::model::volume::copies::Place;
 use crate::model::volume::{Admission, NamespaceAdmission, Volume, VolumeStatus, reason};
@@ -221,17 +220,8 @@ impl<S: Store, H: CopyHost> Copies<S, H> {
     ) -> Result<(), Failure> {
         if let Some(incoming) = volume.and_then(Volume::as_incoming) {
             let stale = &self.reconciler.stale_mounts;
+            stale.recall(&incoming, &copy.dataset);
             if stale.cause(&incoming).is_some() {
-                return Ok(());
-            }
-            // An earlier agent may have found the loss. The namespace of readers can be in the record without one.
-            if !admissions.iter().all(is_for_readers)
-                && ended::revived(&incoming, &copy.dataset) == incoming.admissions()
-            {
-                stale.add(
-                    &incoming,
-                    &format!("{} has lost writes during its move", copy.name),
-                );
                 return Ok(());
             }
         }

@@ -20,7 +20,7 @@ use crate::agent::reconcile::operation;
 use crate::agent::reconcile::steps::{VolumeAct, VolumeStep};
 use crate::agent::volumes::status;
 use crate::model::share::Share;
-use crate::model::volume::{Admission, Volume};
+use crate::model::volume::{Admission, NamespaceAdmission, Volume};
 
 /// The entries for the admissions that a change of the volume's status has ended.
 pub fn by_status(before: &Volume, after: &Volume) -> Vec<String> {
@@ -60,13 +60,16 @@ pub fn exports_any(act: &NfsAct, admissions: &[Admission]) -> bool {
     matches!(act, NfsAct::Export(wanted) if has(&wanted.share))
 }
 
-/// Whether a writer's pending admission reuses the namespace of an admission that has ended. The pool can hand out an ID twice if its
+/// Whether a pending admission reuses the namespace of an admission that has ended. The pool can hand out an ID twice if its
 /// counter was destroyed while an imported zvol kept its record.
-pub fn is_reused(seen: &ObservedVolume) -> bool {
+pub fn is_reused(volume: &Volume, seen: &ObservedVolume) -> bool {
     let dataset = seen.storage.as_ref().and_then(|s| s.dataset.as_ref());
     let record = dataset.and_then(|dataset| dataset.property(ENDED));
-    let mut writers = seen.export.pending.iter().filter(|a| !is_for_readers(a));
-    record.is_some_and(|record| writers.any(|a| record.contains(&digest(&a.target_nqn, a.nsid))))
+    let joins_readers = |new: &NamespaceAdmission| {
+        is_for_readers(new) && volume.namespaces().iter().any(|old| old.nsid == new.nsid)
+    };
+    let mut new = seen.export.pending.iter().filter(|a| !joins_readers(a));
+    record.is_some_and(|record| new.any(|a| record.contains(&digest(&a.target_nqn, a.nsid))))
 }
 
 /// The namespaces that must not be exported again. Read-only namespaces are exempt, because they reject writes.

@@ -9,7 +9,7 @@ use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::{Outage, health, start_writers, volume_of};
-use crate::fleet::{Fleet, SOON, retry_while_busy};
+use crate::fleet::{Fleet, SOON, TestVolume, retry_while_busy};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -59,6 +59,55 @@ fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
         volume.unmount_and_detach("node0");
         volume.delete();
     }
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_14_a_rollback_ends_the_mount_of_a_reader_although_the_agent_dies_meanwhile() {
+    let mut fleet = Fleet::fresh();
+    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+    fleet.storage.stop().unwrap();
+    let holds = [("ZVOLT_HOLD_IN", "/run/holds")];
+    fleet.storage.start_with(&holds).unwrap();
+    fleet.controller = fleet.storage.csi().unwrap();
+    let case = Case::new(RAW, "", "pooled");
+    let volume = fleet.create(&Wanted::named("pvc-read").fs(RAW));
+    let (zvol, device) = ("tank/csi/block/pvc-read", volume.target());
+    storage.ok(&format!("zfs snapshot {zvol}@empty")).unwrap();
+    volume.attach_and_mount("node0");
+    node.ok(&format!("echo newer | dd of={device} conv=fsync"))
+        .unwrap();
+    volume.unmount_and_detach("node0");
+    let context = volume.attach_read_only("node0").unwrap();
+    let mount = |volume: &TestVolume<'_>| {
+        volume.stage("node0", &context).unwrap();
+        volume.publish("node0", &context, true).unwrap();
+    };
+    mount(&volume);
+    let read = format!("dd if={device} bs=4k count=1 iflag=direct status=none | tr -d '\\0'");
+    let read = format!("set -o pipefail; {read}");
+    assert_eq!(node.ok(&read).unwrap(), "newer\n");
+
+    let hold = "/run/holds/pvc-read@nvmet.remove-namespace";
+    storage
+        .ok(&format!(
+            "mkdir -p /run/holds && touch {hold} && zfs rollback {zvol}@empty && zfs destroy {zvol}@empty"
+        ))
+        .unwrap();
+    SOON.until_ok(storage, &format!("[ -e {hold}.held ] && zpool sync"));
+    fleet.storage.kill().unwrap();
+    storage.ok("rm -r /run/holds").unwrap();
+    fleet.start_storage();
+    wait_for_loss(storage, "pvc-read", "has lost writes");
+    assert_ne!(node.run(&read).unwrap().status, 0, "the old mount goes on");
+
+    let volume = volume_of(&fleet, case, "pvc-read");
+    volume.unpublish("node0").unwrap();
+    retry_while_busy(|| volume.unstage("node0"));
+    mount(&volume);
+    assert_eq!(node.ok(&read).unwrap(), "");
+    volume.unmount_and_detach("node0");
+    volume.delete();
     fleet.assert_clean();
 }
 
