@@ -98,8 +98,12 @@ fn rule_14_a_rollback_ends_the_mount_of_a_reader_although_the_agent_dies_meanwhi
     fleet.storage.kill().unwrap();
     storage.ok("rm -r /run/holds").unwrap();
     fleet.start_storage();
-    wait_for_loss(storage, "pvc-read", "has lost writes");
+    SOON.until_ok(
+        storage,
+        "ls /sys/kernel/config/nvmet/subsystems/*/namespaces/*/enable",
+    );
     assert_ne!(node.run(&read).unwrap().status, 0, "the old mount goes on");
+    wait_for_loss(storage, "pvc-read", "has lost writes");
 
     let volume = volume_of(&fleet, case, "pvc-read");
     volume.unpublish("node0").unwrap();
