@@ -117,8 +117,10 @@ fn a_node_with_many_hosts_runs_discovery_only_where_it_has_a_subsystem() {
     };
     WAIT.until("discovery runs", || sockets() == 1);
 
+    // With one of storage0's addresses, they would get its logins.
+    let address6 = fleet.vm("storage0").ipv6();
     vm.ok(&format!(
-        "cd {TICKETS}; for n in 1 2 3 4; do sed \"s/storage0/other$n/; s/{address}/127.0.0.1/\" storage0 > other$n; done"
+        "cd {TICKETS}; for n in 1 2 3 4; do sed \"s/storage0/other$n/; s/{address}/127.0.0.1/; s/{address6}/::1/\" storage0 > other$n; done"
     ))
     .unwrap();
     WAIT.until("discovery has ended", || sockets() == 0);
