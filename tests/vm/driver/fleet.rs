@@ -60,8 +60,12 @@ impl Fleet {
         // The nodes come first: a controller whose subsystem is gone would try to reconnect.
         all_at_once(&all[..2], |node| disconnect_pooled(node.vm()).unwrap());
         storage.vm().ok(REMOVE_EMPTY_SUBSYSTEMS).unwrap();
+        // A node's driver keeps adding paths through the portals of a host that has had multipath.
+        let had_multipath = storage.vm().ok("pgrep -f 'zvolt .*--multi[p]ath'").is_ok();
         let is_usable = all_at_once(&all, |member| {
-            member.is_running_as_configured().unwrap() && leftovers(member.vm()).unwrap().is_empty()
+            !had_multipath
+                && member.is_running_as_configured().unwrap()
+                && leftovers(member.vm()).unwrap().is_empty()
         });
         let members = all.into_iter().zip(is_usable);
         let unusable: Vec<_> = members
