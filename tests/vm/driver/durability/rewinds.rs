@@ -88,6 +88,8 @@ fn rule_14_a_rollback_ends_the_mount_of_a_reader_although_the_agent_dies_meanwhi
     let read = format!("set -o pipefail; {read}");
     assert_eq!(node.ok(&read).unwrap(), "newer\n");
 
+    // A node that sees its namespace go drops the disk by itself.
+    node.cut_network().unwrap();
     let hold = "/run/holds/pvc-read@nvmet.remove-namespace";
     storage
         .ok(&format!(
@@ -102,6 +104,7 @@ fn rule_14_a_rollback_ends_the_mount_of_a_reader_although_the_agent_dies_meanwhi
         storage,
         "ls /sys/kernel/config/nvmet/subsystems/*/namespaces/*/enable",
     );
+    node.restore_network().unwrap();
     assert_ne!(node.run(&read).unwrap().status, 0, "the old mount goes on");
     wait_for_loss(storage, "pvc-read", "has lost writes");
 
