@@ -1,15 +1,17 @@
 //! A mount never goes on with a volume that has gone back to an older state.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use zvolt_bench::job::RAW;
 use zvolt_lab::Vm;
 use zvolt_lab::durability::{Case, FailingReplay, Writer};
+use zvolt_lab::earlier::{EarlierDriver, runs_on};
 use zvolt_lab::fleet::{STORE, scrub};
 use zvolt_lab::orchestrator::{SHARED, Wanted};
 
 use super::{Outage, health, start_writers, volume_of};
-use crate::fleet::{Fleet, SOON, TestVolume, retry_while_busy};
+use crate::fleet::{Fleet, SOON, TestVolume, lab, retry_while_busy};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -62,60 +64,116 @@ fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
     fleet.assert_clean();
 }
 
+/// A raw volume on node0 that was written to and then rolled back. The agent died when it had removed the namespace, before it told the store.
+struct RolledBack {
+    fleet: Fleet,
+    context: HashMap<String, String>,
+    is_read_only: bool,
+}
+
+impl RolledBack {
+    const ID: &str = "pvc-rolled-back";
+
+    fn new(is_read_only: bool) -> Self {
+        let mut fleet = Fleet::fresh();
+        let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
+        fleet.storage.stop().unwrap();
+        let holds = [("ZVOLT_HOLD_IN", "/run/holds")];
+        fleet.storage.start_with(&holds).unwrap();
+        fleet.controller = fleet.storage.csi().unwrap();
+        let volume = fleet.create(&Wanted::named(Self::ID).fs(RAW));
+        let snapshot = format!("tank/csi/block/{}@empty", Self::ID);
+        storage.ok(&format!("zfs snapshot {snapshot}")).unwrap();
+        volume.attach_and_mount("node0");
+        let write = format!("echo newer | dd of={} conv=fsync", volume.target());
+        node.ok(&write).unwrap();
+        volume.unmount_and_detach("node0");
+        let context = match is_read_only {
+            true => volume.attach_read_only("node0"),
+            false => volume.attach("node0"),
+        };
+        let this = Self {
+            context: context.unwrap(),
+            fleet,
+            is_read_only,
+        };
+        this.mount();
+        assert_eq!(this.read().unwrap(), "newer\n");
+
+        // A node that sees its namespace go drops the disk by itself.
+        node.cut_network().unwrap();
+        let hold = format!("/run/holds/{}@nvmet.remove-namespace", Self::ID);
+        let rollback = format!(
+            "mkdir -p /run/holds && touch {hold} && zfs rollback {snapshot} && zfs destroy {snapshot}"
+        );
+        storage.ok(&rollback).unwrap();
+        SOON.until_ok(storage, &format!("[ -e {hold}.held ] && zpool sync"));
+        this.fleet.storage.kill().unwrap();
+        storage.ok("rm -r /run/holds").unwrap();
+        this
+    }
+
+    fn volume(&self) -> TestVolume<'_> {
+        volume_of(&self.fleet, Case::new(RAW, "", "pooled"), Self::ID)
+    }
+
+    fn mount(&self) {
+        let volume = self.volume();
+        volume.stage("node0", &self.context).unwrap();
+        volume
+            .publish("node0", &self.context, self.is_read_only)
+            .unwrap();
+    }
+
+    /// The text at the beginning of the device, past the node's cache.
+    fn read(&self) -> anyhow::Result<String> {
+        let device = self.volume().target();
+        self.fleet.vm("node0").ok(&format!(
+            "set -o pipefail; dd if={device} bs=4k count=1 iflag=direct status=none | tr -d '\\0'"
+        ))
+    }
+
+    /// Starts the next agent. The old mount must fail, and a new one must have the older data.
+    fn assert_next_agent_ends_the_mount(&mut self) {
+        self.fleet.start_storage();
+        let is_exported = "ls /sys/kernel/config/nvmet/subsystems/*/namespaces/*/enable";
+        SOON.until_ok(self.fleet.vm("storage0"), is_exported);
+        self.fleet.vm("node0").restore_network().unwrap();
+        assert!(self.read().is_err(), "the old mount goes on");
+        self.volume().unpublish("node0").unwrap();
+        retry_while_busy(|| self.volume().unstage("node0"));
+        self.mount();
+        assert_eq!(self.read().unwrap(), "");
+    }
+
+    fn delete(self) {
+        self.volume().unmount_and_detach("node0");
+        self.volume().delete();
+        self.fleet.assert_clean();
+    }
+}
+
 #[test]
 fn rule_14_a_rollback_ends_the_mount_of_a_reader_although_the_agent_dies_meanwhile() {
-    let mut fleet = Fleet::fresh();
-    let (storage, node) = (fleet.vm("storage0"), fleet.vm("node0"));
-    fleet.storage.stop().unwrap();
-    let holds = [("ZVOLT_HOLD_IN", "/run/holds")];
-    fleet.storage.start_with(&holds).unwrap();
-    fleet.controller = fleet.storage.csi().unwrap();
-    let case = Case::new(RAW, "", "pooled");
-    let volume = fleet.create(&Wanted::named("pvc-read").fs(RAW));
-    let (zvol, device) = ("tank/csi/block/pvc-read", volume.target());
-    storage.ok(&format!("zfs snapshot {zvol}@empty")).unwrap();
-    volume.attach_and_mount("node0");
-    node.ok(&format!("echo newer | dd of={device} conv=fsync"))
-        .unwrap();
-    volume.unmount_and_detach("node0");
-    let context = volume.attach_read_only("node0").unwrap();
-    let mount = |volume: &TestVolume<'_>| {
-        volume.stage("node0", &context).unwrap();
-        volume.publish("node0", &context, true).unwrap();
-    };
-    mount(&volume);
-    let read = format!("dd if={device} bs=4k count=1 iflag=direct status=none | tr -d '\\0'");
-    let read = format!("set -o pipefail; {read}");
-    assert_eq!(node.ok(&read).unwrap(), "newer\n");
+    let mut scene = RolledBack::new(true);
+    scene.assert_next_agent_ends_the_mount();
+    wait_for_loss(lab().vm("storage0"), RolledBack::ID, "has lost writes");
+    scene.delete();
+}
 
-    // A node that sees its namespace go drops the disk by itself.
-    node.cut_network().unwrap();
-    let hold = "/run/holds/pvc-read@nvmet.remove-namespace";
-    storage
-        .ok(&format!(
-            "mkdir -p /run/holds && touch {hold} && zfs rollback {zvol}@empty && zfs destroy {zvol}@empty"
-        ))
-        .unwrap();
-    SOON.until_ok(storage, &format!("[ -e {hold}.held ] && zpool sync"));
-    fleet.storage.kill().unwrap();
-    storage.ok("rm -r /run/holds").unwrap();
-    fleet.start_storage();
-    SOON.until_ok(
-        storage,
-        "ls /sys/kernel/config/nvmet/subsystems/*/namespaces/*/enable",
-    );
-    node.restore_network().unwrap();
-    assert_ne!(node.run(&read).unwrap().status, 0, "the old mount goes on");
-    wait_for_loss(storage, "pvc-read", "has lost writes");
-
-    let volume = volume_of(&fleet, case, "pvc-read");
-    volume.unpublish("node0").unwrap();
-    retry_while_busy(|| volume.unstage("node0"));
-    mount(&volume);
-    assert_eq!(node.ok(&read).unwrap(), "");
-    volume.unmount_and_detach("node0");
-    volume.delete();
-    fleet.assert_clean();
+#[test]
+fn slow_upgrade_an_older_agent_ends_a_writers_mount_by_the_record_of_a_rollback() {
+    let mut scene = RolledBack::new(false);
+    let earlier = EarlierDriver::install(lab(), "ab42570").unwrap();
+    scene.assert_next_agent_ends_the_mount();
+    assert!(runs_on(lab().vm("storage0")).unwrap());
+    drop(earlier);
+    scene.fleet.storage.stop().unwrap();
+    scene.fleet.start_storage();
+    // This makes the agent read the record, which must not match the new mount.
+    scene.volume().expand(2 << 30).unwrap();
+    assert_eq!(scene.read().unwrap(), "");
+    scene.delete();
 }
 
 #[test]
