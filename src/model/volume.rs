@@ -12,7 +12,7 @@ use super::earlier_formats;
 use super::healing::{MountFault, Restarts};
 use super::names::{self, Identity};
 pub use super::object::{Condition, Metadata};
-use super::object::{Object, object_parts};
+use super::object::{Object, Verdict, object_parts, set_condition};
 use super::workload::PodRef;
 use super::write_cache::{self, CacheMode};
 
@@ -248,6 +248,23 @@ pub struct VolumeStatus {
     /// What the agent has found on a raw volume, in answer to `spec.wantsFilesystem`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub probe: Option<Box<conversion::Probe>>,
+}
+
+impl VolumeStatus {
+    /// Sets the condition that says that the volume has lost writes.
+    pub fn set_writes_lost(&mut self, message: &str, generation: i64, now: &str) {
+        let kind = write_cache::LOST_CONDITION;
+        // Replace the condition, so that its timestamp is that of the latest loss. Failover restarts the pods that are older than this.
+        self.conditions
+            .retain(|c| c.kind != kind && c.kind != write_cache::STALE_CONDITION);
+        let verdict = Verdict {
+            kind,
+            status: "True",
+            reason: reason::WRITE_CACHE_LOST,
+            message,
+        };
+        set_condition(&mut self.conditions, verdict, generation, now);
+    }
 }
 
 impl Object for Volume {

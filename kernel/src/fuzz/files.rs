@@ -260,7 +260,7 @@ pub fn procfs(data: &[u8]) {
         write(proc, "spl/kstat/zfs/tank/txgs", data);
         zfs::unwritten_group(proc, "tank");
         write(proc, "spl/kstat/zfs/dbgmsg", data);
-        zfs::was_rewound_since_set(proc, "tank/csi", "my:count");
+        zfs::rewinds_since_set(proc, "tank/csi", "my:count");
         write(proc, "spl/kstat/zfs/tank/objset-0x36", data);
         zfs::active_datasets(proc);
         write(proc, "diskstats", data);

@@ -1,8 +1,9 @@
 //! Listens for the kernel's pool events, the same ones that zed and `zpool events` read.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::sync::mpsc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
 use nix::sys::signal::SigSet;
 
@@ -34,10 +35,31 @@ pub enum PoolEvent {
         /// The property's name.
         property: String,
     },
-    /// This dataset was rolled back to a snapshot.
+    /// This dataset was rolled back to a snapshot, or another process has received a stream into it.
     RolledBack(String),
     /// A pool has got a checkpoint.
     Checkpoint,
+    /// The kernel has dropped events, because more than `zfs_zevent_len_max` were waiting.
+    Missed,
+}
+
+/// The snapshots that this process is receiving, or whose event is still to come.
+#[derive(Debug, Default)]
+pub(super) struct OwnReceives(Mutex<HashSet<String>>);
+
+impl OwnReceives {
+    pub(super) fn add(&self, snapshot: &str) {
+        self.lock().insert(snapshot.to_owned());
+    }
+
+    /// Returns whether the snapshot was among them.
+    pub(super) fn remove(&self, snapshot: &str) -> bool {
+        self.lock().remove(snapshot)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl PoolEvent {
@@ -69,9 +91,9 @@ impl Zfs {
         &self,
         on_event: impl FnMut(Result<PoolEvent, Error>) -> bool + Send + 'static,
     ) -> Result<(), Error> {
-        let libraries = self.libraries;
+        let (libraries, own_receives) = (self.libraries, self.own_receives.clone());
         let (ready, started) = mpsc::sync_channel(1);
-        let listen = move || match Listener::start(libraries) {
+        let listen = move || match Listener::start(libraries, own_receives) {
             Ok(listener) => {
                 drop(ready.send(Ok(())));
                 listener.listen(on_event);
@@ -92,10 +114,11 @@ impl Zfs {
 struct Listener {
     handle: Handle,
     device: File,
+    own_receives: Arc<OwnReceives>,
 }
 
 impl Listener {
-    fn start(libraries: &'static Libraries) -> Result<Self, Error> {
+    fn start(libraries: &'static Libraries, own_receives: Arc<OwnReceives>) -> Result<Self, Error> {
         let handle = new_handle(libraries)?;
         let device = File::options()
             .read(true)
@@ -109,16 +132,32 @@ impl Listener {
         handle
             .skip_events(device.as_fd())
             .map_err(|failure| failed("zpool_events_seek", failure))?;
-        Ok(Self { handle, device })
+        Ok(Self {
+            handle,
+            device,
+            own_receives,
+        })
     }
 
     fn listen(self, mut on_event: impl FnMut(Result<PoolEvent, Error>) -> bool) {
-        let mut failures = 0;
+        let (mut failures, mut next_id) = (0, None);
         loop {
-            match self.next() {
-                Ok(event) => {
+            match self.handle.next_event(self.device.as_fd()) {
+                Ok((event, has_dropped)) => {
                     failures = 0;
-                    if event.is_some_and(|event| !on_event(Ok(event))) {
+                    // The kernel also counts the reports of a failing disk that exceed its rate limit, but those leave no gap.
+                    let id = event
+                        .as_ref()
+                        .and_then(|event| event.as_ref().number("eid"));
+                    let has_missed = has_dropped && id != next_id;
+                    next_id = id.map(|id| id + 1).or(next_id);
+                    let event =
+                        event.and_then(|event| self.parse(|name| event.as_ref().text(name)));
+                    let mut events = has_missed
+                        .then_some(PoolEvent::Missed)
+                        .into_iter()
+                        .chain(event);
+                    if !events.all(|event| on_event(Ok(event))) {
                         return;
                     }
                 }
@@ -131,16 +170,15 @@ impl Listener {
         }
     }
 
-    fn next(&self) -> Result<Option<PoolEvent>, Failure> {
-        let event = self.handle.next_event(self.device.as_fd())?;
-        let text = |name: &str| event.as_ref()?.as_ref().text(name);
+    /// `text` gives a field of the event by its name.
+    fn parse(&self, text: impl Fn(&str) -> Option<String>) -> Option<PoolEvent> {
         // The history has the value as a number, and 1 is `ZFS_SYNC_ALWAYS` (`dsl_prop_set_sync_impl`).
         if let Some(change) = text("history_internal_str")
             && let Some(value) = change.strip_prefix("sync=")
             && (value != "1" || text("history_internal_name").as_deref() != Some("set"))
             && let Some(dataset) = text("history_dsname")
         {
-            return Ok(Some(PoolEvent::SyncRelaxed(dataset)));
+            return Some(PoolEvent::SyncRelaxed(dataset));
         }
         let operation = text("history_internal_name").unwrap_or_default();
         if operation == "set"
@@ -150,10 +188,24 @@ impl Listener {
             && let Some(dataset) = text("history_dsname").filter(|name| !name.contains('@'))
         {
             let property = property.to_owned();
-            return Ok(Some(PoolEvent::UserPropertySet { dataset, property }));
+            return Some(PoolEvent::UserPropertySet { dataset, property });
         }
         if operation == "spa checkpoint" {
-            return Ok(Some(PoolEvent::Checkpoint));
+            return Some(PoolEvent::Checkpoint);
+        }
+        // A stream for a dataset that exists goes into a temporary clone (`dmu_recv_end_sync`).
+        if operation == "finish receiving"
+            && let Some(name) = text("history_dsname")
+            && let Some(detail) = text("history_internal_str")
+        {
+            let existing = name.strip_suffix("/%recv");
+            let snapshot = detail.trim_start_matches("snap=");
+            let snapshot = format!("{}@{snapshot}", existing.unwrap_or(&name));
+            if !self.own_receives.remove(&snapshot)
+                && let Some(dataset) = existing
+            {
+                return Some(PoolEvent::RolledBack(dataset.to_owned()));
+            }
         }
         if matches!(&*operation, "destroy" | "rename" | "clone swap")
             && let Some(name) = text("history_dsname").filter(|name| !name.contains('@'))
@@ -161,12 +213,12 @@ impl Listener {
             // A rollback swaps the dataset with a temporary clone, and then destroys that. Both events name the clone
             // (`dsl_dataset_rollback_sync`).
             let (dataset, clone) = name.split_once("/%").unwrap_or((&name, ""));
-            return Ok(Some(match (&*operation, clone) {
+            return Some(match (&*operation, clone) {
                 ("clone swap", "rollback") => PoolEvent::RolledBack(dataset.to_owned()),
                 _ => PoolEvent::ContentLost(dataset.to_owned()),
-            }));
+            });
         }
-        Ok(text("class").and_then(|class| PoolEvent::of(&class)))
+        text("class").and_then(|class| PoolEvent::of(&class))
     }
 }
 

@@ -52,6 +52,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 
 use crate::error::SysError;
+use event::OwnReceives;
 use ffi::Libraries;
 use ffi::handle::Handle;
 use worker::{Lane, ThreadHandle, Workers};
@@ -70,7 +71,7 @@ pub use keys::{Encryption, KeyUser, WrappingKey};
 pub use pool::{Pool, PoolState, SUSPENDED, Vdev, imported_state, suspended_pools};
 pub use progress::{ZvolThreads, unwritten_group};
 pub use records::{Record, Records, ZVOL_DATA};
-pub use rewinds::was_rewound_since_set;
+pub use rewinds::{Rewinds, rewinds_since_set};
 pub use snapshot::{Destroy, Snapshot, SnapshotAndClones};
 pub use stream::ResumePoint;
 
@@ -218,6 +219,7 @@ pub struct Zfs {
     libraries: &'static Libraries,
     workers: Arc<Workers<Handle>>,
     deadline: Option<Instant>,
+    own_receives: Arc<OwnReceives>,
 }
 
 impl Zfs {
@@ -241,6 +243,7 @@ impl Zfs {
             libraries,
             workers: Arc::new(Workers::new(move || new_handle(libraries))),
             deadline: None,
+            own_receives: Arc::default(),
         })
     }
 
@@ -250,6 +253,7 @@ impl Zfs {
             libraries: self.libraries,
             workers: self.workers.clone(),
             deadline: Some(deadline),
+            own_receives: self.own_receives.clone(),
         }
     }
 

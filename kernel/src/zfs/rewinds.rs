@@ -1,20 +1,30 @@
-//! Finds imports that have discarded a pool's newest transaction groups (`zpool import -F` or `-T`).
+//! Finds imports that have discarded a pool's newest transaction groups (`zpool import -F` or `-T`), and rollbacks of its datasets.
 //!
-//! The pool keeps no trace of that. But ZFS' debug log does, until a reboot or 4 MiB of newer messages. The messages are those of
+//! No property shows that. But ZFS' debug log does, until a reboot or 4 MiB of newer messages. The messages are those of
 //! `spa_import`, `spa_load_retry`, `spa_load_impl` and `spa_history_log_sync`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
-/// Whether this kernel has rewound the pool of a dataset since a property of that dataset was last set. False if the log cannot be read.
-pub fn was_rewound_since_set(proc: &Path, dataset: &str, property: &str) -> bool {
+/// What has gone back to an older state in a pool.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rewinds {
+    /// Whether the whole pool has.
+    pub of_pool: bool,
+    /// The datasets that were rolled back to a snapshot.
+    pub of_datasets: BTreeSet<String>,
+}
+
+/// What this kernel has taken back in the pool of a dataset since a property of that dataset was last set. Nothing if the log cannot be read.
+pub fn rewinds_since_set(proc: &Path, dataset: &str, property: &str) -> Rewinds {
     let read = || {
         let log = File::open(proc.join("spl/kstat/zfs/dbgmsg"))?;
         search(BufReader::new(log), dataset, property)
     };
     // A read fails if ZFS drops the messages that are being read.
-    read().or_else(|_| read()).unwrap_or(false)
+    read().or_else(|_| read()).unwrap_or_default()
 }
 
 /// What is known of the pool's last import.
@@ -28,11 +38,11 @@ struct Import {
     has_written: bool,
 }
 
-fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<bool> {
+fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<Rewinds> {
     let pool = dataset.split('/').next().unwrap_or(dataset);
     let of_pool = format!("spa_load({pool},");
     let mut import = Import::default();
-    let mut was_rewound = false;
+    let mut found = Rewinds::default();
     for line in log.split(b'\n') {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
@@ -57,16 +67,25 @@ fn search(log: impl BufRead, dataset: &str, property: &str) -> io::Result<bool> 
             ["txg", _, "set", name, _, _, change]
                 if name == dataset && change.split('=').next() == Some(property) =>
             {
-                was_rewound = false
+                found = Rewinds::default()
+            }
+            // A rollback swaps the dataset with a temporary clone. A name can have spaces, but no `%` of its own.
+            ["txg", _, "clone", "swap", ..] => {
+                let clone = message.splitn(5, ' ').nth(4).unwrap_or_default();
+                if let Some((name, _)) = clone.split_once("/%rollback ")
+                    && name.split('/').next() == Some(pool)
+                {
+                    found.of_datasets.insert(name.to_owned());
+                }
             }
             _ => {}
         }
         if import.takes_older_state && import.is_loaded && import.has_written {
-            was_rewound = true;
+            found.of_pool = true;
             import = Import::default();
         }
     }
-    Ok(was_rewound)
+    Ok(found)
 }
 
 #[cfg(test)]
@@ -83,6 +102,10 @@ mod tests {
     const SET: &str = "txg 95 set tank/csi (id 54) my:count=7";
 
     fn finds(dataset: &str, messages: &[&str]) -> bool {
+        rewinds(dataset, messages).of_pool
+    }
+
+    fn rewinds(dataset: &str, messages: &[&str]) -> Rewinds {
         let lines = messages
             .iter()
             .map(|message| format!("1798800000   ffff8e0 spa.c:1:f(): {message}\n"));
@@ -96,6 +119,20 @@ mod tests {
         assert!(finds("tank/other", &[TO_GROUP, LOADED, OPEN, SET]));
         assert!(!finds("tank/csi", &[TO_GROUP, LOADED, OPEN, SET]));
         assert!(!finds("tank2/csi", &[TO_GROUP, LOADED, OPEN]));
+    }
+
+    #[test]
+    fn a_rollback_counts_until_the_property_is_set() {
+        let messages = [
+            "txg 94 clone swap tank/answered/%rollback (id 60) parent=answered",
+            SET,
+            "txg 96 clone swap tank/my disk/%rollback (id 61) parent=my disk",
+            "txg 97 clone swap tank/received/%recv (id 62) parent=received",
+            "txg 98 clone swap tank2/other/%rollback (id 63) parent=other",
+        ];
+        let found = rewinds("tank/csi", &messages);
+        assert_eq!(Vec::from_iter(found.of_datasets), ["tank/my disk"]);
+        assert!(!found.of_pool);
     }
 
     #[test]

@@ -126,9 +126,11 @@ impl Zfs {
             ErrorKind::UnexpectedEof => error::truncated(snapshot),
             _ => SysError::io("read", snapshot.as_ref(), &e).into(),
         })?;
+        self.own_receives.add(snapshot);
         let Err(code) = self.libraries.receive(&name, &begin, stream)? else {
             return Ok(());
         };
+        self.own_receives.remove(snapshot);
         let diverged = |detail| Error::diverged(dataset, detail);
         Err(match code {
             libc::ENOENT => self.not_found_or(

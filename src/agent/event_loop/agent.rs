@@ -1,6 +1,6 @@
 //! The agent's entry point: checks the configuration, builds the event loop, and runs it until it is asked to stop.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -295,6 +295,7 @@ impl<S: Store, H: Host> Agent<S, H> {
             collected_pools: CollectedPools::default(),
             port_holds: PortHolds::default(),
             next_key_try: None,
+            rechecked_pools: HashSet::new(),
             sampler: None,
             await_pools: self.config.await_pools,
             parallel,

@@ -16,6 +16,7 @@ mod report_schedule;
 mod start;
 mod tracker;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use self::port_hold::{PortHold, PortHolds};
 use self::queue::Queue;
 use self::report_schedule::ReportSchedule;
 use crate::agent::host::Host;
+use crate::agent::host::dataset::pool_of;
 use crate::agent::host::machine::HostEvent;
 use crate::agent::host::port_group::{PortGroup, PortKind};
 use crate::agent::reconcile::error::{Error, ReconcileError};
@@ -77,6 +79,8 @@ struct AgentLoop<S, H> {
     port_holds: PortHolds,
     /// When to retry the volumes whose key is missing.
     next_key_try: Option<Instant>,
+    /// The pools whose datasets were read since this agent has started, or has last missed events.
+    rechecked_pools: HashSet<String>,
     /// Samples the nodes' connections; `None` unless connection reporting is enabled.
     sampler: Option<Sampler>,
     /// How long start-up holds the ports for volumes that it cannot export yet, if other volumes wait for these ports.
@@ -184,10 +188,26 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 self.reconciler.trash.add_candidate(dataset);
                 self.report_within(report_schedule::PERIOD);
             }
-            HostEvent::SyncRelaxed(dataset) => self.recheck(dataset, Reconciler::note_sync_relaxed),
-            HostEvent::RolledBack(dataset) => self.recheck(dataset, Reconciler::note_rolled_back),
+            HostEvent::SyncRelaxed(dataset) => {
+                self.recheck(dataset, Reconciler::note_sync_relaxed);
+            }
+            HostEvent::RolledBack(dataset) => {
+                // Any dataset may be imported later, and the next agent must not end its new mounts.
+                self.reconciler
+                    .progress
+                    .request_rise(Some(pool_of(dataset)));
+                if self.recheck(dataset, Reconciler::note_rolled_back) {
+                    self.report_within(report_schedule::SOON);
+                }
+            }
+            // These come in bursts, so the work waits for the report.
+            HostEvent::Missed => {
+                self.rechecked_pools.clear();
+                self.reconciler.progress.request_check();
+                self.report_within(report_schedule::SOON);
+            }
             HostEvent::Checkpoint => {
-                self.reconciler.progress.request_rise();
+                self.reconciler.progress.request_rise(None);
                 self.report_within(report_schedule::SOON);
             }
             // A report reads all pools, and would delay the connect of a node that has just got its keys.
@@ -232,8 +252,9 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
         }
     }
 
-    /// Notes a change that somebody has made to a dataset, and reconciles its volume.
-    fn recheck(&mut self, dataset: &str, note: fn(&Reconciler<S, H>, &Volume)) {
+    /// Notes a change that somebody has made to a dataset, and reconciles its volume. Returns whether it has one.
+    fn recheck(&mut self, dataset: &str, note: fn(&Reconciler<S, H>, &Volume)) -> bool {
+        self.report_within(report_schedule::PERIOD);
         let own_name = dataset.rsplit('/').next().unwrap_or_default();
         let name = names::import_handle(dataset).unwrap_or_else(|| own_name.to_owned());
         if let Some(volume) = self.volumes.latest(&name)
@@ -244,8 +265,32 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
             note(&self.reconciler, volume);
             self.volumes
                 .reconcile_where(|volume| volume.metadata.name == name);
+            return true;
         }
-        self.report_within(report_schedule::PERIOD);
+        false
+    }
+
+    /// Reads the datasets in use once after each gap in the events, because `sync` may have changed. A pool that hangs is left for later.
+    fn recheck_pools(&mut self, usable: &[String]) {
+        let new = Vec::from_iter(
+            usable
+                .iter()
+                .filter(|pool| self.rechecked_pools.insert((*pool).clone())),
+        );
+        if new.is_empty() {
+            return;
+        }
+        let reconciler = &self.reconciler;
+        let is_in_use = |volume: &Volume| {
+            volume.spec.owner_node == reconciler.site.node
+                && new.contains(&&volume.spec.pool)
+                && volume.is_zvol()
+                && !volume.status.published_initiators.is_empty()
+        };
+        for volume in self.volumes.all().filter(|volume| is_in_use(volume)) {
+            reconciler.note_sync_relaxed(volume);
+        }
+        self.volumes.reconcile_where(is_in_use);
     }
 
     /// Handles the side effects of one object's reconcile.
@@ -313,6 +358,7 @@ impl<S: Store, H: Host> AgentLoop<S, H> {
                 return;
             }
         };
+        self.recheck_pools(&usable);
         if self.reconciler.trash.begin_round(&usable) {
             let reconciler = self.reconciler.clone();
             let pools = usable.clone();

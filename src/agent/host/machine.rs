@@ -25,10 +25,12 @@ pub enum HostEvent {
     SetAside(String),
     /// The property `sync` of this dataset may no longer be `always`.
     SyncRelaxed(String),
-    /// This dataset was rolled back to a snapshot.
+    /// This dataset was rolled back to a snapshot, or another program has received a stream into it.
     RolledBack(String),
     /// A pool has got a checkpoint, to which it can be rewound.
     Checkpoint,
+    /// ZFS has dropped some of its events.
+    Missed,
     /// The counter of a pool's progress has risen.
     Progress,
     /// The NFS server, or a mount that it serves, needs to be repaired by a reconcile.

@@ -11,6 +11,7 @@ pub(crate) mod operation;
 pub(crate) mod pass;
 mod pool_gates;
 pub(crate) mod progress;
+mod rollbacks;
 pub(crate) mod running_operation;
 mod scans;
 mod snapshot_moves;

@@ -16,7 +16,7 @@ use crate::agent::host::locks::PoolLocks;
 use crate::model::storage_node::{PoolProgress, PoolStatus};
 use crate::model::volume::Volume;
 use crate::ops::{Locked as _, clock, threads};
-use crate::store::{self, Objects as _, Store, stale_mounts};
+use crate::store::{self, Objects as _, Store};
 
 /// The counter rises after so many bytes. That is far more than its own write takes, so an idle pool stays idle.
 const RISE_BYTES: u64 = 64 << 20;
@@ -36,6 +36,8 @@ pub(crate) struct Progress {
 
 #[derive(Debug, Default)]
 struct Known {
+    /// The pool's name at its last check.
+    name: String,
     /// Whether the pool was compared with the store since it was imported.
     is_checked: bool,
     /// The next count is above this one. Neither the pool nor the store is known to have had a higher one.
@@ -78,10 +80,12 @@ impl Progress {
         }
     }
 
-    /// Lets all counters rise with the next report.
-    pub(crate) fn request_rise(&self) {
+    /// Lets the counter of this pool, or of all pools, rise with the next report.
+    pub(crate) fn request_rise(&self, only: Option<&str>) {
         for known in self.pools.locked().values_mut() {
-            known.last_rise = None;
+            if only.is_none_or(|pool| pool == known.name) {
+                known.last_rise = None;
+            }
         }
     }
 
@@ -126,13 +130,21 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         let found = self.host.read_progress(pool)?;
         let highest = stored.count.max(found.unwrap_or_default());
         let highest = highest.saturating_add(JUMP);
-        if let Some(cause) = self.find_loss(pool, found, &stored)? {
+        // Without a counter, an older release may have admitted nodes since.
+        let rewinds = found.map(|_| self.host.rewinds(pool)).unwrap_or_default();
+        if let Some(cause) = self.find_loss(pool, found, &stored, rewinds.of_pool)? {
             tracing::warn!("{cause}: the mounts of its volumes are ended");
             self.declare_pool_stale(pool, guid, &cause)?;
             // This removes the evidence, so it comes last.
             self.host.write_progress(pool, highest)?;
+        } else if self.declare_rolled_back(guid, &rewinds.of_datasets)?
+            && let Err(error) = self.host.write_progress(pool, highest)
+        {
+            // The pool's other volumes must not wait for this.
+            tracing::debug!(%error, pool, "the progress of the pool is written with the next report");
         }
         self.progress.with(guid, |known| {
+            pool.clone_into(&mut known.name);
             known.highest = known.highest.max(highest);
             known.is_checked = true;
         });
@@ -159,8 +171,9 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         pool: &str,
         found: Option<u64>,
         stored: &PoolProgress,
+        was_rewound: bool,
     ) -> Result<Option<String>, Failure> {
-        if found.is_some_and(|count| count < stored.count || self.host.has_rewound(pool)) {
+        if was_rewound || found.is_some_and(|count| count < stored.count) {
             return Ok(Some(format!("pool {pool} has gone back to an older state")));
         }
         // A log device that fails under a running host loses nothing. A jump of the count means that the pool was served since.
@@ -195,12 +208,7 @@ impl<S: Store, H: Host> Reconciler<S, H> {
         self.progress
             .with(guid, |known| known.lowest_namespace_id = lowest);
         for volume in volumes {
-            let declared =
-                self.runtime
-                    .block_on(stale_mounts::declare(self.store.volumes(), volume, cause));
-            if let Some(volume) = declared.map_err(Failure::kernel)? {
-                self.stale_mounts.add(&volume, cause);
-            }
+            self.declare_stale_mounts(volume, cause)?;
         }
         // Nodes may already have written to a volume that is moving here, but only its old host may write its status.
         for volume in incoming {

@@ -5,13 +5,14 @@ use std::sync::Mutex;
 
 use super::Reconciler;
 use crate::agent::host::dataset::Dataset;
+use crate::agent::host::failure::Failure;
 use crate::agent::host::properties::ENDED;
 use crate::agent::host::{Host, ended};
 use crate::model::names;
 use crate::model::volume::{Admission, Volume};
 use crate::model::write_cache::STALE_CONDITION;
 use crate::ops::Locked as _;
-use crate::store::Store;
+use crate::store::{Store, stale_mounts};
 
 /// The stale admissions of each volume, and the cause. An admission never comes back, so an old entry does no harm.
 #[derive(Debug, Default)]
@@ -55,6 +56,15 @@ impl StaleMounts {
 }
 
 impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Notes stale mounts once the store has them.
+    pub(super) fn declare_stale_mounts(&self, volume: Volume, cause: &str) -> Result<(), Failure> {
+        let declare = stale_mounts::declare(self.store.volumes(), volume, cause);
+        if let Some(volume) = self.runtime.block_on(declare).map_err(Failure::kernel)? {
+            self.stale_mounts.add(&volume, cause);
+        }
+        Ok(())
+    }
+
     /// Notes stale mounts, and has the dataset record them. That outlasts this agent, even if the store has not heard of them.
     pub(crate) fn record_stale_mounts(&self, volume: &Volume, cause: &str) {
         self.stale_mounts.add(volume, cause);

@@ -76,7 +76,7 @@ fn rule_14_a_rewind_that_the_counter_misses_is_found_once() {
         let mut agent = published("", AttachMode::Pooled);
         let old = admission(&agent);
         come_back_with(&agent, Some(5), LogDevices::Working);
-        agent.host.continuity.lock().unwrap().has_rewound = true;
+        agent.host.continuity.lock().unwrap().rewinds.of_pool = true;
         let was_killed = start_with_a_kill(&mut agent, acts);
         let new = admission(&agent);
         assert!(new.nsid > old.nsid);
@@ -258,21 +258,70 @@ fn rule_14_the_next_agent_ends_the_mounts_of_a_volume_that_was_rolled_back() {
         with_each_kill(|acts| {
             let mut agent = published_for(read_only);
             let old = admission(&agent);
+            roll_back(&agent);
             agent.reconciler.note_rolled_back(&current(&agent));
-            // A kill before the first act is a rollback while no agent runs.
-            agent.kill_after(acts + 1);
+            agent.kill_after(acts);
             agent.reconcile::<Volume>("v");
             let was_killed = agent.is_dead();
             agent.stop_killing();
-            start_again(&mut agent);
+            start_and_check_the_pool(&mut agent);
             let new = admission(&agent);
             assert_ne!(new.nsid, old.nsid);
             assert_eq!(exported(&agent.host), [new.nsid]);
             // The next agent takes an inaccessible namespace for a fence, and finishes that without asking the pool.
             let is_reported = current(&agent).condition(LOST_CONDITION).is_some();
-            assert_eq!(is_reported, acts > 0, "{acts}");
+            assert_eq!(is_reported, acts != 1, "{acts}");
             was_killed
         });
+    }
+}
+
+/// Leaves what the host knows of a rollback of the volume.
+fn roll_back(agent: &SimAgent) {
+    let mut pool = agent.host.continuity.lock().unwrap();
+    pool.progress = Some(5);
+    pool.rewinds.of_datasets.insert(current(agent).dataset());
+}
+
+/// An agent that finds all exports in place checks the pool with its first report.
+fn start_and_check_the_pool(agent: &mut SimAgent) {
+    start_again(agent);
+    agent.reconciler.check_progress("tank", 77).unwrap();
+    agent.reconcile::<Volume>("v");
+}
+
+#[test]
+fn rule_14_a_rollback_while_no_agent_runs_ends_the_mounts_of_its_volume() {
+    for has_rebooted in [false, true] {
+        let mut agent = published_for(false);
+        let old = admission(&agent);
+        if has_rebooted {
+            agent.host.reboot();
+            let host = agent.host.clone();
+            let check = move || assert!(!exported(&host).contains(&old.nsid));
+            *agent.host.check.lock().unwrap() = Some(Box::new(check));
+        }
+        roll_back(&agent);
+        start_and_check_the_pool(&mut agent);
+        let new = admission(&agent);
+        assert_ne!(new.nsid, old.nsid);
+        assert!(current(&agent).condition(LOST_CONDITION).is_some());
+        start_and_check_the_pool(&mut agent);
+        assert_eq!(admission(&agent), new, "a rollback is found only once");
+    }
+}
+
+#[test]
+fn a_rollback_under_an_older_release_or_of_another_dataset_ends_no_mount() {
+    for (progress, dataset) in [(None, "tank/csi/block/v"), (Some(5), "tank/other/v")] {
+        let mut agent = published_for(false);
+        let old = admission(&agent);
+        let mut pool = agent.host.continuity.lock().unwrap();
+        pool.progress = progress;
+        pool.rewinds.of_datasets.insert(dataset.into());
+        drop(pool);
+        start_and_check_the_pool(&mut agent);
+        assert_eq!(admission(&agent), old);
     }
 }
 

@@ -10,7 +10,6 @@ pub(crate) mod plan;
 mod promotion;
 mod replays;
 pub(crate) mod restore;
-mod rollbacks;
 mod room;
 pub(crate) mod startup_pools;
 pub(crate) mod status;

@@ -102,18 +102,8 @@ pub fn cache_lost(
     let message = format!(
         "{cause}, which was found at {now}: pods that had it then get I/O errors; delete them, so that they start again"
     );
-    set_lost(&mut status, &message, volume, now);
+    status.set_writes_lost(&message, volume.metadata.generation, now);
     status
-}
-
-/// Sets the condition that says that the volume has lost writes.
-pub(super) fn set_lost(status: &mut VolumeStatus, message: &str, volume: &Volume, now: &str) {
-    // Replace the condition, so that its timestamp is that of the latest loss. Failover restarts the pods that are older than this.
-    let conditions = &mut status.conditions;
-    conditions.retain(|c| c.kind != LOST_CONDITION && c.kind != STALE_CONDITION);
-    let verdict = ("True", reason::WRITE_CACHE_LOST, message);
-    let generation = volume.metadata.generation;
-    set(conditions, LOST_CONDITION, verdict, generation, now);
 }
 
 /// The status with these consumers published. `admissions` covers only those that connect over the network.

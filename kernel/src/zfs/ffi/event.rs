@@ -28,11 +28,11 @@ impl Handle {
         self.outcome(code)
     }
 
-    /// Waits for the next event; `None` when the wait ended without one.
+    /// Waits for the next event; `None` when the wait ended without one. Also returns whether the kernel has dropped or suppressed events.
     pub(in crate::zfs) fn next_event(
         &self,
         device: BorrowedFd<'_>,
-    ) -> Result<Option<NvList>, Failure> {
+    ) -> Result<(Option<NvList>, bool), Failure> {
         let (mut list, mut dropped) = (std::ptr::null_mut(), 0);
         // SAFETY: the handle is live, the descriptor is open, both pointers are written to during this call only.
         let code = unsafe {
@@ -46,6 +46,7 @@ impl Handle {
         };
         self.outcome(code)?;
         // SAFETY: the call transfers ownership of the list to us.
-        Ok(unsafe { NvList::from_raw(self.libraries(), list) })
+        let event = unsafe { NvList::from_raw(self.libraries(), list) };
+        Ok((event, dropped != 0))
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::zfs::{self, Vdev};
+use zvolt_kernel::zfs::{self, Rewinds, Vdev};
 
 use super::KernelHost;
 use super::nfs::{RUN, check_clients};
@@ -50,8 +50,8 @@ impl Continuity for KernelHost {
         Ok(())
     }
 
-    fn has_rewound(&self, pool: &str) -> bool {
-        zfs::was_rewound_since_set(
+    fn rewinds(&self, pool: &str) -> Rewinds {
+        zfs::rewinds_since_set(
             Path::new("/proc"),
             &names::container(pool),
             &property_name(PROGRESS),

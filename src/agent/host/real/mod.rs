@@ -95,6 +95,7 @@ fn forward_pool_events(
             }
             Ok(PoolEvent::RolledBack(dataset)) => host_events.send(HostEvent::RolledBack(dataset)),
             Ok(PoolEvent::Checkpoint) => host_events.send(HostEvent::Checkpoint),
+            Ok(PoolEvent::Missed) => host_events.send(HostEvent::Missed),
             Err(error) => {
                 access.note_events_ended();
                 tracing::warn!(

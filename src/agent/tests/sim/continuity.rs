@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use zvolt_kernel::zfs::Rewinds;
+
 use super::SimHost;
 use crate::agent::host::continuity::{Activity, Continuity, FenceRecord, Replayed};
 use crate::agent::host::failure::Failure;
@@ -10,7 +12,7 @@ use crate::agent::host::failure::Failure;
 pub(crate) struct SimContinuity {
     /// The pool's counter. It can be written only if a test has set it, so that the reports of other tests do not change by themselves.
     pub(crate) progress: Option<u64>,
-    pub(crate) has_rewound: bool,
+    pub(crate) rewinds: Rewinds,
     /// The admission that a volume had when the replay of its log failed.
     pub(crate) before_failed_replay: Option<String>,
     pub(crate) activity: Activity,
@@ -31,12 +33,12 @@ impl Continuity for SimHost {
         self.record("write progress".into())?;
         let mut continuity = self.continuity.lock().unwrap();
         continuity.progress = Some(count);
-        continuity.has_rewound = false;
+        continuity.rewinds = Rewinds::default();
         Ok(())
     }
 
-    fn has_rewound(&self, _pool: &str) -> bool {
-        self.continuity.lock().unwrap().has_rewound
+    fn rewinds(&self, _pool: &str) -> Rewinds {
+        self.continuity.lock().unwrap().rewinds.clone()
     }
 
     fn predates_failed_replay(

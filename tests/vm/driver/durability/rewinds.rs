@@ -64,6 +64,114 @@ fn rule_14_a_rollback_ends_the_mounts_of_its_volume() {
     fleet.assert_clean();
 }
 
+/// Writes a block to a raw volume on node0, past its cache.
+fn write_to(volume: &TestVolume<'_>) -> anyhow::Result<String> {
+    let device = volume.target();
+    lab().vm("node0").ok(&format!(
+        "dd if=/dev/zero of={device} bs=4k count=1 oflag=direct conv=fsync"
+    ))
+}
+
+#[test]
+fn rule_14_a_rollback_while_no_agent_runs_ends_only_the_mounts_that_are_older() {
+    let mut fleet = Fleet::fresh();
+    let storage = fleet.vm("storage0");
+    let case = Case::new(RAW, "", "pooled");
+    let roll_back = |id: &str| {
+        let snapshot = format!("tank/csi/block/{id}@earlier");
+        let command =
+            format!("zfs snapshot {snapshot} && zfs rollback {snapshot} && zfs destroy {snapshot}");
+        storage.ok(&command).unwrap();
+    };
+    for id in ["pvc-newer", "pvc-older"] {
+        let volume = fleet.create(&Wanted::named(id).fs(RAW));
+        roll_back(id);
+        volume.attach_and_mount("node0");
+    }
+
+    fleet.storage.stop().unwrap();
+    roll_back("pvc-older");
+    storage
+        .ok("zfs set sync=standard tank/csi/block/pvc-newer")
+        .unwrap();
+    fleet.start_storage();
+    SOON.until_ok(
+        storage,
+        "zfs get -Ho value sync tank/csi/block/pvc-newer | grep always",
+    );
+    wait_for_loss(storage, "pvc-older", "was rolled back");
+    let volume = volume_of(&fleet, case, "pvc-older");
+    assert!(write_to(&volume).is_err(), "the old mount goes on");
+    volume.unpublish("node0").unwrap();
+    retry_while_busy(|| volume.unstage("node0"));
+    volume.attach_and_mount("node0");
+
+    // A rollback is found only once.
+    fleet.storage.stop().unwrap();
+    fleet.start_storage();
+    storage.ok("sleep 3").unwrap();
+    for id in ["pvc-newer", "pvc-older"] {
+        let volume = volume_of(&fleet, case, id);
+        write_to(&volume).unwrap();
+        volume.unmount_and_detach("node0");
+        volume.delete();
+    }
+    fleet.assert_clean();
+}
+
+/// Mounts a raw volume, and calls `change` with its dataset. That must end the mount.
+fn assert_ends_the_mount(change: impl FnOnce(&Fleet, &str)) {
+    const ID: &str = "pvc-changed";
+    let fleet = Fleet::fresh();
+    fleet
+        .create(&Wanted::named(ID).fs(RAW))
+        .attach_and_mount("node0");
+    let (storage, dataset) = (fleet.vm("storage0"), format!("tank/csi/block/{ID}"));
+    storage.ok(&format!("zfs snapshot {dataset}@a")).unwrap();
+    change(&fleet, &dataset);
+    wait_for_loss(storage, ID, "was rolled back");
+    let volume = volume_of(&fleet, Case::new(RAW, "", "pooled"), ID);
+    assert!(write_to(&volume).is_err(), "the old mount goes on");
+    storage.ok(&format!("zfs destroy {dataset}@%")).unwrap();
+    volume.unpublish("node0").unwrap();
+    retry_while_busy(|| volume.unstage("node0"));
+    volume.detach("node0").unwrap();
+    volume.delete();
+    fleet.assert_clean();
+}
+
+#[test]
+fn rule_14_a_stream_that_another_program_receives_ends_the_mounts_of_its_volume() {
+    assert_ends_the_mount(|fleet, dataset| {
+        let restore = format!(
+            "zfs snapshot {dataset}@b && zfs send -i @a {dataset}@b > /tmp/stream && zfs destroy {dataset}@b && \
+             zfs receive -F {dataset} < /tmp/stream && rm /tmp/stream"
+        );
+        fleet.vm("storage0").ok(&restore).unwrap();
+    });
+}
+
+#[test]
+fn rule_14_a_rollback_and_a_change_of_sync_are_found_although_zfs_drops_their_events() {
+    assert_ends_the_mount(|fleet, dataset| {
+        let storage = fleet.vm("storage0");
+        let other = fleet.create(&Wanted::named("pvc-relaxed").fs(RAW));
+        other.attach_and_mount("node0");
+        // Each property makes an event.
+        let flood = "zfs create tank/flood && zfs set $(seq -f test:%g=x 600) tank/flood && zfs destroy tank/flood";
+        let unheard = format!(
+            "pkill -STOP -x zvolt; zfs set sync=standard tank/csi/block/pvc-relaxed && zfs rollback {dataset}@a && {flood}; \
+             status=$?; pkill -CONT -x zvolt; exit $status"
+        );
+        storage.ok(&unheard).unwrap();
+        let is_set_back = "zfs get -Ho value sync tank/csi/block/pvc-relaxed | grep always";
+        SOON.until_ok(storage, is_set_back);
+        write_to(&other).unwrap();
+        other.unmount_and_detach("node0");
+        other.delete();
+    });
+}
+
 /// A raw volume on node0 that was written to and then rolled back. The agent died when it had removed the namespace, before it told the store.
 struct RolledBack {
     fleet: Fleet,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use zvolt_kernel::zfs::Error;
+use zvolt_kernel::zfs::{Error, Rewinds};
 use zvolt_sim_zfs::Change;
 
 use super::DiskHost;
@@ -92,8 +92,8 @@ impl Continuity for SimHost {
     }
 
     /// A simulated pool goes back by its disks, of which its host sees nothing.
-    fn has_rewound(&self, _pool: &str) -> bool {
-        false
+    fn rewinds(&self, _pool: &str) -> Rewinds {
+        Rewinds::default()
     }
 
     fn predates_failed_replay(

@@ -1,0 +1,66 @@
+//! Answers the rollback of a volume that is in use (rule 14). `zfs rollback` does not refuse that.
+//!
+//! A running agent gets an event, and then raises the counter of the pool's progress. So a rollback after the last rise is one that no agent
+//! has answered.
+
+use std::collections::BTreeSet;
+
+use super::Reconciler;
+use crate::agent::host::Host;
+use crate::agent::host::failure::Failure;
+use crate::model::event;
+use crate::model::volume::Volume;
+use crate::store::{Objects as _, Store, time};
+
+impl<S: Store, H: Host> Reconciler<S, H> {
+    /// Notes that the volume's dataset was just rolled back. This does not wait for the store.
+    pub(crate) fn note_rolled_back(&self, volume: &Volume) {
+        self.record_stale_mounts(volume, &cause(volume));
+        self.warn_local_pods(volume);
+    }
+
+    /// Declares the mounts of these datasets stale, which were rolled back without an answer. Returns whether any of them is a volume.
+    pub(super) fn declare_rolled_back(
+        &self,
+        pool_guid: u64,
+        datasets: &BTreeSet<String>,
+    ) -> Result<bool, Failure> {
+        if datasets.is_empty() {
+            return Ok(false);
+        }
+        let listed = self.runtime.block_on(self.store.volumes().list());
+        let mut volumes = listed.map_err(Failure::kernel)?.objects;
+        volumes.retain(|volume| {
+            volume.status.pool_guid == Some(pool_guid.to_string())
+                && datasets.contains(&volume.dataset())
+        });
+        for volume in &volumes {
+            self.warn_local_pods(volume);
+            self.declare_stale_mounts(volume.clone(), &cause(volume))?;
+        }
+        Ok(!volumes.is_empty())
+    }
+
+    fn warn_local_pods(&self, volume: &Volume) {
+        if volume
+            .local_consumer()
+            .is_some_and(|local| volume.is_published(&local))
+        {
+            let message = format!(
+                "{}, and pods on the storage host cannot be cut off: stop them at once, and then repeat the rollback",
+                cause(volume)
+            );
+            let mut warned = volume.clone();
+            warned
+                .status
+                .set_writes_lost(&message, volume.metadata.generation, &time::now());
+            for event in event::of_volume(volume, &warned) {
+                self.store.publish_event(event);
+            }
+        }
+    }
+}
+
+fn cause(volume: &Volume) -> String {
+    format!("{} was rolled back while it was in use", volume.dataset())
+}
